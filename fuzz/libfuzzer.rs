@@ -1,4 +1,4 @@
-//! Lets libFuzzer drive one target, which the environment names.
+//! The libFuzzer entry point. Runs the target named by `PLURIX_FUZZ_TARGET`.
 
 #![no_main]
 

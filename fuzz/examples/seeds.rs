@@ -1,4 +1,4 @@
-//! Writes the seeds of every target to `corpus/`, after a format has changed.
+//! Regenerates the seeds of every target in `corpus/`. Run this after a format has changed.
 
 use std::path::Path;
 use std::{fs, io};

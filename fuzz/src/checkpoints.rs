@@ -1,5 +1,7 @@
-//! The images and manifests of a directory, damaged or forged behind a sound log: what starts from them
-//! has the heap that the log says, or a typed error names what is wrong; and it can be continued.
+//! Fuzzes recovery from corrupted or forged checkpoint files and manifests, with an intact WAL.
+//!
+//! Recovery must either produce the heap that the WAL describes or fail with a typed error. A
+//! recovered heap must accept further commits and checkpoints.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -21,9 +23,9 @@ use crate::wal::{Files, HEAP_BYTES, PAGES, commit, files, fix_header_checksum, j
 const HEADER_BYTES: usize = 4096;
 const FOOTER_BYTES: usize = 128;
 const ENTRY_BYTES: usize = 20;
-/// More edits make an input slow, not better.
+/// Maximum number of edits per input. More would only slow fuzzing down.
 const EDITS_MAX: usize = 32;
-/// A checkpoint that is not done by then never will be.
+/// A checkpoint that has not finished after this many polls is considered stuck.
 const POLLS_MAX: usize = 100;
 
 type Heap = BTreeMap<u32, PageBytes>;
@@ -38,7 +40,7 @@ fn options(compression: Compression) -> Options {
     }
 }
 
-/// The bytes decide what is done to images and manifests before they are opened.
+/// Corrupts the checkpoint files and manifests as `bytes` specifies, then recovers from them.
 pub(crate) fn check(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let strategy =
@@ -53,7 +55,7 @@ pub(crate) fn check(bytes: &[u8]) {
         is_forged |= edit(&mut input, &mut files);
     }
     let machine = machine(&files);
-    // A page that cannot be read condemns its image, and the next start does without.
+    // An unreadable page marks its file as damaged, and the next recovery avoids that file.
     for _ in 0..8 {
         match recover(&machine, strategy, (!is_forged).then_some(&original.heap)) {
             Outcome::Unreadable => machine.kill(),
@@ -64,26 +66,29 @@ pub(crate) fn check(bytes: &[u8]) {
                 let is_intact = matches!(again, Outcome::Checkpointed(_));
                 assert!(
                     is_forged || is_intact,
-                    "what was just written cannot be read"
+                    "cannot recover from a checkpoint that was just written"
                 );
                 return;
             }
         }
     }
-    assert!(is_forged, "one condemned image is met again and again");
+    assert!(
+        is_forged,
+        "recovery keeps using a file that is marked as damaged"
+    );
 }
 
-/// What became of a start.
+/// The outcome of one recovery attempt.
 enum Outcome {
     Rejected,
-    /// A page could not be read, and its image is condemned.
+    /// A page was unreadable, and its checkpoint file is now marked as damaged.
     Unreadable,
-    /// It took a checkpoint of this heap.
+    /// Recovery succeeded, and a checkpoint of this heap was taken.
     Checkpointed(Heap),
 }
 
-/// Starts from what is there as a page server does, reads every page, commits, and takes a
-/// checkpoint. A sound heap must be the `expected` one.
+/// Recovers as a page server does, reads every page, commits, and takes a checkpoint. The recovered
+/// heap must equal `expected`, if given.
 fn recover(machine: &Machine, strategy: CheckpointStrategy, expected: Option<&Heap>) -> Outcome {
     let Ok(mut store) = Store::create_or_open(machine.disk(), options(Compression::Lz4)) else {
         return Outcome::Rejected;
@@ -112,7 +117,10 @@ fn recover(machine: &Machine, strategy: CheckpointStrategy, expected: Option<&He
     if let Some(expected) = expected {
         let is_nonzero = |bytes: &PageBytes| *bytes != [0; PAGE_BYTES];
         heap.retain(|_, bytes| is_nonzero(bytes));
-        assert!(heap == *expected, "it is another heap than the log's");
+        assert!(
+            heap == *expected,
+            "the recovered heap does not match the WAL"
+        );
     }
     let last = store.last();
     leader.start(Time(0), store.next_term(), recovered.new_generation);
@@ -125,7 +133,7 @@ fn recover(machine: &Machine, strategy: CheckpointStrategy, expected: Option<&He
     commit_and_checkpoint(store, &mut leader, strategy, heap)
 }
 
-/// One more commit, and a checkpoint of all.
+/// Appends one more commit and takes a full checkpoint.
 fn commit_and_checkpoint(
     mut store: Store<SimulatedDisk>,
     leader: &mut Leader,
@@ -139,7 +147,7 @@ fn commit_and_checkpoint(
             .last()
             .is_some_and(|newest| newest.id.0 > 1000)
     {
-        return Outcome::Rejected; // Forged to be among the last of all.
+        return Outcome::Rejected; // Forged counters are close to overflowing.
     }
     store.maintain(Duration::ZERO);
     store.maintain(Duration::ZERO);
@@ -154,7 +162,7 @@ fn commit_and_checkpoint(
     let state = leader.encode_state();
     match checkpoint(&mut store, strategy, pages.collect(), state) {
         Ok(()) => Outcome::Checkpointed(heap),
-        // Pages to be carried, or to be folded into, are read first.
+        // Compaction and log-based checkpoints read old pages, which may be damaged.
         Err(_) => Outcome::Rejected,
     }
 }
@@ -183,16 +191,16 @@ fn checkpoint(
     for _ in 0..POLLS_MAX {
         store.drain();
         if let Some(synced) = store.poll_sync() {
-            synced.expect("the disk is sound");
+            synced.expect("the disk has no faults");
         }
         if let Some(outcome) = store.poll_checkpoint(true) {
             return outcome.map(drop);
         }
     }
-    panic!("a checkpoint has no end");
+    panic!("the checkpoint did not finish");
 }
 
-/// Changes one file of the checkpoints; returns whether checksums were computed anew.
+/// Modifies one checkpoint file or manifest. Returns whether checksums were recomputed.
 fn edit(input: &mut Input<'_>, files: &mut Files) -> bool {
     let is_checkpoint_file = |(at, (name, _)): (usize, &(String, Vec<u8>))| {
         (name.starts_with("images/") || name.starts_with("manifest.")).then_some(at)
@@ -222,7 +230,7 @@ fn edit(input: &mut Input<'_>, files: &mut Files) -> bool {
     false
 }
 
-/// Changes a few bytes, mostly in a part where they matter.
+/// Overwrites a few bytes, mostly in the header, footer or index.
 fn corrupt_bytes(input: &mut Input<'_>, name: &str, bytes: &mut [u8]) {
     let length = bytes.len();
     let (from, to) = match input.below(4) {
@@ -241,14 +249,14 @@ fn corrupt_bytes(input: &mut Input<'_>, name: &str, bytes: &mut [u8]) {
     bytes[at.min(end)..end].fill_with(|| input.byte());
 }
 
-/// A number in the footer of an image.
+/// Reads the `u64` at offset `at` in the footer of a checkpoint file.
 fn footer_field(file: &[u8], at: usize) -> Option<usize> {
     let footer = file.len().checked_sub(FOOTER_BYTES)?;
     let bytes = file[footer + at..].first_chunk()?;
     usize::try_from(u64::from_le_bytes(*bytes)).ok()
 }
 
-/// Puts all checksums right, and what the manifests say of their images.
+/// Recomputes all checksums, and updates the manifests' entries for the checkpoint files.
 fn fix_checksums(files: &mut Files) {
     let mut footers = BTreeMap::new();
     for (name, bytes) in files
@@ -294,7 +302,8 @@ fn fix_checksums(files: &mut Files) {
     }
 }
 
-/// The checksum of `count` elements of so many bytes from `at` on, where there are such.
+/// Returns the checksum of `count` elements starting at offset `at`, or 0 if they are out of
+/// bounds.
 fn checksum_of_range(
     bytes: &[u8],
     at: Option<usize>,
@@ -316,7 +325,7 @@ fn apply(heap: &mut Heap, record: &Record) {
     }
 }
 
-/// A directory with checkpoints, and the heap that it holds.
+/// A directory with checkpoints, and the heap that it contains.
 struct Directory {
     files: Files,
     heap: Heap,
@@ -327,21 +336,21 @@ fn original() -> &'static Directory {
     ORIGINAL.get_or_init(build_directory)
 }
 
-/// Four checkpoints, each of other pages in another way, and a log behind the last one. The log
-/// reaches back to the second last.
+/// Builds a directory with checkpoints that differ in pages and compression, and WAL records after
+/// the last one. The WAL reaches back to the second-to-last checkpoint.
 fn build_directory() -> Directory {
     let machine = Machine::new();
     let mut heap = Heap::new();
     let compressions = [Compression::None, Compression::Lz4, Compression::Zstd];
     for (term, compression) in (1..).zip(compressions) {
         let store = Store::create_or_open(machine.disk(), options(compression));
-        let mut store = store.expect("a directory can be opened");
+        let mut store = store.expect("the directory can be opened");
         let started = recovery::start_leader(&mut store, settings());
-        let (mut leader, stored) = started.expect("the state is sound");
+        let (mut leader, stored) = started.expect("the leader state is valid");
         let replayed = recovery::replay(&mut store, &stored, &mut leader, None, |_| {});
-        replayed.expect("the log is sound");
+        replayed.expect("the WAL is intact");
         let term_record = Record::term_start(store.next_term(), store.last());
-        store.append(&term_record).expect("the disk is sound");
+        store.append(&term_record).expect("the disk has no faults");
         leader.start(Time(0), term_record.stamp.term, None);
         if term == 1 {
             let joined = joined(store.last(), term);
@@ -359,7 +368,7 @@ fn build_directory() -> Directory {
                 .map(|page| (PageNumber(*page), Arc::new(heap[page])));
             let (pages, state) = (pages.collect(), leader.encode_state());
             let taken = checkpoint(&mut store, CheckpointStrategy::NonBlocking, pages, state);
-            taken.expect("the disk is sound");
+            taken.expect("the disk has no faults");
         }
         for _ in 0..3 {
             let record = commit(store.last());
@@ -377,8 +386,8 @@ fn build_directory() -> Directory {
 fn append(store: &mut Store<SimulatedDisk>, leader: &mut Leader, heap: &mut Heap, record: &Record) {
     store.maintain(Duration::ZERO);
     store.maintain(Duration::ZERO);
-    store.append(record).expect("there is room");
-    leader.replay(record).expect("it follows the one before");
+    store.append(record).expect("the WAL has free space");
+    leader.replay(record).expect("the record is in sequence");
     apply(heap, record);
 }
 

@@ -1,5 +1,5 @@
-//! Differences of weak pages: what the parser accepts keeps to the rules, and means the same when it is
-//! built anew.
+//! Fuzzes the parser for page diffs. An accepted diff must satisfy the format's invariants, and
+//! rebuilding it must give the same diff.
 
 use bytes::Bytes;
 use plurix_wire::diff::{Diffs, DiffsBuilder};
@@ -14,7 +14,7 @@ pub(crate) fn check(bytes: &[u8]) {
     for page in diffs.pages() {
         assert!(
             previous.is_none_or(|previous| previous < page.page()),
-            "pages ascend"
+            "pages are not in ascending order"
         );
         previous = Some(page.page());
         joined.extend_from_slice(page.encoded());
@@ -23,7 +23,7 @@ pub(crate) fn check(bytes: &[u8]) {
         page.apply(&mut zeros);
         page.apply(&mut ones);
         for line in page.cache_line_diffs() {
-            assert_ne!(line.changed, 0, "a line has changed");
+            assert_ne!(line.changed, 0, "empty cache line diff");
             lines |= 1 << line.index;
             changed += line.changed.count_ones() as usize;
             builder.push_cache_line(page.page(), line.index, line.changed, line.bytes);
@@ -43,16 +43,16 @@ pub(crate) fn check(bytes: &[u8]) {
             (lines, changed)
         );
     }
-    assert_eq!(joined, bytes, "the pages are all of the bytes");
+    assert_eq!(joined, bytes, "the pages do not cover the whole input");
     assert_eq!(diffs.is_empty(), previous.is_none());
     assert_eq!(builder.finish(), diffs);
     if let Some(shorter) = bytes.len().checked_sub(1) {
         let truncated = Diffs::parse(Bytes::copy_from_slice(&bytes[..shorter]));
-        assert!(truncated.is_err(), "the last byte belongs to a line");
+        assert!(truncated.is_err(), "a truncated diff was accepted");
     }
 }
 
-/// Differences in several pages.
+/// Returns diffs for several pages.
 pub(crate) fn sample() -> Diffs {
     let mut builder = DiffsBuilder::new();
     builder.push_cache_line(PageNumber(3), 0, 1, &[7; CACHE_LINE_BYTES]);

@@ -1,5 +1,5 @@
-//! Messages from peers: whatever bytes a frame holds, decoding returns a message or an error, and a
-//! message that was decoded is encoded to bytes that mean the same.
+//! Fuzzes the frame decoders. Any frame must decode to a message or an error, and a decoded message
+//! must survive an encoding round trip.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -18,9 +18,9 @@ use crate::{diffs, write_set};
 
 type Seeds = Vec<(&'static str, Vec<u8>)>;
 
-/// Byte strings of at least this many bytes are sent from where they are.
+/// Byte strings of at least this length are sent without copying.
 const ZERO_COPY_BYTES_MIN: usize = 16;
-/// So many messages are drawn to find one of each kind.
+/// Number of messages generated in order to find one of each kind.
 const SAMPLES: u64 = 3_000;
 
 pub(crate) fn check_to_peer(bytes: &[u8]) {
@@ -30,7 +30,8 @@ pub(crate) fn check_to_peer(bytes: &[u8]) {
     check::<PeerHelloAck>(bytes);
 }
 
-/// The first frame is checked as it comes from the wire, header and all; the others as bodies.
+/// Checks the handshake decoders: the greeting as a whole frame including its header, and the other
+/// messages as frame bodies.
 pub(crate) fn check_handshake(bytes: &[u8]) {
     if let Ok(Some(length)) = frame::length(bytes, HANDSHAKE_BYTES_MAX) {
         assert!(length <= HEADER_BYTES + HANDSHAKE_BYTES_MAX);
@@ -53,7 +54,11 @@ pub(crate) fn check_handshake(bytes: &[u8]) {
 pub(crate) fn check<M: Message + DeserializeOwned + PartialEq + Debug>(body: &[u8]) {
     let full_frame = framed(body);
     let length = frame::length(&full_frame, FRAME_BYTES_MAX);
-    assert_eq!(length, Ok(Some(full_frame.len())), "a header is read back");
+    assert_eq!(
+        length,
+        Ok(Some(full_frame.len())),
+        "the header has the wrong length"
+    );
     assert!(frame::length(&full_frame, body.len().saturating_sub(1)).is_err() || body.is_empty());
     let Ok(message) = frame::decode::<M>(&full_frame) else {
         return;
@@ -61,9 +66,9 @@ pub(crate) fn check<M: Message + DeserializeOwned + PartialEq + Debug>(body: &[u
     let canonical = encoded(&message);
     assert!(
         canonical.len() <= full_frame.len(),
-        "what is encoded is the shortest form"
+        "the encoding is not the shortest form"
     );
-    let decoded: M = frame::decode(&canonical).expect("what was encoded can be decoded");
+    let decoded: M = frame::decode(&canonical).expect("an encoded message can be decoded");
     assert_eq!(decoded, message);
     assert_eq!(encoded(&decoded), canonical);
     let mut out = Vec::new();
@@ -73,10 +78,7 @@ pub(crate) fn check<M: Message + DeserializeOwned + PartialEq + Debug>(body: &[u
     for piece in borrowed.into_iter().rev() {
         out.splice(piece.at..piece.at, piece.bytes.iter().copied());
     }
-    assert_eq!(
-        out, canonical,
-        "to send from where it is changes no byte of a frame"
-    );
+    assert_eq!(out, canonical, "vectored encoding changed the frame");
 }
 
 fn framed(body: &[u8]) -> Vec<u8> {
@@ -89,7 +91,8 @@ fn encoded<M: Message>(message: &M) -> Vec<u8> {
     out
 }
 
-/// A message of each kind, as a frame's body: what the first two enums in it say, and the same each time.
+/// Returns a deterministic frame body for each kind of message. The kind is given by the message's
+/// first two enum variants.
 pub(crate) fn seeds<M: Message + DeserializeOwned>() -> Seeds {
     let strings = [
         vec![7; PAGE_BYTES].into(),
@@ -102,7 +105,7 @@ pub(crate) fn seeds<M: Message + DeserializeOwned>() -> Seeds {
         let bytes = random_bytes(&mut SplitMix64::new(number), 400);
         let mut generator = Generator::new(&bytes);
         let mut message =
-            M::deserialize(&mut generator).expect("all that serde reads can be drawn");
+            M::deserialize(&mut generator).expect("every message type can be generated");
         let kind = generator.variants.iter().take(2).copied();
         let kind = kind.collect::<Vec<_>>().join("-");
         let mut strings = strings.iter();

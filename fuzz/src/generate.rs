@@ -1,4 +1,5 @@
-//! Any message there is, drawn by the choices of an input: so nobody has to keep a list of examples.
+//! Generates arbitrary messages from fuzzer input through serde, so that no list of examples has to
+//! be maintained.
 
 use serde::de::value::Error;
 use serde::de::{
@@ -9,10 +10,10 @@ use serde::{Deserializer, forward_to_deserialize_any};
 
 use crate::input::Input;
 
-/// Makes a value of any type that serde reads.
+/// A deserializer that generates a value of any deserializable type.
 pub(crate) struct Generator<'b> {
     input: Input<'b>,
-    /// The variants that were chosen, from the outermost on.
+    /// Names of the chosen enum variants, outermost first.
     pub(crate) variants: Vec<&'static str>,
 }
 
@@ -25,10 +26,11 @@ impl<'b> Generator<'b> {
     }
 }
 
-/// So many elements of a list, fields, or keys with their values.
+/// Generates a given number of sequence elements, fields or map entries. For an enum, the number is
+/// the variant index.
 struct Items<'d, 'b>(&'d mut Generator<'b>, usize);
 
-/// Deserializes the simple types.
+/// Implements the `Deserializer` methods for simple types.
 macro_rules! draw {
     ($($method:ident: $visit:ident($draw:ident => $value:expr);)+) => {$(
         fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -53,7 +55,7 @@ impl<'de> Deserializer<'de> for &mut Generator<'_> {
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(Error::custom("no message has such a part"))
+        Err(Error::custom("no message contains this type"))
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

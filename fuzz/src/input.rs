@@ -1,10 +1,12 @@
-//! How the checks of state machines read decisions out of the fuzzer's bytes. Where the bytes end,
-//! every decision is the first choice, so that a shorter input is a simpler history.
+//! Turns fuzzer input into decisions for the state machine targets.
+//!
+//! Once the input is exhausted, every decision takes the first choice, so a shorter input gives a
+//! simpler history.
 
 use arbitrary::Unstructured;
 use plurix_wire::{PAGE_BYTES, PageNumber, WriteSet, WriteSetBuilder};
 
-/// The bytes that are left.
+/// The remaining fuzzer input.
 pub(crate) struct Input<'a>(Unstructured<'a>);
 
 impl<'a> Input<'a> {
@@ -12,12 +14,11 @@ impl<'a> Input<'a> {
         Self(Unstructured::new(bytes))
     }
 
-    /// Whether no byte is left.
     pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// A number below `end`, which is at least 1.
+    /// Returns a number below `end`, which must be at least 1.
     pub(crate) fn below(&mut self, end: usize) -> usize {
         self.0.int_in_range(0..=end - 1).unwrap_or_default()
     }
@@ -30,12 +31,12 @@ impl<'a> Input<'a> {
         self.0.arbitrary().unwrap_or_default()
     }
 
-    /// True once in `odds`, and never where the bytes have ended.
+    /// Returns `true` for one in `odds` inputs, and never once the input is exhausted.
     pub(crate) fn rarely(&mut self, odds: u8) -> bool {
         self.byte() % odds == odds - 1
     }
 
-    /// A number near `expected`, mostly; sometimes any.
+    /// Usually returns `expected` or a number close to it, and sometimes an arbitrary number.
     pub(crate) fn near(&mut self, expected: u64) -> u64 {
         match self.byte() % 16 {
             0..=9 => expected,
@@ -52,7 +53,7 @@ impl<'a> Input<'a> {
         (!choices.is_empty()).then(|| choices[self.below(choices.len())])
     }
 
-    /// A well-formed write set in pages below `pages`.
+    /// Returns a well-formed write set within the first `pages` pages.
     pub(crate) fn writes(&mut self, pages: u32) -> WriteSet {
         let mut builder = WriteSetBuilder::new();
         let mut page = self.below(pages as usize) as u32;

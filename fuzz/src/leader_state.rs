@@ -1,5 +1,7 @@
-//! The leader's state in a checkpoint: whatever it says, a leader refuses it with a typed error, or
-//! lives on with it, and writes the same down again.
+//! Fuzzes the decoder for the leader state in a checkpoint.
+//!
+//! A leader must either reject the state with a typed error, or operate on it and re-encode it
+//! consistently.
 
 use plurix_protocol::leader::{Event, Leader, Settings};
 use plurix_protocol::{ConnectionId, Span, Time};
@@ -16,23 +18,24 @@ fn leader(state: &[u8]) -> Option<Leader> {
     let mut settings = Settings::new(16 * PAGE_BYTES as u64, Durability::Memory);
     settings.stations_max = 3;
     let mut leader = Leader::new(settings);
-    // No page: nothing is asked of images that are not there.
+    // Start without pages, so that the leader never reads a checkpoint file.
     leader.start_from(STAMP, state, []).ok()?;
     Some(leader)
 }
 
-/// The bytes are the state.
+/// Checks `bytes` as an encoded leader state.
 pub(crate) fn check(bytes: &[u8]) {
     let Some(mut first) = leader(bytes) else {
         return;
     };
     let state = first.encode_state();
-    let second = leader(&state).expect("what a leader writes, a leader reads");
+    let second = leader(&state).expect("an encoded state can be decoded");
     assert_eq!(second.encode_state(), state);
     exercise(&mut first, &state);
 }
 
-/// Members come back, ask again, and new ones come, until those of the state are given up.
+/// Resumes the members, repeats their commits and joins new stations, then advances time until the
+/// sessions expire.
 fn exercise(leader: &mut Leader, state: &[u8]) {
     leader.start(Time(0), Term(6), None);
     let status = leader.status(Time(1));
@@ -81,9 +84,9 @@ fn exercise(leader: &mut Leader, state: &[u8]) {
     }
 }
 
-/// The last eight bytes: the number of some outcome, mostly.
+/// Returns the last eight bytes of `state`, which are usually the commit number of an outcome.
 fn tail(state: &[u8]) -> [u8; 8] {
-    *state.last_chunk().expect("a state has a head")
+    *state.last_chunk().expect("a state has a header")
 }
 
 fn send(leader: &mut Leader, connection: ConnectionId, message: ToLeader) {
@@ -100,7 +103,8 @@ fn drain(leader: &mut Leader) {
     }
 }
 
-/// A state with one cut and a member with these outcomes.
+/// Encodes a state with one rollback point and these members, each given as station, incarnation
+/// and outcomes.
 fn sample(members: &[(u32, u64, &[u64])]) -> Vec<u8> {
     let mut state = Vec::new();
     let mut put = |bytes: &[u8]| state.extend_from_slice(bytes);

@@ -1,17 +1,17 @@
-//! Fuzz targets: every decoder and every state machine of Plurix, fed with what nobody honest would
-//! send.
+//! Fuzz targets that feed malformed and adversarial input to every decoder and state machine of
+//! Plurix.
 //!
 //! ```text
 //!   coverage-guided: libfuzzer.rs -----------------+
-//!   everywhere: tests/deterministic.rs ------------+--> run(NAME, bytes) --> the check of a target
-//!     regressions/NAME/*, corpus/NAME/*, mutations of them
+//!   every build: tests/deterministic.rs -----------+--> run(NAME, bytes) --> the target's check
+//!     regressions/NAME/*, corpus/NAME/*, and mutations of the seeds
 //! ```
 //!
-//! A check is an ordinary function of bytes that panics if something is wrong, so that the same
-//! checks run with the stable compiler, without libFuzzer, in every build. A decoder's bytes are
-//! what it decodes; a state machine's bytes decide what happens to it, step by step.
+//! A check is an ordinary function that takes bytes and panics if an invariant is violated, so it
+//! also runs on stable Rust without libFuzzer. For a decoder, the bytes are its input. For a state
+//! machine, they select a sequence of events.
 //!
-//! To add a target: a check and its seeds in a module here, and a line in [`TARGETS`].
+//! To add a target, write a module with a check and its seeds, and add an entry to [`TARGETS`].
 
 mod checkpoints;
 mod diffs;
@@ -36,21 +36,21 @@ pub mod mutate;
 use plurix_wire::message::peer::ToPeer;
 use plurix_wire::message::{ToLeader, ToStation};
 
-/// Something that takes bytes from outside, and how it is checked.
+/// A fuzz target: a check for one consumer of untrusted input.
 #[derive(Debug, Clone, Copy)]
 pub struct Target {
-    /// What it is called on the command line and in the directories.
+    /// The name used on the command line and for the corpus and regression directories.
     pub name: &'static str,
-    /// Panics if `bytes` break a rule.
+    /// Runs one input, and panics if an invariant is violated.
     pub check: fn(&[u8]),
-    /// Inputs to begin with, each under a name; made by the code under test, so that they are
-    /// always of the newest format.
+    /// Returns the named seed inputs. They are produced by the code under test, so they always have
+    /// the current format.
     pub seeds: fn() -> Vec<(&'static str, Vec<u8>)>,
-    /// Longer inputs cost more than they find.
+    /// Maximum input length, in bytes. Longer inputs slow fuzzing down without finding more.
     pub input_bytes_max: usize,
 }
 
-/// Lists targets: the name, its check, its seeds, and how long an input may be.
+/// Defines [`TARGETS`] from each target's name, check, seeds and maximum input length.
 macro_rules! targets {
     ($($name:ident: $check:expr, $seeds:expr, $input_bytes_max:literal;)+) => {
         /// All targets.
@@ -84,7 +84,7 @@ targets! {
     pair: pair::check, pair::seeds, 4096;
 }
 
-/// The target called `name`.
+/// Returns the target called `name`.
 #[must_use]
 pub fn target(name: &str) -> Option<&'static Target> {
     TARGETS.iter().find(|target| target.name == name)

@@ -1,19 +1,19 @@
-//! Inputs for everyday tests: random bytes, and seeds that are changed a little, all of it decided
-//! by a number.
+//! Deterministic input generation for tests without libFuzzer: random bytes and mutated seeds.
 
 pub use plurix_apps::bank::SplitMix64;
 
-/// So many random bytes.
+/// Returns `count` random bytes.
 pub(crate) fn random_bytes(random: &mut SplitMix64, count: usize) -> Vec<u8> {
     (0..count).map(|_| random.next_u64() as u8).collect()
 }
 
-/// A place among so many, of which there is one at least.
+/// Returns a random index below `end`, which must be at least 1.
 fn below(random: &mut SplitMix64, end: usize) -> usize {
     random.next_below(end as u64) as usize
 }
 
-/// An input of at most `bytes_max`: one of `seeds` with some changes, or random bytes.
+/// Returns an input of at most `bytes_max` bytes: either a mutation of one of `seeds`, or random
+/// bytes.
 #[must_use]
 pub fn input(random: &mut SplitMix64, seeds: &[Vec<u8>], bytes_max: usize) -> Vec<u8> {
     if seeds.is_empty() || below(random, 4) == 0 {
@@ -30,7 +30,7 @@ pub fn input(random: &mut SplitMix64, seeds: &[Vec<u8>], bytes_max: usize) -> Ve
 }
 
 fn mutate(random: &mut SplitMix64, bytes: &mut Vec<u8>, seeds: &[Vec<u8>]) {
-    /// Values at which encodings and limits change.
+    /// Byte values at the boundaries of encodings and limits.
     const BOUNDARY_VALUES: [u8; 8] = [0, 1, 0x0f, 0x7f, 0x80, 0xfe, 0xff, b'\n'];
     let at = below(random, bytes.len() + 1);
     let end = (at + 1 + below(random, 16)).min(bytes.len());

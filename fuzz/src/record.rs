@@ -1,5 +1,7 @@
-//! Log records. A fuzzer does not guess checksums, so the check can put them right first; what then
-//! fails is a record that a broken writer could have written.
+//! Fuzzes the decoder for WAL records.
+//!
+//! A fuzzer cannot guess checksums, so the check can fix them first. The resulting records are
+//! those that a buggy writer could have produced.
 
 use bytes::Bytes;
 use plurix_wire::message::Member;
@@ -11,10 +13,10 @@ use plurix_wire::{
 use crate::write_set::sample;
 
 const SEGMENT: u64 = 7;
-/// The kind of a record that is read as a commit that changes nothing, and no longer written.
+/// An obsolete record kind. It is no longer written, and is decoded as an empty commit.
 const V1_TEAM_CHECKPOINT_KIND: u8 = 7;
 
-/// The first byte says whether checksums are put right; the others are the segment.
+/// The first byte selects whether checksums are fixed. The remaining bytes are the segment.
 pub(crate) fn check(bytes: &[u8]) {
     let Some((mode, segment)) = bytes.split_first() else {
         return;
@@ -54,20 +56,20 @@ pub(crate) fn check(bytes: &[u8]) {
             || (matches!(record.body, Body::Joined(_)) && segment[at + length - 1] > 1);
         assert!(
             reserved || encoded[..length] == segment[at..at + length],
-            "a record has one encoding"
+            "the record has more than one encoding"
         );
         at = next;
     }
 }
 
-/// The length of the record at `at`, if its checksum, computed anew, is right.
+/// Returns the length of the record at offset `at`, if its checksum is valid.
 pub(crate) fn verified_length(segment: &[u8], index: u64, at: usize) -> Option<usize> {
     let rest = segment.get(at..)?;
     let length = length_at(rest)?;
     (checksum(rest, index, length).to_le_bytes() == rest[4..8]).then_some(length)
 }
 
-/// Puts the checksum of the record at `at` right, if its length allows for one.
+/// Recomputes the checksum of the record at offset `at`, if its length field is plausible.
 pub(crate) fn fix_checksum(segment: &mut [u8], index: u64, at: usize) {
     if let Some(rest) = segment.get_mut(at..)
         && let Some(length) = length_at(rest)

@@ -1,13 +1,14 @@
-//! Scene files: a text gives a scene that can be rendered, or an error that names a line of it.
+//! Fuzzes the ray tracer's scene parsers. Any text must give either a renderable scene or an error
+//! with a valid line number.
 
 use std::path::Path;
 
 use plurix_apps::raytrace::scene::Camera;
 use plurix_apps::raytrace::{LoadError, RenderOptions, Scene, Tile, nff, obj, render_tile};
 
-/// Pixels on each side of the picture that is taken of every scene.
+/// Width and height at which every scene is rendered, in pixels.
 const IMAGE_SIDE: u32 = 3;
-/// Divides an OBJ text from the library of materials that it names.
+/// Separates an OBJ file from its material library in the input.
 const SEPARATOR: u8 = 0;
 
 pub(crate) fn check_nff(bytes: &[u8]) {
@@ -38,14 +39,14 @@ fn check_result(parsed: Result<Scene, LoadError>, bytes: &[u8]) {
             };
             assert!(
                 (1..=newlines + 1).contains(&line),
-                "line {line} of {} is at fault: {error}",
+                "the error refers to line {line} of {}: {error}",
                 newlines + 1
             );
         }
     }
 }
 
-/// A scene that was accepted can be rendered, whatever it shows.
+/// Checks that an accepted scene can be rendered.
 fn render(mut scene: Scene) {
     let small = Camera {
         width: IMAGE_SIDE,
@@ -54,7 +55,7 @@ fn render(mut scene: Scene) {
     };
     scene
         .set_camera(small)
-        .expect("a smaller picture is no worse");
+        .expect("a smaller image is also valid");
     let tile = Tile {
         x: 0,
         y: 0,

@@ -1,5 +1,7 @@
-//! A station of a team among peers of which none keeps to the rules: whatever they send, it goes on or says
-//! which of them is at fault, and its memory is never asked for what makes no sense.
+//! Fuzzes one station of a team against peers that violate the protocol.
+//!
+//! Whatever the peers send, the station must either continue or report the offending peer, and it
+//! must never issue an invalid operation on its memory.
 
 use bytes::Bytes;
 use plurix_memory::{Mechanism, View};
@@ -20,31 +22,31 @@ use plurix_wire::{CACHE_LINE_BYTES, CommitNumber, Interval, PAGE_BYTES, PageNumb
 
 use crate::input::Input;
 
-/// Stations of the team.
+/// Number of stations in the team.
 const TEAM_SIZE: u16 = 3;
-/// Pages of its two regions, a weak and a sequential one, which stand side by side, from this one on.
+/// First page of the team's two adjacent regions, a weak and a sequential one.
 const FIRST_PAGE: u32 = 4;
 const PAGES: [u32; 2] = [6, 5];
-/// From one step to the next.
+/// Simulated time per step, in nanoseconds.
 const STEP_NS: u64 = 3_000;
-/// What lines add to.
+/// The base of all incremental checkpoints.
 const CHECKPOINT_BASE: CheckpointBase = CheckpointBase::Incremental(CommitNumber(0));
-/// The longest history.
+/// Maximum number of steps per input.
 const STEPS_MAX: usize = 200;
 
-/// What is fed, and what it has asked for since.
+/// The station under test, with its outstanding requests.
 struct World<'a> {
     input: Input<'a>,
     peer: Peer<View>,
-    /// How many there were.
+    /// Number of steps so far.
     steps: u64,
-    /// Locks that its program has.
+    /// Locks that the station's program holds.
     locked: Vec<SyncId>,
-    /// The interval whose barrier it has come to last.
+    /// The last interval at whose barrier the station has arrived.
     arrived: Option<Interval>,
-    /// Asked of a recovery line.
+    /// Page ranges that the station has requested from a checkpoint.
     loads: Vec<PageRange>,
-    /// The cut that is to be handed over.
+    /// The checkpoint whose shard is due for upload.
     checkpoint_barrier: Option<CheckpointBarrier>,
 }
 
@@ -59,9 +61,9 @@ pub(crate) fn check(bytes: &[u8]) {
     };
     let pages: u32 = PAGES.iter().sum();
     let bytes = u64::from(FIRST_PAGE + pages + 2) * PAGE_BYTES as u64;
-    let view = View::reserve(bytes, Some(Mechanism::Emulated)).expect("there is memory");
+    let view = View::reserve(bytes, Some(Mechanism::Emulated)).expect("the view can be allocated");
     let mut peer = Peer::new(rank, TEAM_SIZE, settings, view);
-    // So that it keeps the receipts that it is told, until it has no room.
+    // Use a small message log, so that the station logs received determinants until it overflows.
     peer.enable_message_log(MessageLog::new(300));
     peer.resume(0, 0..1, None);
     if input.rarely(3) {
@@ -80,7 +82,7 @@ pub(crate) fn check(bytes: &[u8]) {
             block_pages: 1 << input.below(3),
             placement: placement[input.below(3)],
         };
-        assert!(peer.add_region(region), "they do not overlap");
+        assert!(peer.add_region(region), "the regions overlap");
         first.0 += count;
     }
     let mut world = World {
@@ -104,7 +106,10 @@ pub(crate) fn check(bytes: &[u8]) {
                     }
                 }
                 Command::Send(to, _) => {
-                    assert!(to != rank && to.0 < TEAM_SIZE, "it speaks with its peers");
+                    assert!(
+                        to != rank && to.0 < TEAM_SIZE,
+                        "the recipient is not a peer"
+                    );
                 }
                 Command::Load(range) => world.loads.push(range),
                 Command::Checkpoint {
@@ -124,7 +129,7 @@ fn determinant(lock: SyncId) -> Determinant {
 }
 
 impl World<'_> {
-    /// Does one thing; returns whether the team goes on.
+    /// Performs one step. Returns whether the team continues.
     fn step(&mut self) -> bool {
         self.steps += 1;
         if self.peer.tick(Time(self.steps * STEP_NS)).is_err() {
@@ -138,7 +143,7 @@ impl World<'_> {
         self.peer.handle(Rank(from), message).is_ok()
     }
 
-    /// What the station's own program does, which keeps to the rules.
+    /// Performs one action of the station's own program, which follows the protocol.
     fn compute(&mut self) -> bool {
         let peer = &mut self.peer;
         let page = PageNumber(FIRST_PAGE + self.input.below(11) as u32);
@@ -146,7 +151,7 @@ impl World<'_> {
         let done = match self.input.below(10) {
             8 => return self.load(),
             9 => return self.collect(),
-            // Whoever waits at a barrier does nothing else.
+            // A station that is waiting at a barrier does nothing else.
             _ if self.arrived == Some(peer.interval()) => return true,
             0 => peer.access(page, Access::Read).map(drop),
             1 => peer.access(page, Access::Write).map(drop),
@@ -178,7 +183,7 @@ impl World<'_> {
         done.is_ok()
     }
 
-    /// Pages of a recovery line come, those that were asked for or others.
+    /// Delivers checkpoint pages, which may or may not be those that were requested.
     fn load(&mut self) -> bool {
         let range = match self.loads.pop() {
             Some(range) if !self.input.rarely(4) => range,
@@ -191,14 +196,14 @@ impl World<'_> {
         self.peer.on_pages_loaded(&Pages { range, bytes }).is_ok()
     }
 
-    /// Hands over some pages of the last cut, each of which is of a region.
+    /// Collects some pages of the latest checkpoint, and checks that each belongs to a region.
     fn collect(&mut self) -> bool {
         if let Some(checkpoint_barrier) = self.checkpoint_barrier {
             let limit = 1 + self.input.below(4);
             let (pages, _) = self
                 .peer
                 .collect(checkpoint_barrier, limit)
-                .expect("there was no later one");
+                .expect("no later checkpoint has started");
             let is_shared = |page: PageNumber| (FIRST_PAGE..FIRST_PAGE + 11).contains(&page.0);
             for pages in pages {
                 assert!(pages.range.pages().all(is_shared));
@@ -350,7 +355,8 @@ impl World<'_> {
         ToCoordinator::Arrive(arrive).into()
     }
 
-    /// As many bytes as there are pages, or none, which decoding has checked.
+    /// Returns a page range with either its full contents or none. The decoder rejects any other
+    /// length.
     fn pages(&mut self) -> Pages {
         let mut range = self.range();
         range.count = range.count.min(4);

@@ -1,4 +1,4 @@
-//! Text that people write: addresses and secrets.
+//! Fuzzes the parsers for user-supplied text: addresses and secrets.
 
 use plurix::net::{Address, Secret};
 
@@ -10,9 +10,12 @@ pub(crate) fn check(bytes: &[u8]) {
     match text.parse::<Address>() {
         Ok(address) => {
             let shown = address.to_string();
-            assert_eq!(shown.parse(), Ok(address), "{shown:?} is read back");
+            assert_eq!(shown.parse(), Ok(address), "{shown:?} does not round-trip");
         }
-        Err(error) => assert!(error.to_string().contains(text), "the error names the text"),
+        Err(error) => assert!(
+            error.to_string().contains(text),
+            "the error omits the input"
+        ),
     }
 }
 

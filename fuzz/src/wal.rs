@@ -1,5 +1,7 @@
-//! A page server's directory, damaged or forged: opening it returns a typed error or a history, and
-//! the history is what was written, as far as it goes, and can be continued.
+//! Fuzzes opening a page server's directory with a corrupted or forged WAL or identity file.
+//!
+//! Opening must either fail with a typed error or recover a prefix of the records that were
+//! written. A recovered WAL must accept further records.
 
 use std::convert::Infallible;
 use std::sync::OnceLock;
@@ -23,11 +25,11 @@ pub(crate) const PAGES: u64 = 16;
 pub(crate) const HEAP_BYTES: u64 = PAGES * PAGE_BYTES as u64;
 const IDENTITY: &str = "cluster";
 const SEGMENT_BYTES: u64 = 8192;
-/// Where the records of a segment begin.
+/// Offset of the first record in a segment.
 const RECORDS_OFFSET: usize = 128;
-/// More edits make an input slow, not better.
+/// Maximum number of edits per input. More would only slow fuzzing down.
 const EDITS_MAX: usize = 64;
-/// Names that a file may get beside those that are there.
+/// Names under which an edit may add a copy of a file.
 const EXTRA_FILE_NAMES: [&str; 5] = [
     "log/0000000000000003.log",
     "log/0000000000000002.log.new",
@@ -36,10 +38,10 @@ const EXTRA_FILE_NAMES: [&str; 5] = [
     "stray",
 ];
 
-/// Names, and what is in them.
+/// The names and contents of the files in a directory.
 pub(crate) type Files = Vec<(String, Vec<u8>)>;
 
-/// A directory, and what was written into its log.
+/// A directory, and the records that were written to its WAL.
 struct Directory {
     files: Files,
     records: Vec<Record>,
@@ -54,8 +56,8 @@ fn options(durability: Durability, boot: u8) -> Options {
     }
 }
 
-/// The first byte decides how the directory is opened, and whether the checksum of the identity is
-/// put right; the others are the identity.
+/// Checks the identity file. The first byte selects how the directory is opened and whether the
+/// checksum is fixed. The remaining bytes are the file's contents.
 pub(crate) fn check_identity(bytes: &[u8]) {
     let Some((mode, identity)) = bytes.split_first() else {
         return;
@@ -73,7 +75,7 @@ pub(crate) fn check_identity(bytes: &[u8]) {
     }
 }
 
-/// The bytes decide what is done to the files of a directory before it is opened.
+/// Corrupts the files of a directory as `bytes` specifies, then opens it.
 pub(crate) fn check_log(bytes: &[u8]) {
     let mut input = Input::new(bytes);
     let mode = input.byte();
@@ -93,7 +95,7 @@ pub(crate) fn check_log(bytes: &[u8]) {
     };
     assert!(
         forged || directory.records.starts_with(&records),
-        "what is read was written, in this order"
+        "the recovered records are not a prefix of those written"
     );
     let mut valid = valid_records(&files).into_iter();
     for record in &records {
@@ -112,7 +114,7 @@ fn durability(mode: u8) -> Durability {
     }
 }
 
-/// Changes one file; returns whether a checksum was computed anew.
+/// Modifies one file. Returns whether a checksum was recomputed.
 fn edit(input: &mut Input<'_>, files: &mut Files) -> bool {
     let chosen = input.below(files.len());
     let length = files[chosen].1.len();
@@ -159,7 +161,7 @@ fn edit(input: &mut Input<'_>, files: &mut Files) -> bool {
     false
 }
 
-/// Puts the checksum right that stands at byte 12 and covers the first `covered` bytes but itself.
+/// Recomputes the checksum at offset 12, which covers the first `covered` bytes except for itself.
 pub(crate) fn fix_header_checksum(bytes: &mut [u8], covered: usize) {
     let covered = covered.min(bytes.len());
     if covered >= 16 {
@@ -175,7 +177,7 @@ fn index_of(name: &str) -> Option<u64> {
         .ok()
 }
 
-/// The stamps of all records in the segments whose checksums are right, wherever they stand.
+/// Returns the stamps of all records with a valid checksum, at any aligned offset of any segment.
 fn valid_records(files: &[(String, Vec<u8>)]) -> Vec<Stamp> {
     let mut segments: Vec<_> = files
         .iter()
@@ -200,7 +202,7 @@ fn valid_records(files: &[(String, Vec<u8>)]) -> Vec<Stamp> {
     stamps
 }
 
-/// The machine that has these files,
+/// Creates a simulated machine with these files.
 pub(crate) fn machine(files: &[(String, Vec<u8>)]) -> Machine {
     let machine = Machine::new();
     for (name, bytes) in files {
@@ -209,15 +211,15 @@ pub(crate) fn machine(files: &[(String, Vec<u8>)]) -> Machine {
     machine
 }
 
-/// and the files that a machine has.
+/// Returns the files of a simulated machine.
 pub(crate) fn files(machine: &Machine) -> Files {
     let names = machine.names().into_iter();
     let files = names.filter_map(|name| Some((name.clone(), machine.bytes(&name)?)));
     files.collect()
 }
 
-/// Opens what is there; if that succeeds, leads it, adds to it, and reads all of it again. Returns
-/// what was read first.
+/// Opens the directory and returns the recovered records. On success, also starts a term, appends
+/// records, and checks that all of them can be read back.
 fn open(machine: &Machine, options: Options) -> Option<Vec<Record>> {
     let mut store = Store::create_or_open(machine.disk(), options.clone()).ok()?;
     let mut leader = Leader::new(leader::Settings::new(HEAP_BYTES, Durability::Memory));
@@ -240,16 +242,16 @@ fn open(machine: &Machine, options: Options) -> Option<Vec<Record>> {
         }
     }
     if !store.last().has_successor() {
-        return Some(records); // Forged to be the last term or generation of all.
+        return Some(records); // The forged term or generation cannot be incremented.
     }
     drop(store);
     machine.kill();
-    let again = read(machine, options).expect("what was just written can be read");
+    let again = read(machine, options).expect("records that were just written can be read");
     assert_eq!(again, written);
     Some(records)
 }
 
-/// Adds the generation that is due, and a commit if there is room.
+/// Appends the record for the new generation `due`, if any, and a commit if it fits.
 fn append(
     store: &mut Store<SimulatedDisk>,
     due: Option<Generation>,
@@ -286,7 +288,7 @@ fn read(machine: &Machine, options: Options) -> Result<Vec<Record>, ReplayError>
     Ok(records)
 }
 
-/// The first member of `term` joins behind `last`.
+/// Returns the record with which the first member of `term` joins after `last`.
 pub(crate) fn joined(last: Stamp, term: u64) -> Record {
     let member = Member {
         station: StationId(1),
@@ -297,7 +299,7 @@ pub(crate) fn joined(last: Stamp, term: u64) -> Record {
     Record { stamp: last, body }
 }
 
-/// The commit that follows `last`: some bytes of two pages.
+/// Returns the commit after `last`, which writes to two pages.
 pub(crate) fn commit(last: Stamp) -> Record {
     let mut builder = WriteSetBuilder::new();
     let number = last.number.next();
@@ -314,11 +316,12 @@ pub(crate) fn commit(last: Stamp) -> Record {
     Record { stamp, body }
 }
 
-/// A directory with a log of two segments and two terms; `which` says whether it ended in order.
+/// Returns a directory whose WAL has two segments and two terms. It was shut down cleanly if
+/// `which` is 1.
 fn original(which: u8) -> &'static Directory {
     static ORIGINALS: [OnceLock<Directory>; 2] = [OnceLock::new(), OnceLock::new()];
     ORIGINALS[usize::from(which)]
-        .get_or_init(|| build_directory(which == 1).expect("the disk is sound"))
+        .get_or_init(|| build_directory(which == 1).expect("the disk has no faults"))
 }
 
 fn build_directory(clean: bool) -> Result<Directory, AppendError> {
@@ -328,7 +331,7 @@ fn build_directory(clean: bool) -> Result<Directory, AppendError> {
         let mut store = Store::create_or_open(machine.disk(), options(Durability::Memory, 1))
             .expect("a new directory can be opened");
         let replayed = store.replay(|_| Ok::<_, Infallible>(()));
-        replayed.expect("nothing is wrong with the log");
+        replayed.expect("the WAL is intact");
         store.append(&Record::term_start(store.next_term(), store.last()))?;
         store.append(&joined(store.last(), term))?;
         for number in 0..12 {
@@ -352,7 +355,7 @@ fn build_directory(clean: bool) -> Result<Directory, AppendError> {
         machine.kill();
     }
     let read = read(&machine, options(Durability::Memory, 1));
-    records.extend(read.expect("nothing is wrong with the log"));
+    records.extend(read.expect("the WAL is intact"));
     Ok(Directory {
         files: files(&machine),
         records,

@@ -1,5 +1,7 @@
-//! Write sets: the rules are checked once more, written independently of the parser, and what the
-//! parser accepts must mean the same in every form in which the protocol uses it.
+//! Fuzzes the write set parser.
+//!
+//! The format's invariants are rechecked independently of the parser, and an accepted write set
+//! must describe the same changes in every form in which the protocol uses it.
 
 use std::collections::BTreeMap;
 
@@ -8,7 +10,7 @@ use plurix_wire::{
     CACHE_LINE_BYTES, CacheLineMask, PAGE_BYTES, PageNumber, Sections, WriteSet, WriteSetBuilder,
 };
 
-/// Pages and, of each, offset and value of every byte changed.
+/// The offset and new value of every changed byte, by page.
 type Changes = BTreeMap<PageNumber, BTreeMap<usize, u8>>;
 
 pub(crate) fn check(bytes: &[u8]) {
@@ -20,7 +22,7 @@ pub(crate) fn check(bytes: &[u8]) {
         .sections()
         .flat_map(|section| section.encoded().to_vec())
         .collect();
-    assert_eq!(joined, bytes, "the sections are all of the bytes");
+    assert_eq!(joined, bytes, "the sections do not cover the whole input");
     assert_eq!(Sections::new_unchecked(bytes).count(), changes.len());
     assert_eq!(set.is_empty(), changes.is_empty());
 
@@ -33,7 +35,11 @@ pub(crate) fn check(bytes: &[u8]) {
     let built = builder.finish();
     assert!(built.as_bytes().len() <= bytes.len());
     let parsed = WriteSet::parse(built.as_bytes().clone());
-    assert_eq!(parsed, Ok(built.clone()), "what is built can be parsed");
+    assert_eq!(
+        parsed,
+        Ok(built.clone()),
+        "a built write set does not round-trip"
+    );
     assert_eq!(self::changes(&built), changes);
 
     for odd in [0, 1] {
@@ -48,40 +54,43 @@ pub(crate) fn check(bytes: &[u8]) {
     }
     if let Some(shorter) = bytes.len().checked_sub(1) {
         let truncated = WriteSet::parse(Bytes::copy_from_slice(&bytes[..shorter]));
-        assert!(truncated.is_err(), "the last byte belongs to a section");
+        assert!(truncated.is_err(), "a truncated write set was accepted");
     }
 }
 
-/// What `set` changes, by the rules that the format states.
+/// Returns the changes in `set`, and asserts the format's invariants.
 fn changes(set: &WriteSet) -> Changes {
     let mut changes = Changes::new();
     for section in set.sections() {
         let previous = changes.last_key_value().map(|(page, _)| *page);
         assert!(
             previous.is_none_or(|previous| previous < section.page()),
-            "pages ascend"
+            "pages are not in ascending order"
         );
         let page = changes.entry(section.page()).or_default();
         let (mut end, mut lines, mut payload) = (0, 0, Vec::new());
         for extent in section.extents() {
             let at = usize::from(extent.offset);
-            assert!(at >= end && !extent.bytes.is_empty(), "runs ascend");
+            assert!(
+                at >= end && !extent.bytes.is_empty(),
+                "empty or unordered extent"
+            );
             end = at + extent.bytes.len();
-            assert!(end <= PAGE_BYTES, "a run stays in its page");
+            assert!(end <= PAGE_BYTES, "an extent exceeds its page");
             for (offset, byte) in (at..).zip(extent.bytes) {
                 page.insert(offset, *byte);
                 lines |= 1 << (offset / CACHE_LINE_BYTES);
             }
             payload.extend_from_slice(extent.bytes);
         }
-        assert!(!page.is_empty(), "a section changes something");
+        assert!(!page.is_empty(), "empty section");
         assert_eq!(section.cache_lines(), CacheLineMask(lines));
         assert_eq!(section.payload(), payload);
     }
     changes
 }
 
-/// A write set with neighbouring and distant runs in several pages.
+/// Returns a write set with nearby and distant extents in several pages.
 pub(crate) fn sample() -> WriteSet {
     let mut builder = WriteSetBuilder::new();
     builder.push(PageNumber(3), 0, b"abcd");

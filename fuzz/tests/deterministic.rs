@@ -1,5 +1,5 @@
-//! Every target without libFuzzer: what once failed, the committed seeds, and inputs that are
-//! random but always the same.
+//! Runs every fuzz target without libFuzzer, on the regression inputs, the committed seeds, and
+//! deterministic pseudo-random inputs.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,12 +8,12 @@ use plurix_fuzz::mutate::{self, SplitMix64};
 use plurix_fuzz::{TARGETS, Target};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// Inputs for each target.
+/// Number of generated inputs per target.
 const INPUTS: u64 = 2_000;
-/// No input of a few kilobytes may make anybody ask for so much memory.
+/// Memory limit of the test. No input of a few kilobytes may cause allocations of this size.
 const MEMORY_BYTES_MAX: u64 = 1 << 30;
 
-/// Makes an allocation out of all proportion fail, which ends the test.
+/// Limits the data segment, so that an excessive allocation aborts the test.
 fn limit_memory() {
     let limit = Rlimit {
         current: Some(MEMORY_BYTES_MAX),
@@ -22,7 +22,7 @@ fn limit_memory() {
     setrlimit(Resource::Data, limit).expect("a limit can be lowered");
 }
 
-/// The files of `kind` for `target`, by name.
+/// Returns the files in the directory `kind` for `target`, sorted by name.
 fn files(kind: &str, target: &Target) -> Vec<(PathBuf, Vec<u8>)> {
     let directory = Path::new(env!("CARGO_MANIFEST_DIR"))
         .join(kind)
@@ -32,7 +32,7 @@ fn files(kind: &str, target: &Target) -> Vec<(PathBuf, Vec<u8>)> {
     };
     let mut files: Vec<_> = entries
         .map(|entry| entry.expect("the directory can be listed").path())
-        .map(|path| (path.clone(), fs::read(path).expect("a file of bytes")))
+        .map(|path| (path.clone(), fs::read(path).expect("the file is readable")))
         .collect();
     files.sort();
     files
@@ -84,7 +84,7 @@ fn corpus_mutations_pass() {
     }
 }
 
-/// Says of an input, if it panics, how to keep it.
+/// If dropped during a panic, saves the failing input and prints how to add it as a regression.
 struct FailureReporter<'a>(&'a Target, u64, &'a [u8]);
 
 impl Drop for FailureReporter<'_> {
@@ -94,7 +94,8 @@ impl Drop for FailureReporter<'_> {
             let path = std::env::temp_dir().join(format!("plurix-{}-{number}", target.name));
             let saved = fs::write(&path, input);
             eprintln!(
-                "input {number} of {} fails; it is in {} ({saved:?}): move it to fuzz/regressions/{}",
+                "input {number} of {} failed; saved to {} ({saved:?}); move it to \
+                 fuzz/regressions/{}",
                 target.name,
                 path.display(),
                 target.name

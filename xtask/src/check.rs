@@ -1,5 +1,5 @@
-//! What a developer runs after each change: format, lints, the tests of the crates that changed, and some
-//! seeds of the simulator if it runs any of them.
+//! `cargo xtask check`: the quick check after an edit. Runs formatting, lints and the tests of the
+//! changed crates, plus a few simulator seeds if the simulator uses a changed crate.
 
 use std::path::Path;
 
@@ -10,7 +10,7 @@ use crate::shell::{command, run_checked};
 use crate::verify::{Step, verify};
 use crate::{metadata, runners};
 
-/// Of these the simulator is made.
+/// Crates that the simulator is built from.
 const SIMULATOR_CRATES: [&str; 7] = [
     "plurix",
     "plurix-memory",
@@ -21,15 +21,15 @@ const SIMULATOR_CRATES: [&str; 7] = [
     "plurix-wire",
 ];
 
-/// Checks what differs from the branch that this one follows, or from the last commit if it follows none.
+/// Checks the changes relative to the upstream branch, or to `HEAD` if there is no upstream.
 ///
 /// # Errors
-/// Names the step that failed.
+/// Returns an error that names the failed step.
 pub(crate) fn check(root: &Path) -> Result<()> {
     let packages = changed_packages(&changed_files(root)?, &metadata(root)?);
     verify(root, &[Step::Format, Step::Tidy, Step::Lints])?;
     if packages.is_empty() {
-        println!("no crate has changed, so there is nothing to test");
+        println!("no crate changed; skipping tests");
         return Ok(());
     }
     println!("── tests of {}", packages.join(", "));
@@ -50,7 +50,7 @@ pub(crate) fn check(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Paths relative to the root, of files that git does not track yet, too.
+/// Returns the changed and untracked files, relative to the repository root.
 fn changed_files(root: &Path) -> Result<Vec<String>> {
     let git = |arguments: &[&str]| -> Result<Option<String>> {
         let output = command("git", root)
@@ -63,14 +63,14 @@ fn changed_files(root: &Path) -> Result<Vec<String>> {
     let base = git(&["merge-base", "HEAD", "@{upstream}"])?;
     let base = base.unwrap_or_else(|| "HEAD".to_owned());
     let Some(tracked) = git(&["diff", "--name-only", &base])? else {
-        bail!("git cannot tell what differs from {base}; is this a clone of the repository?");
+        bail!("git diff against {base} failed; is this a git clone?");
     };
     let untracked = git(&["ls-files", "--others", "--exclude-standard"])?.unwrap_or_default();
     let paths = tracked.lines().chain(untracked.lines());
     Ok(paths.map(str::to_owned).collect())
 }
 
-/// The names of the packages that `files` belong to.
+/// Returns the names of the packages that contain `files`.
 fn changed_packages(files: &[String], metadata: &Metadata) -> Vec<String> {
     let root = &metadata.workspace_root;
     let is_changed = |package: &&cargo_metadata::Package| {

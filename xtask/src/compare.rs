@@ -1,5 +1,6 @@
-//! Every program for teams under every consistency model, undisturbed and with a station killed in the middle: all must
-//! find the same. Prints a table, as docs/measurements has it.
+//! Runs every team application under every consistency model, both failure-free and with a station
+//! killed mid-run, and checks that all results are equal. Prints the table used in
+//! docs/measurements.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -10,20 +11,20 @@ use serde_json::Value;
 use crate::metadata;
 use crate::shell::{command, run_checked};
 
-/// How to compare.
+/// Options of `cargo xtask compare`.
 #[derive(Debug, Clone, clap::Args)]
 pub(crate) struct Options {
-    /// Small sizes and one round: to see that all find the same, not how fast.
+    /// Use small inputs and one repetition, to check correctness only.
     #[arg(long)]
     short: bool,
-    /// Rounds, of which the median counts.
+    /// Number of repetitions; the median is reported.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..))]
     rounds: u16,
-    /// Only these programs.
+    /// Applications to run (default: all).
     programs: Vec<String>,
 }
 
-/// With what else belongs to them.
+/// Values for `--model`, with additional flags.
 const MODELS: [&str; 5] = [
     "weak",
     "weak --logging",
@@ -32,7 +33,7 @@ const MODELS: [&str; 5] = [
     "transactional",
 ];
 
-/// Programs, with their sizes for a comparison and for a short one.
+/// Each application with its full-size arguments and its arguments for `--short`.
 const PROGRAMS: [[&str; 3]; 11] = [
     [
         "jacobi",
@@ -59,20 +60,19 @@ const PROGRAMS: [[&str; 3]; 11] = [
     ],
 ];
 
-/// What one run has come to.
+/// The measurements of one run.
 struct Run {
     time: Duration,
-    /// The checksum.
     checksum: String,
     bytes: u64,
-    /// How often the team went back to a recovery line,
+    /// Number of times that the team rolled back to a checkpoint.
     rollbacks: u64,
-    /// and how often a phase or step ran again.
+    /// Number of retried phases and atomic sections.
     restarts: u64,
     failures: usize,
 }
 
-/// Runs them, and fails if one finds something else.
+/// Runs the comparison, and returns an error if any results differ.
 pub(crate) fn compare(root: &Path, options: &Options) -> Result<()> {
     let mut build = command("cargo", root);
     build.args(["build", "--quiet", "--workspace", "--bin", "plurix"]);
@@ -87,7 +87,7 @@ pub(crate) fn compare(root: &Path, options: &Options) -> Result<()> {
 
 fn print_table(options: &Options, plurix: &Path, directory: &Path) -> Result<()> {
     println!(
-        "| program | model | s | MiB sent | run again | with a death, s | MiB sent | went back | run again |"
+        "| program | model | s | MiB sent | retries | with a kill, s | MiB sent | rollbacks | retries |"
     );
     println!("|---|---|---|---|---|---|---|---|---|");
     let is_chosen = |name: &str| {
@@ -118,13 +118,13 @@ fn print_table(options: &Options, plurix: &Path, directory: &Path) -> Result<()>
                 let expected = first_checksum.get_or_insert_with(|| run.checksum.clone());
                 ensure!(
                     run.checksum == *expected,
-                    "{program} has found {} under {model}, and {expected} before",
+                    "{program}: checksum {} under {model} differs from the earlier {expected}",
                     run.checksum
                 );
             }
             let (failure_free, killed) = (median(failure_free), median(killed));
             let time_with_kill = match killed.failures {
-                0 => "over before".to_owned(),
+                0 => "finished before the kill".to_owned(),
                 _ => format!("{:.2}", killed.time.as_secs_f64()),
             };
             println!(
@@ -138,7 +138,7 @@ fn print_table(options: &Options, plurix: &Path, directory: &Path) -> Result<()>
             );
         }
     }
-    println!("\nall have found the same");
+    println!("\nall results are equal");
     Ok(())
 }
 
@@ -164,7 +164,7 @@ fn run(plurix: &Path, command_line: &str) -> Result<Run> {
     let fact = |name: &str| run["facts"][name].as_u64().unwrap_or(0);
     let checksums = ["checksum", "sha256"].map(|name| run["facts"][name].as_str());
     Ok(Run {
-        time: Duration::from_secs_f64(run["work_s"].as_f64().context("no time")?),
+        time: Duration::from_secs_f64(run["work_s"].as_f64().context("work_s is missing")?),
         checksum: checksums.into_iter().flatten().collect(),
         bytes: fact("bytes"),
         rollbacks: fact("team restarts"),
@@ -173,7 +173,7 @@ fn run(plurix: &Path, command_line: &str) -> Result<Run> {
     })
 }
 
-/// The one whose time is in the middle.
+/// Returns the run with the median time.
 fn median(mut runs: Vec<Run>) -> Run {
     runs.sort_by_key(|run| run.time);
     runs.swap_remove(runs.len() / 2)

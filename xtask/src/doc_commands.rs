@@ -1,5 +1,4 @@
-//! Runs the commands that the documents show in blocks tagged `sh run`, so that what a reader
-//! types first is known to work.
+//! Tests the documentation by running the commands in code blocks tagged `sh run`.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -11,10 +10,10 @@ use crate::markdown;
 use crate::repository::Repository;
 use crate::shell;
 
-/// How long one command may take. All tests take more than ten minutes on a slow machine.
+/// Timeout per command. The full test suite takes over ten minutes on a slow machine.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// What became of a command.
+/// The result of running a command.
 #[derive(Debug, PartialEq, Eq)]
 enum Outcome {
     Succeeded,
@@ -22,11 +21,11 @@ enum Outcome {
     TimedOut,
 }
 
-/// Runs every marked command of README.md and docs/, at the root, and reports on each.
+/// Runs every tagged command of README.md and docs/ in the repository root, and prints a summary.
 pub(crate) fn run_all(root: &Path, repository: &Repository) -> Result<()> {
     let readme = repository.text("README.md").unwrap_or_default();
     if markdown::commands(readme).is_empty() {
-        bail!("README.md marks no command to run; tag the block of its first commands `sh run`");
+        bail!("README.md has no runnable commands; tag its quick-start code block with `sh run`");
     }
     let mut report = Vec::new();
     for (path, text) in documents(repository) {
@@ -60,17 +59,16 @@ pub(crate) fn run_all(root: &Path, repository: &Repository) -> Result<()> {
     Ok(())
 }
 
-/// README.md and then the documents of docs/.
+/// Returns README.md followed by the Markdown files in docs/.
 fn documents(repository: &Repository) -> impl Iterator<Item = (&str, &str)> {
     repository
         .files_under("README.md", "")
         .chain(repository.files_under("docs/", ".md"))
 }
 
-/// Runs one command by bash, without standard input, and ends all it started when `timeout` is
-/// over.
+/// Runs a command with bash and no standard input. Kills it and its children after `timeout`.
 fn run(root: &Path, command: &str, timeout: Duration) -> Result<Outcome> {
-    // coreutils' timeout runs the command in a process group of its own and ends the whole group.
+    // coreutils' `timeout` runs the command in a new process group and kills the whole group.
     let status = shell::command("timeout", root)
         .args(["--kill-after=10", &timeout.as_secs().to_string()])
         .args(["bash", "-euo", "pipefail", "-c", command])

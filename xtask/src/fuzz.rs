@@ -1,6 +1,6 @@
-//! Runs the fuzz targets under libFuzzer, with the stable compiler: it has LLVM's pass that counts
-//! coverage, and an assertion that fails needs no sanitizer to be seen. All that is asked for beside
-//! Rust is a compiler for C++, in which libFuzzer is written.
+//! Runs the fuzz targets under libFuzzer with the stable toolchain. Stable rustc has LLVM's
+//! coverage instrumentation, and assertion failures need no sanitizer. The only other requirement
+//! is a C++ compiler to build libFuzzer.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -12,32 +12,35 @@ use clap::Args;
 use crate::metadata;
 use crate::shell::{command, run_checked};
 
-/// Instruments the crates of this project, and no others.
+/// A rustc wrapper that adds coverage instrumentation to workspace crates only.
 const WRAPPER: &str = "fuzz/instrument";
-/// An input that takes more memory or time has found something.
+/// libFuzzer flags. An input that exceeds the memory or time limit counts as a failure.
 const LIMITS: [&str; 3] = ["-rss_limit_mb=1024", "-timeout=10", "-print_final_stats=1"];
 
-/// What to fuzz, and for how long.
+/// Options of `cargo xtask fuzz`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// One of the names in fuzz/corpus; all of them if none is given.
+    /// Target to fuzz, named as in fuzz/corpus (default: all).
     #[arg(long)]
     target: Option<String>,
-    /// How long each target is run.
+    /// Fuzzing time per target, in seconds.
     #[arg(long, default_value_t = 60)]
     seconds: u32,
-    /// Do nothing, and say so, where libFuzzer cannot be built.
+    /// Skip with a message if no C++ compiler is available to build libFuzzer.
     #[arg(long)]
     if_possible: bool,
 }
 
-/// Builds the targets, and runs them one after the other until one fails.
+/// Builds the targets and runs them in sequence, stopping at the first failure.
 pub(crate) fn fuzz(root: &Path, options: &Options) -> Result<()> {
     let all = targets(root)?;
     let chosen = match &options.target {
         None => all,
         Some(name) if all.contains(name) => vec![name.clone()],
-        Some(name) => bail!("there is no target '{name}'; there are {}", all.join(", ")),
+        Some(name) => bail!(
+            "unknown fuzz target '{name}'; available targets: {}",
+            all.join(", ")
+        ),
     };
     if options.if_possible && !has_cpp_compiler() {
         plurix_skip::skip("c++", "libFuzzer cannot be built without a C++ compiler");
@@ -52,11 +55,11 @@ pub(crate) fn fuzz(root: &Path, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// The names of the targets: each has inputs to begin with.
+/// Returns the target names, which are the directories of the seed corpus.
 fn targets(root: &Path) -> Result<Vec<String>> {
     let directory = root.join("fuzz/corpus");
-    let entries = fs::read_dir(&directory)
-        .with_context(|| format!("{} cannot be listed", directory.display()))?;
+    let entries =
+        fs::read_dir(&directory).with_context(|| format!("cannot list {}", directory.display()))?;
     let mut names = Vec::new();
     for entry in entries {
         let path = entry?.path();
@@ -89,13 +92,13 @@ fn build(root: &Path) -> Result<()> {
     run_checked(&mut build, error_message)
 }
 
-/// What is found is kept: new inputs below target/, an input that fails as a regression.
+/// Fuzzes one target. Saves new inputs in target/fuzz and a failing input in fuzz/regressions.
 fn run(root: &Path, bin_dir: &Path, name: &str, seconds: u32) -> Result<()> {
     let corpus = root.join("target/fuzz").join(name);
     let regressions = root.join("fuzz/regressions").join(name);
     for directory in [&corpus, &regressions] {
         fs::create_dir_all(directory)
-            .with_context(|| format!("{} cannot be made", directory.display()))?;
+            .with_context(|| format!("cannot create {}", directory.display()))?;
     }
     let mut target = command(bin_dir.join("fuzz"), root);
     target
@@ -107,12 +110,12 @@ fn run(root: &Path, bin_dir: &Path, name: &str, seconds: u32) -> Result<()> {
         .arg(root.join("fuzz/corpus").join(name))
         .arg(&regressions);
     let error_message = format!(
-        "{name} failed; the input is in {}: give it a name that says what is wrong, and describe it in \
+        "{name} failed; the input is in {}: rename it after the bug and describe it in \
          fuzz/README.md",
         regressions.display()
     );
     let result = run_checked(&mut target, &error_message);
-    // Left empty, the directory would say that something was found.
+    // Remove the directory if it is empty, so that it does not suggest a finding.
     let _ = fs::remove_dir(&regressions);
     result
 }

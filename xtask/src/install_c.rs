@@ -1,12 +1,14 @@
-//! Installs what C programs need: headers, macros, the library for programs of Plurix and for others, and what tells
-//! compilers where they are.
+//! Installs the C SDK: header, m4 macros, the static library for Plurix programs, the shared client
+//! library, and pkg-config and CMake files.
 //!
-//! The library for programs is one object that has everything: its own calls of `malloc`, `fprintf` and relatives are
-//! those of the C library, the program's calls are its, and of all its names only those of the interface can be seen.
+//! The core of the static library is a single relocatable object. Its own calls to `malloc`,
+//! `fprintf` and similar functions go to libc, the program's calls go to its wrappers, and it
+//! exports only the API and those wrappers.
 //!
 //! ```text
 //!   cargo ──► libplurix_capi.a ─┐
-//!   cc ─────► files.o, calls.o ─┴─ ld -r ──► objcopy: names ──► plurix.o ──► libplurix.a, with objects that refuse
+//!   cc ─────► files.o ──────────┴─ ld -r ──► objcopy ──► plurix.o ─┬─ ar ──► libplurix.a
+//!   cc ─────► separate objects ────────────────────────────────────┘
 //! ```
 
 use std::fs;
@@ -17,20 +19,21 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::shell::{command, run_checked};
 
-/// What is taken from the library only if a program uses it; and what lies among its variables.
+/// C files that stay separate archive members, either because they are linked only on demand, or
+/// because their data must be placed among the program's variables.
 const SEPARATE_OBJECTS: [&str; 5] = ["mark", "threads", "processes", "signals", "reading"];
-/// What is part of the one object.
+/// C files that are merged into `plurix.o`.
 const MERGED_OBJECTS: [&str; 1] = ["files"];
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Where `include`, `lib` and `share` are, or shall be.
+    /// Installation prefix that contains `include`, `lib` and `share`.
     #[arg(long, value_name = "DIR", default_value = "/usr/local")]
     prefix: PathBuf,
-    /// How the library is built: `release`, or `dev`, which checks its own assertions.
+    /// Cargo profile: `release`, or `dev` for debug assertions.
     #[arg(long, default_value = "release")]
     profile: String,
-    /// Build the library as a part of the whole workspace, which reuses what the tests have built.
+    /// Build the whole workspace, to reuse the artifacts of the test build.
     #[arg(long, hide = true)]
     with_workspace: bool,
     #[arg(skip)]
@@ -38,7 +41,7 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// A library that checks its own assertions, in `prefix`.
+    /// Returns options that install a build with debug assertions in `prefix`.
     pub(crate) fn with_assertions(prefix: &Path) -> Self {
         Self {
             prefix: prefix.to_owned(),
@@ -48,7 +51,7 @@ impl Options {
         }
     }
 
-    /// A fast one, and the command beside it.
+    /// Returns options that install a release build in `prefix` and also build the `plurix` binary.
     pub(crate) fn optimized(prefix: &Path) -> Self {
         Self {
             profile: "release".to_owned(),
@@ -57,7 +60,7 @@ impl Options {
     }
 }
 
-/// Where cargo builds.
+/// Returns cargo's target directory.
 pub(crate) fn target_dir(root: &Path) -> PathBuf {
     match std::env::var_os("CARGO_TARGET_DIR") {
         Some(target) => root.join(target),
@@ -65,7 +68,7 @@ pub(crate) fn target_dir(root: &Path) -> PathBuf {
     }
 }
 
-/// What a compiler is told of the library in `prefix`, as `plurix.pc` has it.
+/// Returns the compiler flags for the library in `prefix`, the same as in `plurix.pc`.
 pub(crate) fn flags(prefix: &Path) -> Vec<String> {
     let lib = prefix.join("lib");
     let lib = lib.display();
@@ -74,7 +77,7 @@ pub(crate) fn flags(prefix: &Path) -> Vec<String> {
         "-fno-pie".to_owned(),
         "-fdata-sections".to_owned(),
         "-no-pie".to_owned(),
-        // What a C++ program makes by `new` is the program's, too.
+        // Link statically, so that C++ `new` also uses the wrapped `malloc`.
         "-static-libstdc++".to_owned(),
         format!("-Wl,@{lib}/plurix.options"),
         format!("-Wl,-T,{lib}/plurix.ld"),
@@ -85,7 +88,7 @@ pub(crate) fn flags(prefix: &Path) -> Vec<String> {
     ]
 }
 
-/// Compiles one of the library's own files in C, into `work`.
+/// Compiles one of the library's C files into the directory `work`.
 fn compile(source: &Path, work: &Path, name: &str) -> Result<PathBuf> {
     let object = work.join(name).with_extension("o");
     let options = [
@@ -115,7 +118,7 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
     if options.with_workspace {
         build.args(["--workspace", "--lib"]);
     } else {
-        // Without the page server.
+        // Building only this package leaves out the page server.
         build.args(["--package", "plurix-capi"]);
     }
     if options.builds_cli {
@@ -148,10 +151,10 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
         &share,
     ] {
         let created = fs::create_dir_all(directory);
-        created.with_context(|| format!("cannot make {}", directory.display()))?;
+        created.with_context(|| format!("cannot create {}", directory.display()))?;
     }
     let library = lib.join("libplurix.a");
-    // An archive that is there would keep objects that are gone.
+    // `ar` would keep stale members of an existing archive.
     let _ = fs::remove_file(&library);
     run(Command::new("ar")
         .arg("rcs")
@@ -194,13 +197,13 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// Which names of the C library programs have from us.
+/// The libc symbols that the library replaces in programs.
 struct Symbols {
-    /// Ours are called `__wrap_NAME`, and call the C library's own.
+    /// Symbols with a `__wrap_NAME` wrapper in `plurix.o`, which can call the libc function.
     wrapped: Vec<String>,
-    /// The same, in objects that are taken only if they are needed.
+    /// Symbols whose wrappers are in separate objects that are linked on demand.
     separate: Vec<String>,
-    /// What names in our own object are to be called, as others have their names.
+    /// Lines of `OLD NEW`: symbols to rename in `plurix.o` because their names are taken elsewhere.
     renamed: String,
 }
 
@@ -217,19 +220,20 @@ impl Symbols {
         })
     }
 
-    /// What the linker of a program is told.
+    /// Returns the `--wrap` options for linking a program.
     fn linker_options(&self) -> String {
         let all = self.wrapped.iter().chain(&self.separate);
         all.map(|name| format!("--wrap={name}\n")).collect()
     }
 
-    /// Functions that are called as the C library's, and the names by which objects apart call them.
+    /// Returns the library's functions that have libc names, each with the `plurix_` alias through
+    /// which the separate objects call it.
     fn aliases(&self) -> impl Iterator<Item = (&str, &str)> {
         let pairs = self.renamed.lines().filter_map(|line| line.split_once(' '));
         pairs.filter(|(_, name)| name.starts_with("plurix_"))
     }
 
-    /// What becomes of names in our own object.
+    /// Returns the `objcopy --redefine-syms` table for `plurix.o`.
     fn rename_table(&self) -> String {
         let wrapped = self
             .wrapped
@@ -241,7 +245,7 @@ impl Symbols {
     }
 }
 
-/// Makes one object of all that programs have of us.
+/// Merges the Rust archive and the given C objects into `plurix.o`.
 fn merge_objects(
     work: &Path,
     archive: &Path,
@@ -274,7 +278,7 @@ fn merge_objects(
     fs::write(&globals, all.join("\n"))?;
     let object = work.join("plurix.o");
     run(Command::new("objcopy")
-        // The standard library has a second copy of itself there, for a compiler.
+        // Remove the LLVM bitcode that the Rust standard library embeds.
         .args([
             "--strip-debug",
             "--remove-section=.llvmbc",
@@ -288,7 +292,7 @@ fn merge_objects(
     Ok(object)
 }
 
-/// The names of the library that programs call.
+/// Returns the `plurix_*` symbols that `archive` defines.
 fn api_symbols(archive: &Path) -> Result<Vec<String>> {
     let listed = Command::new("nm")
         .args([
@@ -307,12 +311,16 @@ fn api_symbols(archive: &Path) -> Result<Vec<String>> {
         .collect();
     names.sort();
     names.dedup();
-    ensure!(!names.is_empty(), "{} has no interface", archive.display());
+    ensure!(
+        !names.is_empty(),
+        "{} defines no plurix_* symbols",
+        archive.display()
+    );
     Ok(names)
 }
 
-/// What the linker is told of the names in the shared library, which is for programs that join a cluster: those of its
-/// own, and no others.
+/// Returns linker options that make the shared client library export only the symbols in
+/// `client.txt`.
 fn client_linker_options(source: &Path, work: &Path) -> Result<Vec<String>> {
     let names = fs::read_to_string(source.join("client.txt"))?;
     let names: Vec<&str> = names.lines().collect();

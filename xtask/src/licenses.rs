@@ -1,13 +1,14 @@
-//! What Plurix is built from: free licences that suit its own, the public registry alone, and no C
-//! library that a user would have to install first. It does the part of cargo-deny's work that
-//! needs no network and none of the minutes that building cargo-deny takes; advisories, whose
-//! database lives on the network, are not checked.
+//! Dependency audit: every crate must have a compatible license, come from crates.io, and need no
+//! preinstalled C library.
+//!
+//! This is the subset of cargo-deny that works offline, and it avoids cargo-deny's build time.
+//! Security advisories are not checked, because their database requires network access.
 
 use cargo_metadata::{Metadata, Package};
 
 use crate::violation::Violation;
 
-/// SPDX identifiers that go with MIT OR Apache-2.0.
+/// SPDX identifiers that are compatible with MIT OR Apache-2.0.
 const ALLOWED_LICENSES: [&str; 9] = [
     "0BSD",
     "Apache-2.0",
@@ -20,8 +21,8 @@ const ALLOWED_LICENSES: [&str; 9] = [
     "Zlib",
 ];
 
-/// Crates whose `links` key asks for nothing that a machine with a C compiler lacks: it makes them
-/// unique in a build, or they bring the library's source with them (`zstd-sys`, `ring`).
+/// Crates whose `links` key requires no system library. They use the key only to be unique in a
+/// build, or they vendor the C source (`zstd-sys`, `ring`).
 const ALLOWED_LINKS: [&str; 5] = [
     "prettyplease",
     "rayon-core",
@@ -30,7 +31,7 @@ const ALLOWED_LINKS: [&str; 5] = [
     "zstd-sys",
 ];
 
-/// Crates refused, with the reason.
+/// Banned crates, each with the reason.
 const BANNED: [(&str, &str); 5] = [
     ("bincode", "no longer maintained; use postcard"),
     (
@@ -93,15 +94,15 @@ fn check_package(package: &Package) -> Vec<Violation> {
 
 fn check_license(declared: Option<&str>) -> Result<(), String> {
     let Some(declared) = declared else {
-        return Err("states no licence".to_owned());
+        return Err("declares no license".to_owned());
     };
     let expression = spdx::Expression::parse_mode(declared, spdx::ParseMode::LAX)
-        .map_err(|error| format!("states a licence that does not parse: {}", error.reason))?;
+        .map_err(|error| format!("has an invalid license expression: {}", error.reason))?;
     if expression.evaluate(|required| ALLOWED_LICENSES.contains(&required.to_string().as_str())) {
         return Ok(());
     }
     Err(format!(
-        "is under {declared}, which is not on the list in {}",
+        "is licensed under {declared}, which is not on the allowlist in {}",
         file!()
     ))
 }

@@ -1,5 +1,5 @@
-//! Runs the models of what threads and processes share, under `loom`. They are compiled with another
-//! `cfg`, and so in a target directory of their own, lest every other build start anew.
+//! Runs the loom models. They need `--cfg loom`, so they use a separate target directory to avoid
+//! invalidating the normal build.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -11,17 +11,17 @@ use anyhow::{Context as _, Result, bail, ensure};
 use crate::metadata;
 use crate::shell::command;
 
-/// The crates that have models, all of them in modules named `models`.
+/// Crates that have loom models, which are all in modules named `models`.
 const PACKAGES: [&str; 2] = ["plurix-memory", "plurix"];
 
-/// Runs all models and prints in how many interleavings each holds.
+/// Runs all models and prints the number of interleavings explored.
 pub(crate) fn run(root: &Path) -> Result<()> {
     let target = metadata(root)?.target_directory.join("loom");
     let rustflags = std::env::var("RUSTFLAGS").unwrap_or_default();
     let mut command = command("cargo", root);
     command.args(["test", "--quiet", "--lib"]);
     command.args(PACKAGES.iter().flat_map(|name| ["--package", name]));
-    // Each uses one processor, and says in one line what came of it.
+    // Each model uses one CPU and prints a one-line result.
     command.args(["--", "models::"]);
     command
         .env("RUSTFLAGS", format!("{rustflags} --cfg loom"))
@@ -29,7 +29,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         .stdout(Stdio::piped());
     let started = Instant::now();
     let mut child = command.spawn().context("cargo could not be started")?;
-    let output = child.stdout.take().context("it was piped")?;
+    let output = child.stdout.take().context("stdout is not piped")?;
     let (mut models, mut interleavings) = (0, 0);
     for line in BufReader::new(output).lines() {
         let line = line?;
@@ -41,7 +41,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     }
     let status = child.wait()?;
     if !status.success() {
-        bail!("a model does not hold, or is not refuted although it is wrong ({status})");
+        bail!("a loom model failed, or a deliberately broken model passed ({status})");
     }
     ensure!(models > 0, "no model was run");
     let seconds = started.elapsed().as_secs_f64();
@@ -49,7 +49,7 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     Ok(())
 }
 
-/// How many interleavings a line of a model's output tells of.
+/// Parses the number of interleavings from a model's result line.
 fn parse_interleavings(line: &str) -> Option<u64> {
     let (_, count) = line.split_once(": holds in ")?;
     count.strip_suffix(" interleavings")?.parse().ok()

@@ -1,5 +1,5 @@
-//! The project's own checks and shortcuts, as `cargo xtask`. What CI demands is written here, in
-//! Rust and with unit tests, so that a developer sees the same verdict before pushing.
+//! Development tasks, run as `cargo xtask`. The CI checks are implemented here, with unit tests, so
+//! that developers can run the same checks before pushing.
 
 mod c_programs;
 mod check;
@@ -28,10 +28,7 @@ use crate::repository::Repository;
 use crate::violation::Violation;
 
 #[derive(Parser)]
-#[command(
-    name = "cargo xtask",
-    about = "The checks that CI runs, and shortcuts for developers."
-)]
+#[command(name = "cargo xtask", about = "CI checks and development tasks.")]
 struct Arguments {
     #[command(subcommand)]
     task: Task,
@@ -39,56 +36,60 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Task {
-    /// Check what you have just changed: format, lints, tests of the changed crates, 50 simulated runs.
+    /// Check local changes: formatting, lints, tests of the changed crates, and 50 simulator seeds.
     Check,
-    /// Check what the compiler cannot: the dependency law, purity, house style, links.
+    /// Check repository rules: allowed dependencies, sans-I/O crates, source style, and links.
     Tidy,
-    /// Check the licence and the origin of every crate that is built.
+    /// Check the license and source of every dependency.
     Licences,
-    /// Run every command that README.md and docs/ mark with "sh run".
+    /// Run the commands in the "sh run" code blocks of README.md and docs/.
     Commands,
-    /// Run the checks of CI, or those named; changes nothing.
+    /// Run the CI checks without modifying any files.
     Verify {
-        /// The checks to run; all of them if none is named.
+        /// Checks to run (default: all).
         steps: Vec<verify::Step>,
     },
-    /// Run the models of what threads and processes share, in every interleaving.
+    /// Run the loom models of the concurrent data structures.
     Loom,
-    /// Run the tests of copies of checkpoints against a real object store, which is built first.
+    /// Build a local S3 server and run the backup tests against it.
     S3,
-    /// Run C programs on stations, also with kills, and compare them with the same by threads.
+    /// Run the C test programs on Plurix, with and without kills, and compare with pthreads builds.
     CPrograms(c_programs::Options),
-    /// Install the library for C programs, its header and macros, and what tells compilers of them.
+    /// Install the C library, header, m4 macros, and pkg-config and CMake files.
     InstallC(install_c::Options),
     /// Format the sources and apply clippy's suggestions.
     Fix,
-    /// Fuzz, led by coverage: libFuzzer on every target, or on one, for some seconds each.
+    /// Run coverage-guided fuzzing (libFuzzer) on one or all targets.
     Fuzz(fuzz::Options),
-    /// Run the deterministic simulator; every argument is handed on to it.
+    /// Run the deterministic simulator with the given arguments.
     #[command(disable_help_flag = true)]
     Sim {
-        /// For instance `--seed 7`, which repeats one run exactly.
+        /// Simulator arguments, for example `--seed 7` to reproduce one run.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Check every model of the protocol exhaustively, the large ones too; takes minutes.
+    /// Model-check the protocols exhaustively, including the large models (takes minutes).
     Model {
-        /// Only the models whose test has this in its name.
+        /// Run only the models whose test name contains this string.
         filter: Option<String>,
     },
-    /// Run real processes under real faults; every argument is handed on.
+    /// Run chaos tests, which inject faults into real processes.
     #[command(disable_help_flag = true)]
     Chaos {
-        /// For instance `--seed 7 --minutes 2`, which plans the same faults each time.
+        /// Arguments for plurix-chaos, for example `--seed 7 --minutes 2` for a fixed fault
+        /// schedule.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Run every program for teams under every consistency model, also with a death; all must find the same.
+    /// Check that team applications give the same result under every consistency model, with and
+    /// without a kill.
     Compare(compare::Options),
-    /// Plant bugs in the simulated cluster, one at a time; fails if an oracle misses one.
+    /// Run mutation tests: enable one known bug at a time in the simulator, and fail if it goes
+    /// undetected.
     #[command(disable_help_flag = true)]
     Canaries {
-        /// `--seeds N`, `--only NAME`, `--first` to stop at the first finding of each, `--json`.
+        /// Simulator arguments: `--seeds N`, `--only NAME`, `--first` (stop at the first detection
+        /// of each mutant), `--json`.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
@@ -112,7 +113,7 @@ fn run(task: Task) -> Result<()> {
             "tidy",
             &tidy::check(&Repository::read(&root)?, &metadata(&root)?),
         ),
-        Task::Licences => report("licences", &licenses::check(&metadata(&root)?)),
+        Task::Licences => report("licenses", &licenses::check(&metadata(&root)?)),
         Task::Commands => doc_commands::run_all(&root, &Repository::read(&root)?),
         Task::Verify { steps } => verify::verify(&root, &steps),
         Task::Loom => loom::run(&root),
@@ -129,7 +130,7 @@ fn run(task: Task) -> Result<()> {
     }
 }
 
-/// Prints the violations that a check found; fails if there are any.
+/// Prints the violations, and returns an error if there are any.
 fn report(check: &str, violations: &[Violation]) -> Result<()> {
     for violation in violations {
         println!("{violation}");
@@ -141,16 +142,16 @@ fn report(check: &str, violations: &[Violation]) -> Result<()> {
     Ok(())
 }
 
-/// The root of the repository, whatever the current directory is.
+/// Returns the repository root, regardless of the current directory.
 fn root() -> Result<PathBuf> {
     let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
     Ok(manifest
         .parent()
-        .context("xtask must lie directly in the repository")?
+        .context("xtask must be a direct subdirectory of the repository root")?
         .to_owned())
 }
 
-/// The workspace and its resolved dependencies on the platform that Plurix is for.
+/// Returns the workspace metadata, with dependencies resolved for x86-64 Linux.
 fn metadata(root: &Path) -> Result<cargo_metadata::Metadata> {
     cargo_metadata::MetadataCommand::new()
         .manifest_path(root.join("Cargo.toml"))

@@ -1,4 +1,4 @@
-//! Documents: links that lead somewhere, and the commands that a document promises to work.
+//! Checks the links in Markdown files and extracts their runnable commands.
 
 use std::collections::BTreeMap;
 
@@ -11,13 +11,13 @@ use crate::violation::Violation;
 /// A command in a block tagged `sh run`.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct DocumentedCommand {
-    /// The line, from 1, where the command stands.
+    /// The 1-based line number at which the command starts.
     pub(crate) line: usize,
-    /// The command, continued lines joined.
+    /// The command, with continuation lines joined.
     pub(crate) text: String,
 }
 
-/// Checks that every relative link leads to a file, and its fragment to a heading.
+/// Checks that every relative link points to an existing file, and its fragment to a heading.
 pub(crate) fn check_links(repository: &Repository) -> Vec<Violation> {
     let documents = || repository.files_under("", ".md");
     let headings: BTreeMap<&str, Vec<String>> = documents()
@@ -36,7 +36,7 @@ pub(crate) fn check_links(repository: &Repository) -> Vec<Violation> {
                 resolve(path, file)
             };
             let Some(target) = target.filter(|target| repository.exists(target)) else {
-                let message = format!("the link to {link} leads nowhere");
+                let message = format!("broken link to {link}");
                 violations.push(Violation::new(
                     path,
                     line,
@@ -54,7 +54,7 @@ pub(crate) fn check_links(repository: &Repository) -> Vec<Violation> {
                     path,
                     line,
                     message,
-                    "link to a heading it has",
+                    "link to an existing heading",
                 ));
             }
         }
@@ -62,8 +62,8 @@ pub(crate) fn check_links(repository: &Repository) -> Vec<Violation> {
     violations
 }
 
-/// The commands of the blocks whose info string is `sh run`, in order. A line that starts with `#`
-/// is a comment; one that ends in `\` goes on.
+/// Returns the commands in the code blocks tagged `sh run`. A line that starts with `#` is a
+/// comment, and a trailing `\` continues the command on the next line.
 pub(crate) fn commands(text: &str) -> Vec<DocumentedCommand> {
     let mut commands: Vec<DocumentedCommand> = Vec::new();
     let mut continues = false;
@@ -81,7 +81,7 @@ pub(crate) fn commands(text: &str) -> Vec<DocumentedCommand> {
     commands
 }
 
-/// The lines of code in blocks to be run, with their numbers.
+/// Returns the lines of the `sh run` blocks with their line numbers.
 fn runnable_lines(text: &str) -> Vec<(usize, String)> {
     let mut lines = Vec::new();
     for node in nodes(text) {
@@ -89,7 +89,7 @@ fn runnable_lines(text: &str) -> Vec<(usize, String)> {
         if (block.lang.as_deref(), block.meta.as_deref()) != (Some("sh"), Some("run")) {
             continue;
         }
-        // Behind the line that opens the block.
+        // The code starts on the line after the opening fence.
         let numbered = (line_of(&node) + 1..).zip(block.value.lines());
         lines.extend(numbered.map(|(number, line)| (number, line.trim().to_owned())));
     }
@@ -97,10 +97,10 @@ fn runnable_lines(text: &str) -> Vec<(usize, String)> {
     lines
 }
 
-/// All parts of a document, each before what is in it.
+/// Returns the nodes of the document's syntax tree in pre-order.
 fn nodes(text: &str) -> impl Iterator<Item = Node> {
     let document = markdown::to_mdast(text, &ParseOptions::gfm());
-    let mut stack = vec![document.expect("only MDX has a syntax that can be wrong")];
+    let mut stack = vec![document.expect("only MDX can have syntax errors")];
     std::iter::from_fn(move || {
         let node = stack.pop()?;
         stack.extend(node.children().into_iter().flatten().rev().cloned());
@@ -135,8 +135,8 @@ fn links(text: &str) -> Vec<(usize, String)> {
     links
 }
 
-/// The fragments of a document's headings, as code hosts derive them: lower case, without
-/// punctuation, spaces as hyphens, repeated ones numbered.
+/// Returns the anchors of a document's headings in GitHub style: lowercase, without punctuation,
+/// with hyphens for spaces, and with duplicates numbered.
 fn anchors(text: &str) -> Vec<String> {
     let mut anchors = Vec::new();
     for heading in nodes(text).filter(|node| matches!(node, Node::Heading(_))) {
@@ -153,7 +153,8 @@ fn anchors(text: &str) -> Vec<String> {
     anchors
 }
 
-/// The path that `link` means in the document at `path`; `None` if it leaves the repository.
+/// Resolves `link` relative to the document at `path`. Returns `None` if the target is outside the
+/// repository.
 fn resolve(path: &str, link: &str) -> Option<String> {
     let directory = path.rsplit_once('/').map_or("", |(directory, _)| directory);
     let mut parts: Vec<&str> = directory

@@ -1,30 +1,29 @@
-//! The repository's files, read once, so that every check is a function of their paths and text
-//! and can be tried in a unit test on a repository that never was on disk.
+//! An in-memory copy of the repository's files. Checks are pure functions of it, so unit tests can
+//! run them on synthetic repositories.
 
 use std::collections::BTreeMap;
 use std::path::Path;
 
 use anyhow::{Context as _, Result};
 
-/// Directories that hold no source of ours.
 const SKIPPED_DIRS: [&str; 2] = [".git", "target"];
 
-/// The text of every file by path relative to the root, with `/` between components; binary files
-/// are listed with empty text.
+/// Maps each `/`-separated path, relative to the root, to the file's text. Binary files have empty
+/// text.
 #[derive(Debug, Default)]
 pub(crate) struct Repository {
     files: BTreeMap<String, String>,
 }
 
 impl Repository {
-    /// Reads everything below `root`.
+    /// Reads all files under `root`.
     pub(crate) fn read(root: &Path) -> Result<Self> {
         let mut repository = Self::default();
         repository.read_directory(root, "")?;
         Ok(repository)
     }
 
-    /// A repository of the given paths and texts.
+    /// Creates a repository from pairs of path and text.
     #[cfg(test)]
     pub(crate) fn from_files<const N: usize>(files: [(&str, &str); N]) -> Self {
         Self {
@@ -34,14 +33,14 @@ impl Repository {
         }
     }
 
-    /// Every file, ascending by path.
+    /// Returns all files, sorted by path.
     pub(crate) fn files(&self) -> impl Iterator<Item = (&str, &str)> {
         self.files
             .iter()
             .map(|(path, text)| (path.as_str(), text.as_str()))
     }
 
-    /// The files below directory `prefix` whose name ends in `suffix`.
+    /// Returns the files whose path starts with `prefix` and ends with `suffix`.
     pub(crate) fn files_under<'a>(
         &'a self,
         prefix: &'a str,
@@ -51,12 +50,12 @@ impl Repository {
             .filter(move |(path, _)| path.starts_with(prefix) && path.ends_with(suffix))
     }
 
-    /// The text of one file.
+    /// Returns the text of the file at `path`.
     pub(crate) fn text(&self, path: &str) -> Option<&str> {
         self.files.get(path).map(String::as_str)
     }
 
-    /// Whether `path`, without a trailing slash, is a file or a directory that holds one.
+    /// Returns whether `path`, given without a trailing slash, is a file or a non-empty directory.
     pub(crate) fn exists(&self, path: &str) -> bool {
         path.is_empty()
             || self.files.contains_key(path)
@@ -68,7 +67,7 @@ impl Repository {
 
     fn read_directory(&mut self, directory: &Path, prefix: &str) -> Result<()> {
         let entries = std::fs::read_dir(directory)
-            .with_context(|| format!("{} cannot be listed", directory.display()))?;
+            .with_context(|| format!("cannot list {}", directory.display()))?;
         for entry in entries {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
@@ -77,9 +76,9 @@ impl Repository {
             if kind.is_dir() && !SKIPPED_DIRS.contains(&name.as_str()) {
                 self.read_directory(&entry.path(), &format!("{path}/"))?;
             } else if entry.path().is_file() {
-                // A link to a file counts as the file; links to directories are not followed.
-                let bytes = std::fs::read(entry.path())
-                    .with_context(|| format!("{path} cannot be read"))?;
+                // Symlinks to files are followed, but symlinks to directories are not.
+                let bytes =
+                    std::fs::read(entry.path()).with_context(|| format!("cannot read {path}"))?;
                 self.files
                     .insert(path, String::from_utf8(bytes).unwrap_or_default());
             }
@@ -88,7 +87,7 @@ impl Repository {
     }
 }
 
-/// The number, from 1, of the first line of `text` that starts with `word`; 1 if none does.
+/// Returns the 1-based number of the first line that starts with `word`, or 1 if there is none.
 pub(crate) fn line_starting_with(text: &str, word: &str) -> usize {
     text.lines()
         .position(|line| line.starts_with(word))

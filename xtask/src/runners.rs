@@ -1,4 +1,5 @@
-//! The long checks: built as they must be, and started with what the developer wants of them.
+//! Builds and starts the long-running test tools: simulator, mutation tests, chaos tests and model
+//! checker.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -8,15 +9,15 @@ use anyhow::{Context as _, Result};
 use crate::metadata;
 use crate::shell::{command, run_checked};
 
-/// The profile of what is built again after each change.
+/// The cargo profile for fast incremental rebuilds.
 pub(crate) const EDIT_PROFILE: &str = "edit";
 
-/// The deterministic simulator.
+/// Runs the deterministic simulator.
 pub(crate) fn simulator(root: &Path, arguments: &[String]) -> Result<()> {
     build_and_exec(root, &[], "plurix-sim", arguments)
 }
 
-/// The same, built in less time after a change.
+/// Runs the simulator, built with the `edit` profile for a faster rebuild.
 pub(crate) fn simulator_with_edit_profile(root: &Path, arguments: &[String]) -> Result<()> {
     build_and_exec_in(
         root,
@@ -27,20 +28,21 @@ pub(crate) fn simulator_with_edit_profile(root: &Path, arguments: &[String]) -> 
     )
 }
 
-/// The simulator with bugs planted, one at a time, over many seeds.
+/// Runs the simulator with one mutant enabled at a time, over many seeds.
 pub(crate) fn mutants(root: &Path, arguments: &[String]) -> Result<()> {
     let arguments = [&["canaries".to_owned()], arguments].concat();
     build_and_exec(root, &[], "plurix-sim", &arguments)
 }
 
-/// Real processes under real faults.
+/// Runs the chaos tests, which inject faults into real processes.
 pub(crate) fn chaos(root: &Path, arguments: &[String]) -> Result<()> {
-    // It starts this one.
+    // `plurix-chaos` spawns the `plurix` binary, so build that too.
     build_and_exec(root, &["--bin", "plurix"], "plurix-chaos", arguments)
 }
 
-/// Builds a program, and what else `options` tell cargo, and becomes it, so that Ctrl-C and exit codes are its
-/// own. What the tests have built serves it, too, as long as it is built as one of the whole workspace.
+/// Builds `program` with the additional cargo `options`, then replaces this process with it, so
+/// that it receives Ctrl-C and sets the exit code. Building with `--workspace` reuses the artifacts
+/// of the test build.
 fn build_and_exec(
     root: &Path,
     options: &[&str],
@@ -50,7 +52,7 @@ fn build_and_exec(
     build_and_exec_in(root, "debug", options, program, arguments)
 }
 
-/// The same, with what is built in this `directory` of cargo's.
+/// Like [`build_and_exec`], but finds the binary in the given subdirectory of the target directory.
 fn build_and_exec_in(
     root: &Path,
     directory: &str,
@@ -68,13 +70,13 @@ fn build_and_exec_in(
     Err(error).with_context(|| format!("{program} could not be started"))
 }
 
-/// The models of the protocol, the large ones too.
+/// Model-checks the protocols, including the large models that are ignored by default.
 pub(crate) fn models(root: &Path, filter: Option<String>) -> Result<()> {
     let mut test = command("cargo", root);
     test.args(["test", "--quiet"])
         .args(["--workspace", "--test", "models"])
         .args(["--", "--include-ignored", "--nocapture"])
         .args(filter);
-    let error_message = "a model is broken; its output lists the steps that lead there";
+    let error_message = "model checking failed; the output contains the counterexample";
     run_checked(&mut test, error_message)
 }

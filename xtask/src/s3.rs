@@ -1,4 +1,4 @@
-//! Runs the tests of copies of checkpoints against a real object store: s3s-fs, which keeps objects as files.
+//! Runs the backup tests against a real S3 server: s3s-fs, which stores objects as files.
 
 use std::fs;
 use std::net::{TcpListener, TcpStream};
@@ -14,22 +14,22 @@ use crate::shell::{command, run_checked};
 const STORE: &str = "s3s-fs";
 const VERSION: &str = "0.14.1";
 const BUCKET: &str = "copies";
-/// Both key and secret of the store.
+/// Used as both access key and secret key.
 const KEY: &str = "for-tests";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Ends with this.
+/// A child process that is killed on drop.
 struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
-        // It may have ended by itself, which the tests have noticed.
+        // Ignore errors: if the server exited early, the tests have already failed.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// Builds the store, unless it is there, and runs the tests.
+/// Installs the S3 server if necessary, starts it, and runs the tests.
 pub(crate) fn run(root: &Path) -> Result<()> {
     let target = metadata(root)?.target_directory.into_std_path_buf();
     let tools = target.join("tools");
@@ -56,21 +56,21 @@ pub(crate) fn run(root: &Path) -> Result<()> {
     while TcpStream::connect(("127.0.0.1", port)).is_err() {
         ensure!(
             started.elapsed() < STARTUP_TIMEOUT,
-            "the object store does not answer"
+            "timed out waiting for the object store to start"
         );
         std::thread::sleep(Duration::from_millis(20));
     }
 
     for tests in [
         "test --package plurix-backup",
-        "test --package plurix-cli --test all copies::",
+        "test --package plurix-cli --test all backup_restore::",
     ] {
         let mut test = command("cargo", root);
         test.args(tests.split(' '))
             .env("PLURIX_TEST_S3", BUCKET)
             .env("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}"))
             .envs([("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", KEY)]);
-        run_checked(&mut test, "a test failed with copies in an object store")?;
+        run_checked(&mut test, "a backup test failed against the object store")?;
     }
     Ok(())
 }

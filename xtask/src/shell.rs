@@ -1,4 +1,4 @@
-//! Programs started as from a developer's shell.
+//! Helpers for running external commands.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -6,11 +6,11 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 
-/// The variables that `cargo run` gives to this program say which package it belongs to. Some build
-/// scripts read them, so that a cargo which inherits them builds half the dependencies anew.
+/// Prefixes of the environment variables that `cargo run` sets for this package. Some build scripts
+/// depend on them, so a nested cargo that inherited them would rebuild many dependencies.
 const PACKAGE_ENV_PREFIXES: [&str; 2] = ["CARGO_PKG_", "CARGO_MANIFEST_"];
 
-/// `program`, at the root of the repository.
+/// Creates a command that runs in `root`, without this package's cargo environment variables.
 pub(crate) fn command(program: impl AsRef<OsStr>, root: &Path) -> Command {
     let mut command = Command::new(program);
     command.current_dir(root);
@@ -26,7 +26,7 @@ pub(crate) fn command(program: impl AsRef<OsStr>, root: &Path) -> Command {
     command
 }
 
-/// Runs a command to its end; `error_message` says what it means if that is no success.
+/// Runs `command` to completion, and fails with `error_message` if it exits unsuccessfully.
 pub(crate) fn run_checked(command: &mut Command, error_message: &str) -> Result<()> {
     let program = command.get_program().display().to_string();
     let status = command.status();

@@ -1,5 +1,5 @@
-//! The checks that every change must pass, each under a name, for developers and for CI alike.
-//! `verify` reads only; what can be repaired by a tool, `fix` repairs.
+//! The checks that every change must pass, locally and in CI. `verify` modifies no files, and `fix`
+//! applies the automatic fixes.
 
 use std::path::Path;
 use std::time::Instant;
@@ -14,13 +14,13 @@ use crate::{licenses, metadata, report, tidy};
 /// One check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Step {
-    /// The sources are formatted.
+    /// Source formatting (rustfmt).
     Format,
-    /// What tidy checks.
+    /// Repository rules (`cargo xtask tidy`).
     Tidy,
-    /// Licences and origins of dependencies.
+    /// Licenses and sources of dependencies.
     Licences,
-    /// Neither rustc nor clippy warns, tests and benchmarks included.
+    /// No rustc or clippy warnings, including in tests and benchmarks.
     Lints,
     /// All tests pass.
     Tests,
@@ -28,7 +28,8 @@ pub(crate) enum Step {
     Docs,
 }
 
-/// Runs `steps`, all if there are none, until one fails; prints each one's seconds.
+/// Runs `steps`, or all steps if it is empty, and prints the duration of each. Stops at the first
+/// failure.
 pub(crate) fn verify(root: &Path, steps: &[Step]) -> Result<()> {
     let steps = if steps.is_empty() {
         Step::value_variants()
@@ -45,7 +46,7 @@ pub(crate) fn verify(root: &Path, steps: &[Step]) -> Result<()> {
     Ok(())
 }
 
-/// Formats, and applies what clippy suggests.
+/// Applies clippy's suggestions and formats the sources.
 pub(crate) fn fix(root: &Path) -> Result<()> {
     let suggestions = "clippy --fix --allow-dirty --allow-staged --workspace --all-targets";
     cargo(root, suggestions)?;
@@ -59,7 +60,7 @@ fn run(root: &Path, step: Step) -> Result<()> {
             "tidy",
             &tidy::check(&Repository::read(root)?, &metadata(root)?),
         ),
-        Step::Licences => report("licences", &licenses::check(&metadata(root)?)),
+        Step::Licences => report("licenses", &licenses::check(&metadata(root)?)),
         Step::Lints => cargo(root, "clippy --workspace --all-targets -- -D warnings"),
         Step::Tests => cargo(root, "test --workspace"),
         Step::Docs => cargo(root, "doc --workspace --no-deps --document-private-items"),

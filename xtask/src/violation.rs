@@ -1,22 +1,22 @@
-//! One broken rule, in the form that editors and terminals turn into a link.
+//! A rule violation, printed as `path:line: ...` so that editors and terminals can link to it.
 
 use std::fmt;
 
-/// Where a rule is broken, how, and what to do about it.
+/// The location and description of a rule violation, with a suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Violation {
     /// Path relative to the repository's root.
     pub(crate) path: String,
-    /// Line in that file, from 1.
+    /// 1-based line number.
     pub(crate) line: usize,
     /// What is wrong.
     pub(crate) message: String,
-    /// What to do.
+    /// How to fix the violation.
     pub(crate) remedy: String,
 }
 
 impl Violation {
-    /// A violation at `line` (from 1) of `path`.
+    /// Creates a violation at the 1-based `line` of `path`.
     pub(crate) fn new(
         path: &str,
         line: usize,

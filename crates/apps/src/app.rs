@@ -1,10 +1,10 @@
-//! What an application is to the command that runs it.
+//! The interface between an application and the command that runs it.
 //!
 //! ```text
-//!   coordinator (observer station)           workers (stations, any of which may die)
-//!     setup: state into the heap, spawn       run activities as they come
-//!     progress, now and then
-//!     finish: verify, write the output
+//!   coordinator (observer station)             workers (stations, any of which may fail)
+//!     setup: create heap state, spawn tasks      claim and run tasks
+//!     progress: polled periodically
+//!     finish: verify and write the output
 //! ```
 
 use std::fmt::Display;
@@ -18,52 +18,53 @@ use crate::raytrace;
 
 /// A parallel program whose whole state lives in the heap.
 pub trait App: Send {
-    /// The name of the heap root that records a run. If it exists, `setup` resumes that run.
+    /// The name of the heap root that records a run. If the root exists, `setup` resumes that run.
     fn root(&self) -> &'static str;
 
-    /// Puts the program's state into the heap and spawns its activities, in one transaction or so
-    /// that it can be called again after a crash. If the heap holds a run already, it is continued.
+    /// Creates the program's state in the heap and spawns its tasks, or resumes an existing run.
+    ///
+    /// Must be atomic or idempotent, because it is called again after a crash.
     fn setup(&mut self, station: &mut Station) -> Result<(), AppError>;
 
-    /// How far the program is.
+    /// Returns the current progress of the run.
     fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError>;
 
-    /// Checks the result and writes it where the user wants it.
+    /// Verifies the result and writes the output.
     fn finish(&mut self, station: &mut Station) -> Result<Report, AppError>;
 }
 
-/// How far a program is.
+/// The progress of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize)]
 pub struct Progress {
-    /// Finished units.
+    /// Number of completed units of work.
     pub done: u64,
-    /// All units.
+    /// Total number of units of work.
     pub total: u64,
-    /// What a unit is, in the plural: tiles, transfers, chunks.
+    /// Plural name of the unit, such as "tiles" or "transfers".
     pub unit: &'static str,
 }
 
 impl Progress {
-    /// Whether nothing is left to do.
+    /// Returns whether all work is complete.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.done >= self.total
     }
 }
 
-/// What a program says at its end.
+/// The summary of a finished run.
 #[derive(Debug, Clone, PartialEq, Default, Serialize)]
 pub struct Report {
-    /// Name and value, in the order to show them.
+    /// Named results and statistics, in display order.
     pub facts: Vec<(String, serde_json::Value)>,
-    /// Whether the check of the result succeeded; `None` if no check ran.
+    /// Whether the result passed verification, or `None` if it was not verified.
     pub verified: Option<bool>,
-    /// With what it has ended, if it was a program of its own.
+    /// The exit code, if the run was a user-supplied executable.
     pub exit_code: Option<i32>,
 }
 
 impl Report {
-    /// The report of a result that was checked, without facts.
+    /// Creates a report that contains only the result of verification.
     pub(crate) fn new(verified: bool) -> Self {
         Self {
             verified: Some(verified),
@@ -71,12 +72,12 @@ impl Report {
         }
     }
 
-    /// The beginning of most: the checksum of a right result, as people compare it.
+    /// Creates a report whose first entry is the result's checksum in hexadecimal.
     pub(crate) fn with_checksum(checksum: u64) -> Self {
         Self::default().with("checksum", format!("{checksum:016x}"))
     }
 
-    /// Adds a fact.
+    /// Appends a named value.
     #[must_use]
     pub fn with(mut self, name: &str, value: impl Into<serde_json::Value>) -> Self {
         self.facts.push((name.to_owned(), value.into()));
@@ -84,15 +85,15 @@ impl Report {
     }
 }
 
-/// An option is out of its range.
+/// An option has an invalid value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{option} {value} is out of range; give {expected}")]
+#[error("invalid value {value} for {option}: expected {expected}")]
 pub struct InvalidOption {
-    /// As the command line calls it.
+    /// The option's name on the command line.
     pub option: &'static str,
-    /// What was asked for.
+    /// The rejected value.
     pub value: String,
-    /// What would do.
+    /// A description of the valid values.
     pub expected: String,
 }
 
@@ -105,7 +106,7 @@ impl InvalidOption {
         }
     }
 
-    /// Refuses what is outside of `range`.
+    /// Returns an error if `value` is outside `range`.
     pub(crate) fn check_range<T: PartialOrd + Display>(
         option: &'static str,
         value: T,
@@ -119,80 +120,80 @@ impl InvalidOption {
     }
 }
 
-/// Options of which some are impossible.
+/// Options that must be validated before use.
 pub trait Validate: Copy {
-    /// Refuses what is impossible.
+    /// Returns an error for the first invalid option.
     fn validate(&self) -> Result<(), InvalidOption>;
 }
 
-/// The options of a run that was found possible.
+/// Options that have passed [`Validate::validate`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Validated<O>(O);
 
 impl<O: Validate> Validated<O> {
-    /// Checks `options`.
+    /// Validates `options`.
     pub fn new(options: O) -> Result<Self, InvalidOption> {
         options.validate().map(|()| Self(options))
     }
 
-    /// The options that the run was made with.
+    /// Returns the validated options.
     pub fn options(&self) -> &O {
         &self.0
     }
 }
 
-/// Why a program cannot go on.
+/// An error that stops an application.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AppError {
-    /// The heap or the cluster.
+    /// A heap or cluster operation failed.
     #[error(transparent)]
     Heap(#[from] plurix::Error),
-    /// The program's input or output.
+    /// The program's input or output is invalid.
     #[error("{0}")]
     Input(String),
-    /// A file.
+    /// A file could not be read or written.
     #[error("{path}: {source}")]
     File {
-        /// The file.
+        /// The file's path.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// A scene file.
+    /// A scene file could not be loaded.
     #[error(transparent)]
     Load(#[from] raytrace::LoadError),
-    /// A scene that cannot be rendered.
+    /// The scene cannot be rendered.
     #[error(transparent)]
     Scene(#[from] raytrace::SceneError),
-    /// An option is out of its range.
+    /// An option has an invalid value.
     #[error(transparent)]
     Option(#[from] InvalidOption),
-    /// The heap holds a run with other input or options.
+    /// The heap contains a run with different input or options.
     #[error(
-        "the heap holds a run of {app} with other input or options; start it as it was started \
-         then to continue it, or use a new directory"
+        "the heap holds a run of {app} with different input or options; repeat the original \
+         command to resume it, or use a new directory"
     )]
     RunMismatch {
-        /// The application.
+        /// The application's name.
         app: &'static str,
     },
-    /// The heap holds a job that was started with another input, which is described.
+    /// The heap contains a job whose input differs. The string names that input.
     #[error(
         "the heap holds a job that differs from this command in {0}; repeat the original command \
          to resume it, or use a new --dir"
     )]
     JobMismatch(String),
-    /// The result was asked for too early.
-    #[error("{app} is not finished; wait until its activities are done")]
+    /// The result was requested before the run finished.
+    #[error("{app} is not finished; wait until its tasks have completed")]
     Unfinished {
-        /// The application.
+        /// The application's name.
         app: &'static str,
     },
 }
 
 impl AppError {
-    /// Says which file an error of the system concerns.
+    /// Returns a function that attaches `path` to an I/O error.
     pub(crate) fn file(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { path, source }

@@ -1,4 +1,4 @@
-//! Writes results to files, so that there is never half a result where a whole one is expected.
+//! Atomic replacement of output files, so that a partial result is never visible.
 
 use std::fs::{File, Permissions};
 use std::io::{self, BufWriter, Write};
@@ -9,11 +9,12 @@ use tempfile::{Builder, NamedTempFile};
 
 use crate::app::AppError;
 
-/// Readable and writable for whom the user's mask allows it, as of any new file.
+/// Default permissions for a new file, before the umask is applied.
 const MODE: u32 = 0o666;
 
-/// Lets `write` make the contents of the file at `path`, which appears, or replaces the one that
-/// was there, when all of it is on the disk. A device or pipe is written to as it is.
+/// Atomically creates or replaces the file at `path` with the output of `write`.
+///
+/// The file appears only after it has been synced to disk. A device or pipe is written directly.
 pub(crate) fn write_file(
     path: &Path,
     write: impl FnOnce(&mut dyn Write) -> io::Result<()>,
@@ -27,8 +28,8 @@ pub(crate) fn write_file(
     written.map_err(AppError::file(path))
 }
 
-/// Checks that [`write_file`] can write to `path` as things are now, so that a mistake shows before
-/// the work and not after it.
+/// Checks that [`write_file`] could currently write to `path`, so that a bad path is reported
+/// before the computation starts.
 pub(crate) fn check_writable(path: &Path) -> Result<(), AppError> {
     let checked = match std::fs::metadata(path) {
         Ok(metadata) if metadata.is_dir() => Err(io::ErrorKind::IsADirectory.into()),
@@ -46,7 +47,7 @@ fn replace(path: &Path, write: impl FnOnce(&mut dyn Write) -> io::Result<()>) ->
     Ok(())
 }
 
-/// A temporary file in the directory of `path`.
+/// Creates a temporary file in the same directory as `path`.
 fn temp_file_for(path: &Path) -> io::Result<NamedTempFile> {
     let directory = path
         .parent()

@@ -1,4 +1,4 @@
-//! The applications by name, for whoever starts them: the command line and the workers.
+//! The registry of built-in applications, used by the command line and by worker stations.
 
 use std::time::Duration;
 
@@ -15,35 +15,35 @@ use crate::{
 /// An application with its options, as a subcommand.
 #[derive(Debug, Clone, PartialEq, clap::Subcommand)]
 pub enum AppCommand {
-    /// Render a picture: a recursive ray tracer whose scene and image live in the heap
+    /// Recursive ray tracer whose scene and image are stored in the heap
     Raytrace(raytrace::Options),
-    /// Count the words of texts, as `tr | sort | uniq -c` does
+    /// Count the words in text files, like `tr | sort | uniq -c`
     Wordcount(wordcount::Options),
-    /// Move money between accounts while auditors watch that none appears or vanishes
+    /// Concurrent bank transfers, with audits of the total balance
     Bank(bank::Options),
-    /// Compute a hot plate by Jacobi's method, on a team: workers share the edges of their rows
+    /// Jacobi solver for the 2D heat equation; workers share boundary rows
     Jacobi(TeamAppArgs<jacobi::JacobiOptions>),
-    /// Compute a hot plate by red-black over-relaxation, on a team
+    /// Red-black successive over-relaxation for the 2D heat equation
     Sor(TeamAppArgs<sor::SorOptions>),
-    /// Multiply matrices, on a team: all workers read one of the factors
+    /// Dense matrix multiplication; all workers read one operand
     Matmul(TeamAppArgs<matmul::MatmulOptions>),
-    /// Find the shortest round trip, on a team: workers take their work from under a lock
+    /// Branch-and-bound traveling salesman search with a lock-protected work queue
     Tsp(TeamAppArgs<tsp::TspOptions>),
-    /// Sort the numbers of a file, on a team: every worker has some for every other
+    /// Sample sort of a file of integers, with one all-to-all exchange
     Sort(sort::Options),
-    /// Factor a matrix by blocks, on a team
+    /// Blocked LU factorization of a dense matrix
     Lu(TeamAppArgs<lu::LuOptions>),
-    /// Transform numbers by Fourier's method, on a team: everybody sends a part to everybody, three times
+    /// Six-step FFT with three all-to-all transposes
     Fft(TeamAppArgs<fft::FftOptions>),
-    /// Sort numbers digit by digit, on a team: they are written all over the memory
+    /// Radix sort with scattered writes
     Radix(TeamAppArgs<radix::RadixOptions>),
-    /// Move stars by their gravity, on a team: workers read a common tree
+    /// Barnes-Hut N-body simulation with a shared octree
     Barnes(TeamAppArgs<barnes::BarnesOptions>),
-    /// Move molecules of water, on a team: workers add up forces under locks
+    /// Molecular dynamics of water; workers accumulate forces under locks
     Water(TeamAppArgs<water::WaterOptions>),
-    /// Do again what the workers of another program did to memory and to each other, on a team
+    /// Replay a recorded trace of memory accesses and synchronization
     Replay(replay::Options),
-    /// Run an executable that is linked with Plurix; to name its path is enough
+    /// Run an executable linked with Plurix (giving just its path also works)
     Program(job::Options),
 }
 
@@ -67,7 +67,7 @@ impl AppCommand {
         "program",
     ];
 
-    /// The application's name.
+    /// Returns the application's name.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -89,7 +89,7 @@ impl AppCommand {
         }
     }
 
-    /// Whether its stations are a team, which takes recovery lines.
+    /// Returns whether the application runs as a team, and therefore uses team checkpoints.
     #[must_use]
     pub fn uses_team(&self) -> bool {
         match self {
@@ -99,8 +99,9 @@ impl AppCommand {
         }
     }
 
-    /// Lets the application work for so long, unless the user has named an amount of work. One
-    /// whose input is its work ends when that is done.
+    /// Sets how long the application runs if the user has not specified an amount of work.
+    ///
+    /// Has no effect on applications whose input determines the amount of work.
     pub fn set_default_duration(&mut self, duration: Duration) {
         if let Self::Bank(options) = self
             && options.transfers.is_none()
@@ -109,7 +110,7 @@ impl AppCommand {
         }
     }
 
-    /// The application for these places, after everything was checked that can be without a heap.
+    /// Builds the application for `placement`, performing all validation that does not need a heap.
     pub fn into_app(self, placement: Placement) -> Result<Box<dyn App>, AppError> {
         Ok(match self {
             Self::Raytrace(options) => {
@@ -142,8 +143,8 @@ impl AppCommand {
     }
 }
 
-/// Enables a station to run the activities of all applications. A worker needs to know no more:
-/// everything else is in the heap.
+/// Registers the task types of all applications with `station`. A worker needs no other
+/// configuration, because it reads everything else from the heap.
 pub fn register_all(station: &mut Station) {
     raytrace::register(station);
     wordcount::register(station);

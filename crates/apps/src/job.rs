@@ -1,5 +1,7 @@
-//! A program that brings its own executable, and is linked with Plurix, in C or in Rust. The heap holds it, stations run
-//! it, and what it prints is printed here.
+//! Runs a user-supplied C or Rust executable that is linked with Plurix.
+//!
+//! The executable is submitted to the heap as a job and run by the stations. Its output is
+//! forwarded to this process.
 
 use std::ffi::OsString;
 use std::io::{self, Write};
@@ -20,21 +22,22 @@ const NAME: &str = "program";
 const DEFAULT_MEMORY_BYTES: u64 = 2 << 30;
 const EXAMPLES: &str = "\
 Examples:
-  plurix run ./fft -m20 -p4 --stations 4
-      options of plurix run may stand anywhere; all others are the program's, and so is all behind --
-  plurix run ./barnes --stations 2 --kill 2@1s < input
-  plurix run ./ocean -n258 -p2 --model weak
-  plurix run target/release/life 1024 2000 --stations 3
-      a Rust program that calls plurix::team::launch";
+  plurix run --stations 4 ./fft -m20 -p4
+  plurix run --stations 2 --kill 2@1s ./barnes < input
+  plurix run --model weak ./ocean -n258 -p2
+  plurix run --stations 3 target/release/life 1024 2000
+      (a Rust program that calls plurix::team::launch)
 
-/// Which program, and what it needs.
+Unrecognized options, and all arguments after --, are passed to the program.";
+
+/// Options for running an executable.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 #[command(after_help = EXAMPLES)]
 pub struct Options {
-    /// What is started where.
+    /// The job's configuration.
     #[command(flatten)]
     pub start: StartOptions,
-    /// The executable, and its arguments
+    /// The executable and its arguments
     #[arg(
         required = true,
         trailing_var_arg = true,
@@ -42,12 +45,12 @@ pub struct Options {
         value_name = "PROGRAM"
     )]
     pub command: Vec<OsString>,
-    /// What it prints is a fact of the report, rather than printed.
+    /// Captures the job's output in the report instead of printing it.
     #[arg(skip)]
     pub keeps_output: bool,
 }
 
-/// What a program needs beside its arguments.
+/// The configuration of a job, apart from its command line.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 pub struct StartOptions {
     /// Consistency model: weak, tso, sequential, or for Rust also transactional. For a Rust
@@ -56,23 +59,24 @@ pub struct StartOptions {
     /// suits programs with their own fences or locks [default: tso]
     #[arg(long, value_name = "MODEL")]
     pub model: Option<Consistency>,
-    /// C only: the consistency model of global variables and malloc memory [default: weak]
+    /// C only: consistency model for global variables and malloc memory [default: weak]
     #[arg(long, value_name = "MODEL")]
     pub variables: Option<Consistency>,
-    /// Workers on one machine send each other what they store, as if each had a machine of its own; else they have the same
-    /// memory there
+    /// Disable host-shared memory: workers on the same host exchange pages as if each ran on a
+    /// separate host
     #[arg(long)]
     pub apart: bool,
-    /// How many workers the program has, as processes [default: one for each station; more if it creates more]
+    /// Number of worker processes [default: one per station, or more if the program creates more]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub workers: Option<u16>,
-    /// C only: maximum memory from malloc, and again from G_MALLOC [default: 2GiB]
+    /// C only: maximum size of the malloc arena, and separately of the G_MALLOC arena [default:
+    /// 2GiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
     pub memory: Option<u64>,
 }
 
 fn parse_size(text: &str) -> Result<u64, String> {
-    let invalid = || format!("'{text}' is no size; write it like 512MiB or 4GiB");
+    let invalid = || format!("invalid size '{text}': expected a value such as 512MiB or 4GiB");
     let end = text
         .find(|c: char| !c.is_ascii_digit())
         .ok_or_else(invalid)?;
@@ -87,7 +91,7 @@ fn parse_size(text: &str) -> Result<u64, String> {
 }
 
 impl StartOptions {
-    /// Refuses options that a program in this language does not support.
+    /// Rejects options that are not supported for programs in `language`.
     fn check(&self, language: Language) -> Result<(), AppError> {
         let is_transactional =
             [self.model, self.variables].contains(&Some(Consistency::Transactional));
@@ -96,15 +100,16 @@ impl StartOptions {
                 "a C program cannot use the transactional model; choose tso, weak or sequential"
             }
             Language::Rust if self.variables.is_some() || self.memory.is_some() => {
-                "--variables and --memory are for C programs; a Rust program allocates its regions \
-                 in setup"
+                "--variables and --memory apply only to C programs; a Rust program allocates its \
+                 regions in setup"
             }
             _ => return Ok(()),
         };
         Err(AppError::Input(text.to_owned()))
     }
 
-    /// The program of this command, as it would run here.
+    /// Builds the job submission for `command`, capturing this process's environment, working
+    /// directory and standard input.
     pub fn submission(
         &self,
         command: &[OsString],
@@ -113,7 +118,7 @@ impl StartOptions {
     ) -> Result<Submission, AppError> {
         let (path, arguments) = command
             .split_first()
-            .ok_or_else(|| AppError::Input("name the program to run".to_owned()))?;
+            .ok_or_else(|| AppError::Input("no program given; specify an executable".to_owned()))?;
         let bytes = std::fs::read(path).map_err(AppError::file(path))?;
         let language = check_executable(path.as_ref(), &bytes).map_err(to_app_error)?;
         self.check(language)?;
@@ -137,11 +142,11 @@ impl StartOptions {
     }
 }
 
-/// The run, as the heap has it.
+/// The heap record that identifies the job of this run.
 #[plain]
 struct JobRecord {
     number: u64,
-    /// Its [`Inputs`], in JSON.
+    /// The job's [`Inputs`], encoded as JSON.
     inputs: Ptr<[u8]>,
 }
 
@@ -150,7 +155,7 @@ fn store_inputs(tx: &mut Transaction<'_>, inputs: &Inputs) -> plurix::Result<Ptr
     tx.alloc_slice_from(&json)
 }
 
-/// The application.
+/// The [`App`] that submits an executable as a job and monitors it.
 pub(crate) struct JobApp {
     submission: Submission,
     /// The inputs of this command.
@@ -160,7 +165,7 @@ pub(crate) struct JobApp {
     number: u64,
     output: OutputReader,
     waits: WaitReporter,
-    /// What was printed, if it is to be kept.
+    /// The output so far, if it is captured instead of printed.
     captured: Option<String>,
 }
 
@@ -197,7 +202,7 @@ impl JobApp {
     }
 }
 
-/// Prints something where the program did.
+/// Writes job output to the corresponding standard stream of this process.
 pub fn print(stream: Stream, bytes: &[u8]) -> io::Result<()> {
     match stream {
         Stream::Stdout => {
@@ -254,7 +259,8 @@ impl App for JobApp {
                 submit_with(station, &self.submission, save_record).map_err(to_app_error)?
             }
         };
-        // A lost session has its predecessor's output behind it.
+        // When `setup` is repeated after a lost session, keep the read position, so that no output
+        // is printed twice.
         if self.output.number() != self.number {
             self.output = OutputReader::new(self.number);
         }
@@ -281,8 +287,8 @@ impl App for JobApp {
             done,
             total: checkpoints + 1,
             unit: match job.language {
-                Language::C => "recovery lines and the end",
-                Language::Rust => "phases and the end",
+                Language::C => "checkpoints plus exit",
+                Language::Rust => "phases plus exit",
             },
         })
     }
@@ -299,7 +305,7 @@ impl App for JobApp {
             .with("state", job.state.name())
             .with("workers", job.workers)
             .with("program seconds", job.elapsed.as_secs_f64());
-        // The progress of a Rust job is only a sample of its phases.
+        // For a Rust job, the counter is a sample of its phase number, not a checkpoint count.
         if job.language == Language::C {
             report = report.with("recovery lines", job.progress_count);
         }

@@ -1,8 +1,8 @@
-//! What a job was started with, so that `plurix run --dir` resumes it only for the same command.
+//! Records a job's inputs, so that `plurix run --dir` resumes the job only for the same command.
 //!
-//! Besides the executable, the arguments and standard input, two kinds of input are inferred:
-//! regular files that an argument names, and environment variables whose name occurs in the
-//! executable. A file that changes while the job runs is taken to be its output.
+//! In addition to the executable, the arguments and standard input, two kinds of input are
+//! inferred: regular files that an argument names, and environment variables whose name occurs in
+//! the executable. A file that changes while the job runs is assumed to be an output.
 
 use std::collections::BTreeMap;
 use std::ffi::OsStr;
@@ -30,7 +30,7 @@ const SESSION_PREFIXES: &str = "CARGO CLICOLOR LC_ LD_ PLURIX_ RUST SLURM SSH_ T
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Inputs {
     values: BTreeMap<String, String>,
-    /// By path, as the argument has it.
+    /// File checksums, keyed by the path as it appears in the argument.
     files: BTreeMap<String, String>,
     /// The files' modification times when the checksums were taken.
     #[serde(skip)]

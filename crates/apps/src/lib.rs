@@ -1,44 +1,49 @@
-//! Parallel programs for Plurix, each of which reads like its algorithm.
+//! Built-in example applications and benchmarks for Plurix.
 //!
-//! An application has two halves. One is *pure*: plain functions on slices of plain old data, with
-//! no idea where those slices live. The other, the file `app.rs` of each module, hands in slices
-//! that live in the shared heap, and decides who computes what: it implements [`App`], and its
-//! units of work are activities. Because the heap holds all state and the pure half holds none, a
-//! station may be killed in the middle of any of these functions: another one calls it again with
-//! the same arguments and gets the same bytes.
+//! Each application separates its computation from data placement. The computation consists of pure
+//! functions on slices of plain data. The module's `app.rs` or `team.rs` passes in slices of shared
+//! memory and distributes the work. All state is in shared memory, so a station may be killed at
+//! any point: its replacement calls the same functions with the same arguments and gets the same
+//! bytes.
 //!
-//! - [`raytrace`]: a recursive ray tracer. The scene is read by everybody and written by nobody;
-//!   tiles of the image are independent work. It shows how far a read-mostly program scales.
-//! - [`wordcount`]: counts words, chunk by chunk, and merges the counts. It shows reductions, and
-//!   its output can be compared with a shell pipeline byte for byte.
-//! - [`bank`]: tellers move money between accounts. It shows conflicts, and any lost or doubled
-//!   commit changes the sum of all balances, so it doubles as a test.
+//! # Task-based applications
 //!
-//! [`AppCommand`] names them for a command line; [`run_local`] runs one inside this process.
+//! These implement [`App`] directly and run as tasks on the transactional heap.
 //!
-//! Ten more programs are for teams, whose workers share plain memory and meet at barriers. Their file
-//! `team.rs` is the algorithm, a [`Program`](plurix::team::Program) that calls the same pure half; and
-//! [`SyntheticProgram`](team::SyntheticProgram) makes an application of it, with the reference that it is compared
-//! with, the same by the threads of one process.
-//! As an application, each station runs one activity, which is one station of the team: if it dies,
-//! another one takes the activity, and the team goes back to its newest recovery line.
+//! - [`raytrace`]: recursive ray tracer with a read-only scene and independent tiles. Shows how a
+//!   read-mostly program scales.
+//! - [`wordcount`]: counts words per chunk and merges the counts. Demonstrates reductions; the
+//!   output matches a shell pipeline byte for byte.
+//! - [`bank`]: concurrent transfers between accounts. Demonstrates conflicts, and doubles as a test
+//!   that no commit is lost or applied twice.
 //!
-//! - [`jacobi`] and [`sor`]: a hot plate, by two classical iterations. Workers read what their
-//!   neighbours wrote in the phase before: they show what sharing at the edges costs.
-//! - [`matmul`]: a product of matrices, where one factor is read by everybody.
-//! - [`tsp`]: the shortest round trip. Its queue is under one lock: it shows what locks cost.
-//! - [`sort`]: sorts the numbers of a file. Everybody sends something to everybody once.
-//! - [`lu`], [`fft`], [`radix`], [`barnes`] and [`water`]: written after five of the SPLASH-2 programs, each of which
-//!   stresses memory in another way: by blocks, by transposing, by a permutation, by a tree, and by locks.
+//! # Team applications
 //!
-//! [`replay`] does again what the workers of another program did to memory and to each other.
+//! These are SPMD programs whose workers share ordinary memory and synchronize at barriers. Each
+//! `team.rs` implements [`Program`](plurix::team::Program).
+//! [`SyntheticProgram`](team::SyntheticProgram) turns such a program into an application and
+//! verifies it against a single-process run. Every station runs one task that joins the team. If a
+//! station fails, its replacement claims the task and the team rolls back to its latest checkpoint.
 //!
-//! [`team`] holds what they share.
+//! - [`jacobi`] and [`sor`]: stencil solvers for the heat equation. Show the cost of sharing
+//!   boundary rows.
+//! - [`matmul`]: matrix multiplication in which all workers read one operand.
+//! - [`tsp`]: traveling salesman search with a work queue under a single lock. Shows the cost of
+//!   locks.
+//! - [`sort`]: sample sort of a file, with one all-to-all exchange.
+//! - [`lu`], [`fft`], [`radix`], [`barnes`] and [`water`]: modeled on five SPLASH-2 programs. Their
+//!   access patterns are blocks, transposes, a permutation, a tree and lock-protected updates.
+//! - [`replay`]: replays a trace of another program's memory accesses and synchronization.
 //!
-//! Same input, same output, bit for bit, on every machine: that is a rule for this crate, because
-//! work that is repeated after a crash must not be distinguishable from work that was not. Hence
-//! there is no randomness here but seeded generators, and no function of the platform's
-//! mathematical library but the square root, which IEEE 754 defines exactly.
+//! [`team`] contains their common code. [`AppCommand`] exposes all applications as subcommands, and
+//! [`run_local`] runs one inside the current process.
+//!
+//! # Determinism
+//!
+//! The same input must produce bit-identical output on every machine, so that work repeated after a
+//! crash is indistinguishable from the original. The crate therefore uses only seeded random number
+//! generators, and no function of the platform's math library except the square root, which IEEE
+//! 754 defines exactly.
 
 pub mod app;
 mod atomic_file;

@@ -1,5 +1,5 @@
-//! Runs an application inside one process, for tests: the same stations and the same
-//! protocol as with processes and machines, but each station is a thread.
+//! Runs an application inside one process, for tests. Each station is a thread, but uses the same
+//! code and protocol as a separate process.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -10,10 +10,10 @@ use plurix::{Cluster, Options, Station};
 use crate::app::{App, AppError, Progress, Report};
 use crate::command::register_all;
 
-/// The coordinator looks this often how far the program is.
+/// Interval at which the coordinator polls for progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Runs `app` on a new cluster of `stations` workers, to its end.
+/// Runs `app` to completion on a new local cluster with `stations` worker stations.
 pub fn run_local(app: &mut dyn App, stations: usize) -> Result<Report, AppError> {
     let mut cluster = Cluster::local(stations)?;
     let mut options = Options::default();
@@ -35,7 +35,7 @@ pub fn run_local(app: &mut dyn App, stations: usize) -> Result<Report, AppError>
                 Ok(progress) if !progress.is_finished() => {}
                 result => break result,
             }
-            // Without workers there is no progress; why they ended is told below.
+            // All workers have exited, so stop waiting. Joining them below returns their error.
             if workers.iter().all(|worker| worker.is_finished()) {
                 break Ok(Progress::default());
             }

@@ -1,31 +1,32 @@
-//! Runs in the heap: how an application finds the one that it shall continue, or begins one, in
-//! steps that a crash may interrupt anywhere.
+//! Crash-safe creation and resumption of an application's run in the heap.
 //!
-//! The record of a run stands under a root. It is made in one transaction, holds a fingerprint of
-//! the input, and counts what has been set up so far, so that whoever sets it up after a crash
-//! continues exactly there.
+//! A run's record is stored under a heap root and created in a single transaction. It contains a
+//! fingerprint of the input and tracks how far setup has progressed, so that setup resumes at the
+//! same point after a crash.
 
 use plurix::{ErrorKind, Plain, Ptr, Station, Transaction};
 use sha2::{Digest, Sha256};
 
 use crate::app::AppError;
 
-/// Tells one input, with the options that matter to the result, from others.
+/// A hash of a run's input and of the options that affect its result.
 pub(crate) type Fingerprint = [u8; 32];
 
-/// Bytes written by one transaction of [`fill`]; well below what a commit may carry.
+/// Bytes that [`fill`] writes per transaction. Well below the maximum commit size.
 const FILL_CHUNK_BYTES: usize = 1 << 20;
 
-/// The record of a run, found by a root.
+/// The record of a run, stored under a heap root.
 pub(crate) trait RunRecord: Plain {
-    /// Names the root; the application's name.
+    /// The name of the root, which is also the application's name.
     const NAME: &'static str;
 
-    /// Of what it was begun with.
+    /// Returns the fingerprint of the input that the run was started with.
     fn fingerprint(&self) -> Fingerprint;
 }
 
-/// The run that the heap holds, or else the one that `create` makes.
+/// Returns the existing run record, or stores a new one built by `create`.
+///
+/// Fails with [`AppError::RunMismatch`] if the existing record has a different fingerprint.
 pub(crate) fn open<R: RunRecord>(
     station: &mut Station,
     fingerprint: Fingerprint,
@@ -34,7 +35,8 @@ pub(crate) fn open<R: RunRecord>(
     open_named(station, R::NAME, fingerprint, R::fingerprint, create)
 }
 
-/// As [`open`], of a record that several applications have; `name` is that of the application.
+/// Like [`open`], for a record type that several applications share. `name` is the application's
+/// name.
 pub(crate) fn open_named<R: Plain>(
     station: &mut Station,
     name: &'static str,
@@ -58,13 +60,13 @@ pub(crate) fn open_named<R: Plain>(
     Ok((ptr, run))
 }
 
-/// The run that the heap holds.
+/// Reads the existing run record.
 pub(crate) fn find<R: RunRecord>(tx: &Transaction<'_>) -> plurix::Result<R> {
     Ok(*tx.get(tx.root::<R>(R::NAME)?)?)
 }
 
-/// Writes `values` to `slice`, which is as long, in as many transactions as it takes. To do it again
-/// changes nothing.
+/// Copies `values` into `slice`, which must have the same length, using as many transactions as
+/// necessary. Idempotent.
 pub(crate) fn fill<T: Plain>(
     station: &mut Station,
     slice: Ptr<[T]>,
@@ -85,10 +87,10 @@ pub(crate) fn fill<T: Plain>(
     Ok(())
 }
 
-/// Says why activities failed, once none is left that could still do something.
+/// Reports task failures once no task is outstanding.
 ///
 /// # Errors
-/// [`ErrorKind::TaskFailed`] with the reason of one of them.
+/// [`ErrorKind::TaskFailed`] with the cause of one of the failures.
 pub(crate) fn check_failures(station: &mut Station) -> plurix::Result<()> {
     let tasks = station.task_counts()?;
     if tasks.failed > 0 && tasks.outstanding() == 0 {
@@ -97,8 +99,8 @@ pub(crate) fn check_failures(station: &mut Station) -> plurix::Result<()> {
     Ok(())
 }
 
-/// The fingerprint of these pieces in this order. Their lengths count, so that nothing can move
-/// from one to the next unseen.
+/// Hashes a sequence of byte strings. Each is prefixed with its length, so that moving bytes
+/// between them changes the result.
 pub(crate) fn fingerprint<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Fingerprint {
     let mut digest = Sha256::new();
     for chunk in chunks {
@@ -108,7 +110,7 @@ pub(crate) fn fingerprint<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> Fin
     digest.finalize().into()
 }
 
-/// Element `index` of a slice in the heap.
+/// Returns a bounds-checked pointer to element `index` of a heap slice.
 pub(crate) fn element<T: Plain>(slice: Ptr<[T]>, index: usize) -> plurix::Result<Ptr<T>> {
     let length = size_of::<T>() as u64;
     slice.get(index).ok_or_else(|| {

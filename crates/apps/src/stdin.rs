@@ -1,4 +1,4 @@
-//! The standard input of this process, for a program that runs elsewhere: all of it, if somebody has given some.
+//! Captures this process's standard input for a job that runs on other stations.
 
 use std::io::{self, IsTerminal, Read};
 use std::os::fd::AsFd;
@@ -7,16 +7,16 @@ use std::time::Duration;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{FileType, fstat};
 
-/// A pipe from which nothing comes for so long was only inherited.
+/// A pipe that delivers no data within this time is assumed to be merely inherited, and is ignored.
 const PIPE_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// Reads it, unless it is a terminal, or a pipe from which nothing comes.
+/// Reads standard input to the end. Returns no bytes if it is a terminal or an idle pipe.
 pub(crate) fn read_all() -> io::Result<Vec<u8>> {
     let input = io::stdin();
     if input.is_terminal() {
         return Ok(Vec::new());
     }
-    // A process without a standard input has none to give.
+    // Treat a closed standard input as empty.
     let Ok(kind) = fstat(input.as_fd()).map(|stat| FileType::from_raw_mode(stat.st_mode)) else {
         return Ok(Vec::new());
     };

@@ -1,7 +1,7 @@
-//! Each application on one, two and three stations, and with a station that dies: the results are
-//! the same.
+//! Tests that each task-based application gives the same result on one to three stations, with and
+//! without a station failure.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -15,8 +15,8 @@ use plurix_apps::raytrace::{self, Raytrace};
 use plurix_apps::wordcount::{self, Wordcount};
 use plurix_apps::{App, AppError, Report, register_all, run_local};
 
-/// Runs `app` on `stations` workers, the first of which dies, in whatever it is doing, when a
-/// quarter is done. Another one takes its place.
+/// Runs `app` on `stations` stations. When a quarter of the work is done, interrupts the first
+/// station and starts a replacement.
 fn run_with_failure(app: &mut dyn App, stations: usize) -> Report {
     let cluster = Cluster::local(0).unwrap();
     let mut coordinator = cluster.join().unwrap();
@@ -51,8 +51,8 @@ fn run_with_failure(app: &mut dyn App, stations: usize) -> Report {
     app.finish(&mut coordinator).unwrap()
 }
 
-/// Runs what `make` makes on one, two and three stations, of which one dies, or none. All must be right, and
-/// stand the `check`.
+/// Runs the application built by `make` on one to three stations, with and without a failure. Every
+/// report must pass verification and `check`.
 fn run_all_configurations<A: App>(make: impl Fn() -> A, mut check: impl FnMut(&Report)) {
     for (stations, fails) in (1..=3).flat_map(|stations| [(stations, false), (stations, true)]) {
         let run = if fails {
@@ -70,7 +70,7 @@ fn run_without_failure(app: &mut dyn App, stations: usize) -> Report {
     run_local(app, stations).unwrap()
 }
 
-/// Waits until the `divisor`-th part of the work is done.
+/// Waits until 1 / `divisor` of the work is done.
 fn wait_for(app: &mut dyn App, coordinator: &mut Station, divisor: u64) {
     loop {
         let progress = app.progress(coordinator).unwrap();
@@ -144,7 +144,7 @@ fn time_limited_bank_terminates() {
     assert_eq!(fact(&report, "sum"), 1000 * 1000);
 }
 
-/// What the pipeline says that the word count imitates; `None` where a tool is missing.
+/// Runs the reference shell pipeline on `files`. Returns `None` if a tool is missing.
 fn pipeline(files: &[PathBuf]) -> Option<Vec<u8>> {
     let script = r#"set -o pipefail
         cat "$@" | tr -s '[:space:]' '\n' | sed '/^$/d' | sort | uniq -c"#;
@@ -158,7 +158,7 @@ fn pipeline(files: &[PathBuf]) -> Option<Vec<u8>> {
     output.status.success().then_some(output.stdout)
 }
 
-/// Three texts: the sources of this crate, words of many lengths, and nothing.
+/// Writes three input files: source code of this crate, words of many lengths, and an empty file.
 fn texts(directory: &Path) -> Vec<PathBuf> {
     let mut sources = Vec::new();
     for file in [
@@ -197,7 +197,10 @@ fn word_count_matches_shell_pipeline() {
     );
     assert!(outputs.iter().all(|result| *result == outputs[0]));
     if let Some(expected) = pipeline(&files) {
-        assert!(outputs[0] == expected, "the shell says something else");
+        assert!(
+            outputs[0] == expected,
+            "output differs from the shell pipeline"
+        );
     }
 }
 

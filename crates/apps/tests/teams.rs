@@ -1,7 +1,7 @@
-//! Each program for teams on one, two and three stations, with one worker or two at each, under each consistency
-//! model: all find what one alone finds.
+//! Tests that each team application matches its serial result on one to three stations, with one or
+//! two workers per station, under every consistency model.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a failed unwrap fails the test")]
 
 use plurix::Plain;
 use plurix::team::Consistency;
@@ -19,10 +19,11 @@ use plurix_apps::tsp::TspOptions;
 use plurix_apps::water::WaterOptions;
 use plurix_apps::{AppCommand, AppError, Report, raytrace, run_local};
 
-/// Stations, and workers at each.
+/// The team sizes to test, as (stations, workers per station).
 const TEAMS: [(u32, u16); 4] = [(1, 1), (2, 1), (2, 2), (3, 1)];
 
-/// Runs what `app` makes for each team; all must find `checksum`.
+/// Asserts that the command built by `app` reports `checksum` for every team size and consistency
+/// model.
 fn check(checksum: &serde_json::Value, app: impl Fn(TeamArguments) -> AppCommand) {
     let teams = TEAMS.iter().copied();
     let teams = teams.flat_map(|team| Consistency::ALL.iter().map(move |model| (team, *model)));
@@ -39,7 +40,7 @@ fn check(checksum: &serde_json::Value, app: impl Fn(TeamArguments) -> AppCommand
     }
 }
 
-/// Runs a program on each team; all must find what one thread finds.
+/// Asserts that `program` produces its serial checksum on every team.
 fn check_program<O>(app: fn(TeamAppArgs<O>) -> AppCommand, program: O)
 where
     O: Validate + Plain + clap::Args,
@@ -72,7 +73,8 @@ fn fact(report: &Report, name: &str) -> serde_json::Value {
 
 #[test]
 fn team_results_match_serial_results() {
-    // Rows that fill no pages, more workers than rows, and none of all that.
+    // The sizes cover more workers than rows, rows that are not page-aligned, a regular case and
+    // zero iterations.
     for (side, iterations) in [(3, 4), (67, 20), (128, 7), (9, 0)] {
         check_program(AppCommand::Jacobi, JacobiOptions { side, iterations });
         let omega = 1.7;
@@ -169,7 +171,7 @@ fn team_image_matches_task_based_image() {
         let report = run(2, AppCommand::Raytrace(options));
         (fact(&report, "sha256"), std::fs::read(out).unwrap())
     };
-    let expected = render("activities", None);
+    let expected = render("tasks", None);
     for model in Consistency::ALL {
         assert!(render("team", Some(*model)) == expected, "{model}");
     }

@@ -1,4 +1,4 @@
-//! Copies each new checkpoint of a page server's directory, while the page server goes on.
+//! Background thread that backs up each new checkpoint of a running page server.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,29 +12,29 @@ use crate::objects::Target;
 use crate::uploader::Uploader;
 use crate::{BackupError, Location};
 
-/// How copies are made.
+/// Configuration of a [`BackupAgent`].
 #[derive(Debug, Clone)]
 pub struct BackupOptions {
-    /// Whose checkpoints are copied: a page server's directory.
+    /// The data directory of the page server whose checkpoints are backed up.
     pub dir: PathBuf,
-    /// Where to.
+    /// The destination of the backups.
     pub location: Location,
-    /// It looks for a new checkpoint so often.
+    /// Interval between checks for a new checkpoint.
     pub interval: Duration,
-    /// So many checkpoints are kept there, one at least.
+    /// Number of backups to retain. At least one is always retained.
     pub keep: usize,
     /// An operation on the location fails if it makes no progress for this long.
     pub timeout: Duration,
 }
 
-/// What a [`BackupAgent`] reports, in every round.
+/// An event that a [`BackupAgent`] reports during a backup round.
 #[derive(Debug)]
 pub enum BackupEvent {
     /// The newest checkpoint of this timeline whose objects are all in the location.
     Newest(Option<Checkpoint>),
-    /// This many objects had disappeared or been truncated, and were uploaded again.
+    /// Number of objects that had disappeared or been truncated, and were uploaded again.
     Repaired(u64),
-    /// This many backups lack images that the data directory no longer has.
+    /// Number of backups that lack checkpoint files which the data directory no longer has.
     Incomplete(u64),
     /// The round succeeded.
     Succeeded,
@@ -42,7 +42,7 @@ pub enum BackupEvent {
     Failed(String),
 }
 
-/// A thread that copies.
+/// Handle to the thread that uploads backups.
 #[derive(Debug)]
 pub struct BackupAgent {
     stop: Sender<()>,
@@ -56,7 +56,7 @@ impl BackupAgent {
         mut notify: impl FnMut(BackupEvent) + Send + 'static,
     ) -> io::Result<Self> {
         let (stop, stopped) = mpsc::channel();
-        let thread = thread::Builder::new().name("plurix-copies".to_owned());
+        let thread = thread::Builder::new().name("plurix-backup".to_owned());
         let work = move || {
             let (mut target, mut uploader, mut is_last) = (None, None, false);
             loop {

@@ -69,7 +69,8 @@ impl BackupName {
     }
 }
 
-/// Timelines share no images, so retention in one cannot damage another.
+/// The name prefix of a timeline's checkpoint files. Timelines share no files, so retention in one
+/// cannot damage another.
 pub(crate) fn file_prefix(timeline: Timeline) -> String {
     if timeline == Timeline::LEGACY {
         return format!("{FILES_FOLDER}/");
@@ -86,7 +87,7 @@ pub(crate) fn file_object_name(timeline: Timeline, file: &CheckpointFileRef) -> 
 #[derive(Debug, Clone)]
 pub struct Backup {
     pub(crate) name: BackupName,
-    /// The checkpoint and its images, or `None` if the description is unreadable.
+    /// The checkpoint and its files, or `None` if the description is unreadable.
     pub description: Option<CheckpointDescriptor>,
     /// Why the backup cannot be restored; empty if no problem was found.
     pub problems: Vec<String>,
@@ -132,13 +133,14 @@ pub(crate) fn read(target: &Target, name: BackupName) -> Result<Option<Backup>, 
     }))
 }
 
-/// Lists all backups, oldest first, and checks that their images exist with the right lengths.
+/// Lists all backups, oldest first, and checks that their checkpoint files exist with the right
+/// lengths.
 pub(crate) fn list(target: &Target) -> Result<Vec<Backup>, BackupError> {
     let mut backups = Vec::new();
     for name in list_names(target)?.into_keys() {
         backups.extend(read(target, name)?);
     }
-    // Images are uploaded before their description, so they must be listed after it.
+    // Checkpoint files are uploaded before their description, so they must be listed after it.
     let files = target.list(FILES_FOLDER)?;
     for backup in &mut backups {
         for file in backup

@@ -1,4 +1,4 @@
-//! What can go wrong with copies.
+//! Backup and restore errors.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,28 +8,26 @@ use plurix_wire::ClusterId;
 
 use crate::{Location, Timeline};
 
-/// Why a checkpoint was not copied or restored.
+/// An error while backing up or restoring a checkpoint.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum BackupError {
-    /// The place cannot be read or written.
+    /// The backup location cannot be read or written.
     #[error("{location}: {source}")]
     Location {
-        /// Which.
+        /// The backup location.
         location: Location,
-        /// What went wrong.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The place is another heap's.
-    #[error(
-        "{location} holds copies of cluster {found}; choose another place for those of {expected}"
-    )]
+    /// The location holds the backups of another cluster.
+    #[error("{location} holds backups of cluster {found}, not {expected}; choose another location")]
     OtherCluster {
-        /// Which.
+        /// The backup location.
         location: Location,
-        /// Whose copies are there.
+        /// The cluster whose backups the location holds.
         found: ClusterId,
-        /// Whose were to be there.
+        /// The cluster that is being backed up.
         expected: ClusterId,
     },
     /// A local directory cannot be read or written.
@@ -37,13 +35,13 @@ pub enum BackupError {
     Local {
         /// The directory.
         path: PathBuf,
-        /// The cause.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// No backup matches the selection.
     #[error("found no backup of {wanted} ({backups} backups in all; --list shows them)")]
     NoMatch {
-        /// The selection, in words.
+        /// A human-readable description of the selection.
         wanted: String,
         /// Number of backups in the location.
         backups: usize,
@@ -69,7 +67,8 @@ pub enum BackupError {
     /// Backups that predate timelines appear to come from diverged heaps.
     #[error(
         "the newest backup is ambiguous: checkpoint {last} has the highest term, but another \
-         was taken later; compare them with --list, or restore the later one with --checkpoint {latest}"
+         was taken later; compare them with --list, or restore the later one with \
+         --checkpoint {latest}"
     )]
     LegacyOutOfOrder {
         /// The checkpoint that is last by generation and term.
@@ -90,10 +89,10 @@ pub enum BackupError {
         /// The missing and damaged objects.
         problems: String,
     },
-    /// The page server's directory cannot be read.
+    /// The page server's data directory cannot be read.
     #[error(transparent)]
     Inspect(#[from] InspectError),
-    /// The new directory cannot be made.
+    /// The restored data directory cannot be created.
     #[error(transparent)]
     Import(#[from] ImportError),
 }

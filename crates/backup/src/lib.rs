@@ -1,17 +1,19 @@
-//! Copies of a page server's checkpoints outside of its machine: in a directory, which may be mounted from elsewhere, or
-//! in a bucket of an object store that speaks S3.
+//! Off-host backups of a page server's checkpoints, in a directory (which may be a network mount)
+//! or in an S3-compatible object store.
 //!
 //! ```text
-//!   page server ──writes──► images/ ◄──reads── Copier ──► LOCATION/images/…
-//!                                                         LOCATION/checkpoints/…
-//!   a new page server ◄── DIR ◄──────── restore ◄─────────────┘
+//!   page server ──writes──► images/ ◄──reads── BackupAgent ──► LOCATION/images/…
+//!                                                              LOCATION/checkpoints/…
+//!   a new page server ◄── DIR ◄──────── restore ◄──────────────────┘
 //! ```
 //!
-//! An image never changes, so it is copied once, as it is. The description of a checkpoint names its images, and is
-//! written behind them: what is described is there. Each data directory writes to its own
-//! [`Timeline`], so a restored heap never replaces or expires the backups of another.
+//! Checkpoint files (in `images/`) are immutable, so each is uploaded once, unmodified. A
+//! checkpoint's description lists its files and is uploaded after them, so it never refers to a
+//! file that is still being uploaded. Each data directory writes to its own [`Timeline`], so a
+//! restored heap never replaces or expires the backups of another.
 //!
-//! The page server knows nothing of it: a [`BackupAgent`] looks at its directory, as `plurix checkpoint list` does.
+//! The page server is unaware of backups: a [`BackupAgent`] only reads its data directory, as
+//! `plurix checkpoint list` does.
 
 mod agent;
 mod catalog;

@@ -1,27 +1,28 @@
-//! Where copies are kept, as people name it.
+//! Parsing and formatting of backup locations.
 
 use std::fmt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
-/// A directory, or a part of a bucket.
+/// A backup location: a directory, or a key prefix in an S3 bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Location {
-    /// `file:///mnt/backup`, or a path.
+    /// A directory, written as a path or as `file:///mnt/backup`.
     Directory(PathBuf),
-    /// `s3://bucket/prefix`. Endpoint, region and keys come from the usual variables: `AWS_ENDPOINT_URL`, `AWS_REGION`,
-    /// `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`, `AWS_SESSION_TOKEN`.
+    /// An S3 location, written as `s3://bucket/prefix`. The endpoint, region and credentials come
+    /// from the standard environment variables: `AWS_ENDPOINT_URL`, `AWS_REGION`,
+    /// `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_SESSION_TOKEN`.
     S3 {
-        /// Its name.
+        /// The bucket name.
         bucket: String,
-        /// What names of objects begin with, without a slash at its end; perhaps nothing.
+        /// The key prefix, without a trailing slash. May be empty.
         prefix: String,
     },
 }
 
-/// A text that names no such place.
+/// The error returned when a string is not a valid [`Location`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{0}' is no place for copies; give a path, file:///PATH, or s3://BUCKET/PREFIX")]
+#[error("invalid backup location '{0}': expected a path, file:///PATH or s3://BUCKET/PREFIX")]
 pub struct ParseLocationError(String);
 
 impl FromStr for Location {

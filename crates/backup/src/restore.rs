@@ -24,13 +24,14 @@ impl Backups {
         Target::open(location, timeout).map(Self)
     }
 
-    /// Lists all backups, oldest first. Images are checked for existence and length, but not read.
+    /// Lists all backups, oldest first. Checkpoint files are checked for existence and length, but
+    /// not read.
     pub fn list(&self) -> Result<Vec<Backup>, BackupError> {
         catalog::list(&self.0)
     }
 
     /// Downloads the selected backups and checks every checksum. Needs temporary space for one
-    /// image. `progress` counts backups.
+    /// checkpoint file. `progress` counts backups.
     ///
     /// # Errors
     /// If the location is unreachable or no backup matches. Missing and damaged objects are
@@ -68,7 +69,7 @@ impl Backups {
         Ok(backups)
     }
 
-    /// Returns the problem with one image, if it has one.
+    /// Downloads and verifies one checkpoint file. Returns the problem found, if any.
     fn verify_file(
         &self,
         description: &CheckpointDescriptor,

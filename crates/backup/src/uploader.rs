@@ -239,7 +239,7 @@ impl Uploader {
         }
         self.retained.retain(|position, _| kept.contains(position));
         if self.retained.len() < kept.len() {
-            // An unreadable description may need any of the images.
+            // An unreadable description may refer to any of the checkpoint files.
             return Ok(());
         }
         let needed = self.retained.values().flat_map(CheckpointDescriptor::files);

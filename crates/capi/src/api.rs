@@ -1,4 +1,4 @@
-//! What programs of one's own call beside what the macros do: who they are, and what all workers find together.
+//! The native C API that complements the PARMACS macros: worker identity and reductions.
 
 #![allow(unsafe_code)]
 
@@ -40,20 +40,20 @@ extern "C" fn plurix_most(value: f64) -> f64 {
     fold(value, f64::max)
 }
 
-/// Folds what all workers bring, in their order.
+/// Combines the `value` of every worker, in worker order, and returns the result to all of them.
 fn fold(value: f64, fold: fn(f64, f64) -> f64) -> f64 {
     let workers = memory::layout().map_or(1, |layout| layout.workers);
     let values = field_ptr!(control(), Control, reduction_inputs);
     let input_of = |slot: usize| values.cast::<f64>().wrapping_add(slot);
-    // SAFETY: there is a place for each seat.
+    // SAFETY: the array has one element per worker slot.
     unsafe { memory::set(input_of(worker::index()), value) };
     let barrier = || rendezvous(AT_BARRIER, values.addr() as u64, workers as u64);
     barrier();
-    // SAFETY: as above; all have written theirs.
+    // SAFETY: the array has one element per worker slot, and every worker has written its own.
     let reduced = (0..workers)
         .map(|slot| unsafe { memory::get(input_of(slot)) })
         .reduce(fold);
-    // Nobody brings the next one before all have looked.
+    // No worker may overwrite its input until all workers have read it.
     barrier();
     reduced.unwrap_or(value)
 }

@@ -1,8 +1,8 @@
-//! What a worker has beside the program's memory, and how it comes into a recovery line and back: its stack, and what the
-//! C library knows of random numbers and files.
+//! Saves and restores the worker state that is not in the job's memory: the stack, and the C
+//! library's random number generators and open files.
 //!
-//! It is copied into pages of the worker's own before the round that becomes the line; pages that would not change are
-//! left alone, so that the line does not have them again.
+//! The state is copied into the worker's slot just before a checkpoint. Unchanged pages are not
+//! written, so they stay out of the incremental checkpoint.
 
 #![allow(unsafe_code)]
 
@@ -19,59 +19,61 @@ unsafe extern "C" {
     fn initstate(seed: u32, state: *mut c_char, bytes: usize) -> *mut c_char;
     fn setstate(state: *mut c_char) -> *mut c_char;
     fn seed48(seed: *mut c_ushort) -> *mut c_ushort;
-    /// Writes down which files are open, and where in them the program is.
+    /// Records which files are open, and their offsets.
     fn plurix_files_save();
-    /// What was open here before counts no more: files are opened as they were written down, when they are used.
+    /// Discards the open files of this process. The recorded files are reopened on first use.
     fn plurix_files_restore();
 }
 
-/// Gives a new worker random numbers of its own.
+/// Gives a new worker its own state for `random`.
 ///
 /// # Safety
-/// The seat is this worker's, and its thread calls.
+/// `slot` must belong to this worker, and the caller must be the program's thread.
 pub(crate) unsafe fn init_random(slot: *mut SlotState) {
     let state = field_ptr!(slot, SlotState, random);
-    // SAFETY: the state has as many bytes, and stays.
+    // SAFETY: the state buffer has this size, and stays mapped.
     unsafe { initstate(1, state.cast(), size_of::<[u64; 16]>()) };
 }
 
-/// Saves all but the place where the worker is.
+/// Saves the worker's stack, random number state and open files.
 ///
 /// # Safety
-/// As [`init_random`]; the worker's stack is left at `at`.
+/// As for [`init_random`]. The worker's stack must be suspended at `stack_pointer`.
 pub(crate) unsafe fn save(layout: Layout, index: usize, stack_pointer: usize) {
     let slot = memory::slot_state(layout, index);
-    // SAFETY: by the caller's promise.
+    // SAFETY: guaranteed by the caller.
     unsafe { save_stack(layout, index, stack_pointer) };
     let state = field_ptr!(slot, SlotState, random);
-    // SAFETY: the state is the one in use: to set it again writes down how far it is.
+    // SAFETY: this buffer is the current state. Setting it again stores the generator's position in
+    // it.
     unsafe { setstate(state.cast()) };
     let mut zero_seed = [0; 3];
-    // SAFETY: three numbers are read.
+    // SAFETY: `seed48` reads three values, which the array has.
     let previous = unsafe { seed48(zero_seed.as_mut_ptr()) };
-    // SAFETY: the C library keeps three numbers there, until the next call.
+    // SAFETY: the pointer refers to three values that stay valid until the next call.
     let seed = unsafe { previous.cast::<[u16; 3]>().read() };
-    // SAFETY: as above.
+    // SAFETY: `seed48` reads three values, which the array has.
     unsafe { seed48(seed.as_ptr().cast_mut()) };
-    // SAFETY: the seat is the worker's own.
+    // SAFETY: the slot state belongs to this worker.
     unsafe {
         memory::set(
             field_ptr!(slot, SlotState, random48),
             [seed[0], seed[1], seed[2], 0],
         )
     };
-    // SAFETY: the program's thread is here.
+    // SAFETY: this is the program's thread.
     unsafe { plurix_files_save() };
 }
 
-/// Saves the worker's stack from `at` on.
+/// Saves the worker's stack from `stack_pointer` up.
 ///
 /// # Safety
-/// The seat is this worker's, and its thread calls; below `at` nothing is to be kept.
+/// Slot `index` must belong to this worker, the caller must be the program's thread, and the stack
+/// must hold no live data below `stack_pointer`.
 pub(crate) unsafe fn save_stack(layout: Layout, index: usize, stack_pointer: usize) {
     let (stack, saved) = (stack::addresses(index), layout.stack(index));
     let slot = memory::slot_state(layout, index);
-    // SAFETY: the seat is the worker's own.
+    // SAFETY: the slot state belongs to this worker.
     unsafe {
         memory::set(
             field_ptr!(slot, SlotState, stack_pointer),
@@ -87,7 +89,7 @@ pub(crate) unsafe fn save_stack(layout: Layout, index: usize, stack_pointer: usi
             std::ptr::with_exposed_provenance(to),
             std::ptr::with_exposed_provenance(from),
         );
-        // SAFETY: both are mapped, and as long.
+        // SAFETY: both ranges are mapped and `count` bytes long.
         if unsafe { libc::memcmp(old, new, count) } != 0 {
             // SAFETY: as above.
             unsafe { memory::copy(from, to, count) };
@@ -96,13 +98,13 @@ pub(crate) unsafe fn save_stack(layout: Layout, index: usize, stack_pointer: usi
     }
 }
 
-/// Brings a stack into this process as it was saved; returns where it was left.
+/// Restores the saved stack of worker `index` in this process, and returns its stack pointer.
 ///
 /// # Safety
-/// The stack is mapped here, and nobody runs on it.
+/// The stack must be mapped in this process, and no thread may be running on it.
 pub(crate) unsafe fn restore_stack(layout: Layout, index: usize) -> usize {
     let (stack, saved) = (stack::addresses(index), layout.stack(index));
-    // SAFETY: the seat is mapped memory of the program.
+    // SAFETY: the slot state is in mapped job memory.
     let stack_pointer = unsafe {
         memory::get(field_ptr!(
             memory::slot_state(layout, index),
@@ -112,28 +114,28 @@ pub(crate) unsafe fn restore_stack(layout: Layout, index: usize) -> usize {
     } as usize;
     if stack.contains(&stack_pointer) {
         let count = stack.end - stack_pointer;
-        // SAFETY: both are mapped, as long, and apart.
+        // SAFETY: both ranges are mapped, `count` bytes long, and disjoint.
         unsafe { memory::copy(saved.end - count, stack_pointer, count) };
     }
     stack_pointer
 }
 
-/// Brings back what [`save`] has saved; returns where the stack was left.
+/// Restores the state stored by [`save`], and returns the stack pointer.
 ///
 /// # Safety
-/// As [`init_random`] and [`restore_stack`].
+/// As for [`init_random`] and [`restore_stack`].
 pub(crate) unsafe fn restore(layout: Layout, index: usize) -> usize {
     let slot = memory::slot_state(layout, index);
-    // SAFETY: by the caller's promise.
+    // SAFETY: guaranteed by the caller.
     let stack_pointer = unsafe { restore_stack(layout, index) };
     let state = field_ptr!(slot, SlotState, random);
-    // SAFETY: it is as it was written down, or all zeros, which the C library refuses.
+    // SAFETY: the buffer holds a saved state, or all zeros, which the C library rejects.
     unsafe { setstate(state.cast()) };
-    // SAFETY: the seat is the worker's own.
+    // SAFETY: the slot state belongs to this worker.
     let mut seed = unsafe { memory::get(field_ptr!(slot, SlotState, random48)) };
-    // SAFETY: three numbers are read.
+    // SAFETY: `seed48` reads three values, which the array has.
     unsafe { seed48(seed.as_mut_ptr()) };
-    // SAFETY: the program's thread is here.
+    // SAFETY: this is the program's thread.
     unsafe { plurix_files_restore() };
     stack_pointer
 }

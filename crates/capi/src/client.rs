@@ -1,4 +1,5 @@
-//! Any C program as a member of a cluster: it joins, finds memory by names, and changes it in transactions.
+//! Client API for any C program: join a cluster, look up named memory, and update it in
+//! transactions.
 
 #![allow(unsafe_code)]
 
@@ -11,18 +12,18 @@ use plurix_programs::environment;
 
 use crate::handles::{self, Handle};
 
-/// Codes, as `plurix.h` has them, and their texts.
+/// The message for each error code of `plurix.h`, indexed by code.
 const ERROR_MESSAGES: [&CStr; 10] = [
-    c"nothing is wrong",
-    c"an argument makes no sense",
-    c"there is no page server at this address; is it started, and can it be reached from here?",
-    c"the page server does not want this station; are keys, secret and version the same?",
-    c"the cluster is gone, or took this station for dead; join again",
-    c"the heap is full; free something, or make a larger one",
-    c"the name stands for memory of another length; use that, or another name",
-    c"the step has returned something else than 0, and nothing was changed",
-    c"one transaction cannot change so much; do it in several",
-    c"something has failed; the standard error says what",
+    c"success",
+    c"invalid argument",
+    c"cannot reach a page server at this address; check that it is running and reachable",
+    c"the page server refused the connection; check that keys, secret and version match",
+    c"the cluster is unreachable or has declared this station failed; join again",
+    c"the heap is full; free memory or use a larger heap",
+    c"the root already exists with a different length; use that length or another name",
+    c"the callback returned a non-zero value, so the transaction was aborted",
+    c"the transaction is too large; split it into smaller ones",
+    c"the operation failed; see standard error for details",
 ];
 const BAD_ARGUMENT: c_int = 1;
 const NOT_REACHED: c_int = 2;
@@ -34,7 +35,7 @@ const ABORTED: c_int = 7;
 const TOO_LARGE: c_int = 8;
 const FAILED: c_int = 9;
 
-/// A named part of the heap.
+/// A named byte range in the heap.
 #[plain]
 struct Root {
     offset: u64,
@@ -42,7 +43,7 @@ struct Root {
     bytes: Ptr<[u8]>,
 }
 
-/// `plurix_range`.
+/// The C type `plurix_range`: a heap range and the caller's buffer for it.
 #[repr(C)]
 struct Range {
     offset: u64,
@@ -50,7 +51,7 @@ struct Range {
     bytes: *mut u8,
 }
 
-/// What a failure is called in C; the text of what has no code of its own is printed.
+/// Maps an error to its C error code. Prints errors that have no code of their own.
 fn error_code(error: &Error) -> c_int {
     match error.kind() {
         ErrorKind::Connect(_) | ErrorKind::ServerUnreachable { .. } => NOT_REACHED,
@@ -70,10 +71,10 @@ extern "C" fn plurix_error_text(code: c_int) -> *const c_char {
     let text = usize::try_from(code)
         .ok()
         .and_then(|code| ERROR_MESSAGES.get(code));
-    text.unwrap_or(&c"no code of Plurix").as_ptr()
+    text.unwrap_or(&c"unknown Plurix error code").as_ptr()
 }
 
-/// Credentials of this machine, as far as the environment names some.
+/// Loads the credentials that the environment names. Returns `None` if they cannot be read.
 fn credentials() -> Option<Credentials> {
     let variable = std::env::var_os;
     let mut credentials = match variable(environment::KEYS) {
@@ -87,7 +88,7 @@ fn credentials() -> Option<Credentials> {
     Some(credentials)
 }
 
-/// Joins the cluster at `address`, or else where the environment says.
+/// Joins the cluster at `address`, or at the address in the environment if there is none.
 fn join(address: Option<&str>) -> Result<Station, c_int> {
     let from_env = std::env::var(environment::JOIN).unwrap_or_default();
     let address = address.unwrap_or(&from_env).parse::<Address>();
@@ -98,7 +99,7 @@ fn join(address: Option<&str>) -> Result<Station, c_int> {
     Station::join(&address, options).map_err(|error| error_code(&error))
 }
 
-/// Does something with a station that a program has joined with.
+/// Calls `f` with the station that the handle refers to, rejoining the cluster if necessary.
 fn with_station(station: Handle, f: impl FnOnce(&mut Station) -> c_int) -> c_int {
     handles::with(station, LOST, || join(None), f)
 }
@@ -106,16 +107,16 @@ fn with_station(station: Handle, f: impl FnOnce(&mut Station) -> c_int) -> c_int
 /// Joins a cluster.
 ///
 /// # Safety
-/// As `plurix.h` says.
+/// The arguments must meet the requirements in `plurix.h`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn plurix_join(address: *const c_char, station: *mut Handle) -> c_int {
     let text = (!address.is_null()).then(|| {
-        // SAFETY: the caller gives a text that ends with a zero.
+        // SAFETY: the caller passes a NUL-terminated string.
         unsafe { CStr::from_ptr(address) }.to_string_lossy()
     });
     match join(text.as_deref()) {
         Ok(joined) => {
-            // SAFETY: the caller gives a place for it.
+            // SAFETY: the caller passes a valid output pointer.
             unsafe { station.write(handles::register(joined, text.is_none())) };
             0
         }
@@ -128,10 +129,10 @@ extern "C" fn plurix_leave(station: Handle) {
     handles::leave(station);
 }
 
-/// Finds named memory.
+/// Looks up the named root, and creates it if it does not exist.
 ///
 /// # Safety
-/// As `plurix.h` says.
+/// The arguments must meet the requirements in `plurix.h`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn plurix_root(
     station: Handle,
@@ -142,7 +143,7 @@ unsafe extern "C" fn plurix_root(
     if station.is_null() || name.is_null() || root.is_null() || length == 0 {
         return BAD_ARGUMENT;
     }
-    // SAFETY: the caller gives a text that ends with a zero.
+    // SAFETY: the caller passes a NUL-terminated string.
     let Ok(name) = unsafe { CStr::from_ptr(name) }.to_str() else {
         return BAD_ARGUMENT;
     };
@@ -150,7 +151,8 @@ unsafe extern "C" fn plurix_root(
         match find_root(station, &format!("c/{name}"), length as u64) {
             Ok(found) if found.length != length as u64 => OTHER_LENGTH,
             Ok(found) => {
-                // SAFETY: the caller gives a range, for which all bytes are a value.
+                // SAFETY: the caller passes a valid `Range`, and every bit pattern is a valid
+                // `Range`.
                 let root = unsafe { &mut *root };
                 (root.offset, root.length) = (found.offset, length);
                 0
@@ -161,7 +163,7 @@ unsafe extern "C" fn plurix_root(
     })
 }
 
-/// Finds the memory of this name, or makes it.
+/// Returns the root `name`, and creates it with `length` bytes if it does not exist.
 fn find_root(station: &mut Station, name: &str, length: u64) -> plurix::Result<Root> {
     station.latest()?;
     station.transaction(|tx| {
@@ -180,10 +182,10 @@ fn find_root(station: &mut Station, name: &str, length: u64) -> plurix::Result<R
     })
 }
 
-/// Changes ranges of the heap as a whole.
+/// Updates heap ranges in one transaction.
 ///
 /// # Safety
-/// As `plurix.h` says.
+/// The arguments must meet the requirements in `plurix.h`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn plurix_atomically(
     station: Handle,
@@ -196,7 +198,7 @@ unsafe extern "C" fn plurix_atomically(
     else {
         return BAD_ARGUMENT;
     };
-    // SAFETY: there are so many ranges, which stay as they are.
+    // SAFETY: the caller passes `count` ranges and does not modify them during the call.
     let ranges = unsafe { std::slice::from_raw_parts(ranges, count) };
     if ranges.iter().any(|range| range.bytes.is_null()) {
         return BAD_ARGUMENT;
@@ -206,7 +208,8 @@ unsafe extern "C" fn plurix_atomically(
     })
 }
 
-/// Changes ranges of the heap as `callback` changes the caller's bytes; returns a code.
+/// Copies `ranges` into the caller's buffers, runs `callback`, and commits the buffers that
+/// changed. Returns a C error code.
 fn run_transaction(station: &mut Station, ranges: &[Range], callback: impl Fn() -> c_int) -> c_int {
     let mut is_aborted = false;
     let result = station.transaction(|tx| {
@@ -214,7 +217,7 @@ fn run_transaction(station: &mut Station, ranges: &[Range], callback: impl Fn() 
         for range in ranges {
             let ptr = Ptr::<[u8]>::slice_at(range.offset, range.length as u64);
             let found = tx.get(ptr)?.to_vec();
-            // SAFETY: the caller's bytes are as long.
+            // SAFETY: the caller's buffer is `range.length` bytes long.
             unsafe {
                 range
                     .bytes
@@ -224,10 +227,11 @@ fn run_transaction(station: &mut Station, ranges: &[Range], callback: impl Fn() 
         }
         if callback() != 0 {
             is_aborted = true;
-            return Err(tx.abort("the step has returned something else than 0"));
+            return Err(tx.abort("the callback returned a non-zero value"));
         }
         for (range, (ptr, before)) in ranges.iter().zip(before) {
-            // SAFETY: the caller's bytes are as long, and the step has ended.
+            // SAFETY: the caller's buffer is `range.length` bytes long, and the callback has
+            // returned.
             let after = unsafe { std::slice::from_raw_parts(range.bytes, range.length) };
             if after != before {
                 tx.get_mut(ptr)?.copy_from_slice(after);

@@ -1,26 +1,29 @@
-//! Two stacks, and how a thread goes from one to the other. What a function keeps for its caller is put on the stack that
-//! is left, with the modes of the floating-point units; so the stack and one number are all that is needed to go on, in
-//! this process or in another one.
+//! Context switching between two stacks.
+//!
+//! A switch pushes the callee-saved registers and the floating-point control words onto the stack
+//! that it leaves. The contents of a stack and its stack pointer are therefore enough to resume it,
+//! in this process or in another one.
 //!
 //! ```text
 //!   ▲ lower addresses
-//!   │ modes of SSE and x87 │ r15 r14 r13 r12 rbx rbp │ where to go on │ the caller's …
-//!   └ the number that is kept
+//!   │ MXCSR, x87 control word │ r15 r14 r13 r12 rbx rbp │ return address │ caller's frame …
+//!   └ saved stack pointer
 //! ```
 
 #![allow(unsafe_code)]
 
 use std::arch::naked_asm;
 
-/// What a new stack begins with: modes, six registers, where to go on.
+/// Size of a saved context, in words: the control words, six registers, and the return address.
 const FRAME_WORDS: usize = 8;
-/// The modes that programs begin with: of SSE in the lower half, of x87 above.
+/// Initial floating-point control state: MXCSR in the low 32 bits, the x87 control word above it.
 const DEFAULT_FP_CONTROL: u64 = 0x037f << 32 | 0x1f80;
 
-/// Leaves this stack, of which `from` is told where it is, and goes on with the one at `to`.
+/// Saves the current context, stores its stack pointer in `from`, and resumes the context at `to`.
 ///
 /// # Safety
-/// `to` was made by [`init_stack`], or by this function for a stack that has not gone on since, and has the same bytes.
+/// `to` must come from [`init_stack`], or from this function for a context that has not been
+/// resumed since. The contents of that stack must be unchanged.
 #[unsafe(naked)]
 pub(crate) unsafe extern "C" fn switch(from: *mut usize, to: usize) {
     naked_asm!(
@@ -48,7 +51,8 @@ pub(crate) unsafe extern "C" fn switch(from: *mut usize, to: usize) {
     )
 }
 
-/// Where a new stack goes on: calls what is in `r12` with `r13`. There is nothing above, for whoever walks the stack.
+/// Entry point of a new stack: calls the function in `r12` with the argument in `r13`. Marks itself
+/// as the outermost frame for unwinders.
 #[unsafe(naked)]
 unsafe extern "C" fn first() {
     naked_asm!(
@@ -62,18 +66,18 @@ unsafe extern "C" fn first() {
     )
 }
 
-/// Prepares a new stack that ends at `top`, a multiple of 16, so that it begins with `function(argument)`, which does not
-/// return; returns what [`switch`] wants.
+/// Initializes a stack so that switching to it calls `function(argument)`. Returns the stack
+/// pointer to pass to [`switch`]. `top` must be a multiple of 16.
 ///
 /// # Safety
-/// The bytes below `top` are a stack that nobody uses.
+/// The memory below `top` must be an unused stack.
 pub(crate) unsafe fn init_stack(
     top: usize,
     function: extern "C" fn(usize) -> !,
     argument: usize,
 ) -> usize {
     let stack_pointer = top - FRAME_WORDS * size_of::<u64>();
-    // r15, r14, r13, r12, rbx, rbp, and where to go on.
+    // Control words, r15, r14, r13, r12, rbx, rbp, return address.
     let frame = [
         DEFAULT_FP_CONTROL,
         0,
@@ -85,7 +89,7 @@ pub(crate) unsafe fn init_stack(
         first as *const () as usize as u64,
     ];
     let destination = std::ptr::with_exposed_provenance_mut::<[u64; FRAME_WORDS]>(stack_pointer);
-    // SAFETY: by the caller's promise.
+    // SAFETY: the caller guarantees that the stack is unused.
     unsafe { destination.write(frame) };
     stack_pointer
 }

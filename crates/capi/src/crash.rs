@@ -1,5 +1,5 @@
-//! A program that makes a mistake which ends processes: what it was, in which worker and where, becomes the program's
-//! end. It would do the same again.
+//! Handling of fatal signals. A crash fails the job with the signal, the worker and a backtrace.
+//! The worker is not restarted, because it would crash again.
 
 #![allow(unsafe_code)]
 
@@ -12,36 +12,37 @@ use libc::{sigaction, siginfo_t};
 
 use crate::{exit, stack, worker};
 
-/// Signals that an instruction of the program leads to, by their names, and what most often does.
+/// The fatal signals that a program can raise, each with its name and most likely cause.
 const SIGNALS: [(c_int, &str, &str); 6] = [
     (
         libc::SIGSEGV,
         "SIGSEGV",
-        "a pointer is wrong, or the stack is full",
+        "invalid pointer or stack overflow",
     ),
-    (libc::SIGBUS, "SIGBUS", "a pointer is wrong"),
+    (libc::SIGBUS, "SIGBUS", "invalid pointer"),
     (libc::SIGFPE, "SIGFPE", "division by zero"),
-    (libc::SIGILL, "SIGILL", "no instruction of this processor"),
+    (libc::SIGILL, "SIGILL", "illegal instruction"),
     (
         libc::SIGABRT,
         "SIGABRT",
-        "the program has called abort, or an assertion failed",
+        "the program called abort, or an assertion failed",
     ),
-    (libc::SIGTRAP, "SIGTRAP", "a trap"),
+    (libc::SIGTRAP, "SIGTRAP", "breakpoint or trap instruction"),
 ];
-/// Whoever cannot write down the end of the program in time ends without.
+/// Time allowed for recording a crash in the heap. After that, `SIGALRM` terminates the process.
 const REPORT_TIMEOUT_SECS: u32 = 10;
 
 static IS_CRASHING: AtomicBool = AtomicBool::new(false);
 
-/// Catches these signals, as far as nobody who comes later does better: faults on the program's own pages are served.
+/// Installs the handler for fatal signals. The page fault handler, which is installed later, takes
+/// precedence for faults on the job's memory.
 pub(crate) fn install_handlers() {
     for (signal, ..) in SIGNALS {
-        // SAFETY: all of it are numbers; zeros mean nothing.
+        // SAFETY: all-zero bytes are a valid `sigaction`.
         let mut action: sigaction = unsafe { MaybeUninit::zeroed().assume_init() };
         action.sa_sigaction = crashed as extern "C" fn(c_int, *mut siginfo_t, *mut c_void) as usize;
         action.sa_flags = libc::SA_SIGINFO | libc::SA_ONSTACK | libc::SA_NODEFER;
-        // SAFETY: the handler has the type that the flag promises.
+        // SAFETY: the handler has the signature that `SA_SIGINFO` requires.
         unsafe { sigaction(signal, &action, std::ptr::null_mut()) };
     }
 }
@@ -49,32 +50,30 @@ pub(crate) fn install_handlers() {
 extern "C" fn crashed(signal: c_int, info: *mut siginfo_t, _: *mut c_void) {
     let is_nested = IS_CRASHING.swap(true, Ordering::AcqRel);
     if is_nested || worker::slot_state().is_none() {
-        // What cannot be told here is told by the process's end.
-        // SAFETY: sets what the kernel does by itself.
+        // The crash cannot be recorded, so let the exit status of the process report it.
+        // SAFETY: restoring the default disposition is always sound.
         unsafe { libc::signal(signal, libc::SIG_DFL) };
-        // SAFETY: raises the signal in this thread, once the handler has returned or at once.
+        // SAFETY: the call only raises the signal on this thread.
         unsafe { libc::raise(signal) };
         return;
     }
-    // SAFETY: ends the process if it takes too long.
+    // SAFETY: the call only arms a timer that terminates the process.
     unsafe { libc::alarm(REPORT_TIMEOUT_SECS) };
     let known = SIGNALS.iter().find(|known| known.0 == signal);
     let (name, hint) = known.map_or(("a signal", ""), |known| (known.1, known.2));
     let index = worker::index();
-    let mut text = format!("worker {index} was ended by {name}: {hint}");
+    let mut text = format!("worker {index} crashed with {name}: {hint}");
     if matches!(signal, libc::SIGSEGV | libc::SIGBUS) {
-        // SAFETY: the kernel passes what the flag promises.
+        // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`.
         let info = unsafe { &*info };
-        // SAFETY: such a signal has an address.
+        // SAFETY: `si_addr` is set for `SIGSEGV` and `SIGBUS`.
         let address = unsafe { info.si_addr() }.addr();
-        text += &format!("; it has used the address {address:#x}");
+        text += &format!("; faulting address {address:#x}");
         let stack_range = stack::addresses(index);
         if (stack_range.start.saturating_sub(1 << 20)..stack_range.start).contains(&address) {
             let stack_mib = stack_range.len() >> 20;
-            text += &format!(
-                ", below its stack of {stack_mib} MiB: functions call each other too deeply"
-            );
-            // To look at each of them would take very long.
+            text += &format!(", just below its {stack_mib} MiB stack: stack overflow");
+            // A backtrace of a full stack would take too long.
             exit::finish_job(128 + signal, Some(&text));
         }
     }
@@ -82,7 +81,8 @@ extern "C" fn crashed(signal: c_int, info: *mut siginfo_t, _: *mut c_void) {
     exit::finish_job(128 + signal, Some(&text));
 }
 
-/// The functions that the program was in, without those that are here.
+/// Returns a backtrace of the program's frames, without those of the runtime and the signal
+/// handler.
 fn program_backtrace() -> String {
     let trace = Backtrace::force_capture().to_string();
     let lines: Vec<&str> = trace.lines().collect();
@@ -99,7 +99,7 @@ fn program_backtrace() -> String {
                 || line.contains("__restore_rt"))
     });
     let callers = lines.iter().skip(handler_frame.map_or(0, |at| at + 1));
-    // First come those of the C library that have raised the signal.
+    // Skip the leading frames of the C library, which raised the signal.
     let is_library = |line: &&&str| {
         let name = line.split_once(": ").map_or("__", |(_, name)| name);
         !is_frame(line) || name.starts_with("__") || name.starts_with("<unknown>")

@@ -1,12 +1,12 @@
-//! How a program, or a process of it, ends.
+//! Termination of a job, and of its worker processes.
 //!
-//! | what has happened | so |
+//! | event | action |
 //! |---|---|
-//! | `main` returns, or a worker calls `exit` | the rest of the output and the exit code go into the heap, and all processes end |
-//! | a worker crashes, or asks for what cannot be | the same, with the reason |
-//! | another process of the program is lost | this one ends, and is started again: [`EXIT_RESTART`] |
-//! | the process meets any other error | it reports the error, and is restarted a few times: [`EXIT_RETRY`] |
-//! | the program has created more workers than it has seats | it begins anew with as many |
+//! | `main` returns, or a worker calls `exit` | record the exit code and remaining output; all processes exit |
+//! | a worker crashes, or uses an unsupported feature | the same, with a failure message |
+//! | another process of the job fails | exit with [`EXIT_RESTART`], to be restarted |
+//! | the process meets any other error | report it and exit with [`EXIT_RETRY`], to be restarted a few times |
+//! | the program creates more workers than the job has slots | restart the job with enough slots |
 
 #![allow(unsafe_code)]
 
@@ -22,18 +22,20 @@ use crate::memory::{self, Control, SlotState, control, field_ptr};
 use crate::worker::{self, with_worker};
 use crate::{handles, startup, stdio};
 
-/// This process writes down how the program has ended.
+/// Set while this process records the end of the job.
 static IS_FINISHING: AtomicBool = AtomicBool::new(false);
-/// And meanwhile the team has lost somebody, with what only he had.
+/// Set if the team failed while the end of the job was being recorded. Output that only the failed
+/// station had may be missing.
 static TEAM_FAILED: AtomicBool = AtomicBool::new(false);
 
 unsafe extern "C" {
     fn on_exit(function: extern "C" fn(c_int, *mut c_void), argument: *mut c_void) -> c_int;
 }
 
-/// Sees to it that the program ends well when it calls `exit`: behind all functions that it has asked for then.
+/// Registers the hook that finishes the job when the program calls `exit`. It runs after the
+/// program's own exit handlers.
 pub(crate) fn install_exit_hook() {
-    // SAFETY: the function is there for the life of the process.
+    // SAFETY: the handler is valid for the lifetime of the process.
     unsafe { on_exit(exited, std::ptr::null_mut()) };
 }
 
@@ -42,19 +44,19 @@ extern "C" fn exited(code: c_int, _: *mut c_void) {
     finish_job(code, None);
 }
 
-/// Ends this process at once.
+/// Exits immediately, without running exit handlers.
 pub(crate) fn exit_process(code: i32) -> ! {
-    // SAFETY: ends the process.
+    // SAFETY: `_exit` has no preconditions.
     unsafe { libc::_exit(code) }
 }
 
-/// The program cannot go on, whichever process tries.
+/// Reports an error that a restart cannot fix, and exits with code 1, which fails the job.
 pub(crate) fn fatal(reason: &str) -> ! {
     stdio::notify_launcher(reason);
     exit_process(1)
 }
 
-/// Something that was done with others has failed.
+/// Reports a failed team operation, and exits so that the launcher restarts the process.
 pub(crate) fn restart_after(error: &plurix::Error) -> ! {
     if let ErrorKind::Team(reason) = error.kind() {
         on_team_failure(reason);
@@ -94,7 +96,8 @@ fn restart_code(reason: &TeamError) -> i32 {
     }
 }
 
-/// Ends this process, which is started again. What the program has done in transactions stays done.
+/// Exits with `code` so that the launcher restarts the process. Client sessions are closed first,
+/// so that the program's committed transactions are not lost.
 fn exit_for_restart(code: i32) -> ! {
     if handles::leave_all() {
         startup::leave_cluster();
@@ -102,7 +105,8 @@ fn exit_for_restart(code: i32) -> ! {
     exit_process(code)
 }
 
-/// The team cannot go on: whoever notices it ends the process, before the program runs on with whatever is in memory.
+/// Handles a failure of the team. The thread that detects it exits the process, so that the program
+/// does not continue on inconsistent memory.
 pub(crate) fn on_team_failure(reason: &TeamError) {
     if IS_FINISHING.load(Ordering::Acquire) {
         TEAM_FAILED.store(true, Ordering::Release);
@@ -112,14 +116,15 @@ pub(crate) fn on_team_failure(reason: &TeamError) {
         let index = worker::index();
         let address = startup::address_of(page);
         fatal(&format!(
-            "worker {index} has used the address {address:#x}, where the program has no memory; a pointer is wrong"
+            "worker {index} accessed address {address:#x}, which is outside the program's memory \
+             (invalid pointer)"
         ));
     }
     stdio::notify_launcher(&format!("{reason}\n"));
     exit_for_restart(restart_code(reason))
 }
 
-/// Ends the program: with this exit code, or because of a failure.
+/// Records the end of the job with `exit_code` and an optional failure message, and exits.
 pub(crate) fn finish_job(exit_code: i32, failure: Option<&str>) -> ! {
     let slot = worker::slot_state();
     if let Some(slot) = slot {
@@ -133,7 +138,8 @@ pub(crate) fn finish_job(exit_code: i32, failure: Option<&str>) -> ! {
     }
 }
 
-/// Returns `false` if what was there to write down is not certain.
+/// Stores the exit code and the remaining output in the heap. Returns `false`, and stores nothing,
+/// if the team failed while the output was being read.
 fn record_exit(exit_code: i32, failure: Option<&str>) -> plurix::Result<bool> {
     let (mut station, number) = startup::join_for_exit()?;
     let checkpointed = OutputReader::checkpointed_lengths(&mut station, number)?;
@@ -141,7 +147,7 @@ fn record_exit(exit_code: i32, failure: Option<&str>) -> plurix::Result<bool> {
     let layout = memory::layout();
     for slot_index in 0..layout.map_or(0, |layout| layout.workers) {
         let Some(layout) = layout else { break };
-        // SAFETY: the seat is mapped memory of the program.
+        // SAFETY: the slot state is in mapped job memory.
         let end = unsafe {
             memory::get(field_ptr!(
                 memory::slot_state(layout, slot_index),
@@ -156,7 +162,8 @@ fn record_exit(exit_code: i32, failure: Option<&str>) -> plurix::Result<bool> {
             let at = tail.len();
             tail.resize(at + length, 0);
             let from = layout.output(slot_index).start + begin;
-            // SAFETY: the worker has printed so much, and the vector has room for it.
+            // SAFETY: the worker has written `end` bytes of output, and the vector was resized to
+            // fit.
             unsafe { memory::copy(from, tail[at..].as_mut_ptr().expose_provenance(), length) };
         }
     }
@@ -174,28 +181,29 @@ fn record_exit(exit_code: i32, failure: Option<&str>) -> plurix::Result<bool> {
     Ok(true)
 }
 
-/// All stations of this process leave, at `last` the one that has written something of the program: others may depend on it, so
-/// that nothing which this process did before may be lost behind it.
+/// Closes all sessions of this process. `last`, which updated the job's record, closes after the
+/// others: once that update is visible, no earlier commit of this process may be lost.
 fn leave_cluster(last: Station) {
     handles::leave_all();
     startup::leave_cluster();
     last.leave_handle().leave();
-    // The process ends: its memory and threads need no care.
+    // The process is about to exit, so its memory and threads need no cleanup.
     std::mem::forget(last);
 }
 
-/// The program has created so many more workers than it has seats.
+/// Restarts the job from the beginning with `missing` more worker slots. Fails the job instead if
+/// it has taken a checkpoint or would exceed the worker limit.
 pub(crate) fn restart_with_more_workers(missing: usize) -> ! {
     let workers = memory::layout().map_or(0, |layout| layout.workers) + missing;
-    // SAFETY: the program's memory is mapped.
+    // SAFETY: the job's memory is mapped.
     let has_checkpoint =
         unsafe { memory::get(field_ptr!(control(), Control, has_checkpoint)) } != 0;
     if has_checkpoint || workers > SLOTS_MAX {
         let text = match workers > SLOTS_MAX {
-            true => format!("the program creates {workers} workers, and can have {SLOTS_MAX}"),
-            false => format!(
-                "the program creates {workers} workers; say so when it is started: --workers {workers}"
-            ),
+            true => format!("the program creates {workers} workers, but the limit is {SLOTS_MAX}"),
+            false => {
+                format!("the program creates {workers} workers; start it with --workers {workers}")
+            }
         };
         finish_job(1, Some(&text));
     }

@@ -1,7 +1,9 @@
-//! The stations with which C programs have joined, behind numbers that mean the same in each process.
+//! The registry of stations that C programs have opened with `plurix_join`.
 //!
-//! A worker may go on in another process, and has its variables there. So what `plurix_join` gives is no address: a process
-//! that does not know it joins again. It can do so where the environment says; whoever named an address does it himself.
+//! A worker may resume in another process, with its variables intact. `plurix_join` therefore
+//! returns a numeric handle instead of a pointer, and a process that does not know a handle rejoins
+//! the cluster. This only works if the address came from the environment. A program that passed an
+//! explicit address must rejoin explicitly.
 
 #![allow(unsafe_code)]
 
@@ -12,10 +14,10 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 
 use plurix::{LeaveHandle, Station};
 
-/// Set in the handle of a station that joined where the environment says.
+/// Set in the handle of a station whose cluster address came from the environment.
 const ADDRESS_FROM_ENV: usize = 1;
 
-/// `plurix_station *`: a number, which is not 0.
+/// The C type `plurix_station *`: an opaque, non-zero number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(transparent)]
 pub(crate) struct Handle(usize);
@@ -26,13 +28,14 @@ impl Handle {
     }
 }
 
-/// A station, unless somebody works with it, and how it leaves in any case.
+/// A registered station, which is `None` while in use, and a handle that can close its session even
+/// then.
 struct Entry {
     station: Option<Box<Station>>,
     departure: LeaveHandle,
 }
 
-/// The process that has them.
+/// Id of the process that opened the stations.
 static OWNER_PID: OnceLock<u32> = OnceLock::new();
 static STATIONS: Mutex<BTreeMap<Handle, Entry>> = Mutex::new(BTreeMap::new());
 
@@ -40,15 +43,16 @@ fn registry() -> MutexGuard<'static, BTreeMap<Handle, Entry>> {
     STATIONS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Keeps a station until [`leave`].
+/// Registers a station until [`leave`] is called, and returns its handle.
 pub(crate) fn register(station: Station, address_from_env: bool) -> Handle {
-    // Processes of one program must not give two stations the same number, so it is drawn.
+    // Handles are random, so that they do not collide between the processes of one job.
     let random = RandomState::new().build_hasher().finish() as usize;
     let tagged = random & !ADDRESS_FROM_ENV | usize::from(address_from_env);
     let handle = Handle(if tagged == 0 { 2 } else { tagged });
     put(handle, Box::new(station));
     OWNER_PID.get_or_init(|| {
-        // SAFETY: the function may be called at any time, and is there for the life of the process.
+        // SAFETY: the handler may be called at any time, and is valid for the lifetime of the
+        // process.
         let _ = unsafe { libc::atexit(at_exit) };
         std::process::id()
     });
@@ -61,13 +65,14 @@ fn put(handle: Handle, station: Box<Station>) {
     registry().insert(handle, Entry { station, departure });
 }
 
-/// The station leaves its cluster, if this process has it.
+/// Closes the session of `handle`, if this process has one.
 pub(crate) fn leave(handle: Handle) {
     let entry = registry().remove(&handle);
     drop(entry);
 }
 
-/// All stations leave, since the process ends: what they alone have would be lost with it. Returns whether there were any.
+/// Closes all sessions before the process exits, so that data that only they hold is not lost.
+/// Returns whether there were any.
 pub(crate) fn leave_all() -> bool {
     let departures: Vec<_> = registry()
         .values()
@@ -78,16 +83,16 @@ pub(crate) fn leave_all() -> bool {
 }
 
 extern "C" fn at_exit() {
-    // One that was forked has no station, but the connections of this one.
+    // A forked child shares the parent's connections, and must not close its sessions.
     if OWNER_PID.get() == Some(&std::process::id()) {
         leave_all();
     }
 }
 
-/// Does something with a station, which nobody else uses meanwhile.
+/// Calls `f` with exclusive access to the station of `handle`, and returns its result.
 ///
-/// # Errors
-/// The code of `rejoin`, which joins once more where the environment says; `lost_code` if it is not known where.
+/// If this process has no such station, calls `rejoin` and returns its error code on failure.
+/// Returns `lost_code` if the handle's address did not come from the environment.
 pub(crate) fn with(
     handle: Handle,
     lost_code: c_int,

@@ -1,33 +1,37 @@
-//! Plurix for C. A program that was written for threads runs as several processes, each a worker of a team, on one
-//! memory that outlives them all: its variables, what it allocates and what it shares are pages of the heap, at the same
-//! addresses in each process. Nothing of it is copied when a worker begins, and nothing has to be saved but a stack.
+//! The Plurix runtime for C and C++ programs.
+//!
+//! A shared-memory program runs as several processes, each of which is one worker of a team. Its
+//! global variables and allocations are pages of the Plurix heap, mapped at the same addresses in
+//! every process, so they survive the failure of any process. Starting a worker copies none of this
+//! memory, and a checkpoint only needs to add each worker's stack to it.
 //!
 //! ```text
-//!   plurix station ──starts──► __wrap_main ──► joins, maps the program's memory ──► a worker's phases
-//!                                                                                     │      ▲
-//!                            the program: main, or what CREATE was given ◄── switch ──┘      │
-//!                                  └── barrier, end, WAIT_FOR_END ── switch ─────────────────┘
-//!                                  └── lock, malloc, printf: at once, on the program's own stack
+//!   plurix station ──starts──► __wrap_main ──► join, map the job's memory ──► worker phases
+//!                                                                                │     ▲
+//!            program stack: main, or the function passed to CREATE ◄── switch ───┘     │
+//!                  ├── barrier, worker exit, WAIT_FOR_END ── switch ───────────────────┘
+//!                  └── lock, malloc, printf: run directly on the program stack
 //! ```
 //!
-//! | part | does |
+//! | module | purpose |
 //! |---|---|
-//! | `startup` | what happens before `main`: join, find the memory, form the team |
-//! | `worker` | a worker from its beginning to its end, and in which [rounds](plurix_programs::rounds) all of them meet |
-//! | `context`, `stack` | two stacks, and how a worker goes from one to the other |
-//! | `checkpoint` | what is saved at a recovery line beside the pages, and brought back |
-//! | `malloc` | `malloc` and its relatives, and memory that is shared by its nature |
-//! | `stdio` | what is printed, in order, and never twice |
-//! | `exit`, `crash` | how a program ends, by itself or by a mistake |
-//! | `parmacs`, `locks`, `api` | what programs call |
-//! | `client`, `handles` | what any program calls that joins a cluster |
+//! | `startup` | runs before `main`: joins the cluster, maps memory, forms the team |
+//! | `worker` | the worker's run loop and its [rendezvous](plurix_programs::rendezvous) with other workers |
+//! | `context`, `stack` | program stacks, and switching between them and the runtime's stack |
+//! | `checkpoint` | saves and restores the stack and the C library's state |
+//! | `malloc` | the `malloc` family, and explicitly shared allocations |
+//! | `stdio` | captures output so that it appears in order and exactly once |
+//! | `exit`, `crash` | normal termination, restarts, and fatal signals |
+//! | `parmacs`, `locks`, `api` | the functions that programs call |
+//! | `client`, `handles` | transactions for any C program that joins a cluster |
 //!
-//! # Why it is sound
+//! # Soundness
 //!
-//! C programs make no promises, so that what they do to their own memory cannot be checked. What is promised here is
-//! that the library's memory is apart from theirs: it lies elsewhere, and the linker keeps its variables out of those
-//! that are shared (`plurix.ld`). One thread of each process runs the program, and it alone uses what `thread_state::ThreadState`
-//! holds. The others drive the protocol, and touch none of the program's pages but by `plurix-memory`.
+//! The runtime cannot check what a C program does with its own memory. It only guarantees that its
+//! own memory is disjoint from the program's: it is mapped elsewhere, and the linker script
+//! (`plurix.ld`) keeps the runtime's variables out of the shared data segment. One thread per
+//! process runs the program, and only that thread accesses a `thread_state::ThreadState`. The other
+//! threads drive the protocol and access the program's pages only through `plurix-memory`.
 
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod api;

@@ -1,7 +1,8 @@
-//! Locks of the program, and those that the library needs beside its words.
+//! The program's locks, and the internal locks that protect PARMACS objects.
 //!
-//! Where all workers have the same memory, a lock of the program is the word that the macros declare, and recovery lines have it
-//! with the rest. Else workers know it by a name, and its word stays zero.
+//! With host-shared memory, a program's lock is the word that the macros declare, and it is
+//! checkpointed with the rest of memory. Otherwise it is a team lock whose id is derived from its
+//! address, and the word stays zero.
 
 #![allow(unsafe_code)]
 
@@ -17,25 +18,25 @@ use crate::stdio;
 use crate::thread_state::ThreadState;
 use crate::worker::{self, or_exit, with_worker};
 
-/// A lock, by the address of what the program has declared.
+/// A lock, identified by the address of a variable in the program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Lock(u64);
 
-/// It is beside the words at that address, which have another meaning.
+/// Tag for internal locks. The words at their address hold other data, not a lock word.
 const IS_INTERNAL: u64 = 1 << 63;
 
-/// The locks that this worker has.
+/// The locks that this worker holds.
 static HELD: ThreadState<Vec<Lock>> = ThreadState::new(Vec::new());
-/// The addresses at which all workers have the same memory; none if each has its own.
+/// The address range that is host-shared memory. Empty if each worker has a private view.
 static HOST_SHARED_RANGE: ThreadState<Range<usize>> = ThreadState::new(0..0);
 
 impl Lock {
-    /// The program's own.
+    /// Returns the lock that the program declared at this address.
     pub(crate) fn at(lock: *mut c_void) -> Self {
         Self(lock.addr() as u64)
     }
 
-    /// One for whoever changes these words.
+    /// Returns the internal lock that protects `words`.
     pub(crate) fn internal<T>(words: *mut T) -> Self {
         Self(words.addr() as u64 | IS_INTERNAL)
     }
@@ -44,23 +45,23 @@ impl Lock {
         (self.0 & !IS_INTERNAL) as usize
     }
 
-    /// Its word, if that lies within these addresses of the program's memory.
+    /// Returns the lock word, if it is aligned and lies within `addresses`.
     #[inline]
     fn word_in(self, addresses: Range<usize>) -> Option<&'static LockWord> {
-        // One that is beside its words is in no such range.
+        // The tag bit puts internal locks outside every range.
         let address = self.0 as usize;
         let is_word =
             addresses.contains(&address) && address.is_multiple_of(align_of::<LockWord>());
         let word: *const LockWord = std::ptr::with_exposed_provenance(address);
-        // SAFETY: the program's memory is mapped for the life of the process, and what it has declared as a lock is
-        // reached by atomic accesses alone.
+        // SAFETY: the job's memory stays mapped for the lifetime of the process, and a variable
+        // that is declared as a lock is only accessed atomically.
         is_word.then(|| unsafe { &*word })
     }
 
-    /// Its word, if all workers have the same one.
+    /// Returns the lock word, if it lies in host-shared memory.
     #[inline]
     fn word(self) -> Option<&'static LockWord> {
-        // SAFETY: only numbers are read.
+        // SAFETY: the closure only reads the range.
         self.word_in(unsafe { HOST_SHARED_RANGE.with(|range| range.clone()) })
     }
 
@@ -71,8 +72,8 @@ impl Lock {
         }
     }
 
-    /// As [`acquire`](Self::acquire), for a worker that had it at the recovery line; nobody else runs yet. There may have been
-    /// common memory then, and not now, or the other way round.
+    /// Reacquires a lock that the worker held at the checkpoint, before any worker resumes. The
+    /// team may have used host-shared memory then but not now, or vice versa.
     fn reacquire(self, worker: &mut Worker<'_>, layout: Layout) -> plurix::Result<()> {
         if let Some(word) = self.word_in(layout.full_range()) {
             word.restore(worker.shares_host_memory());
@@ -84,26 +85,27 @@ impl Lock {
     }
 }
 
-/// Takes a lock, as soon as nobody has it.
+/// Acquires `lock`, blocking until it is free.
 #[inline]
 pub(crate) fn acquire(lock: Lock) {
     if !lock.word().is_some_and(LockWord::try_lock) {
         acquire_slow(lock);
     }
-    // SAFETY: nothing else looks at it meanwhile.
+    // SAFETY: no other reference to the list exists during the closure.
     unsafe { HELD.with(|held| held.push(lock)) };
 }
 
-/// Apart from [`acquire`], which is then a few instructions: others wait for each one that a lock is held for.
+/// Slow path of [`acquire`]. It is out of line so that the fast path, which lengthens every
+/// critical section, is only a few instructions.
 #[inline(never)]
 fn acquire_slow(lock: Lock) {
     with_worker(|worker| or_exit(lock.acquire(worker)));
 }
 
-/// Gives a lock back, if this worker has it.
+/// Releases `lock`. Only warns if this worker does not hold it.
 #[inline]
 pub(crate) fn release(lock: Lock) {
-    // SAFETY: nothing else looks at it meanwhile.
+    // SAFETY: no other reference to the list exists during the closure.
     let is_held = unsafe {
         HELD.with(|held| {
             let position = held.iter().rposition(|held| *held == lock);
@@ -127,15 +129,15 @@ fn warn_not_held() {
     static WARNED: Once = Once::new();
     WARNED.call_once(|| {
         stdio::notify_launcher(&format!(
-            "worker {} gives back a lock that it does not have: if another one has it, it stays locked\n",
+            "worker {} released a lock that it does not hold; the release was ignored\n",
             worker::index()
         ));
     });
 }
 
-/// Whether this worker has any.
+/// Returns whether this worker holds any lock.
 pub(crate) fn holds_any() -> bool {
-    // SAFETY: nothing else looks at it meanwhile.
+    // SAFETY: no other reference to the list exists during the closure.
     unsafe { HELD.with(|held| !held.is_empty()) }
 }
 
@@ -150,9 +152,9 @@ extern "C" fn plurix_unlock(lock: *mut c_void) {
     release(Lock::at(lock));
 }
 
-/// Writes down which locks this worker has, for whoever goes on with its work.
+/// Records the held locks in the slot state, so that a restarted worker can reacquire them.
 pub(crate) fn save(slot: *mut SlotState) {
-    // SAFETY: nothing else looks at it meanwhile.
+    // SAFETY: no other reference to the list exists during the closure.
     let held = unsafe { HELD.with(|held| held.clone()) };
     let count = held.len();
     if count > HELD_LOCKS_MAX {
@@ -164,27 +166,28 @@ pub(crate) fn save(slot: *mut SlotState) {
         crate::exit::finish_job(1, Some(&text));
     }
     for (index, lock) in held.into_iter().enumerate() {
-        // SAFETY: the seat is the worker's own.
+        // SAFETY: the slot state belongs to this worker.
         unsafe { memory::set(field_ptr!(slot, SlotState, held_locks[index]), lock.0) };
     }
     // SAFETY: as above.
     unsafe { memory::set(field_ptr!(slot, SlotState, held_count), count as u64) };
 }
 
-/// Finds out what locks are in this process, and takes those again that this worker had; nobody else runs yet.
+/// Selects the lock implementation for this process, and reacquires the locks held at the
+/// checkpoint. Must be called before any worker resumes.
 pub(crate) fn restore(worker: &mut Worker<'_>, layout: Layout) -> plurix::Result<()> {
     if worker.shares_host_memory() {
-        // SAFETY: nothing else looks at it meanwhile.
+        // SAFETY: no other reference to the range exists during the closure.
         unsafe { HOST_SHARED_RANGE.with(|range| *range = layout.full_range()) };
     }
     let slot = memory::slot_state(layout, worker.index());
-    // SAFETY: the seat is the worker's own.
+    // SAFETY: the slot state belongs to this worker.
     let count = unsafe { memory::get(field_ptr!(slot, SlotState, held_count)) } as usize;
     for index in 0..count.min(HELD_LOCKS_MAX) {
         // SAFETY: as above.
         let lock = Lock(unsafe { memory::get(field_ptr!(slot, SlotState, held_locks[index])) });
         lock.reacquire(worker, layout)?;
-        // SAFETY: nothing else looks at it meanwhile.
+        // SAFETY: no other reference to the list exists during the closure.
         unsafe { HELD.with(|held| held.push(lock)) };
     }
     Ok(())

@@ -1,13 +1,16 @@
-//! Memory for the program: `malloc` and its relatives, and what is shared by its nature. All of it are pages that all
-//! workers have, so that a pointer means the same everywhere; and each worker gives out memory that nobody else writes to,
-//! which costs nothing then.
+//! The allocator for the `malloc` family and for explicitly shared allocations (`G_MALLOC`).
 //!
-//! An arena is given out in *units* of 64 KiB. A unit has blocks of one size, or a large block takes several units; a
-//! table says which. So blocks need no heads of their own, those of one size lie side by side, and large ones begin with a
-//! page. What is freed goes to a list of the worker that frees it. Units are counted by the team, which takes a message; so
-//! a worker that needs many takes several at once.
+//! Both arenas are mapped in every worker, so a pointer is valid everywhere. Each worker allocates
+//! from chunks of its own, so allocation causes no coherence traffic.
 //!
-//! Before there are workers, which is in constructors, a little memory among the program's variables is used.
+//! An arena is divided into 64 KiB *chunks*. A chunk either holds small blocks of one size class or
+//! belongs to one large block, and a table records which. Blocks therefore need no headers, blocks
+//! of one class are contiguous, and large blocks are page-aligned. A freed block is added to a free
+//! list of the worker that frees it. Chunks are numbered by a team counter, which costs a message,
+//! so a worker that allocates heavily reserves them in batches.
+//!
+//! Constructors run before the arenas are mapped, and allocate from a small buffer among the
+//! program's global variables.
 
 #![allow(unsafe_code)]
 
@@ -20,48 +23,50 @@ use plurix_programs::{CHUNK_BYTES, MEMORY_BASE};
 use crate::memory::{self, counters, field_ptr};
 use crate::worker::{self, or_exit, with_worker};
 
-/// What `malloc` gives, and what is shared by its nature.
+/// Number of arenas: one for `malloc`, and one for explicitly shared allocations.
 pub(crate) const ARENAS: usize = 2;
 pub(crate) const MALLOC_ARENA: usize = 0;
 pub(crate) const SHARED_ARENA: usize = 1;
 
-/// The largest block that shares its unit.
+/// Largest block size that shares a chunk with other blocks.
 const SMALL_BYTES_MAX: usize = CHUNK_BYTES / 2;
-/// A worker takes as many units in advance as a quarter of those that it has had, and no more than these.
+/// Maximum number of chunks reserved in one batch. Up to this limit, a worker reserves a quarter of
+/// the number that it has used so far.
 const RESERVED_CHUNKS_MAX: usize = 64;
 const GRANULE_BYTES: usize = 16;
-/// Sizes: four to each doubling, up to 2⁴⁰ bytes.
+/// Number of size classes: four per power of two, up to 2⁴⁰ bytes.
 const SIZE_CLASSES: usize = 4 * 40;
-/// Tables are here, one word for each unit.
+/// Address of each arena's chunk table, which has one `u32` per chunk.
 const CHUNK_TABLES: [usize; ARENAS] = [MEMORY_BASE + (1 << 20), MEMORY_BASE + (4 << 20)];
-/// In a table: this unit begins a large block.
+/// Flag in a chunk table entry: a large block starts at this chunk.
 const IS_LARGE: u32 = 1 << 31;
 
-/// What a worker has to give out of an arena.
+/// One worker's allocator state for one arena.
 #[repr(C)]
 pub(crate) struct FreeLists {
-    /// Freed blocks of each size; each has the address of the next one.
+    /// Head of the free list of each size class. A free block stores the address of the next one.
     free: [u64; SIZE_CLASSES],
-    /// What is left of the unit that was begun for each size.
+    /// Start of the unused part of each size class's current chunk, which extends to `end`.
     next: [u64; SIZE_CLASSES],
     end: [u64; SIZE_CLASSES],
     chunks: ChunkReserve,
 }
 
-/// Units that a worker has taken, by their numbers in the arena.
+/// The chunks that a worker has reserved, as indices into the arena.
 #[derive(Clone, Copy)]
 #[repr(C)]
 struct ChunkReserve {
-    /// From this one on they are not used yet,
+    /// First reserved chunk that is still unused.
     next: usize,
-    /// up to this one.
+    /// End of the reserved range (exclusive).
     end: usize,
-    /// How many it has used.
+    /// Total number of chunks that the worker has used.
     used: usize,
 }
 
 unsafe extern "C" {
-    /// For what is allocated before there are workers: among the program's variables, and as long.
+    /// Buffer for allocations made before the arenas are mapped. It is one of the program's global
+    /// variables, so it is shared and checkpointed with them.
     #[link_name = "plurix_early_memory"]
     static mut EARLY: [u8; EARLY_BYTES];
     #[link_name = "plurix_early_used"]
@@ -70,7 +75,8 @@ unsafe extern "C" {
 
 const EARLY_BYTES: usize = 1 << 20;
 
-/// The smallest size that holds so much; sizes are 16, 32, 48, 64, 80, 96, 112, 128, 160, …
+/// Returns the smallest size class that holds `bytes`. The class sizes are 16, 32, 48, 64, 80, 96,
+/// 112, 128, 160, …
 fn size_class(bytes: usize) -> usize {
     let granules = bytes.div_ceil(GRANULE_BYTES).max(1);
     if granules <= 4 {
@@ -89,7 +95,7 @@ fn class_size(class: usize) -> usize {
     ((quarter + 5) << (doubling - 2)) * GRANULE_BYTES
 }
 
-/// The word of a table for the unit of an address.
+/// Returns the chunk table entry for the chunk that contains `address`.
 fn table_entry(arena: usize, range: &Range<usize>, address: usize) -> *mut u32 {
     let chunk = (address - range.start) / CHUNK_BYTES;
     ptr::with_exposed_provenance_mut::<u32>(CHUNK_TABLES[arena]).wrapping_add(chunk)
@@ -103,7 +109,7 @@ fn arena_range(arena: usize) -> Option<Range<usize>> {
     })
 }
 
-/// Takes units that nobody ever had, all zeros.
+/// Allocates `count` contiguous, never-used (and thus zeroed) chunks, and returns their address.
 fn allocate_chunks(
     arena: usize,
     lists: *mut FreeLists,
@@ -115,7 +121,7 @@ fn allocate_chunks(
         with_worker(|worker| or_exit(worker.fetch_add(counter, count as u64))) as usize
     };
     let reserve = field_ptr!(lists, FreeLists, chunks);
-    // SAFETY: the lists are the worker's own, in memory of the program.
+    // SAFETY: the free lists are in mapped job memory and belong to this worker.
     let mut chunks = unsafe { memory::get(reserve) };
     let batch = (chunks.used / 4).min(RESERVED_CHUNKS_MAX);
     if chunks.end - chunks.next < count && count < batch {
@@ -136,7 +142,8 @@ fn allocate_chunks(
     (end <= range.end).then_some(begin)
 }
 
-/// Memory of at least so many bytes, and whether it was used before; null if there is none.
+/// Allocates at least `bytes` bytes. Returns the block, or null if the arena is exhausted, and
+/// whether the block was reused.
 fn allocate(arena: usize, bytes: usize) -> (*mut c_void, bool) {
     let (Some(range), Some(lists)) = (arena_range(arena), worker::free_lists(arena)) else {
         return (allocate_early(bytes), false);
@@ -149,13 +156,13 @@ fn allocate(arena: usize, bytes: usize) -> (*mut c_void, bool) {
     let free = field_ptr!(lists, FreeLists, free[class]);
     let next = field_ptr!(lists, FreeLists, next[class]);
     let end = field_ptr!(lists, FreeLists, end[class]);
-    // SAFETY: the lists are the worker's own, in memory of the program.
+    // SAFETY: the free lists are in mapped job memory and belong to this worker.
     let first = unsafe { memory::get(free) };
     if first != 0 {
         let block = ptr::with_exposed_provenance_mut::<u64>(first as usize);
-        // SAFETY: a free block begins with the address of the next one.
+        // SAFETY: a free block starts with the address of the next one.
         let successor = unsafe { memory::get(block) };
-        // SAFETY: as above.
+        // SAFETY: the free lists belong to this worker.
         unsafe { memory::set(free, successor) };
         return (block.cast(), true);
     }
@@ -164,11 +171,11 @@ fn allocate(arena: usize, bytes: usize) -> (*mut c_void, bool) {
         let Some(begin) = allocate_chunks(arena, lists, &range, chunks) else {
             return (ptr::null_mut(), false);
         };
-        // SAFETY: the table has a word for each unit.
+        // SAFETY: the table has an entry for every chunk.
         unsafe { memory::set(table_entry(arena, &range, begin), IS_LARGE | class as u32) };
         return (ptr::with_exposed_provenance_mut(begin), false);
     }
-    // SAFETY: as above.
+    // SAFETY: the free lists belong to this worker.
     let mut at = unsafe { memory::get(next) };
     // SAFETY: as above.
     let limit = unsafe { memory::get(end) };
@@ -176,10 +183,10 @@ fn allocate(arena: usize, bytes: usize) -> (*mut c_void, bool) {
         let Some(begin) = allocate_chunks(arena, lists, &range, 1) else {
             return (ptr::null_mut(), false);
         };
-        // SAFETY: the table has a word for each unit.
+        // SAFETY: the table has an entry for every chunk.
         unsafe { memory::set(table_entry(arena, &range, begin), class as u32 + 1) };
         at = begin as u64;
-        // SAFETY: as above.
+        // SAFETY: the free lists belong to this worker.
         unsafe { memory::set(end, (begin + CHUNK_BYTES) as u64) };
     }
     // SAFETY: as above.
@@ -187,11 +194,11 @@ fn allocate(arena: usize, bytes: usize) -> (*mut c_void, bool) {
     (ptr::with_exposed_provenance_mut(at as usize), false)
 }
 
-/// Before there are workers. Its size stands before it.
+/// Allocates from the early buffer. A header in front of the block stores its size.
 fn allocate_early(bytes: usize) -> *mut c_void {
     let size = bytes.next_multiple_of(GRANULE_BYTES) + GRANULE_BYTES;
     let counter = &raw mut EARLY_USED;
-    // SAFETY: one thread runs constructors.
+    // SAFETY: constructors run on a single thread.
     let used = unsafe { memory::get(counter) };
     if used.saturating_add(size) > EARLY_BYTES {
         return ptr::null_mut();
@@ -199,12 +206,12 @@ fn allocate_early(bytes: usize) -> *mut c_void {
     // SAFETY: as above.
     unsafe { memory::set(counter, used + size) };
     let header = (&raw mut EARLY).cast::<u8>().wrapping_add(used);
-    // SAFETY: the head lies in that memory, which is aligned.
+    // SAFETY: the header lies within the early buffer, which is aligned.
     unsafe { memory::set(header.cast::<usize>(), bytes) };
     header.wrapping_add(GRANULE_BYTES).cast()
 }
 
-/// Where a block is, and what can be stored in it; `None` if it is none of ours.
+/// Returns the arena, size class and usable size of `block`, or `None` if no arena contains it.
 fn find_block(block: *mut c_void) -> Option<(usize, usize, usize)> {
     let address = block.addr();
     for arena in [MALLOC_ARENA, SHARED_ARENA] {
@@ -212,7 +219,7 @@ fn find_block(block: *mut c_void) -> Option<(usize, usize, usize)> {
             break;
         };
         if range.contains(&address) {
-            // SAFETY: the table has a word for each unit.
+            // SAFETY: the table has an entry for every chunk.
             let entry = unsafe { memory::get(table_entry(arena, &range, address)) };
             let class = match entry & IS_LARGE {
                 0 => entry.checked_sub(1)?,
@@ -229,17 +236,18 @@ fn is_early(block: *mut c_void) -> bool {
     (begin..begin + EARLY_BYTES).contains(&block.addr())
 }
 
-/// What can be stored in a block.
+/// Returns the usable size of `block`, in bytes.
 fn usable_size(block: *mut c_void) -> usize {
     if is_early(block) {
         let header = block.wrapping_byte_sub(GRANULE_BYTES).cast::<usize>();
-        // SAFETY: the size stands before it.
+        // SAFETY: an early block is preceded by a header with its size.
         return unsafe { memory::get(header) };
     }
     find_block(block).map_or(0, |(_, _, size)| size)
 }
 
-/// The size of a block that is aligned so: whatever is a power of two is aligned to itself, up to a unit.
+/// Returns the size to allocate so that the block is aligned to `align`. Power-of-two sizes are
+/// naturally aligned, up to the chunk size.
 fn size_for_alignment(bytes: usize, align: usize) -> usize {
     match align <= GRANULE_BYTES {
         true => bytes,
@@ -250,10 +258,10 @@ fn size_for_alignment(bytes: usize, align: usize) -> usize {
     }
 }
 
-/// Memory that is shared by its nature. What is not small begins with a page, so that workers that store to different
-/// things are less often in each other's way.
+/// Allocates zeroed memory from the shared arena. Blocks of 2 KiB or more are page-aligned, which
+/// reduces false sharing.
 pub(crate) fn allocate_shared(bytes: usize) -> *mut c_void {
-    // The size that holds whole pages is whole pages, too.
+    // The size class of a whole number of pages is also a whole number of pages.
     let size = match bytes {
         0..2048 => Some(bytes),
         _ => bytes.checked_next_multiple_of(4096),
@@ -264,7 +272,7 @@ pub(crate) fn allocate_shared(bytes: usize) -> *mut c_void {
 
 fn zero_if_reused(block: *mut c_void, bytes: usize, was_used: bool) -> *mut c_void {
     if was_used && !block.is_null() {
-        // SAFETY: the block has as many.
+        // SAFETY: the block is at least `bytes` long.
         unsafe { block.cast::<u8>().write_bytes(0, bytes) };
     }
     block
@@ -275,25 +283,26 @@ pub(crate) fn free(block: *mut c_void) {
         return;
     }
     let Some((arena, class, _)) = find_block(block) else {
-        // SAFETY: it is the C library's own: something that it has made for the program.
+        // SAFETY: a block outside the arenas was allocated by the C library on the program's
+        // behalf.
         return unsafe { libc::free(block) };
     };
     let Some(lists) = worker::free_lists(arena) else {
         return;
     };
     let free = field_ptr!(lists, FreeLists, free[class]);
-    // SAFETY: as above.
+    // SAFETY: the free lists are in mapped job memory and belong to this worker.
     let next = unsafe { memory::get(free) };
-    // SAFETY: the block is nobody's now, and has room for an address.
+    // SAFETY: the block is no longer in use, and is large enough for an address.
     unsafe { memory::set(block.cast::<u64>(), next) };
-    // SAFETY: as above.
+    // SAFETY: the free lists belong to this worker.
     unsafe { memory::set(free, block.expose_provenance() as u64) };
 }
 
 fn out_of_memory() -> *mut c_void {
-    // SAFETY: only tells where this thread's error number is.
+    // SAFETY: the call only returns the address of this thread's `errno`.
     let error = unsafe { libc::__errno_location() };
-    // SAFETY: it is this thread's own.
+    // SAFETY: `errno` is thread-local.
     unsafe { error.write(libc::ENOMEM) };
     ptr::null_mut()
 }
@@ -331,7 +340,7 @@ extern "C" fn __wrap_realloc(block: *mut c_void, bytes: usize) -> *mut c_void {
     }
     let found = find_block(block);
     if found.is_none() && !is_early(block) {
-        // SAFETY: it is the C library's own.
+        // SAFETY: a block outside the arenas was allocated by the C library.
         return unsafe { libc::realloc(block, bytes) };
     }
     let size = usable_size(block);
@@ -343,7 +352,7 @@ extern "C" fn __wrap_realloc(block: *mut c_void, bytes: usize) -> *mut c_void {
     if new.is_null() {
         return out_of_memory();
     }
-    // SAFETY: both blocks have as many bytes, and are apart.
+    // SAFETY: both blocks are at least this long, and do not overlap.
     unsafe { new.copy_from_nonoverlapping(block, bytes.min(size)) };
     free(block);
     new
@@ -386,7 +395,7 @@ extern "C" fn __wrap_posix_memalign(into: *mut *mut c_void, align: usize, bytes:
     if block.is_null() {
         return libc::ENOMEM;
     }
-    // SAFETY: the caller gives a place for it.
+    // SAFETY: the caller passes a valid output pointer.
     unsafe { into.write(block) };
     0
 }

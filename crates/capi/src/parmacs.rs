@@ -1,5 +1,8 @@
-//! What the PARMACS macros become (`share/plurix/c.m4`), but for [locks]: workers, barriers, conditions, events and shared
-//! subscripts. All of them are named by the address of a variable that the macros declare, in words of 64 bits.
+//! The implementation of the PARMACS macros (`share/plurix/c.m4`): worker creation, barriers,
+//! condition variables, events and shared subscripts. Locks are in [`locks`].
+//!
+//! Each object is an array of 64-bit words that the macros declare, and is identified by its
+//! address.
 
 #![allow(unsafe_code)]
 
@@ -13,8 +16,8 @@ use crate::memory::{self, Control, control, counters, field_ptr, sync_id};
 use crate::stdio;
 use crate::worker::{self, or_exit, rendezvous, with_worker};
 
-/// A barrier's words: for how many it is, how many are there, how often it has opened, and whether all workers of the
-/// program come to it.
+/// Word indices of a barrier: the number of participants, the number that have arrived, the
+/// generation, and whether all running workers participate.
 const COUNT: usize = 0;
 const ARRIVED: usize = 1;
 const GENERATION: usize = 2;
@@ -23,7 +26,7 @@ const IS_RENDEZVOUS: usize = 3;
 type Word = *mut u64;
 
 fn get(words: Word, index: usize) -> u64 {
-    // SAFETY: the macros declare as many words, and the program passes their address.
+    // SAFETY: the macros declare enough words, and the program passes their address.
     unsafe { memory::get(words.wrapping_add(index)) }
 }
 
@@ -32,7 +35,7 @@ fn set(words: Word, index: usize, value: u64) {
     unsafe { memory::set(words.wrapping_add(index), value) }
 }
 
-/// A number for a flag that is higher than it ever was.
+/// Returns an initial flag value that is higher than any value used before.
 fn fresh_flag_value() -> u64 {
     with_worker(|worker| or_exit(worker.fetch_add(counters::CONDITIONS, 1)) + 1) << 32
 }
@@ -65,7 +68,8 @@ extern "C" fn plurix_barrier(barrier: Word, count: u64) {
         return rendezvous(AT_BARRIER, barrier.addr() as u64, count);
     }
     match count {
-        // One worker has nobody to wait for, and this is a good moment for a recovery line if it is alone.
+        // A single worker does not have to wait. If no other worker is running, it can take a
+        // checkpoint here.
         0 | 1 => {
             if with_worker(|worker| worker.checkpoint_due()) && are_all_running_workers(1) {
                 rendezvous(AT_BARRIER, barrier.addr() as u64, 1);
@@ -75,7 +79,7 @@ extern "C" fn plurix_barrier(barrier: Word, count: u64) {
     }
 }
 
-/// Waits at a barrier to which not all workers come, while others may do something else.
+/// Waits at a barrier for a subset of the workers, while the others keep running.
 fn partial_barrier(barrier: Word, count: u64) {
     stdio::publish_if_buffered();
     locks::acquire(Lock::internal(barrier));
@@ -95,9 +99,10 @@ fn partial_barrier(barrier: Word, count: u64) {
     set_flag(barrier, generation);
 }
 
-/// Whether so many workers are all that do anything.
+/// Returns whether exactly `count` workers are running, not counting worker 0 while it waits for
+/// the others to finish.
 fn are_all_running_workers(count: u64) -> bool {
-    // SAFETY: the program's memory is mapped.
+    // SAFETY: the job's memory is mapped.
     let active = unsafe { memory::get(field_ptr!(control(), Control, is_active)) };
     // SAFETY: as above.
     let main_is_waiting = unsafe { memory::get(field_ptr!(control(), Control, main_is_waiting)) };
@@ -114,7 +119,7 @@ pub(crate) extern "C" fn plurix_begin(function: *mut c_void, argument: *mut c_vo
 #[unsafe(no_mangle)]
 extern "C" fn plurix_wait_for_all() {
     worker::restart_if_workers_missing();
-    // SAFETY: the program's memory is mapped.
+    // SAFETY: the job's memory is mapped.
     unsafe { memory::set(field_ptr!(control(), Control, main_is_waiting), 1) };
     rendezvous(WAITS_FOR_ALL, 0, 0);
 }
@@ -129,7 +134,7 @@ extern "C" fn plurix_free(block: *mut c_void) {
     malloc::free(block);
 }
 
-/// A condition's words: how many have waited, and how many of them were woken.
+/// Initializes a condition variable. Its two words count the waits and the wake-ups.
 #[unsafe(no_mangle)]
 extern "C" fn plurix_condition_begin(condition: Word) {
     let initial = fresh_flag_value();
@@ -163,7 +168,8 @@ extern "C" fn plurix_condition_broadcast(condition: Word) {
 }
 
 fn wake(condition: Word, up_to: fn(u64, u64) -> u64) {
-    // Whoever waits has said so under the lock that the caller has.
+    // Fast path without waiters. A waiter registers under the lock that the caller now holds, so
+    // the counts are current.
     if locks::holds_any() && get(condition, 0) == get(condition, 1) {
         return;
     }
@@ -178,7 +184,8 @@ fn wake(condition: Word, up_to: fn(u64, u64) -> u64) {
     }
 }
 
-/// An event's words: whether it has happened, and a condition.
+/// Initializes an event. Its first word is non-zero while it is set, and a condition variable
+/// follows.
 #[unsafe(no_mangle)]
 extern "C" fn plurix_event_begin(event: Word) {
     set(event, 0, 0);
@@ -204,7 +211,8 @@ extern "C" fn plurix_event_wait(event: Word) {
     locks::release(Lock::internal(event));
 }
 
-/// The words of shared subscripts: the next one, how many have found none, and a barrier.
+/// Returns the next loop index of a shared subscript, or -1 if none is left. Its words are the next
+/// index, the number of workers that have finished, and a barrier.
 #[unsafe(no_mangle)]
 extern "C" fn plurix_subscript(subscripts: Word, max: i64, count: u64) -> i64 {
     locks::acquire(Lock::internal(subscripts));
@@ -215,7 +223,7 @@ extern "C" fn plurix_subscript(subscripts: Word, max: i64, count: u64) -> i64 {
         return next as i64;
     }
     locks::release(Lock::internal(subscripts));
-    // Nobody begins with the next ones before all have found that these are used up.
+    // No worker may start the next loop until all workers have seen that this one is exhausted.
     let barrier = subscripts.wrapping_add(2);
     plurix_barrier(barrier, count);
     locks::acquire(Lock::internal(subscripts));
@@ -229,21 +237,22 @@ extern "C" fn plurix_subscript(subscripts: Word, max: i64, count: u64) -> i64 {
     -1
 }
 
-/// Tells where this process is in the program; returns 0 if the program's memory is not there yet.
+/// Stores this worker's index and the number of workers. Returns 0 if the job's memory is not
+/// mapped yet.
 #[unsafe(no_mangle)]
 extern "C" fn plurix_place(index: *mut i32, count: *mut i32) -> i32 {
     let layout = memory::layout().filter(|_| worker::slot_state().is_some());
-    // SAFETY: the caller gives places for both.
+    // SAFETY: the caller passes valid output pointers.
     unsafe { index.write(worker::index() as i32) };
     // SAFETY: as above.
     unsafe { count.write(layout.map_or(1, |layout| layout.workers as i32)) };
     layout.is_some().into()
 }
 
-/// Ends the program, as it does what cannot work on several machines.
+/// Fails the job because the program used a feature that cannot work across machines.
 #[unsafe(no_mangle)]
 extern "C" fn plurix_refuse(reason: *const std::ffi::c_char) -> ! {
-    // SAFETY: the caller gives a text that ends with a zero.
+    // SAFETY: the caller passes a NUL-terminated string.
     let reason = unsafe { std::ffi::CStr::from_ptr(reason) }.to_string_lossy();
     crate::exit::finish_job(1, Some(&format!("the program {reason}")))
 }

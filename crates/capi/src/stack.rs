@@ -1,8 +1,11 @@
-//! The stacks that the program runs on. They are this process's own memory, so that the kernel and the library find them
-//! open at any time, and have the same addresses in each process: what is saved of one can go on in another.
+//! The stacks that the program runs on.
 //!
-//! A worker also has what the first one's stack was like when it began: `main` may have left something there that others
-//! read.
+//! Stacks are private memory of the process, so the kernel and the runtime can always access them
+//! without a coherence fault. Each has the same address in every process, so a saved stack can be
+//! resumed in another process.
+//!
+//! Every worker also maps a copy of worker 0's stack as of the worker's start, because `main` may
+//! pass pointers to its local variables.
 
 #![allow(unsafe_code)]
 
@@ -12,24 +15,25 @@ use std::ops::Range;
 use plurix_programs::STACK_BYTES;
 use rustix::mm::{MapFlags, ProtFlags, mmap_anonymous};
 
-/// Where the first worker's stack begins; nothing else is mapped there.
+/// Lowest address of worker 0's stack, in an otherwise unused part of the address space.
 const STACKS_BASE: usize = 0x2000_0000_0000;
-/// Between two stacks nothing is mapped, so that too deep a program ends and damages nothing.
+/// Size of the unmapped gap between stacks. A stack overflow faults there instead of corrupting
+/// memory.
 const GUARD_BYTES: usize = 1 << 20;
 
-/// The addresses of a worker's stack.
+/// Returns the address range of a worker's stack.
 pub(crate) fn addresses(slot: usize) -> Range<usize> {
     let begin = STACKS_BASE + slot * (STACK_BYTES + GUARD_BYTES);
     begin..begin + STACK_BYTES
 }
 
-/// Maps a worker's stack. To be called once for each in a process.
+/// Maps a worker's stack. Must be called at most once per slot in a process.
 pub(crate) fn map(slot: usize) -> io::Result<()> {
     let addresses = addresses(slot);
     let start = std::ptr::without_provenance_mut(addresses.start);
     let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED_NOREPLACE;
     let protection = ProtFlags::READ | ProtFlags::WRITE;
-    // SAFETY: the kernel refuses if anything is there.
+    // SAFETY: with `FIXED_NOREPLACE`, the kernel does not replace an existing mapping.
     let mapped = unsafe { mmap_anonymous(start, addresses.len(), protection, flags) }?;
     if mapped.expose_provenance() != addresses.start {
         return Err(io::ErrorKind::AddrInUse.into());

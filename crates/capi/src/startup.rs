@@ -1,5 +1,5 @@
-//! What happens before `main`: the process finds out which program and seat it is of, joins the cluster, maps the
-//! program's memory and becomes a station of its team. The linker has `__wrap_main` called in the place of `main`.
+//! Process startup. The linker substitutes `__wrap_main` for `main`. It reads the job and worker
+//! slot from the environment, joins the cluster, maps the job's memory, and runs the team.
 
 #![allow(unsafe_code)]
 
@@ -20,19 +20,20 @@ use rustix::thread::set_name;
 use crate::worker::{Arguments, CProgram};
 use crate::{crash, exit, memory, stdio};
 
-/// Its processes have stations of numbers that nobody else has, so that each drops its predecessor at once.
+/// First station number of worker sessions. Each slot has a fixed number, so a restarted worker
+/// immediately replaces its predecessor's session.
 const WORKER_STATION_BASE: u32 = 1 << 30;
-/// A second one, by which the program ends.
+/// First station number of the second session, which a worker opens to record the end of the job.
 const EXIT_STATION_BASE: u32 = 1 << 31;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 const TEAM_JOIN_TIMEOUT: Duration = Duration::from_secs(600);
-/// Between two attempts to join.
+/// Minimum delay between attempts to join the cluster.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(1);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
-/// The station is told why the process cannot join after this time.
+/// Time after which failures to join are reported to the launcher.
 const REPORT_AFTER: Duration = Duration::from_secs(1);
 
-/// What this process was told.
+/// The cluster, job and worker slot that the launcher assigned to this process.
 #[derive(Debug, Clone)]
 struct Assignment {
     address: Address,
@@ -42,10 +43,10 @@ struct Assignment {
 }
 
 static ASSIGNMENT: OnceLock<Assignment> = OnceLock::new();
-/// How the station leaves that is busy with the team.
+/// Handle for closing the worker's session while the team is using its station.
 static DEPARTURE: OnceLock<LeaveHandle> = OnceLock::new();
 static INCARNATION: OnceLock<Incarnation> = OnceLock::new();
-/// The heap's first page that the program has.
+/// The number of the heap page at which the job's memory starts.
 static FIRST_PAGE: OnceLock<u64> = OnceLock::new();
 
 #[unsafe(no_mangle)]
@@ -58,8 +59,8 @@ extern "C" fn __wrap_main(argc: c_int, argv: *const *const c_char) -> c_int {
             |name| name.to_string_lossy().into_owned(),
         );
         eprintln!(
-            "{name} runs on a cluster of Plurix, which keeps its memory. Start it like this:\n  plurix run {name} \
-             --stations 2"
+            "{name} is linked with Plurix and must run on a cluster. Start it with:\n  \
+             plurix run {name} --stations 2"
         );
         return 2;
     };
@@ -71,18 +72,20 @@ extern "C" fn __wrap_main(argc: c_int, argv: *const *const c_char) -> c_int {
     }
 }
 
-/// The C library has `errno`, tables of characters and other things at addresses that compilers keep on the stack. They are the
-/// same in each process if the kernel does not choose them at random, which it is told once for all that follows. Where that is
-/// forbidden, as in some containers, the program runs all the same, but must not have such an address when it goes back to a
-/// recovery line.
+/// Disables address space layout randomization (ASLR) and re-executes the process.
+///
+/// Compilers keep addresses inside the C library, such as those of `errno` and the character
+/// tables, on the stack. A restored stack is only valid if these are the same in every process.
+/// Where ASLR cannot be disabled, as in some containers, the program still runs, but must not hold
+/// such an address across a rollback.
 fn disable_aslr(argv: *const *const c_char) {
     const QUERY: libc::c_ulong = 0xffff_ffff;
-    // SAFETY: only asks.
+    // SAFETY: this argument only queries the current value.
     let current = || unsafe { libc::personality(QUERY) };
     let is_settled = |persona: c_int| persona < 0 || persona & libc::ADDR_NO_RANDOMIZE != 0;
     let before = current();
     if is_settled(before) {
-        // The kernel calls the process as what was executed.
+        // After the re-execution, the kernel names the process `exe`. Restore its name.
         let name = std::env::args_os().next().unwrap_or_default();
         let name = name
             .to_string_lossy()
@@ -92,12 +95,13 @@ fn disable_aslr(argv: *const *const c_char) {
         let _ = set_name(&name.unwrap_or_default());
         return;
     }
-    // SAFETY: it changes where memory is found that is asked for from here on.
+    // SAFETY: the flag only affects the placement of future mappings.
     unsafe { libc::personality((before | libc::ADDR_NO_RANDOMIZE) as libc::c_ulong) };
     if is_settled(current()) {
-        // SAFETY: nobody changes it meanwhile.
+        // SAFETY: no other thread modifies `environ`.
         let environment = unsafe { libc::environ };
-        // SAFETY: texts and environment are as the C library has them; if it returns, nothing has changed.
+        // SAFETY: `argv` and `environ` are the C library's null-terminated arrays. If `execve`
+        // returns, it has had no effect.
         unsafe { libc::execve(c"/proc/self/exe".as_ptr(), argv, environment.cast()) };
     }
 }
@@ -128,12 +132,12 @@ fn or_fatal<T>(result: std::result::Result<T, impl std::fmt::Display>) -> T {
 fn run(assignment: &Assignment, arguments: Arguments) -> std::result::Result<(), JobError> {
     exit_with_launcher();
     if let Err(error) = stdio::redirect() {
-        exit::fatal(&format!("cannot keep what the program prints: {error}"));
+        exit::fatal(&format!("cannot capture the program's output: {error}"));
     }
     crash::install_handlers();
     exit::install_exit_hook();
-    // Whoever is gone is noticed by the end of his connection.
-    // SAFETY: from now on such a write returns an error.
+    // A failed peer is detected by the error on its connection, not by a signal.
+    // SAFETY: ignoring `SIGPIPE` only makes such writes return an error.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
     let mut station = join(assignment, WORKER_STATION_BASE)?;
     DEPARTURE.get_or_init(|| station.leave_handle());
@@ -170,8 +174,9 @@ fn run(assignment: &Assignment, arguments: Arguments) -> std::result::Result<(),
     if !globals.is_empty() {
         ranges.insert(0, heap_range(globals));
     }
-    // SAFETY: the first part are the program's variables, which were copied above, and which nobody but the program's
-    // thread touches from here on; behind `MEMORY_BASE` a process has nothing unless it was told to.
+    // SAFETY: the first range holds the global variables, which were copied above and which only
+    // the program's thread accesses from now on. Above `MEMORY_BASE`, a process has no mappings
+    // unless it requests them.
     let addresses = unsafe { FixedAddresses::new(GLOBALS_BASE, heap.offset(), ranges) };
     memory::set_layout(layout);
     let mut team = TeamOptions::new(&job.team_name()).stations(layout.workers as u16);
@@ -193,7 +198,7 @@ fn run(assignment: &Assignment, arguments: Arguments) -> std::result::Result<(),
     Ok(())
 }
 
-/// The process ends with the one that has started it, whatever ends that.
+/// Makes the kernel kill this process when its launcher exits for any reason.
 fn exit_with_launcher() {
     let parent = var(environment::PARENT)
         .ok()
@@ -205,7 +210,8 @@ fn exit_with_launcher() {
     }
 }
 
-/// Joins with the number of this seat among those from `first` on; its predecessor may take a moment to be gone.
+/// Joins the cluster with this slot's station number, counted from `station_base`. Retries while
+/// the previous session with that number is being closed.
 fn join(assignment: &Assignment, station_base: u32) -> Result<Station> {
     let mut options = Options::default();
     options.observer = true;
@@ -240,11 +246,12 @@ fn is_transient(error: &plurix::Error) -> bool {
     }
 }
 
-/// Joins once more, with the number of the program: for the end, when the first station is busy with the team.
+/// Opens a second session, because the team is using the first, and returns it with the job number.
+/// Used to update the job's record before exiting.
 pub(crate) fn join_for_exit() -> Result<(Station, u64)> {
     let assignment = ASSIGNMENT
         .get()
-        .expect("a program that runs was told its place");
+        .expect("the assignment is read before the program runs");
     Ok((join(assignment, EXIT_STATION_BASE)?, assignment.job))
 }
 
@@ -253,19 +260,19 @@ pub(crate) fn incarnation() -> Option<Incarnation> {
     INCARNATION.get().copied()
 }
 
-/// The station leaves that is busy with the team.
+/// Closes the session that the team is using.
 pub(crate) fn leave_cluster() {
     DEPARTURE.get().into_iter().for_each(LeaveHandle::leave);
 }
 
-/// Where the program finds a page of the heap.
+/// Returns the address at which heap page `page` appears in the program.
 pub(crate) fn address_of(page: u64) -> usize {
     let first_page = FIRST_PAGE.get().copied().unwrap_or(0);
     GLOBALS_BASE.wrapping_add((page.wrapping_sub(first_page) as usize).wrapping_mul(4096))
 }
 
-/// Copies of those pages of the program's variables that have anything. Those that were never touched are not touched
-/// now: there may be hundreds of megabytes of them.
+/// Copies the non-zero pages of the global variables. Pages that were never accessed are skipped,
+/// because they can amount to hundreds of megabytes.
 fn nonzero_pages(globals: &std::ops::Range<usize>) -> Vec<(usize, Box<[u8; 4096]>)> {
     let touched = touched_pages(globals);
     let mut pages = Vec::new();
@@ -274,7 +281,8 @@ fn nonzero_pages(globals: &std::ops::Range<usize>) -> Vec<(usize, Box<[u8; 4096]
             continue;
         }
         let page = std::ptr::with_exposed_provenance::<[u8; 4096]>(address);
-        // SAFETY: the page belongs to the program's variables, and no other thread runs.
+        // SAFETY: the page belongs to the program's global variables, and no other thread uses
+        // them.
         let bytes = Box::new(unsafe { page.read() });
         if bytes.iter().any(|byte| *byte != 0) {
             pages.push((address, bytes));
@@ -283,14 +291,15 @@ fn nonzero_pages(globals: &std::ops::Range<usize>) -> Vec<(usize, Box<[u8; 4096]
     pages
 }
 
-/// Which pages have memory, or come from the program's file; `None` if the kernel does not tell.
+/// Returns for each page whether it is resident, swapped out, or loaded from the executable.
+/// Returns `None` if `/proc/self/pagemap` is unavailable.
 fn touched_pages(globals: &std::ops::Range<usize>) -> Option<Vec<bool>> {
     use std::os::unix::fs::FileExt;
     let map = std::fs::File::open("/proc/self/pagemap").ok()?;
     let mut entries = vec![0; globals.len() / 4096 * 8];
     map.read_exact_at(&mut entries, (globals.start / 4096 * 8) as u64)
         .ok()?;
-    // Initialised ones may not have been touched, and are in the file: up to here.
+    // Initialized variables have contents even if they were never accessed.
     let initialized_end = memory::initialized_end();
     let addresses = globals.clone().step_by(4096);
     let entries = entries.chunks_exact(8).map(|entry| entry[7] & 0xc0 != 0);

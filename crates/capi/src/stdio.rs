@@ -1,6 +1,8 @@
-//! What the program prints. It goes to files in memory at first; what is there when a worker lets others go on becomes an
-//! entry of the program's output, behind all that came before. So output is as much part of a recovery line as all other
-//! memory, and what was printed by workers that went back was never seen.
+//! Capture of the program's stdout and stderr.
+//!
+//! Output first goes to in-memory files. Before a worker lets other workers proceed, it moves that
+//! output into the job's memory as an entry with the next sequence number. Output is therefore
+//! checkpointed like all other memory, and output that is rolled back is never shown.
 
 #![allow(unsafe_code)]
 
@@ -19,7 +21,7 @@ use crate::exit;
 use crate::memory::{self, SlotState, counters, field_ptr};
 use crate::worker::{self, or_exit};
 
-/// What was printed and is no entry yet, and the way to whoever has started this process.
+/// The files that hold unpublished output, and the pipe to the launcher.
 struct Capture {
     streams: [(Stream, File); 2],
     launcher: File,
@@ -28,13 +30,14 @@ struct Capture {
 static CAPTURE: OnceLock<Capture> = OnceLock::new();
 
 unsafe extern "C" {
-    /// Whether the C library keeps something that was printed.
+    /// Returns non-zero if the C library has buffered output.
     fn plurix_files_hold() -> c_int;
-    /// Has the C library write all of it.
+    /// Flushes the C library's output buffers.
     fn plurix_files_flush();
 }
 
-/// Takes the place of what this process was started with.
+/// Redirects stdout and stderr to in-memory files. The original stderr stays open for messages to
+/// the launcher.
 pub(crate) fn redirect() -> io::Result<()> {
     let launcher = io::stderr().as_fd().try_clone_to_owned()?;
     let file = |name| -> io::Result<OwnedFd> {
@@ -56,20 +59,20 @@ pub(crate) fn redirect() -> io::Result<()> {
     Ok(())
 }
 
-/// Says something to whoever has started this process.
+/// Sends a diagnostic message to the launcher that started this process.
 pub(crate) fn notify_launcher(text: &str) {
     let result = match CAPTURE.get() {
         Some(capture) => (&capture.launcher).write_all(text.as_bytes()),
         None => io::stderr().write_all(text.as_bytes()),
     };
-    // If nobody listens, nobody is told.
+    // If the launcher is gone, there is no other way to report the message.
     let _ = result;
 }
 
-/// As [`publish`], if the C library has something: what costs a few nanoseconds if it has not.
+/// Calls [`publish`] if the C library has buffered output. Takes a few nanoseconds otherwise.
 #[inline]
 pub(crate) fn publish_if_buffered() {
-    // SAFETY: only looks at what the C library keeps.
+    // SAFETY: the call only inspects the C library's buffers.
     if unsafe { plurix_files_hold() } != 0
         && let Some(slot) = worker::slot_state()
     {
@@ -77,9 +80,10 @@ pub(crate) fn publish_if_buffered() {
     }
 }
 
-/// Makes what was printed an entry, which others may see once this worker lets them go on.
+/// Appends the captured output to the worker's output area. Other workers see it after this
+/// worker's next release.
 pub(crate) fn publish(worker: &mut Worker<'_>, slot: *mut SlotState) {
-    // SAFETY: the program's thread is here, and in no function of the C library.
+    // SAFETY: this is the program's thread, and it is not inside a C library function.
     unsafe { plurix_files_flush() };
     let Some(capture) = CAPTURE.get() else { return };
     for (stream, file) in &capture.streams {
@@ -87,7 +91,7 @@ pub(crate) fn publish(worker: &mut Worker<'_>, slot: *mut SlotState) {
             Ok(text) if text.is_empty() => continue,
             Ok(text) => text,
             Err(error) => exit::fatal(&format!(
-                "cannot read what the program has printed: {error}"
+                "cannot read the program's captured output: {error}"
             )),
         };
         let sequence = or_exit(worker.fetch_add(counters::OUTPUT, 1));
@@ -110,18 +114,18 @@ fn append(index: usize, slot: *mut SlotState, sequence: u64, stream: Stream, tex
     let Some(layout) = memory::layout() else {
         return;
     };
-    // SAFETY: the seat is the worker's own.
+    // SAFETY: the slot state belongs to this worker.
     let used = unsafe { memory::get(field_ptr!(slot, SlotState, output_bytes)) } as usize;
     let end = used + Entry::encoded_bytes(text.len());
     if end > OUTPUT_BYTES {
         let limit_mib = OUTPUT_BYTES >> 20;
         exit::fatal(&format!(
-            "worker {index} has printed more than {limit_mib} MiB; let it write to a file"
+            "worker {index} printed more than {limit_mib} MiB; write large results to a file"
         ));
     }
     let address = layout.output(index).start + used;
     let header = Entry::header(sequence, stream, text.len());
-    // SAFETY: the worker's output has room for it, as was checked.
+    // SAFETY: the entry fits into the worker's output area, as checked above.
     unsafe { memory::copy(header.as_ptr().expose_provenance(), address, header.len()) };
     // SAFETY: as above.
     unsafe {
@@ -131,6 +135,6 @@ fn append(index: usize, slot: *mut SlotState, sequence: u64, stream: Stream, tex
             text.len(),
         )
     };
-    // SAFETY: as above.
+    // SAFETY: the slot state belongs to this worker.
     unsafe { memory::set(field_ptr!(slot, SlotState, output_bytes), end as u64) };
 }

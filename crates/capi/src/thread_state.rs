@@ -1,13 +1,13 @@
-//! What the thread that runs the program has for itself.
+//! Unsynchronized global state of the thread that runs the program.
 
 #![allow(unsafe_code)]
 
 use std::cell::UnsafeCell;
 
-/// A variable of the one thread that runs the program.
+/// A global variable that only the program's thread accesses.
 pub(crate) struct ThreadState<T>(UnsafeCell<T>);
 
-// SAFETY: only one thread of a process runs the program, and `with` is called there alone.
+// SAFETY: only one thread per process runs the program, and only that thread calls `with`.
 unsafe impl<T> Sync for ThreadState<T> {}
 
 impl<T> ThreadState<T> {
@@ -15,13 +15,13 @@ impl<T> ThreadState<T> {
         Self(UnsafeCell::new(value))
     }
 
-    /// Looks at it, or changes it.
+    /// Calls `f` with a mutable reference to the value.
     ///
     /// # Safety
-    /// The caller is the thread that runs the program, or there is none yet; and `f` comes to no other `with` of the
-    /// same variable.
+    /// The caller must be the program's thread, unless that thread has not started yet. `f` must
+    /// not call `with` on the same variable.
     pub(crate) unsafe fn with<R>(&self, f: impl FnOnce(&mut T) -> R) -> R {
-        // SAFETY: by the caller's promise there is no other reference.
+        // SAFETY: the caller guarantees that no other reference exists.
         f(unsafe { &mut *self.0.get() })
     }
 }

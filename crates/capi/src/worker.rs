@@ -1,11 +1,15 @@
-//! A worker's life: it waits until it is begun, runs the program, and meets the others in
-//! [rounds](plurix_programs::rendezvous). A round that is a recovery line ends a phase of its team; in a later process the next
-//! phase goes on from there.
+//! The run loop of a worker.
+//!
+//! A worker is idle until the program starts it. It then runs the program, and synchronizes with
+//! the other workers at each [rendezvous](plurix_programs::rendezvous). A rendezvous that takes a
+//! checkpoint ends a phase of the team, so after a failure a new process resumes with the next
+//! phase.
 //!
 //! ```text
-//!   absent ──woken, and begun──► runs ──barrier, end, WAIT_FOR_END──► in a round ──goes on──► runs, or absent
-//!     ▲                                                                  │  ▲
-//!     └──woken for a round ─────────────────────────────────────────────►┘  └── line: saved, phase ends, next phase
+//!   idle ──started──► running ──barrier, exit, WAIT_FOR_END──► rendezvous ──► running or idle
+//!     │                                                         ▲ │  ▲
+//!     └──woken only to attend ──────────────────────────────────┘ └──┘ checkpoint: save state,
+//!                                                                      start the next phase
 //! ```
 
 #![allow(unsafe_code)]
@@ -27,21 +31,22 @@ use crate::thread_state::ThreadState;
 use crate::{checkpoint, exit, locks, stack, stdio};
 
 const PAGE_BYTES: usize = 4096;
-/// Whoever compiles with a stack protector finds the same mark in each process.
+/// The stack protector value. It is the same in every process, so that restored stack frames pass
+/// their checks.
 const STACK_GUARD: u64 = 0x5f3c_a917_d24e_8600;
 
-/// What the worker of this process knows of itself.
+/// The process-local state of this worker.
 struct WorkerState {
     index: usize,
-    /// While a phase runs.
+    /// The team worker. Valid only while a phase runs.
     worker: *mut Worker<'static>,
-    /// Where the program's stack is left while the library runs,
+    /// Saved stack pointer of the program, while the runtime runs.
     program_sp: usize,
-    /// and the other way round.
+    /// Saved stack pointer of the runtime, while the program runs.
     runtime_sp: usize,
-    /// What the program has left its stack for.
+    /// The reason why the program last switched to the runtime.
     arrival: Arrival,
-    /// Workers that were created and cannot be had.
+    /// Number of workers that the program created but that found no free slot.
     missing_workers: usize,
     is_initialized: bool,
 }
@@ -61,28 +66,28 @@ static STATE: ThreadState<WorkerState> = ThreadState::new(WorkerState {
     is_initialized: false,
 });
 
-/// The arguments of `main`, as this process has them.
+/// The arguments of `main` that this process was started with.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Arguments {
     pub(crate) argc: c_int,
     pub(crate) argv: *const *const c_char,
 }
 
-// SAFETY: they stay as they are for the life of the process.
+// SAFETY: the arguments are never modified, and live as long as the process.
 unsafe impl Sync for Arguments {}
 
 // SAFETY: as above.
 unsafe impl Send for Arguments {}
 
-/// The program, as its team knows it.
+/// Adapter that runs the C program as a team program.
 pub(crate) struct CProgram {
     /// The job's number, and this process's worker slot.
     pub(crate) slot: (u64, usize),
     pub(crate) layout: Layout,
     pub(crate) memory: Ptr<[[u8; PAGE_BYTES]]>,
-    /// Of what is allocated, and of what is shared.
+    /// Consistency models of the `malloc` arena (and global variables), and of the shared arena.
     pub(crate) models: [Consistency; 2],
-    /// Pages of variables that are not zero when the program begins.
+    /// Address and contents of each page of global variables that is non-zero at startup.
     pub(crate) globals: Vec<(usize, Box<[u8; PAGE_BYTES]>)>,
     pub(crate) arguments: Arguments,
 }
@@ -92,63 +97,65 @@ unsafe extern "C" {
     fn main(argc: c_int, argv: *const *const c_char, environment: *const *const c_char) -> c_int;
 }
 
-/// Has the worker do something with others. Only the program's thread may call it.
+/// Calls `f` with the team worker. Must only be called on the program's thread.
 pub(crate) fn with_worker<R>(f: impl FnOnce(&mut Worker<'_>) -> R) -> R {
-    // SAFETY: only a number is read.
+    // SAFETY: this is the program's thread, and the closure only reads a field.
     let worker = unsafe { STATE.with(|state| state.worker) };
     assert!(
         !worker.is_null(),
-        "the program runs within phases of its team"
+        "the team worker was used outside a phase"
     );
-    // SAFETY: the phase that runs has lent it, and uses it only while the program's stack is left.
+    // SAFETY: the running phase borrows the worker, and uses it only while the program is
+    // suspended.
     f(unsafe { &mut *worker })
 }
 
-/// What came of something that is done with others; if it failed, the process ends.
+/// Unwraps the result of a team operation, or exits the process on error.
 pub(crate) fn or_exit<T>(result: Result<T>) -> T {
     result.unwrap_or_else(|error| exit::restart_after(&error))
 }
 
-/// Which worker this is.
+/// Returns the index of this worker.
 pub(crate) fn index() -> usize {
-    // SAFETY: only a number is read.
+    // SAFETY: the closure only reads a field.
     unsafe { STATE.with(|state| state.index) }
 }
 
-/// The worker's own seat, once there is one.
+/// Returns this worker's slot state, or `None` before the first phase.
 pub(crate) fn slot_state() -> Option<*mut SlotState> {
-    // SAFETY: only read.
+    // SAFETY: the closure only reads a field.
     let is_initialized = unsafe { STATE.with(|state| state.is_initialized) };
     is_initialized.then(|| memory::layout().map(|layout| memory::slot_state(layout, index())))?
 }
 
-/// What the worker has to give out of an arena, once there is one.
+/// Returns this worker's free lists for `arena`, or `None` before the first phase.
 pub(crate) fn free_lists(arena: usize) -> Option<*mut FreeLists> {
     slot_state().map(|slot| field_ptr!(slot, SlotState, free_lists[arena]))
 }
 
-/// A worker that the program has created cannot be had: there are no seats left. How many there should be is known when
-/// the program next does something with others.
+/// Records that the program created a worker while no slot was free. The restart is deferred to the
+/// next synchronization, when the total number is known.
 pub(crate) fn record_missing_worker() {
-    // SAFETY: only a number is changed.
+    // SAFETY: the closure only updates a field.
     unsafe { STATE.with(|state| state.missing_workers += 1) }
 }
 
-/// Has the program begin anew if it lacks workers.
+/// Restarts the job with more slots if the program has created workers that did not get one.
 #[inline]
 pub(crate) fn restart_if_workers_missing() {
-    // SAFETY: only a number is read.
+    // SAFETY: the closure only reads a field.
     let missing_workers = unsafe { STATE.with(|state| state.missing_workers) };
     if missing_workers > 0 {
         exit::restart_with_more_workers(missing_workers);
     }
 }
 
-/// Leaves the program until this worker goes on: at a barrier of so many workers, for instance.
+/// Suspends the program until a rendezvous releases this worker, for example from a barrier of
+/// `count` workers.
 pub(crate) fn rendezvous(kind: u64, barrier: u64, count: u64) {
     restart_if_workers_missing();
     let wants_checkpoint = 0;
-    // SAFETY: nothing else looks at it meanwhile.
+    // SAFETY: no other reference to the state exists during the closure.
     let (from, to) = unsafe {
         STATE.with(|state| {
             state.arrival = Arrival {
@@ -160,8 +167,8 @@ pub(crate) fn rendezvous(kind: u64, barrier: u64, count: u64) {
             (&raw mut state.program_sp, state.runtime_sp)
         })
     };
-    // SAFETY: the library has left its stack to run the program. What is on this one from here on are numbers and
-    // addresses of the program's code: another process can go on with it.
+    // SAFETY: the runtime suspended its stack to run the program. From here on, this stack holds
+    // only plain values and addresses of the program's code, so another process can resume it.
     unsafe { context::switch(from, to) };
 }
 
@@ -192,7 +199,7 @@ impl TeamProgram for CProgram {
     fn phase(&self, worker: &mut Worker<'_>, _: &u64, phase: u64) -> Result<Phase<u64>> {
         let index = worker.index();
         let worker = ptr::from_mut(worker).cast::<Worker<'static>>();
-        // SAFETY: this thread runs the program, and is here.
+        // SAFETY: this is the program's thread, and the program is not running.
         let is_initialized = unsafe {
             STATE.with(|state| {
                 (state.worker, state.index) = (worker, index);
@@ -203,7 +210,7 @@ impl TeamProgram for CProgram {
             true => self.saved_status(index),
             false => {
                 let status = self.initialize(index, phase);
-                // SAFETY: the phase was lent the worker, and the program does not run yet.
+                // SAFETY: this phase borrows the worker, and the program has not started yet.
                 let worker = unsafe { &mut *worker };
                 locks::restore(worker, self.layout)?;
                 worker.barrier()?;
@@ -215,7 +222,7 @@ impl TeamProgram for CProgram {
     }
 }
 
-/// Where a worker is between two things that it does.
+/// Whether a worker is running the program, or waiting for a rendezvous.
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Status {
     Running,
@@ -230,15 +237,16 @@ const IDLE: Status = Status::Waiting(Arrival {
 });
 
 impl CProgram {
-    /// The part of the heap behind a range of addresses.
+    /// Returns the heap pages that back a range of the program's addresses.
     fn pages(&self, addresses: std::ops::Range<usize>) -> Ptr<[[u8; PAGE_BYTES]]> {
         let [first, end] =
             [addresses.start, addresses.end].map(|at| (at - GLOBALS_BASE) / PAGE_BYTES);
         let pages = self.memory.range(first..end);
-        pages.expect("the memory is as long as its layout")
+        pages.expect("the job's memory covers its layout")
     }
 
-    /// Begins, or goes on where a recovery line has left the worker.
+    /// Sets up the worker in a new process: from the start in phase 0, and otherwise from the
+    /// checkpoint.
     fn initialize(&self, index: usize, phase: u64) -> Status {
         set_stack_guard();
         for slot in [0, index].iter().take(1 + usize::from(index > 0)) {
@@ -253,38 +261,39 @@ impl CProgram {
             };
         }
         if index > 0 {
-            // SAFETY: nobody runs on the first worker's stack here.
+            // SAFETY: no thread of this process runs on worker 0's stack.
             unsafe { checkpoint::restore_stack(self.layout, 0) };
         }
-        // SAFETY: this thread is the worker's, and runs on another stack.
+        // SAFETY: this is the program's thread, and it is running on the runtime's stack.
         let program_sp = unsafe { checkpoint::restore(self.layout, index) };
-        // SAFETY: only a number is changed.
+        // SAFETY: the closure only updates a field.
         unsafe { STATE.with(|state| state.program_sp = program_sp) };
         self.saved_status(index)
     }
 
-    /// Gives the first worker the program's variables, as this process had them, and `main`.
+    /// On worker 0, writes the initial global variables to the job's memory and prepares to call
+    /// `main`.
     fn start_main(&self) -> Status {
         for (address, bytes) in &self.globals {
-            // SAFETY: the page is one of the program's variables, and mapped.
+            // SAFETY: the page belongs to the program's global variables, which are mapped.
             unsafe { memory::copy(bytes.as_ptr().expose_provenance(), *address, PAGE_BYTES) };
         }
-        // SAFETY: the program's memory is mapped, and no other worker has begun.
+        // SAFETY: the job's memory is mapped, and no other worker has started.
         unsafe { memory::set(field_ptr!(control(), Control, is_active[0]), 1) };
         let slot = memory::slot_state(self.layout, 0);
-        // SAFETY: the seat is the first worker's, whose thread this is.
+        // SAFETY: the slot belongs to worker 0, and this is its thread.
         unsafe { checkpoint::init_random(slot) };
         let (top, argv) = self.arguments.write_to(stack::addresses(0).end);
-        // SAFETY: the stack is new.
+        // SAFETY: the stack is unused.
         let program_sp = unsafe { context::init_stack(top, run_main, argv) };
-        // SAFETY: only a number is changed.
+        // SAFETY: the closure only updates a field.
         unsafe { STATE.with(|state| state.program_sp = program_sp) };
         Status::Running
     }
 
     fn saved_status(&self, index: usize) -> Status {
         let slot = memory::slot_state(self.layout, index);
-        // SAFETY: the seat is the worker's own.
+        // SAFETY: the slot state belongs to this worker.
         let [kind, barrier, count] = unsafe { memory::get(field_ptr!(slot, SlotState, status)) };
         match kind {
             0 => Status::Running,
@@ -297,7 +306,7 @@ impl CProgram {
         }
     }
 
-    /// Lives until a round becomes a recovery line.
+    /// Runs the program and attends every rendezvous, until one of them takes a checkpoint.
     fn run_until_checkpoint(
         &self,
         index: usize,
@@ -308,15 +317,16 @@ impl CProgram {
         loop {
             if status == Status::Running {
                 let (from, to) = {
-                    // SAFETY: nothing else looks at it meanwhile.
+                    // SAFETY: no other reference to the state exists during the closure.
                     unsafe { STATE.with(|state| (&raw mut state.runtime_sp, state.program_sp)) }
                 };
-                // SAFETY: the program's stack was left, or is new; it leaves itself by `rendezvous`.
+                // SAFETY: the program's stack is suspended or new. It switches back in
+                // `rendezvous`.
                 unsafe { context::switch(from, to) };
-                // SAFETY: as above.
+                // SAFETY: no other reference to the state exists during the closure.
                 status = Status::Waiting(unsafe { STATE.with(|state| state.arrival) });
             }
-            // SAFETY: the phase was lent the worker, and the program does not run now.
+            // SAFETY: this phase borrows the worker, and the program is suspended.
             let worker = unsafe { &mut *worker };
             if status == IDLE && self.wait_for_start(worker, slot)? {
                 status = Status::Running;
@@ -339,7 +349,8 @@ impl CProgram {
         }
     }
 
-    /// What follows a round for a worker.
+    /// Returns this worker's status after a rendezvous. Fails the job if the workers are
+    /// deadlocked.
     fn next_status(&self, arrival: &Arrival, arrivals: &[Arrival]) -> Status {
         if is_deadlocked(arrivals) {
             exit::finish_job(1, Some(&describe_deadlock(arrivals)));
@@ -350,7 +361,7 @@ impl CProgram {
         match arrival.kind {
             AT_BARRIER => Status::Running,
             WAITS_FOR_ALL => {
-                // SAFETY: no other worker runs, and the program's memory is mapped.
+                // SAFETY: no other worker is running, and the job's memory is mapped.
                 unsafe { memory::set(field_ptr!(control(), Control, main_is_waiting), 0) };
                 for slot in 1..self.layout.workers {
                     // SAFETY: as above.
@@ -362,59 +373,60 @@ impl CProgram {
         }
     }
 
-    /// Prepares for a line, in which this worker is at `place`.
+    /// Saves the worker's status, locks and stack for a checkpoint.
     fn save(&self, index: usize, slot: *mut SlotState, status: Status) {
         if index == 0 {
-            // SAFETY: the program's memory is mapped, and the first worker alone writes that.
+            // SAFETY: the job's memory is mapped, and only worker 0 writes this field.
             unsafe { memory::set(field_ptr!(control(), Control, has_checkpoint), 1) };
         }
         let words = match status {
             Status::Running => [0; 3],
             Status::Waiting(arrival) => [arrival.kind, arrival.barrier, arrival.count],
         };
-        // SAFETY: the seat is the worker's own.
+        // SAFETY: the slot state belongs to this worker.
         unsafe { memory::set(field_ptr!(slot, SlotState, status), words) };
-        // SAFETY: only a number is read.
+        // SAFETY: the closure only reads a field.
         let program_sp = unsafe { STATE.with(|state| state.program_sp) };
         locks::save(slot);
         if program_sp != 0 {
-            // SAFETY: this thread is the worker's, and has left the program's stack there.
+            // SAFETY: this is the program's thread, and its stack is suspended at `program_sp`.
             unsafe { checkpoint::save(self.layout, index, program_sp) };
         }
     }
 
-    /// Waits until somebody wakes this worker; begins what it was given, or returns `false` if it is wanted in a round.
+    /// Blocks until this idle worker is woken. Returns `true` if it was given a function to run,
+    /// and `false` if it only has to attend a rendezvous.
     fn wait_for_start(&self, worker: &mut Worker<'_>, slot: *mut SlotState) -> Result<bool> {
         let index = worker.index();
-        // SAFETY: the seat is the worker's own.
+        // SAFETY: the slot state belongs to this worker.
         let wakeups = unsafe { memory::get(field_ptr!(slot, SlotState, wakeups)) } + 1;
         worker.wait_flag(memory::wakeup_flag(index), wakeups)?;
         // SAFETY: as above.
         unsafe { memory::set(field_ptr!(slot, SlotState, wakeups), wakeups) };
-        // SAFETY: the program's memory is mapped.
+        // SAFETY: the job's memory is mapped.
         let starts = unsafe { memory::get(field_ptr!(control(), Control, starts[index])) };
-        // SAFETY: the seat is the worker's own.
+        // SAFETY: the slot state belongs to this worker.
         if unsafe { memory::get(field_ptr!(slot, SlotState, starts)) } == starts {
             return Ok(false);
         }
         // SAFETY: as above.
         unsafe { memory::set(field_ptr!(slot, SlotState, starts), starts) };
-        // SAFETY: the seat is the worker's own, whose thread this is.
+        // SAFETY: the slot belongs to this worker, and this is its thread.
         unsafe { checkpoint::init_random(slot) };
-        // SAFETY: nobody runs on the first worker's stack here.
+        // SAFETY: no thread of this process runs on worker 0's stack.
         unsafe { checkpoint::restore_stack(self.layout, 0) };
-        // SAFETY: the worker runs nothing, so that its stack is nobody's.
+        // SAFETY: the worker is idle, so its stack is unused.
         let program_sp =
             unsafe { context::init_stack(stack::addresses(index).end, run_worker, index) };
-        // SAFETY: only a number is changed.
+        // SAFETY: the closure only updates a field.
         unsafe { STATE.with(|state| state.program_sp = program_sp) };
         Ok(true)
     }
 
-    /// Asks workers to the next round that nobody has begun.
+    /// Wakes the idle workers, so that they attend the next rendezvous.
     fn wake_idle_workers(&self, worker: &mut Worker<'_>) -> Result<()> {
         let is_idle = |slot: &usize| {
-            // SAFETY: the program's memory is mapped.
+            // SAFETY: the job's memory is mapped.
             unsafe { memory::get(field_ptr!(control(), Control, is_active[*slot])) == 0 }
         };
         if !(1..self.layout.workers).any(|slot| is_idle(&slot)) {
@@ -431,34 +443,36 @@ impl CProgram {
     }
 }
 
-/// Counts that a worker is woken once more, under the lock; returns what its flag is to be raised to.
+/// Increments a worker's wake-up count, and returns the value to set its flag to. The caller must
+/// hold [`Control::LOCK`].
 fn count_wakeup(slot: usize) -> u64 {
     let counter = field_ptr!(control(), Control, wakeups[slot]);
-    // SAFETY: as above.
+    // SAFETY: the job's memory is mapped, and the caller holds the lock.
     let wakeups = unsafe { memory::get(counter) } + 1;
     // SAFETY: as above.
     unsafe { memory::set(counter, wakeups) };
     wakeups
 }
 
-/// Begins another worker with `function(argument)`; returns whether there is one that is free.
+/// Starts `function(argument)` on an idle worker. Returns `false` if there is none.
 pub(crate) fn create(function: usize, argument: usize) -> bool {
     let Some(layout) = memory::layout() else {
         return false;
     };
     let marker = 0_u64;
-    // SAFETY: this thread runs the program, and what is below belongs to this function alone.
+    // SAFETY: this is the program's thread, and the stack below `marker` belongs to this function.
     unsafe { checkpoint::save_stack(layout, index(), (&raw const marker).expose_provenance()) };
     stdio::publish_if_buffered();
     with_worker(|worker| {
         or_exit(worker.acquire(Control::LOCK));
         let is_free = |slot: &usize| {
-            // SAFETY: the program's memory is mapped.
+            // SAFETY: the job's memory is mapped.
             unsafe { memory::get(field_ptr!(control(), Control, is_active[*slot])) == 0 }
         };
         let free = (1..layout.workers).find(is_free);
         let wakeups = free.map(|slot| {
-            // SAFETY: the program's memory is mapped, and whoever has the lock alone changes it.
+            // SAFETY: the job's memory is mapped, and only the lock holder modifies the control
+            // block.
             let control = unsafe { &mut *control() };
             control.is_active[slot] = 1;
             control.starts[slot] += 1;
@@ -476,26 +490,26 @@ pub(crate) fn create(function: usize, argument: usize) -> bool {
 
 extern "C" fn run_main(argv: usize) -> ! {
     let arguments = ptr::with_exposed_provenance::<MainArguments>(argv);
-    // SAFETY: `write_to` has left them there.
+    // SAFETY: `write_to` stored the arguments at this address.
     let MainArguments {
         argc,
         argv,
         environment,
     } = unsafe { arguments.read() };
-    // SAFETY: the C library looks for variables there.
+    // SAFETY: `environ` is where the C library looks up environment variables.
     unsafe { libc::environ = environment.cast_mut().cast() };
-    // SAFETY: these are what `main` is called with.
+    // SAFETY: these are valid arguments for `main`.
     let code = unsafe { main(argc as c_int, argv, environment) };
-    // SAFETY: the program ends as if `main` had returned.
+    // SAFETY: calling `exit` is equivalent to returning from `main`.
     unsafe { libc::exit(code) }
 }
 
 extern "C" fn run_worker(index: usize) -> ! {
-    // SAFETY: the program's memory is mapped.
+    // SAFETY: the job's memory is mapped.
     let function = unsafe { memory::get(field_ptr!(control(), Control, function[index])) } as usize;
     // SAFETY: as above.
     let argument = unsafe { memory::get(field_ptr!(control(), Control, argument[index])) } as usize;
-    // SAFETY: it is what the program has given, an address of its code.
+    // SAFETY: the value is a function pointer that the program passed to `create`.
     let function = unsafe { std::mem::transmute::<usize, extern "C" fn(usize)>(function) };
     function(argument);
     loop {
@@ -503,32 +517,33 @@ extern "C" fn run_worker(index: usize) -> ! {
     }
 }
 
-/// Tells who waits for what.
+/// Returns a deadlock message that lists what each worker is waiting for.
 fn describe_deadlock(arrivals: &[Arrival]) -> String {
-    let mut text = String::from("all workers wait, and none can go on:");
+    let mut text = String::from("deadlock: all workers are waiting:");
     for (index, arrival) in arrivals.iter().enumerate().take(SLOTS_MAX) {
         text += &match arrival.kind {
             AT_BARRIER => format!(
                 "\n  worker {index} is at a barrier for {} workers",
                 arrival.count
             ),
-            WAITS_FOR_ALL => format!("\n  worker {index} waits until the others have ended"),
-            HAS_FINISHED => format!("\n  worker {index} has ended"),
+            WAITS_FOR_ALL => format!("\n  worker {index} is waiting for the others to finish"),
+            HAS_FINISHED => format!("\n  worker {index} has finished"),
             _ => format!("\n  worker {index} was not created"),
         };
     }
     text
 }
 
-/// Gives this thread the mark that functions with a protected stack look for.
+/// Sets this thread's stack protector value to [`STACK_GUARD`].
 fn set_stack_guard() {
-    // SAFETY: x86-64 has it there (System V ABI of Linux); no function that has looked at it returns later.
+    // SAFETY: on x86-64 Linux the value is at `fs:0x28`. No function that has read the old value
+    // returns after this point.
     unsafe {
         std::arch::asm!("mov fs:[0x28], {}", in(reg) STACK_GUARD, options(nostack, preserves_flags));
     }
 }
 
-/// The arguments of `main`, as they are on its stack.
+/// The arguments of `main`, as stored at the top of worker 0's stack.
 #[repr(C)]
 struct MainArguments {
     argc: usize,
@@ -537,26 +552,27 @@ struct MainArguments {
 }
 
 impl Arguments {
-    /// Writes them below `top`, where they have the same address in each process; returns where the stack can begin, and
-    /// where they are.
+    /// Copies the arguments and the environment below `top`, where they have the same address in
+    /// every process. Returns the new top of the stack and the address of the [`MainArguments`].
     fn write_to(self, top: usize) -> (usize, usize) {
         let mut at = top;
         let mut push = |bytes: &[u8], align: usize| {
             at = (at - bytes.len()) & !(align - 1);
-            // SAFETY: the stack is mapped, nobody uses it, and it has room for what the kernel had room for.
+            // SAFETY: the stack is mapped and unused, and is larger than the kernel's limit for
+            // arguments.
             unsafe { memory::copy(bytes.as_ptr().expose_provenance(), at, bytes.len()) };
             at
         };
-        // SAFETY: the C library has it as the kernel gave it, with a null at the end.
+        // SAFETY: `environ` is still the null-terminated array that the kernel provided.
         let environment = unsafe { libc::environ }
             .cast::<*const c_char>()
             .cast_const();
         let mut lists = [self.argv, environment].map(|list| {
             let mut copied = Vec::new();
             let mut next = list;
-            // SAFETY: the list ends with a null.
+            // SAFETY: the array is null-terminated.
             while let Some(text) = ptr::NonNull::new(unsafe { next.read() }.cast_mut()) {
-                // SAFETY: it is a text that ends with a zero.
+                // SAFETY: each element is a NUL-terminated string.
                 let text = unsafe { std::ffi::CStr::from_ptr(text.as_ptr()) };
                 copied.push(push(text.to_bytes_with_nul(), 1));
                 next = next.wrapping_add(1);

@@ -1,4 +1,4 @@
-//! The cluster of a run: its processes, its files, and the faults that are upon it.
+//! The cluster under test: its processes, its files and the active faults.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -18,19 +18,17 @@ use crate::topology::Topology;
 use crate::wal_archive::WalArchive;
 use crate::worker::Directive;
 
-/// How long several page servers may take to find each other.
+/// Maximum time for replicated page servers to elect a leader and catch up.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often somebody who waits looks.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Where the files of a run are.
+/// Layout of a run's directory.
 #[derive(Debug, Clone)]
 pub(crate) struct RunDir {
     pub(crate) root: PathBuf,
 }
 
 impl RunDir {
-    /// Where the files of a page server are.
     fn server(&self, index: usize) -> PathBuf {
         self.root.join(format!("page-server-{}", index + 1))
     }
@@ -39,12 +37,12 @@ impl RunDir {
         self.server(server).join("heap")
     }
 
-    /// The copy of the heap's directory that was judged last.
+    /// The most recently checked copy of the heap directory.
     pub(crate) fn heap_copy(&self) -> PathBuf {
         self.root.join("judged")
     }
 
-    /// All segments of a page server's log, also those that it has removed.
+    /// The archive of a page server's WAL, including segments that the server has deleted.
     fn wal_archive(&self, server: usize) -> PathBuf {
         self.server(server).join("log")
     }
@@ -61,7 +59,7 @@ impl RunDir {
         Address::Unix(self.server(server).join("socket"))
     }
 
-    /// Where the page servers are found without a network.
+    /// The Unix socket addresses of all page servers.
     fn sockets(&self) -> Address {
         let servers = (0..).take_while(|index| self.server(*index).exists());
         match Vec::from_iter(servers.map(|index| self.socket(index))) {
@@ -70,7 +68,7 @@ impl RunDir {
         }
     }
 
-    /// Keys of all machines.
+    /// The TLS keys, which all nodes share.
     fn keys(&self) -> PathBuf {
         self.root.join("keys")
     }
@@ -79,16 +77,16 @@ impl RunDir {
         self.root.join("secret")
     }
 
-    /// What the page server says of itself.
+    /// Queries the page server's status.
     pub(crate) fn status(&self) -> Result<Status> {
         let secret = Secret::from_file(&self.secret())?;
         Ok(plurix::status(&self.sockets(), Some(&secret))?)
     }
 
-    /// What a process wrote last to its standard error.
+    /// Returns the last line that the process `name` wrote to standard error.
     fn last_stderr_line(&self, name: &str) -> String {
         let text = fs::read_to_string(self.stderr_file(name)).unwrap_or_default();
-        text.lines().last().unwrap_or("it said nothing").to_owned()
+        text.lines().last().unwrap_or("(no output)").to_owned()
     }
 
     fn stderr_file(&self, name: &str) -> PathBuf {
@@ -96,7 +94,7 @@ impl RunDir {
     }
 }
 
-/// Processes under faults.
+/// The page servers and workers of a run.
 #[derive(Debug)]
 pub(crate) struct Cluster {
     pub(crate) files: RunDir,
@@ -106,7 +104,7 @@ pub(crate) struct Cluster {
     servers: Vec<Option<ServerProcess>>,
     workers: Vec<Worker>,
     archives: Vec<WalArchive>,
-    /// What is broken, and until when.
+    /// Active faults with their end times.
     active_faults: Vec<(Instant, Fault)>,
     directive: Directive,
 }
@@ -118,7 +116,7 @@ struct Worker {
 }
 
 impl Cluster {
-    /// Starts a page server on a new heap; workers come later.
+    /// Starts the page servers on a new heap. Does not start the workers.
     pub(crate) fn start(
         settings: Settings,
         scenario: Scenario,
@@ -156,7 +154,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Makes keys that all machines may share.
+    /// Generates one set of TLS keys that is valid for all nodes.
     fn generate_keys(&self) -> Result<()> {
         let authority = self.files.root.join("authority");
         let plurix = |arguments: &mut dyn FnMut(&mut Command)| {
@@ -165,7 +163,7 @@ impl Cluster {
             arguments(&mut command);
             let output = command.output()?;
             let stderr = String::from_utf8_lossy(&output.stderr);
-            anyhow::ensure!(output.status.success(), "no keys: {stderr}");
+            anyhow::ensure!(output.status.success(), "failed to generate keys: {stderr}");
             Ok(())
         };
         plurix(&mut |command| {
@@ -179,7 +177,7 @@ impl Cluster {
         })
     }
 
-    /// Waits until all page servers have the whole log; returns which of them leads.
+    /// Waits until all page servers have caught up, and returns the index of the leader.
     fn wait_for_servers(&mut self) -> Result<usize> {
         if self.scenario.servers == 1 {
             return Ok(0);
@@ -201,10 +199,10 @@ impl Cluster {
             });
             Ok(leader)
         });
-        leader?.context("the page servers have not come together")
+        leader?.context("the page servers did not elect a leader and catch up in time")
     }
 
-    /// Where one of several page servers is found.
+    /// The address of one replicated page server.
     fn server_address(&self, server: usize) -> String {
         match self.topology.uses_namespaces() {
             true => Topology::server_address(server),
@@ -212,14 +210,13 @@ impl Cluster {
         }
     }
 
-    /// Where all of several are.
+    /// The comma-separated addresses of all replicated page servers.
     fn server_addresses(&self) -> String {
         let servers = 0..self.scenario.servers;
         let addresses: Vec<_> = servers.map(|index| self.server_address(index)).collect();
         addresses.join(",")
     }
 
-    /// Starts the workers.
     pub(crate) fn start_workers(&mut self) -> Result<()> {
         for index in 0..self.scenario.workers.len() {
             self.workers.push(Worker {
@@ -231,20 +228,20 @@ impl Cluster {
         Ok(())
     }
 
-    /// A station of this process, which takes part in no fault.
+    /// Joins the cluster as an observer station, which no fault targets.
     pub(crate) fn observer(&self) -> Result<Station> {
         let mut options = Options::default();
         options.observer = true;
         options.join_timeout = Duration::ZERO;
         if self.topology.uses_namespaces() {
-            // It hears of addresses that it cannot reach, which passes.
+            // The observer may be redirected to addresses that it cannot reach. That is transient.
             options.credentials = Credentials::from_dir(&self.files.keys())?;
         }
         options.credentials.secret = Some(Secret::from_file(&self.files.secret())?);
         Ok(Station::join(&self.files.sockets(), options)?)
     }
 
-    /// What the page server says of itself.
+    /// Queries the page server's status.
     pub(crate) fn status(&self) -> Result<Status> {
         self.files.status()
     }
@@ -289,7 +286,7 @@ impl Cluster {
         let errors = self.files.stderr_file(&server_name(index));
         let mut server = ServerProcess::start(&mut command, &errors)?;
         if is_standalone {
-            // One of several is ready when the others are.
+            // Wait only for a standalone server: a replica is not ready until its peers run.
             self.topology.set_server_address(server.wait_ready()?);
         }
         self.servers[index] = Some(server);
@@ -355,7 +352,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Lets a fault strike; returns whether there was anything that it could hit.
+    /// Injects a fault. Returns whether it had a target.
     pub(crate) fn inject(&mut self, scheduled: &ScheduledFault) -> Result<bool> {
         let hit = match scheduled.fault {
             Fault::KillServer(index) => self.servers[index].take().is_some(),
@@ -372,7 +369,7 @@ impl Cluster {
         Ok(hit)
     }
 
-    /// Sends a signal to whom a fault freezes; returns whether there is such a process.
+    /// Sends `signal` to the target of a freeze fault. Returns whether that process exists.
     fn signal(&self, frozen: Fault, signal: Signal) -> bool {
         let process = match frozen {
             Fault::FreezeWorker(index) => self.workers[index].child.as_ref().map(|it| &it.process),
@@ -382,7 +379,7 @@ impl Cluster {
         process.map(|process| process.signal(signal)).is_some()
     }
 
-    /// Ends the faults whose time is over; all of them if `now` is.
+    /// Repairs the faults that have expired, or every fault if `all` is set.
     pub(crate) fn repair(&mut self, all: bool) -> Result<()> {
         let now = Instant::now();
         let (expired, active_faults) = std::mem::take(&mut self.active_faults)
@@ -407,7 +404,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// Fails if a process has ended that nobody has killed.
+    /// Fails if a process has exited without being killed by the test.
     pub(crate) fn check_processes(&mut self) -> Result<()> {
         for (index, server) in self.servers.iter_mut().enumerate() {
             if let Some(server) = server
@@ -415,7 +412,7 @@ impl Cluster {
             {
                 let name = server_name(index);
                 let stderr = self.files.last_stderr_line(&name);
-                bail!("{name} has ended by itself ({status}): {stderr}");
+                bail!("{name} exited unexpectedly ({status}): {stderr}");
             }
         }
         for (index, worker) in self.workers.iter_mut().enumerate() {
@@ -424,20 +421,21 @@ impl Cluster {
             {
                 let name = format!("worker-{}", index + 1);
                 let stderr = self.files.last_stderr_line(&name);
-                bail!("{name} has ended by itself ({status}): {stderr}");
+                bail!("{name} exited unexpectedly ({status}): {stderr}");
             }
         }
         Ok(())
     }
 
-    /// Tells all workers what to do, now and when they are started again.
+    /// Sends `directive` to all workers, and to any worker that is restarted later.
     pub(crate) fn broadcast(&mut self, directive: Directive) {
         self.directive = directive;
         let children = self.workers.iter_mut().filter_map(|w| w.child.as_mut());
         children.for_each(|child| child.send(directive));
     }
 
-    /// Waits until all workers have come to what they were told; returns those that have not.
+    /// Waits until all workers have acknowledged the current directive. Returns the indices of
+    /// those that have not done so within `timeout`.
     pub(crate) fn wait_for_workers(&mut self, timeout: Duration) -> Result<Vec<usize>> {
         let begin = Instant::now();
         loop {
@@ -457,17 +455,17 @@ impl Cluster {
         }
     }
 
-    /// How many processes the page server and the workers have been.
+    /// Number of worker processes started so far, including restarts.
     pub(crate) fn workers_started(&self) -> u32 {
         self.workers.iter().map(|worker| worker.incarnation).sum()
     }
 
-    /// Sees to it that nothing of the log gets lost. To be called more often than segments fill up.
+    /// Archives new WAL segments. Must be called more often than segments fill up.
     pub(crate) fn archive_wal(&self) -> Result<()> {
         self.archives.iter().try_for_each(WalArchive::update)
     }
 
-    /// Kills the page server that leads, copies what it left, with all of its log, and starts it again.
+    /// Kills the leader, copies its heap directory together with its complete WAL, and restarts it.
     pub(crate) fn copy_heap(&mut self) -> Result<()> {
         let server = self.wait_for_servers()?;
         drop(self.servers[server].take());
@@ -476,12 +474,12 @@ impl Cluster {
         if to.exists() {
             fs::remove_dir_all(&to)?;
         }
-        copy_dir(&from, &to).context("cannot copy the heap's directory")?;
+        copy_dir(&from, &to).context("failed to copy the heap directory")?;
         self.archives[server].restore_removed(&to.join("log"))?;
         self.start_server(server)
     }
 
-    /// Ends everybody in order.
+    /// Shuts down all workers and page servers gracefully.
     pub(crate) fn stop(mut self, timeout: Duration) -> Result<()> {
         self.broadcast(Directive::Stop);
         let begin = Instant::now();
@@ -490,7 +488,8 @@ impl Cluster {
                 continue;
             };
             let status = wait_for(begin, timeout, || child.process.try_wait())?;
-            let status = status.with_context(|| format!("worker {} does not end", index + 1))?;
+            let status =
+                status.with_context(|| format!("worker {} did not exit in time", index + 1))?;
             anyhow::ensure!(status.success(), "worker {} failed: {status}", index + 1);
         }
         for (index, server) in self.servers.iter_mut().enumerate() {
@@ -500,7 +499,7 @@ impl Cluster {
             let name = server_name(index);
             server.process.signal(Signal::TERM);
             let status = wait_for(begin, timeout, || server.process.try_wait())?;
-            let status = status.with_context(|| format!("{name} does not end"))?;
+            let status = status.with_context(|| format!("{name} did not exit in time"))?;
             anyhow::ensure!(status.success(), "{name} failed: {status}");
         }
         Ok(())
@@ -511,7 +510,7 @@ fn server_name(index: usize) -> String {
     format!("page-server-{}", index + 1)
 }
 
-/// Asks again and again until there is an answer or the time is over.
+/// Calls `poll` until it returns a value or `timeout` has elapsed since `begin`.
 fn wait_for<T>(
     begin: Instant,
     timeout: Duration,
@@ -526,7 +525,7 @@ fn wait_for<T>(
     }
 }
 
-/// Copies a directory with all that is in it.
+/// Copies a directory recursively.
 pub(crate) fn copy_dir(from: &Path, to: &Path) -> Result<()> {
     fs::create_dir_all(to)?;
     for entry in fs::read_dir(from)? {

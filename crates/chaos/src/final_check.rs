@@ -1,4 +1,4 @@
-//! What a station that was never there before finds in the heap when all is over.
+//! Final verification of the heap by a newly joined station.
 
 use anyhow::{Result, ensure};
 use plurix::{HeapReport, Ptr, Station};
@@ -8,11 +8,11 @@ use crate::checker::Checker;
 use crate::tables::{SLOTS, Tables};
 use crate::workload::{expected_result, is_intact};
 
-/// Compares every page that anybody ever changed with what the log makes of it.
+/// Compares every modified page with the result of replaying the WAL. Returns the page count.
 pub(crate) fn compare_with_wal(station: &mut Station, checker: &Checker) -> Result<u64> {
     let mut compared = 0;
     for (page, expected) in checker.pages() {
-        // The first byte of the heap cannot be pointed at.
+        // Offset 0 is the null pointer, so the first byte of the heap is skipped.
         let start = page.offset().max(1);
         let skipped = (start - page.offset()) as usize;
         let bytes = Ptr::<[u8]>::slice_at(start, (PAGE_BYTES - skipped) as u64);
@@ -24,7 +24,7 @@ pub(crate) fn compare_with_wal(station: &mut Station, checker: &Checker) -> Resu
         })?;
         ensure!(
             mismatch.is_none(),
-            "convergence: page {page} of a new station differs from the log's, (byte, found, \
+            "convergence: page {page} on a new station differs from the WAL; (byte, found, \
              expected): {mismatch:?}"
         );
         compared += 1;
@@ -32,7 +32,7 @@ pub(crate) fn compare_with_wal(station: &mut Station, checker: &Checker) -> Resu
     Ok(compared)
 }
 
-/// Frees everything that the workers left; then the heap must be as it was before they came.
+/// Verifies and frees all task results and blocks, then checks that heap usage equals `before`.
 pub(crate) fn free_and_check_leaks(
     station: &mut Station,
     tables: &Tables,
@@ -49,7 +49,7 @@ pub(crate) fn free_and_check_leaks(
         })?;
         ensure!(
             (runs, result) == (1, Some(expected_result(task))),
-            "activities: number {task} ran {runs} times and answered {result:?}"
+            "tasks: task {task} ran {runs} times and returned {result:?}"
         );
     }
     let blocks = station.transaction(|tx| Ok(tx.get(tables.slots)?.to_vec()))?;
@@ -58,7 +58,7 @@ pub(crate) fn free_and_check_leaks(
         let intact = station.transaction(|tx| Ok(is_intact(tx.get(block)?)))?;
         ensure!(
             intact,
-            "allocator: {block:?} in slot {slot} lost its pattern"
+            "allocator: {block:?} in slot {slot} has a corrupt fill pattern"
         );
         ranges.push((block.offset(), block.offset() + block.len() as u64 * 8));
         station.transaction(|tx| tx.free(block))?;
@@ -70,7 +70,7 @@ pub(crate) fn free_and_check_leaks(
     ensure!(
         (after.usage.blocks, after.usage.allocated_bytes)
             == (before.usage.blocks, before.usage.allocated_bytes),
-        "allocator: {:?} is left, before the workers came there was {:?}",
+        "allocator: usage is {:?} after cleanup, but was {:?} before the workers started",
         after.usage,
         before.usage
     );

@@ -1,7 +1,8 @@
-//! What a worker did, one line of JSON for each step, appended to a file by a system call of its
-//! own: what was written is there although the worker is killed the moment after. An attempt is
-//! written down before it asks to commit, so that one whose answer never came is known, and can be
-//! looked up in the page server's log.
+//! Worker histories, stored as one line of JSON per event.
+//!
+//! Each entry is appended with its own system call, so it survives even if the worker is killed
+//! immediately afterwards. An attempt is recorded before its commit request is sent. An attempt
+//! that never receives a reply is therefore known, and can be looked up in the page server's WAL.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -12,72 +13,72 @@ use anyhow::Context;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// Nanoseconds of the clock that all processes of a machine share, and nobody can set.
+/// Returns the system-wide monotonic clock, in nanoseconds.
 #[must_use]
 pub fn now_ns() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec.unsigned_abs() * 1_000_000_000 + now.tv_nsec.unsigned_abs()
 }
 
-/// One step of a worker.
+/// An event in a worker's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Entry {
-    /// A closure ran; if it got to its end, it may ask to commit from now on.
+    /// A transaction closure ran. If it completed, its commit request may follow.
     Attempt(Attempt),
-    /// The call that ran the closure returned.
+    /// The transaction call returned successfully.
     Done {
-        /// The attempt that succeeded.
+        /// Number of the successful attempt.
         attempt: u64,
-        /// When.
+        /// Time of the return, from [`now_ns`].
         at: u64,
-        /// The commit's number, if it changed anything.
+        /// Commit number, or `None` for a read-only transaction.
         number: Option<u64>,
     },
-    /// The call answered that nobody knows what became of this attempt.
+    /// The transaction call reported that the commit's outcome is unknown.
     Unknown {
-        /// The last attempt.
+        /// Number of the last attempt.
         attempt: u64,
     },
-    /// What a transaction left to be done once it has happened is done.
+    /// An `on_commit` callback ran.
     Effect {
-        /// The attempt that wished it.
+        /// Number of the attempt that registered the callback.
         attempt: u64,
     },
-    /// The worker itself saw something that cannot be.
+    /// The worker itself detected corrupt data.
     Corruption {
-        /// What.
+        /// Description of the corruption.
         description: String,
     },
 }
 
-/// One run of a transaction's closure.
+/// One execution of a transaction's closure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Attempt {
-    /// Counts the attempts of one life of a worker.
+    /// Sequence number of the attempt within the worker process.
     pub number: u64,
-    /// Counts its transactions; attempts of one transaction follow each other.
+    /// Sequence number of the transaction. The attempts of a transaction are consecutive.
     pub transaction: u64,
-    /// What it was for.
+    /// Kind of the transaction.
     pub kind: TransactionKind,
-    /// When the caller asked for the newest snapshot before it, if so.
+    /// Time at which the worker requested the latest snapshot before this attempt, if it did.
     pub latest_requested_at: Option<u64>,
-    /// When its closure ended, and with that, before it asked to commit.
+    /// Time at which the closure returned, which precedes the commit request.
     pub at: u64,
-    /// Whether its closure got to its end.
+    /// Whether the closure returned `Ok`.
     pub completed: bool,
-    /// The life of the station.
+    /// Incarnation of the station.
     pub incarnation: u64,
-    /// The request it makes, if it changes something.
+    /// Sequence number of the commit request, which is sent only if the attempt writes.
     pub sequence: u64,
-    /// The commit at which it saw the heap.
+    /// Commit number of the attempt's snapshot.
     pub snapshot: u64,
-    /// Its accesses to the heap's words, in order.
+    /// The attempt's word accesses, in program order.
     pub accesses: Vec<Access>,
 }
 
 impl Attempt {
-    /// Whether it would change the heap.
+    /// Returns whether the attempt would modify the heap.
     #[must_use]
     pub fn writes(&self) -> bool {
         let mut accesses = self.accesses.iter();
@@ -85,51 +86,51 @@ impl Attempt {
     }
 }
 
-/// An access to the word at an offset of the heap.
+/// An access to one word of the heap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Access {
-    /// This value was read.
+    /// A read, with its heap offset and value.
     #[serde(rename = "r")]
     Read(u64, u64),
-    /// This value was written.
+    /// A write, with its heap offset and value.
     #[serde(rename = "w")]
     Write(u64, u64),
 }
 
-/// What a transaction was for.
+/// The workload operation that a transaction performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TransactionKind {
-    /// Money moves between accounts.
+    /// Transfers money between two accounts.
     Transfer,
-    /// All accounts are read.
+    /// Reads all accounts.
     Audit,
-    /// Counters go up by one.
+    /// Increments counters.
     Increment,
-    /// A unique value is written without looking.
+    /// Writes unique values without reading first.
     BlindWrite,
-    /// Some words are read.
+    /// Reads random words.
     ReadOnly,
-    /// Lists are read, and grow.
+    /// Reads lists and appends to them.
     List,
-    /// A block is allocated or freed.
+    /// Allocates or frees a block.
     Churn,
-    /// An activity is spawned.
+    /// Spawns a task.
     Spawn,
-    /// An activity is completed.
+    /// Completes the task with this number.
     Task(u64),
 }
 
 impl TransactionKind {
-    /// Whether its steps are all that it does to the heap; else the library changes structures of
-    /// its own in the same transaction.
+    /// Returns whether the history records all heap accesses of such a transaction. Otherwise the
+    /// library also updates its own data structures in the same transaction.
     #[must_use]
     pub fn is_fully_recorded(self) -> bool {
         !matches!(self, Self::Churn | Self::Spawn | Self::Task(_))
     }
 }
 
-/// Where a worker writes its history.
+/// Appends entries to a worker's history file.
 #[derive(Debug, Clone)]
 pub struct HistoryWriter(Arc<Mutex<Inner>>);
 
@@ -138,12 +139,12 @@ struct Inner {
     file: File,
     attempts: u64,
     transactions: u64,
-    /// The last attempt whose effect was done.
+    /// The last attempt whose `on_commit` callback ran.
     last_effect: u64,
 }
 
 impl HistoryWriter {
-    /// A history that begins in a new file at `path`.
+    /// Creates a history file at `path`, which must not exist.
     pub fn create(path: &Path) -> io::Result<Self> {
         let file = OpenOptions::new()
             .append(true)
@@ -161,48 +162,51 @@ impl HistoryWriter {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The number of a new transaction.
+    /// Allocates the next transaction number.
     pub(crate) fn begin_transaction(&self) -> u64 {
         let mut inner = self.inner();
         inner.transactions += 1;
         inner.transactions
     }
 
-    /// The number of a new attempt.
+    /// Allocates the next attempt number.
     pub(crate) fn begin_attempt(&self) -> u64 {
         let mut inner = self.inner();
         inner.attempts += 1;
         inner.attempts
     }
 
-    /// The attempt that began last.
+    /// Returns the number of the most recent attempt.
     pub(crate) fn last_attempt(&self) -> u64 {
         self.inner().attempts
     }
 
-    /// The effect of this attempt is being done.
+    /// Notes that the `on_commit` callback of `attempt` is running.
     pub(crate) fn record_effect(&self, attempt: u64) {
         self.inner().last_effect = attempt;
     }
 
-    /// The last attempt whose effect was done.
+    /// Returns the last attempt whose `on_commit` callback ran.
     pub(crate) fn last_effect(&self) -> u64 {
         self.inner().last_effect
     }
 
-    /// Appends a line.
+    /// Appends an entry.
     ///
     /// # Panics
-    /// If it cannot be written: a worker without a history proves nothing.
+    /// If the write fails, because an incomplete history cannot be checked.
     pub(crate) fn write(&self, entry: &Entry) {
         let mut line = serde_json::to_vec(entry).expect("entries are plain data");
         line.push(b'\n');
         let mut inner = self.inner();
-        inner.file.write_all(&line).expect("the history is written");
+        inner
+            .file
+            .write_all(&line)
+            .expect("failed to write the history");
     }
 }
 
-/// A history file, read as it grows.
+/// Reads a growing history file incrementally.
 #[derive(Debug)]
 pub struct HistoryReader {
     path: PathBuf,
@@ -210,20 +214,22 @@ pub struct HistoryReader {
 }
 
 impl HistoryReader {
-    /// Reads from the beginning of the file at `path`.
+    /// Creates a reader at the start of the file at `path`.
     #[must_use]
     pub fn new(path: PathBuf) -> Self {
         Self { path, offset: 0 }
     }
 
-    /// The file.
+    /// Returns the path of the history file.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The lines that have been added. A last line without an end was being written when its worker
-    /// was killed, and never came to anything: what it announced was not yet asked for.
+    /// Returns the entries appended since the last call.
+    ///
+    /// An unterminated last line is ignored. The worker was killed while writing it, so the
+    /// corresponding commit request was never sent.
     pub fn read_new(&mut self) -> anyhow::Result<Vec<Entry>> {
         let context = || self.path.display().to_string();
         let bytes = std::fs::read(&self.path).with_context(context)?;

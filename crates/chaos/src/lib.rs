@@ -1,17 +1,17 @@
-//! Real processes under real faults, judged by the oracles of the simulator: what the simulator
-//! leaves out is sockets, shared memory, signals, clocks, threads and the kernel's own idea of what
-//! a dead process leaves behind.
+//! Chaos testing: injects faults into real processes and checks the result with the simulator's
+//! oracles. This covers what the simulator leaves out: sockets, shared memory, signals, clocks,
+//! threads, and the kernel state that a killed process leaves behind.
 //!
 //! ```text
-//!   seed --> plan: faults, transports, mix of programs
+//!   seed --> plan: faults, transports, workload mix
 //!               |
 //!               v
-//!   conductor --starts, kills, freezes--> plurix page-server, and workers (this program again)
-//!       |       --cuts, stalls, loses---> what they say to each other
-//!       |                                    |
-//!       |   each round: faults end,          | histories (one line a step), log
-//!       v   everybody must finish            v
-//!   judge: the log is the truth; every attempt, every answer and every effect must fit it
+//!   runner --starts, kills, freezes--> plurix page-server, workers (this executable)
+//!       |  --closes, stalls, drops---> their connections
+//!       |                                   |
+//!       |   after each round, faults stop   | histories (JSON lines), WAL
+//!       v   and all workers must finish     v
+//!   checker: every attempt, reply and side effect must be consistent with the WAL
 //! ```
 
 pub mod checker;
@@ -41,7 +41,7 @@ use checker::{CheckStats, Checker};
 use runner::Settings;
 use topology::Topology;
 
-/// Which faults would strike when, a line for each.
+/// Returns the fault schedule of a run, with one line of text per fault.
 #[must_use]
 pub fn fault_schedule(settings: &Settings) -> Vec<String> {
     let scenario = settings.scenario();
@@ -55,13 +55,14 @@ pub fn fault_schedule(settings: &Settings) -> Vec<String> {
     lines
 }
 
-/// What the machines of a run with networks of their own cannot have here.
+/// Creates the run's network namespaces as a trial. Returns the reason if `netem` is unavailable,
+/// and an error if the namespaces cannot be created.
 pub fn probe_netem(settings: &Settings) -> Result<Option<String>, String> {
     let topology = Topology::namespaces(&settings.scenario())?;
     Ok(topology.netem_error().map(str::to_owned))
 }
 
-/// Judges what a run has left in `directory`, perhaps after telling a lie about it.
+/// Checks the files that a run left in `directory`, optionally after falsifying them.
 pub fn recheck(
     directory: &Path,
     falsification: Option<Falsification>,
@@ -69,13 +70,14 @@ pub fn recheck(
     let files = cluster::RunDir {
         root: directory.to_owned(),
     };
-    let initial = fs::read(files.initial_state()).context("no run has left anything there")?;
+    let initial =
+        fs::read(files.initial_state()).context("the directory does not contain a chaos run")?;
     let mut checker = Checker::new(serde_json::from_slice(&initial)?);
     let mut evidence = checker.collect_evidence(&files.histories(), &files.heap_copy())?;
     let applied = falsification.is_none_or(|falsification| falsification.apply(&mut evidence));
     ensure!(
         applied,
-        "there is nothing that {falsification:?} could be about"
+        "the run has no data to which {falsification:?} applies"
     );
     Ok(checker.check(&evidence).map(|()| checker.stats()))
 }

@@ -1,4 +1,4 @@
-//! `plurix-chaos`: a run, a second judgement of one that was kept, or, started by a run, a worker.
+//! The `plurix-chaos` executable: runs a chaos test, rechecks a saved run, or acts as a worker.
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -17,20 +17,20 @@ use plurix_chaos::{fault_schedule, probe_netem, recheck};
 const EXAMPLES: &str = "\
 Examples:
   cargo xtask chaos --seed 7 --minutes 2
-      kills, freezes and cuts for two minutes what the seed chooses, and judges every 20 s
+      inject the faults of seed 7 for two minutes, and check the results every 20 s
   cargo xtask chaos --seed 7 --minutes 2 --networks
-      the same on networks of their own, with partitions and bad links; needs root, or the right
-      to make users' namespaces, and says SKIPPED without
+      use network namespaces, with partitions and lossy links; needs root or unprivileged
+      user namespaces, and prints SKIPPED otherwise
   cargo xtask chaos --seed 7 --plan
-      only prints which faults would strike when
+      print the fault schedule and exit
   cargo xtask chaos judge target/chaos/seed-7
-      judges once more what a run has left
+      recheck a saved run
   cargo xtask chaos judge target/chaos/seed-7 --lie wrong-read
-      the same with a falsified history, which must be found out
+      falsify the saved history, and verify that the checker detects it
 
-Exit codes: 0 nothing was wrong, 1 something was, 2 wrong usage, 130 interrupted.";
+Exit codes: 0 passed, 1 failed, 2 usage error, 130 interrupted.";
 
-/// Real processes under real faults, judged by the oracles of the simulator.
+/// Inject faults into a real cluster and check the result with the simulator's oracles.
 #[derive(Debug, Parser)]
 #[command(name = "cargo xtask chaos", after_help = EXAMPLES, max_term_width = 100)]
 #[command(args_conflicts_with_subcommands = true)]
@@ -43,65 +43,68 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Mode {
-    /// Judge once more what a run has left in its directory.
+    /// Recheck the histories and the write-ahead log of a saved run.
     Judge {
-        /// The directory.
+        /// Directory of the saved run.
         directory: PathBuf,
-        /// Falsify the evidence first; succeeds if the judge notices.
+        /// Falsify the recorded data first, and succeed only if the checker detects it.
         #[arg(long, value_enum)]
         lie: Option<Falsification>,
     },
-    /// Be a worker of a run.
+    /// Run as a worker process (internal).
     #[command(hide = true)]
     Worker(Worker),
 }
 
 #[derive(Debug, Args)]
 struct Options {
-    /// Decides the faults, the programs and the transports [default: drawn from the clock].
+    /// Seed for the faults, the workload and the transports [default: derived from the clock].
     #[arg(long)]
     seed: Option<u64>,
-    /// How long faults strike.
+    /// Total duration of fault injection, in minutes.
     #[arg(long, default_value_t = 1.0, value_parser = parse_positive)]
     minutes: f64,
-    /// After so many seconds faults end, everybody has to finish, and everything is judged.
+    /// Length of a round. After each round, faults stop, workers finish and the results are
+    /// checked.
     #[arg(long, default_value_t = 20.0, value_name = "SECONDS", value_parser = parse_positive)]
     round: f64,
-    /// How many workers [default: 3 to 5, as the seed has it].
+    /// Number of workers [default: 3 to 5, depending on the seed].
     #[arg(long, value_parser = clap::value_parser!(u64).range(2..=30))]
     workers: Option<u64>,
-    /// How many page servers there are; with --networks each has a network of its own.
+    /// Number of page servers. With --networks, each has its own network namespace.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u8).range(1..=7))]
     page_servers: u8,
-    /// The last of them is a witness, which has no heap and only votes.
+    /// Make the last page server a witness, which votes but stores no pages.
     #[arg(long, requires = "page_servers")]
     witness: bool,
-    /// Transactions of each worker in a second, about.
+    /// Target number of transactions per second and worker.
     #[arg(long, default_value_t = 300)]
     rate: u64,
-    /// Give the page server and each worker that uses TCP a network of its own.
+    /// Run the page server and each TCP worker in its own network namespace.
     #[arg(long)]
     networks: bool,
-    /// Print which faults would strike when, and do nothing.
+    /// Print the fault schedule and exit.
     #[arg(long)]
     plan: bool,
-    /// Print the report in JSON.
+    /// Print the report as JSON.
     #[arg(long)]
     json: bool,
-    /// Where the run's files go [default: target/chaos/seed-S]; kept if something is wrong.
+    /// Directory for the run's files, which are kept on failure [default: target/chaos/seed-S].
     #[arg(long)]
     dir: Option<PathBuf>,
-    /// The command under test [default: that beside this program].
+    /// The plurix executable under test [default: the one next to this executable].
     #[arg(long, value_name = "FILE")]
     plurix: Option<PathBuf>,
 }
 
 fn parse_positive(text: &str) -> Result<f64, String> {
-    let number: f64 = text.parse().map_err(|_| format!("'{text}' is no number"))?;
+    let number: f64 = text
+        .parse()
+        .map_err(|_| format!("'{text}' is not a number"))?;
     if number > 0.0 && number < 1e6 {
         Ok(number)
     } else {
-        Err("must be more than 0".to_owned())
+        Err("must be greater than 0 and less than 1000000".to_owned())
     }
 }
 
@@ -175,7 +178,7 @@ fn settings(options: &Options) -> Result<Settings> {
     let plurix = options.plurix.clone().unwrap_or(sibling);
     ensure!(
         plurix.is_file(),
-        "there is no {}: run this by 'cargo xtask chaos', or give --plurix",
+        "{} not found: use 'cargo xtask chaos', or pass --plurix",
         plurix.display()
     );
     let directory = match &options.dir {
@@ -196,7 +199,7 @@ fn settings(options: &Options) -> Result<Settings> {
     })
 }
 
-/// Makes the directory of a run; one that an earlier run has left is removed.
+/// Creates an empty run directory, removing the files of an earlier run.
 fn prepare_directory(directory: &Path) -> Result<()> {
     if directory.join("histories").exists() {
         std::fs::remove_dir_all(directory)?;
@@ -204,21 +207,21 @@ fn prepare_directory(directory: &Path) -> Result<()> {
     std::fs::create_dir_all(directory)?;
     ensure!(
         std::fs::read_dir(directory)?.next().is_none(),
-        "{} is not empty, and no run has left it",
+        "{} is not empty and does not contain an earlier chaos run",
         directory.display()
     );
     Ok(())
 }
 
 fn check_saved_run(directory: &Path, lie: Option<Falsification>) -> Result<ExitCode> {
-    let verdict = recheck(directory, lie).context("cannot judge")?;
+    let verdict = recheck(directory, lie).context("failed to check the run")?;
     match (lie, verdict) {
-        (None, Ok(tally)) => println!("nothing is wrong: {}", serde_json::to_string(&tally)?),
+        (None, Ok(tally)) => println!("passed: {}", serde_json::to_string(&tally)?),
         (Some(lie), Err(violation)) if violation.oracle == lie.oracle() => {
-            println!("found out: {violation}");
+            println!("detected: {violation}");
         }
         (_, Err(violation)) => bail!("{violation}"),
-        (Some(lie), Ok(_)) => bail!("the judge believes {lie:?}"),
+        (Some(lie), Ok(_)) => bail!("the checker did not detect {lie:?}"),
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -252,32 +255,29 @@ fn summary(report: &Report) -> String {
         line(&format!("  {fault}"), count.to_string());
     }
     line("workers started", report.workers_started.to_string());
-    line("leaderships of page servers", stats.terms.to_string());
-    line(
-        "finished after faults within",
-        format!("{} ms", report.max_recovery_ms),
-    );
+    line("leader terms", stats.terms.to_string());
+    line("longest recovery", format!("{} ms", report.max_recovery_ms));
     line("numbering: commits", stats.commits.to_string());
-    line("serializability: answered", stats.acked.to_string());
+    line("serializability: acked", stats.acked.to_string());
+    line("  unacked, committed", stats.unknown_committed.to_string());
     line(
-        "  without answer, in the log",
-        stats.unknown_committed.to_string(),
+        "  unacked, not committed",
+        stats.unknown_aborted.to_string(),
     );
-    line("  without answer, lost", stats.unknown_aborted.to_string());
     line(
         "opacity: attempts",
         format!("{} ({} failed)", stats.attempts, stats.failed),
     );
     line("  words read", stats.words_read.to_string());
-    line("session: newest asked for", stats.strict_reads.to_string());
+    line("session: strict reads", stats.strict_reads.to_string());
     line("list-append: transactions", stats.lists.to_string());
     line("bank: audits", stats.audits.to_string());
-    line("activities: exactly once", stats.tasks.to_string());
+    line("tasks: exactly once", stats.tasks.to_string());
     line("convergence: pages", report.pages_compared.to_string());
     let verdict = match &report.failure {
         Some(failure) => format!("FAILED: {failure}"),
         None if report.interrupted => "interrupted".to_owned(),
-        None => "nothing was wrong".to_owned(),
+        None => "passed".to_owned(),
     };
     let _ = writeln!(text, "{verdict}");
     text
@@ -290,8 +290,9 @@ fn reproduction_hint(settings: &Settings) -> String {
         .workers
         .map(|workers| format!(" --workers {workers}"));
     format!(
-        "the same faults again: cargo xtask chaos --page-servers {} --seed {} --minutes {} --round {} --rate {}{}{networks}{witness}\n\
-         histories, log and what the processes said: {}",
+        "to reproduce: cargo xtask chaos --page-servers {} --seed {} --minutes {} --round {} \
+         --rate {}{}{networks}{witness}\n\
+         histories, write-ahead log and process output: {}",
         settings.servers,
         settings.seed,
         settings.duration.as_secs_f64() / 60.0,

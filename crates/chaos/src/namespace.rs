@@ -1,15 +1,15 @@
-//! Namespaces of the kernel: a disk or a network of one's own. They have no names: the kernel takes
-//! them away, with what is in them, when their last process ends, however that comes about.
+//! Linux mount and network namespaces. They are anonymous, so the kernel destroys them with their
+//! contents when their last process exits, for whatever reason.
 
 use std::ffi::OsStr;
 use std::io::{BufRead, BufReader, Write};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 
-/// Which part of the system a [`Namespace`] has for itself.
+/// The resource that a [`Namespace`] isolates.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// What is mounted.
+    /// Mount points.
     Mounts,
     /// Network devices, addresses and ports.
     Network,
@@ -24,17 +24,17 @@ impl Kind {
     }
 }
 
-/// A namespace, held by a process that does nothing and ends with whoever made it.
+/// A namespace, kept alive by an idle process that exits with its creator.
 #[derive(Debug)]
 pub struct Namespace {
     kind: Kind,
     holder: Child,
-    /// The flags to enter the users' namespace that gives the right to all this.
+    /// `nsenter` flags for the user namespace that grants the privileges. Empty for root.
     userns_flags: Vec<String>,
 }
 
 impl Namespace {
-    /// A new namespace.
+    /// Creates a namespace, inside a new user namespace unless the caller is root.
     pub fn new(kind: Kind) -> Result<Self, String> {
         let is_root = rustix::process::geteuid().is_root();
         let mut command = Command::new("unshare");
@@ -42,8 +42,9 @@ impl Namespace {
             command.args(["--user", "--map-root-user"]);
         }
         command.arg(kind.flag());
-        let holder = spawn_holder(kind, command)
-            .map_err(|reason| format!("no right to make a namespace ({kind:?}): {reason}"))?;
+        let holder = spawn_holder(kind, command).map_err(|reason| {
+            format!("not permitted to create a namespace ({kind:?}): {reason}")
+        })?;
         let userns_flags = if is_root {
             Vec::new()
         } else {
@@ -56,7 +57,7 @@ impl Namespace {
         })
     }
 
-    /// Another one of the same kind, under the same users.
+    /// Creates another namespace of the same kind in the same user namespace.
     fn sibling(&self) -> Result<Self, String> {
         let mut command = Command::new("nsenter");
         command.args(&self.userns_flags).arg("--");
@@ -78,8 +79,8 @@ impl Namespace {
         Ok(other)
     }
 
-    /// The network of machine `number`, joined to this one by a link: from 10.77.N.1 here, at the device toN,
-    /// to 10.77.N.2 there, at the device uplink.
+    /// Creates the network namespace of node `number` (N), and links its device `uplink`
+    /// (10.77.N.2) to the device `toN` (10.77.N.1) in this namespace.
     pub fn add_node(&self, number: usize) -> Result<Self, String> {
         let device = format!("to{number}");
         let other = self.add_veth_peer(&device)?;
@@ -91,28 +92,29 @@ impl Namespace {
         Ok(other)
     }
 
-    /// Lets joined networks reach each other through this one.
+    /// Routes traffic from `node` to the other nodes through this namespace.
     pub fn enable_forwarding(&self, node: &Self, number: usize) -> Result<(), String> {
         let mut allow = self.command("sh");
         allow.args(["-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"]);
         let allowed = allow.output().map_err(|error| error.to_string())?;
         if !allowed.status.success() {
             let reason = String::from_utf8_lossy(&allowed.stderr).into_owned();
-            return Err(format!("networks cannot be joined: {reason}"));
+            return Err(format!("failed to enable IP forwarding: {reason}"));
         }
-        // What is on the way to itself stays inside.
+        // The node needs loopback to reach its own address.
         node.run("ip", "link set lo up")?;
         let route = format!("route add 10.77.0.0/16 via 10.77.{number}.1 metric 100");
         node.run("ip", &route)
     }
 
-    /// The process number of the holder, by which other programs name the namespace.
+    /// Returns the PID of the holder process, which identifies the namespace to other tools.
     #[must_use]
     pub fn pid(&self) -> u32 {
         self.holder.id()
     }
 
-    /// A program inside; `nsenter` becomes that program, in the same process.
+    /// Returns a command that runs `program` in the namespace. `nsenter` execs it, so the child's
+    /// PID is that of `program`.
     pub fn command(&self, program: impl AsRef<OsStr>) -> Command {
         let mut command = Command::new("nsenter");
         command.args(&self.userns_flags).arg(self.kind.flag());
@@ -121,7 +123,7 @@ impl Namespace {
         command
     }
 
-    /// Runs a program inside, with `arguments` separated by spaces, to its end.
+    /// Runs `program` to completion in the namespace. `arguments` is split at whitespace.
     pub fn run(&self, program: &str, arguments: &str) -> Result<(), String> {
         let mut command = self.command(program);
         command.args(arguments.split_whitespace());
@@ -135,7 +137,7 @@ impl Namespace {
         Err(failed(String::from_utf8_lossy(&output.stderr).into_owned()))
     }
 
-    /// The root directory as it looks inside.
+    /// Returns a path to the root directory as seen from inside the namespace.
     #[must_use]
     pub fn root(&self) -> PathBuf {
         format!("/proc/{}/root", self.pid()).into()
@@ -144,13 +146,13 @@ impl Namespace {
 
 impl Drop for Namespace {
     fn drop(&mut self) {
-        // The namespace lives on while other processes are in it.
+        // The namespace persists while other processes are in it.
         let _ = self.holder.kill();
         let _ = self.holder.wait();
     }
 }
 
-/// Starts the process that holds what `unshare` makes; returns when it is made.
+/// Starts the holder process under `unshare`, and waits until the namespace exists.
 fn spawn_holder(kind: Kind, mut unshare: Command) -> Result<Child, String> {
     if kind == Kind::Mounts {
         unshare.args(["--propagation", "private"]);
@@ -177,7 +179,7 @@ fn spawn_holder(kind: Kind, mut unshare: Command) -> Result<Child, String> {
     Err(String::from_utf8_lossy(&exit.stderr).into_owned())
 }
 
-/// The flags by which `nsenter` joins the users' namespace of `holder`.
+/// Returns the `nsenter` flags for entering the user namespace of `holder`.
 fn userns_flags(holder: &Child) -> Vec<String> {
     let userns_flags = format!("--user=/proc/{}/ns/user", holder.id());
     vec![userns_flags, "--preserve-credentials".to_owned()]

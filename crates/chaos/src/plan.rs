@@ -1,82 +1,83 @@
-//! Which faults strike when: a function of the seed alone. Each seed draws which faults it has and
-//! how often (Groce et al., "Swarm testing", ISSTA 2012), so that some runs see a lot of one kind.
+//! The fault schedule, which is a pure function of the seed. Each seed selects a subset of the
+//! fault kinds and their frequencies (Groce et al., "Swarm testing", ISSTA 2012), so that some runs
+//! concentrate on one kind.
 
 use std::fmt;
 use std::time::Duration;
 
 use plurix_sim::Random;
 
-/// How a worker is connected.
+/// How a worker connects to the page server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transport {
     /// A Unix socket and shared memory.
     SharedMemory,
-    /// A Unix socket alone.
+    /// A Unix socket without shared memory.
     Unix,
-    /// TCP, through something that can be broken.
+    /// TCP, through a proxy or link that can inject faults.
     Tcp,
 }
 
-/// What the seed decides about a whole run.
+/// The parameters of a run that are derived from the seed.
 #[derive(Debug, Clone)]
 pub(crate) struct Scenario {
-    /// How many page servers there are.
+    /// Number of page servers.
     pub(crate) servers: usize,
     pub(crate) durable: bool,
-    /// How the page server takes checkpoints: its options.
+    /// The page server's checkpoint options.
     pub(crate) checkpoints: Vec<String>,
-    /// The page server gives up whoever is silent for longer.
+    /// The page server removes a station that is silent for longer than this.
     pub(crate) failure_timeout: Duration,
-    /// How each worker is connected.
+    /// Transport of each worker.
     pub(crate) workers: Vec<Transport>,
-    /// The kinds of fault that there are, often in proportion to how often they stand here.
+    /// The enabled fault kinds. A kind is repeated in proportion to its probability.
     kinds: Vec<FaultKind>,
-    /// The mean time between two faults, in milliseconds.
+    /// Mean time between faults, in milliseconds.
     mean_interval_ms: u64,
 }
 
-/// A fault, and when it strikes, after the beginning of its round.
+/// A fault with its injection time, relative to the start of its round.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct ScheduledFault {
     pub(crate) at: Duration,
     pub(crate) fault: Fault,
-    /// How long it lasts.
+    /// Time until the fault is repaired.
     pub(crate) duration: Duration,
 }
 
-/// What breaks.
+/// A fault and its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Fault {
-    /// `kill -9` of a page server, which is started again.
+    /// `kill -9` of a page server, followed by a restart.
     KillServer(usize),
-    /// `kill -9` of a worker, which is started again.
+    /// `kill -9` of a worker, followed by a restart.
     KillWorker(usize),
     /// SIGSTOP of a page server.
     FreezeServer(usize),
     /// SIGSTOP of a worker.
     FreezeWorker(usize),
-    /// A worker's connection is closed under both ends.
+    /// Closes both ends of a worker's connection.
     Disconnect(usize),
-    /// What is sent arrives only when this is over.
+    /// Delays a worker's traffic until the fault ends.
     Stall(usize, Direction),
-    /// What is sent is lost, and then the connection.
+    /// Drops a worker's traffic, then closes the connection.
     BlackHole(usize, Direction),
-    /// A machine's link to all others is down.
+    /// Takes a node's link down.
     LinkDown(Node),
-    /// It loses every packet in one direction.
+    /// Drops all packets on a node's link in one direction.
     OneWay(Node, Direction),
-    /// It is slow and loses some packets.
+    /// Adds delay and packet loss to a node's link.
     LossyLink(Node),
 }
 
-/// A machine with a network of its own, by who runs there.
+/// A network namespace, identified by the process that runs in it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Node {
     Worker(usize),
     Server(usize),
 }
 
-/// Which way what is sent is hindered, as seen by a worker or by a machine.
+/// Direction of the affected traffic, relative to the worker or node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Direction {
     Outbound,
@@ -84,7 +85,7 @@ pub(crate) enum Direction {
     Both,
 }
 
-/// The faults, without whom they strike.
+/// A [`Fault`] without its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum FaultKind {
     KillServer,
@@ -100,15 +101,15 @@ enum FaultKind {
 }
 
 impl Fault {
-    /// The kind of fault, for the summary.
+    /// Name of the fault kind in the summary.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::KillServer(_) => "kill -9 page server",
             Self::KillWorker(_) => "kill -9 worker",
             Self::FreezeServer(_) => "SIGSTOP page server",
             Self::FreezeWorker(_) => "SIGSTOP worker",
-            Self::Disconnect(_) => "cut connection",
-            Self::Stall(..) => "stall connection",
+            Self::Disconnect(_) => "closed connection",
+            Self::Stall(..) => "stalled connection",
             Self::BlackHole(..) => "black hole",
             Self::LinkDown(_) => "link down",
             Self::OneWay(..) => "one-way partition",
@@ -130,8 +131,8 @@ impl fmt::Display for ScheduledFault {
 }
 
 impl Scenario {
-    /// The shape of a seed with so many page servers; `networks` tells whether its machines have networks of their
-    /// own, and `workers` how many there are, if the seed shall not decide.
+    /// Derives a scenario from `seed`. `networks` selects network namespaces, and `workers`
+    /// overrides the random number of workers.
     pub(crate) fn from_seed(
         seed: u64,
         servers: usize,
@@ -144,7 +145,7 @@ impl Scenario {
         let mut transports: Vec<_> = (0..count)
             .map(|_| random.pick(&[Transport::SharedMemory, Transport::Tcp, Transport::Unix]))
             .collect();
-        // Each run has the two that matter most.
+        // Every run includes the two most important transports.
         for (transport, fixed) in transports
             .iter_mut()
             .zip([Transport::SharedMemory, Transport::Tcp])
@@ -152,7 +153,8 @@ impl Scenario {
             *transport = fixed;
         }
         if servers > 1 {
-            // Page servers find each other as workers find them: all of them by networks, or nobody.
+            // Workers and replicas use the same server addresses, so either all use TCP or none
+            // does.
             let local = |transport: &Transport| match transport {
                 Transport::Tcp => Transport::Unix,
                 local => *local,
@@ -171,7 +173,7 @@ impl Scenario {
         all.extend(if networks {
             [FaultKind::LinkDown, FaultKind::OneWay, FaultKind::LossyLink]
         } else {
-            // Where nobody uses TCP these strike nobody.
+            // These faults have no target if no worker uses TCP.
             [
                 FaultKind::Disconnect,
                 FaultKind::Stall,
@@ -196,7 +198,7 @@ impl Scenario {
         }
     }
 
-    /// The strikes of a round that takes `length`, in order.
+    /// Returns the faults of a round that lasts `length`, sorted by time.
     pub(crate) fn schedule(&self, seed: u64, round: u64, length: Duration) -> Vec<ScheduledFault> {
         let mut random = Random::from_stream(seed, 1 << 32 | round);
         let mut faults = Vec::new();
@@ -218,11 +220,11 @@ impl Scenario {
         }
     }
 
-    /// Shorter and longer than what is taken for death.
+    /// Draws a fault duration, which may be shorter or longer than the failure timeout.
     fn duration(&self, kind: FaultKind, random: &mut Random) -> Duration {
         let failure_timeout = self.failure_timeout.as_millis() as u64;
         let ms = match kind {
-            // How long nobody is there before the next process is started.
+            // Downtime before the process is restarted.
             FaultKind::KillServer | FaultKind::KillWorker => random.within(0..failure_timeout),
             FaultKind::Disconnect => random.pick(&[0, 0, failure_timeout / 2]),
             _ if random.chance(50) => random.within(10..failure_timeout),
@@ -231,7 +233,7 @@ impl Scenario {
         Duration::from_millis(ms)
     }
 
-    /// The fault of a kind that strikes somebody it can strike, if there is anybody.
+    /// Picks a random target for a fault of `kind`. Returns `None` if there is no suitable target.
     fn pick_target(&self, kind: FaultKind, random: &mut Random) -> Option<Fault> {
         let any_worker = random.below(self.workers.len() as u64) as usize;
         let remote: Vec<usize> = (0..self.workers.len())
@@ -260,10 +262,11 @@ impl Scenario {
     }
 }
 
-/// Checkpoints of any kind, mostly so often that one is under way whenever something happens.
+/// Draws checkpoint options. Most intervals are so short that a fault hits a checkpoint in
+/// progress.
 fn checkpoint_options(random: &mut Random, servers: usize) -> Vec<String> {
     let strategy = random.pick(&["nonblocking", "nonblocking", "blocking", "log", "none"]);
-    // Of several page servers each needs some, for those that fall behind, and nobody waits for the disks of all.
+    // Replicas need checkpoints to catch up lagging followers, and do not support blocking ones.
     let strategy = match strategy {
         "none" | "blocking" if servers > 1 => "nonblocking",
         strategy => strategy,

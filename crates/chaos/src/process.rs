@@ -1,4 +1,4 @@
-//! The processes of a run: the page server and the workers. Each is killed with this program.
+//! Handles for page server and worker processes. They are killed when this program exits.
 
 use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Write};
@@ -15,13 +15,14 @@ use serde_json::Value;
 
 use crate::worker::Directive;
 
-/// A process that was started, and is killed when this is dropped.
+/// A child process that is killed on drop.
 #[derive(Debug)]
 pub(crate) struct Process(Child);
 
 impl Process {
-    /// Starts `command` with its errors in the file `errors`; returns what it says, too. Must be called by the
-    /// main thread: the kernel ends the process when the thread that started it ends.
+    /// Spawns `command` with standard error appended to `stderr_path`, and returns the process and
+    /// its standard output. Must be called on the main thread, because the kernel kills the child
+    /// when the spawning thread exits.
     fn start(command: &mut Command, stderr_path: &Path) -> Result<(Self, BufReader<ChildStdout>)> {
         let stderr = OpenOptions::new()
             .append(true)
@@ -31,7 +32,7 @@ impl Process {
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .stderr(stderr)
-            // Ctrl-C on the terminal is the conductor's alone.
+            // Only the runner should receive Ctrl-C from the terminal.
             .process_group(0)
             .spawn()
             .with_context(|| format!("cannot start {:?}", command.get_program()))?;
@@ -39,13 +40,13 @@ impl Process {
         Ok((Self(child), BufReader::new(output)))
     }
 
-    /// One that has ended just now needs no signal; it has not been waited for, so that the number
-    /// is nobody else's.
+    /// Sends `signal`, ignoring errors. A child that has just exited has not been reaped yet, so
+    /// its PID cannot have been reused.
     pub(crate) fn signal(&self, signal: Signal) {
         let _ = kill_process(Pid::from_child(&self.0), signal);
     }
 
-    /// How it ended, if it did.
+    /// Returns the exit status if the process has exited.
     pub(crate) fn try_wait(&mut self) -> Result<Option<ExitStatus>> {
         Ok(self.0.try_wait()?)
     }
@@ -53,13 +54,13 @@ impl Process {
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
 }
 
-/// A page server.
+/// A page server or witness process.
 #[derive(Debug)]
 pub(crate) struct ServerProcess {
     pub(crate) process: Process,
@@ -67,7 +68,6 @@ pub(crate) struct ServerProcess {
 }
 
 impl ServerProcess {
-    /// Starts it.
     pub(crate) fn start(command: &mut Command, stderr_path: &Path) -> Result<Self> {
         command.arg(format!("--supervisor={}", std::process::id()));
         command.arg("--json");
@@ -75,22 +75,23 @@ impl ServerProcess {
         Ok(Self { process, output })
     }
 
-    /// Waits until it is ready; returns where it listens for TCP.
+    /// Waits for the server's ready message and returns its TCP address.
     pub(crate) fn wait_ready(&mut self) -> Result<SocketAddr> {
         let mut line = String::new();
         self.output.read_line(&mut line)?;
-        tcp_address(&line).with_context(|| format!("the page server did not get ready: '{line}'"))
+        tcp_address(&line)
+            .with_context(|| format!("the page server did not become ready: '{line}'"))
     }
 }
 
-/// The TCP address among those that a page server says it listens on.
+/// Extracts the TCP listen address from a page server's ready message.
 fn tcp_address(ready: &str) -> Option<SocketAddr> {
     let ready: Value = serde_json::from_str(ready).ok()?;
     let mut addresses = ready["addresses"].as_array()?.iter();
     addresses.find_map(|address| address.as_str()?.parse().ok())
 }
 
-/// A worker.
+/// A worker process, controlled through its standard input and output.
 #[derive(Debug)]
 pub(crate) struct WorkerProcess {
     pub(crate) process: Process,
@@ -99,7 +100,6 @@ pub(crate) struct WorkerProcess {
 }
 
 impl WorkerProcess {
-    /// Starts one.
     pub(crate) fn start(command: &mut Command, stderr_path: &Path) -> Result<Self> {
         let (mut process, output) = Process::start(command, stderr_path)?;
         let stdin = process.0.stdin.take().context("standard input is piped")?;
@@ -119,12 +119,12 @@ impl WorkerProcess {
         })
     }
 
-    /// Tells it what to do. One that has ended hears nothing, which is noticed elsewhere.
+    /// Sends a directive. Write errors are ignored, because an exited worker is detected elsewhere.
     pub(crate) fn send(&mut self, directive: Directive) {
         let _ = writeln!(self.stdin, "{}", directive.as_str());
     }
 
-    /// Whether it has come to what it was told last.
+    /// Returns whether the worker's most recent output acknowledges `directive`.
     pub(crate) fn has_acked(&self, directive: Directive) -> bool {
         *self
             .last_line

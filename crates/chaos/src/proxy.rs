@@ -1,5 +1,5 @@
-//! A TCP connection that can be broken without any right: what a worker and the page server say
-//! to each other passes through this process, which can hold it back, lose it, or hang up.
+//! A TCP proxy between a worker and the page server. It delays or drops traffic and closes
+//! connections, without needing privileges.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -9,23 +9,24 @@ use std::time::Duration;
 
 use crate::plan::Direction;
 
-/// How often a copying thread looks whether it may go on.
+/// Interval at which a stalled forwarding thread rechecks the mode.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// What becomes of what is sent.
+/// How the proxy treats traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
-    /// It arrives.
+    /// Forward all bytes.
     Pass,
-    /// It waits.
+    /// Hold bytes until the mode changes.
     Stall(Direction),
-    /// It is lost. Whoever ends this must hang up: a stream with a hole is none.
+    /// Drop bytes. The connection must be closed before leaving this mode, because the stream has a
+    /// gap.
     Discard(Direction),
-    /// Nobody can connect.
+    /// Close new connections immediately.
     Refuse,
 }
 
-/// One worker's way to the page server.
+/// The proxy for one worker.
 #[derive(Debug)]
 pub(crate) struct Proxy {
     address: SocketAddr,
@@ -40,7 +41,7 @@ struct State {
 }
 
 impl Proxy {
-    /// Listens for one worker.
+    /// Starts a proxy on a free loopback port that forwards to `server`.
     pub(crate) fn start(server: SocketAddr) -> std::io::Result<Self> {
         let listener = TcpListener::bind("127.0.0.1:0")?;
         let address = listener.local_addr()?;
@@ -60,12 +61,12 @@ impl Proxy {
         Ok(Self { address, state })
     }
 
-    /// Where the worker connects.
+    /// The address to which the worker connects.
     pub(crate) fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// The page server listens elsewhere now.
+    /// Sets the page server address for new connections.
     pub(crate) fn set_server(&self, server: SocketAddr) {
         lock(&self.state).server = server;
     }
@@ -74,10 +75,10 @@ impl Proxy {
         lock(&self.state).mode = mode;
     }
 
-    /// Closes the connection under both ends.
+    /// Closes both ends of all open connections.
     pub(crate) fn disconnect(&self) {
         for stream in lock(&self.state).open.drain(..) {
-            // It may have been closed by its end.
+            // The peer may already have closed the stream.
             let _ = stream.shutdown(Shutdown::Both);
         }
     }
@@ -87,7 +88,7 @@ fn lock(state: &Mutex<State>) -> std::sync::MutexGuard<'_, State> {
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Joins a worker's connection with one to the page server. If that fails the worker's is closed.
+/// Connects to the page server and starts forwarding. On failure, closes the worker's connection.
 fn connect(worker: TcpStream, state: &Arc<Mutex<State>>) {
     let server = {
         let state = lock(state);
@@ -104,7 +105,7 @@ fn connect(worker: TcpStream, state: &Arc<Mutex<State>>) {
         (&server, &worker, Direction::Inbound),
     ];
     for (from, to, direction) in directions {
-        // Frames are small, and each must go at once.
+        // Frames are small and must be sent immediately.
         let _ = from.set_nodelay(true);
         let (Ok(from), Ok(to), Ok(open)) = (from.try_clone(), to.try_clone(), from.try_clone())
         else {
@@ -112,7 +113,7 @@ fn connect(worker: TcpStream, state: &Arc<Mutex<State>>) {
         };
         let shared = Arc::clone(state);
         lock(state).open.push(open);
-        // Without a thread the connection hangs, which is a fault like any other.
+        // If the spawn fails, the connection hangs, which is just another fault.
         let _ = thread::Builder::new()
             .name("proxy-copy".to_owned())
             .spawn(move || copy(from, to, direction, &shared));
@@ -151,7 +152,7 @@ fn copy(mut from: TcpStream, mut to: TcpStream, direction: Direction, state: &Mu
 mod tests {
     use super::*;
 
-    /// A proxy and the two ends of a connection through it.
+    /// Returns a proxy and both ends of a connection through it.
     fn connected_pair() -> (Proxy, TcpStream, TcpStream) {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let proxy = Proxy::start(server.local_addr().unwrap()).unwrap();

@@ -1,5 +1,5 @@
-//! Transactions that write down what they do: the same calls as the library's, and a line in the
-//! history for each attempt, also for those that come to nothing.
+//! Transaction wrappers that record every attempt in the worker's history, including attempts that
+//! do not commit.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -8,9 +8,9 @@ use plurix::{ErrorKind, Plain, Ptr, Result, Station, Transaction};
 
 use crate::history::{Access, Attempt, Entry, HistoryWriter, TransactionKind, now_ns};
 
-/// A running transaction whose accesses to words are noted.
+/// A running transaction that records its word accesses.
 pub(crate) struct Recorder<'a, 's> {
-    /// For what is not noted.
+    /// The underlying transaction, for operations that are not recorded.
     pub(crate) tx: &'a mut Transaction<'s>,
     accesses: Rc<RefCell<Vec<Access>>>,
     history: HistoryWriter,
@@ -25,14 +25,14 @@ impl Recorder<'_, '_> {
         Ok(value)
     }
 
-    /// Writes a word without looking at it.
+    /// Writes a word without reading it first.
     pub(crate) fn set(&mut self, at: Ptr<u64>, value: u64) -> Result<()> {
         self.tx.set(at, value)?;
         self.record(Access::Write(at.offset(), value));
         Ok(())
     }
 
-    /// Adds to a word, round the end of the numbers if need be.
+    /// Adds `delta` to a word, wrapping on overflow.
     pub(crate) fn add(&mut self, at: Ptr<u64>, delta: u64) -> Result<()> {
         let value = self.tx.get_mut(at)?;
         let before = *value;
@@ -42,7 +42,7 @@ impl Recorder<'_, '_> {
         Ok(())
     }
 
-    /// Writes a value of any type and notes its words.
+    /// Writes a `Plain` value and records each of its words.
     pub(crate) fn set_plain<T: Plain>(&mut self, at: Ptr<T>, value: T) -> Result<()> {
         self.tx.set(at, value)?;
         for word in words_of(at) {
@@ -52,7 +52,7 @@ impl Recorder<'_, '_> {
         Ok(())
     }
 
-    /// Reads a value of any type and notes its words.
+    /// Reads a `Plain` value and records each of its words.
     pub(crate) fn get_plain<T: Plain + Copy>(&self, at: Ptr<T>) -> Result<T> {
         for word in words_of(at) {
             self.get(word)?;
@@ -60,7 +60,7 @@ impl Recorder<'_, '_> {
         Ok(*self.tx.get(at)?)
     }
 
-    /// Leaves a line in the history once the transaction has happened.
+    /// Registers an `on_commit` callback that appends an [`Entry::Effect`] to the history.
     pub(crate) fn record_on_commit(&mut self) {
         let (history, attempt) = (self.history.clone(), self.number);
         self.tx.on_commit(move || {
@@ -69,8 +69,7 @@ impl Recorder<'_, '_> {
         });
     }
 
-    /// Notes that something is in the heap that nobody put there. It is a violation even if this
-    /// attempt comes to nothing: no attempt sees what never was.
+    /// Records corrupt heap data. By opacity, this is a violation even if the attempt aborts.
     pub(crate) fn report_corruption(&self, description: String) {
         self.history.write(&Entry::Corruption { description });
     }
@@ -80,13 +79,13 @@ impl Recorder<'_, '_> {
     }
 }
 
-/// The words of a value; values that are noted consist of whole words.
+/// Returns pointers to the words of a value, whose size must be a multiple of 8 bytes.
 fn words_of<T: Plain>(at: Ptr<T>) -> impl Iterator<Item = Ptr<u64>> {
     let words = size_of::<T>() as u64 / 8;
     (0..words).map(move |index| Ptr::at(at.offset() + index * 8))
 }
 
-/// Runs one attempt of `transaction`, and writes it down before it can ask to commit.
+/// Runs one attempt of a transaction, and records it before its commit request can be sent.
 pub(crate) fn run_attempt<R>(
     history: &HistoryWriter,
     tx: &mut Transaction<'_>,
@@ -117,7 +116,7 @@ pub(crate) fn run_attempt<R>(
     result
 }
 
-/// Runs a transaction and writes down how it ended.
+/// Runs a transaction and records its outcome.
 pub(crate) fn run_transaction<R>(
     history: &HistoryWriter,
     station: &mut Station,

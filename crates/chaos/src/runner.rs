@@ -1,10 +1,10 @@
-//! A run from its beginning to its end, or to the first thing that is wrong.
+//! Runs a chaos test to completion or to its first failure.
 //!
 //! ```text
-//!   set up ─► round: faults strike ─► faults end ─► everybody finishes ─► judge ─┐
-//!                ▲                                                               │
-//!                └───────────────────────────────────────────────────────────────┤
-//!                                          end in order ◄── new station looks ◄──┘
+//!   set up ─► round: inject faults ─► repair ─► workers finish ─► check ─┐
+//!                ▲                                                       │
+//!                └───────────────────────────────────────────────────────┤
+//!                           shut down ◄── new station verifies heap ◄────┘
 //! ```
 
 use std::collections::BTreeMap;
@@ -28,40 +28,40 @@ use crate::tables::Tables;
 use crate::topology::Topology;
 use crate::worker::Directive;
 
-/// Once nothing is broken any more, everybody must have finished within this time. A page server
-/// that comes back is noticed within a second, a number is free again after the silence limit; the
-/// rest is for machines that have something else to do.
+/// Maximum time for all workers to finish after the last fault is repaired. A restarted page server
+/// is detected within a second, and a station number becomes free after the failure timeout. The
+/// rest is margin for loaded machines.
 const LIVENESS_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often the conductor looks what is due.
+/// Interval at which the runner checks for faults to inject or repair.
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// What is to be run.
+/// Configuration of a chaos run.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Decides everything that can be decided.
+    /// Seed for all random choices.
     pub seed: u64,
-    /// How long faults strike, all rounds together.
+    /// Total duration of fault injection over all rounds.
     pub duration: Duration,
-    /// How long they strike before everything is judged.
+    /// Duration of fault injection between two checks.
     pub round_duration: Duration,
-    /// How many workers, if not the seed shall decide.
+    /// Number of workers, or `None` to derive it from the seed.
     pub workers: Option<usize>,
-    /// Transactions of each worker in a second, about.
+    /// Target number of transactions per second and worker.
     pub rate: u64,
-    /// How many page servers there are.
+    /// Number of page servers.
     pub servers: usize,
-    /// Whether the last of them only votes.
+    /// Whether the last page server is a witness.
     pub witness: bool,
-    /// Whether machines have networks of their own.
+    /// Whether nodes run in separate network namespaces.
     pub networks: bool,
-    /// The command under test.
+    /// Path of the `plurix` executable under test.
     pub plurix: PathBuf,
-    /// Where the files go; must be empty or not be there.
+    /// Directory for the run's files. Must be empty or not exist.
     pub directory: PathBuf,
 }
 
 impl Settings {
-    /// How many rounds there are.
+    /// Returns the number of rounds, which is at least 1.
     #[must_use]
     pub fn rounds(&self) -> u64 {
         let rounds = self.duration.as_secs_f64() / self.round_duration.as_secs_f64();
@@ -73,36 +73,36 @@ impl Settings {
     }
 }
 
-/// What a run has come to.
+/// Result of a chaos run.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct Report {
-    /// The seed.
+    /// Seed of the run.
     pub seed: u64,
-    /// What was wrong, if anything was.
+    /// Description of the failure, if the run failed.
     pub failure: Option<String>,
-    /// Whether the user ended it.
+    /// Whether a signal interrupted the run.
     pub interrupted: bool,
     /// Whether the page server synced every commit.
     pub durable: bool,
-    /// How the page server took checkpoints: its options.
+    /// The page server's checkpoint options.
     pub checkpoints: String,
-    /// How many page servers there were.
+    /// Number of page servers.
     pub servers: usize,
-    /// How each worker was connected.
+    /// Transport of each worker.
     pub transports: Vec<String>,
-    /// Rounds that were judged.
+    /// Number of rounds checked.
     pub rounds: u64,
-    /// How long faults struck, in seconds.
+    /// Duration of fault injection, in seconds.
     pub seconds: f64,
-    /// The longest time that it took everybody to finish once the faults had ended, in milliseconds.
+    /// Longest time that the workers took to finish after a round's faults ended, in milliseconds.
     pub max_recovery_ms: u64,
-    /// Faults that hit something, by kind.
+    /// Number of injected faults that had a target, by kind.
     pub faults: BTreeMap<&'static str, u64>,
-    /// Processes that workers were.
+    /// Number of worker processes started, including restarts.
     pub workers_started: u32,
-    /// What was judged.
+    /// The checker's statistics.
     pub checked: CheckStats,
-    /// Pages that a new station has compared with the log.
+    /// Number of pages that the final station compared with the WAL.
     pub pages_compared: u64,
 }
 
@@ -115,7 +115,7 @@ struct Run<'a> {
     commits: Arc<AtomicU64>,
 }
 
-/// Runs what `settings` say; `interrupted` ends it early.
+/// Runs a chaos test. Setting `interrupted` stops it early.
 #[must_use]
 pub fn run(settings: &Settings, interrupted: &AtomicBool) -> Report {
     let mut report = Report {
@@ -163,7 +163,9 @@ impl Run<'_> {
         let scenario = settings.scenario();
         let topology = if settings.networks {
             let topology = Topology::namespaces(&scenario);
-            topology.map_err(|reason| anyhow::anyhow!("no networks: {reason}"))?
+            topology.map_err(|reason| {
+                anyhow::anyhow!("failed to create network namespaces: {reason}")
+            })?
         } else {
             Topology::proxied(&scenario)?
         };
@@ -177,7 +179,7 @@ impl Run<'_> {
         Cluster::start(settings.clone(), scenario, topology)
     }
 
-    /// Lets faults strike while the workers work.
+    /// Runs the workload for one round while injecting faults.
     fn run_round(&mut self, cluster: &mut Cluster, round: u64) -> Result<()> {
         let duration = self.settings.round_duration;
         let faults = cluster
@@ -214,18 +216,18 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Ends all faults, waits until everybody has finished, and judges.
+    /// Repairs all faults, waits for the workers to finish, and checks the results.
     fn check_round(&mut self, cluster: &mut Cluster, checker: &mut Checker) -> Result<()> {
         let begin = Instant::now();
         cluster.repair(true)?;
-        // Nobody spawns anything any more while activities are run to their end.
+        // Pause all workers first, so that none spawns new root tasks while the others drain.
         for directive in [Directive::Pause, Directive::Drain] {
             cluster.broadcast(directive);
             let late = cluster.wait_for_workers(LIVENESS_TIMEOUT)?;
             let workers: Vec<_> = late.iter().map(|index| index + 1).collect();
             if !late.is_empty() {
                 bail!(
-                    "progress: {} s after the last fault workers {workers:?} have not come to '{}'",
+                    "progress: {} s after the last fault, workers {workers:?} have not acknowledged '{}'",
                     begin.elapsed().as_secs(),
                     directive.as_str()
                 );
@@ -246,13 +248,13 @@ impl Run<'_> {
         let verdict = checker.check(&evidence);
         self.report.checked = checker.stats();
         self.report.rounds += 1;
-        verdict.context("the judge")
+        verdict.context("consistency check failed")
     }
 
-    /// Keeps count of the commits, which a frozen page server does not tell.
+    /// Polls the commit number on a separate thread, because a frozen page server does not respond.
     fn spawn_commit_monitor(&self, cluster: &Cluster) {
         let (commits, files) = (Arc::clone(&self.commits), cluster.files.clone());
-        // It ends with the run: nobody else keeps the counter then.
+        // The thread exits when the run drops its reference to the counter.
         thread::spawn(move || {
             while Arc::strong_count(&commits) > 1 {
                 if let Ok(status) = files.status() {
@@ -269,13 +271,13 @@ impl Run<'_> {
         let commits = self.commits.load(Ordering::Acquire);
         let rate = commits as f64 / elapsed;
         eprint!(
-            "\r{elapsed:6.0} s  round {:2}  {commits:8} commits, {rate:5.0} a second  {faults:4} faults ",
+            "\r{elapsed:6.0} s  round {:2}  {commits:8} commits, {rate:5.0}/s  {faults:4} faults ",
             round + 1
         );
     }
 }
 
-/// Makes the tables, and remembers what the heap was like before the workers came.
+/// Creates the tables, and records the state of the heap before the workers start.
 pub(crate) fn set_up(station: &mut Station) -> Result<(Tables, InitialState, HeapReport)> {
     let tables = Tables::create(station)?;
     let heap = station.check_heap()?;

@@ -1,48 +1,48 @@
-//! What the workers share in the heap: where it lies, and how it is made.
+//! The heap data structures that the workers share.
 
 use plurix::task::TaskHandle;
 use plurix::{Ptr, Result, Station};
 
-/// Accounts of the bank, over several lines so that transfers conflict now and then.
+/// Number of bank accounts. They span a few cache lines, so that transfers sometimes conflict.
 pub const ACCOUNTS: usize = 24;
-/// What is in each account at first.
+/// Initial balance of each account.
 pub const INITIAL_BALANCE: u64 = 1000;
-/// Counters that everybody increments.
+/// Number of shared counters.
 pub const COUNTERS: usize = 8;
-/// Words that are written without looking.
+/// Number of words that receive blind writes.
 pub const REGISTERS: usize = 32;
-/// Places for blocks that come and go.
+/// Number of slots for blocks that the workload allocates and frees.
 pub const SLOTS: usize = 64;
-/// Lists that only grow,
+/// Number of append-only lists.
 pub const LISTS: usize = 512;
-/// and the words of each: its length, and its values.
+/// Size of each list in words: its length, followed by its values.
 pub const LIST_WORDS: usize = 48;
-/// Activities that there can be.
+/// Maximum number of tasks in a run.
 pub const MAX_TASKS: usize = 1 << 20;
 
-/// Where everything is.
+/// Pointers to the shared tables.
 #[derive(Debug, Clone, Copy)]
 pub struct Tables {
-    /// The bank.
+    /// Bank account balances.
     pub accounts: Ptr<[u64]>,
-    /// Counters.
+    /// Counters that all workers increment.
     pub counters: Ptr<[u64]>,
-    /// Words written without looking.
+    /// Words that receive blind writes.
     pub registers: Ptr<[u64]>,
-    /// Lists that only grow, one after the other.
+    /// Append-only lists, stored back to back.
     pub lists: Ptr<[u64]>,
-    /// Blocks.
+    /// Pointers to allocated blocks. An empty slot is null.
     pub slots: Ptr<[Ptr<[u64]>]>,
-    /// How many numbers for activities are given away.
+    /// The next unused task number.
     pub next_task: Ptr<u64>,
-    /// How often each activity has run.
+    /// Number of committed executions of each task.
     pub runs: Ptr<[u64]>,
-    /// Where the result of each activity is.
+    /// Result handle of each task.
     pub results: Ptr<[TaskHandle<u64>]>,
 }
 
 impl Tables {
-    /// Makes them in a new heap.
+    /// Creates the tables in a new heap.
     pub fn create(station: &mut Station) -> Result<Self> {
         station.transaction(|tx| {
             let accounts = tx.alloc_slice_from(&[INITIAL_BALANCE; ACCOUNTS])?;
@@ -67,7 +67,7 @@ impl Tables {
         Self::open(station)
     }
 
-    /// Finds them in a heap where they are.
+    /// Looks up existing tables by their root names.
     pub fn open(station: &mut Station) -> Result<Self> {
         station.transaction(|tx| {
             Ok(Self {
@@ -83,7 +83,7 @@ impl Tables {
         })
     }
 
-    /// The bytes of the heap that nobody changes but the workers' own transactions.
+    /// Returns the heap byte ranges that only the workload's transactions modify.
     #[must_use]
     pub fn workload_ranges(&self) -> [std::ops::Range<u64>; 8] {
         let words = |offset, count: usize| offset..offset + count as u64 * 8;

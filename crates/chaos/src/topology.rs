@@ -1,12 +1,14 @@
-//! Where the processes run and what lies between them: this machine with a proxy before each worker
-//! that uses TCP, or networks of their own, joined by links that can be cut.
+//! Network topology of a run, and network fault injection.
+//!
+//! Either all processes share the host's network and each TCP worker connects through a proxy, or
+//! each node has its own network namespace with a link to a hub:
 //!
 //! ```text
-//!  centre: the page server, if there is one alone       network of machine n
+//!  hub (runs a standalone page server)                  namespace of node n
 //!     10.77.n.1 (to<n>) ────────────────────────────────── 10.77.n.2 (uplink)
 //! ```
 //!
-//! Several page servers have a machine each, and the centre only passes on what others say.
+//! Replicated page servers have one namespace each, and the hub only forwards packets.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -19,11 +21,11 @@ use crate::namespace::{Kind, Namespace};
 use crate::plan::{Direction, Fault, Node, Scenario, Transport};
 use crate::proxy::{Mode, Proxy};
 
-/// The port of page servers where they have a network of their own.
+/// Port on which page servers listen inside a network namespace.
 const PORT: u16 = 7700;
 
 impl Node {
-    /// The number in its addresses.
+    /// The `n` in the node's subnet `10.77.n.0/24`.
     fn number(self) -> usize {
         match self {
             Self::Worker(index) => index + 1,
@@ -32,29 +34,29 @@ impl Node {
     }
 }
 
-/// What lies between the processes.
+/// How the processes of a run are connected.
 #[derive(Debug)]
 pub(crate) enum Topology {
-    /// A proxy for each worker that uses TCP.
+    /// The host's network, with one proxy per TCP worker.
     Proxied(BTreeMap<usize, Proxy>),
-    /// Networks joined at a centre.
+    /// Network namespaces that are linked to a hub.
     Namespaces {
         hub: Namespace,
         nodes: BTreeMap<Node, Namespace>,
-        /// Why links cannot be made slow and lossy, if they cannot.
+        /// Why `netem` is unavailable for simulating delay and loss, if it is.
         netem_error: Option<String>,
     },
 }
 
 impl Topology {
-    /// Everybody on this machine. The page server's port is told later.
+    /// Starts one proxy per TCP worker. The page server's address is set later.
     pub(crate) fn proxied(scenario: &Scenario) -> Result<Self> {
         let placeholder = SocketAddr::from(([127, 0, 0, 1], 1));
         let proxies = tcp_workers(scenario).map(|index| Ok((index, Proxy::start(placeholder)?)));
         Ok(Self::Proxied(proxies.collect::<Result<_>>()?))
     }
 
-    /// A network for each worker that uses TCP, and for each of several page servers.
+    /// Creates a namespace for each TCP worker and each replicated page server.
     pub(crate) fn namespaces(scenario: &Scenario) -> Result<Self, String> {
         let hub = Namespace::new(Kind::Network)?;
         let servers = (0..scenario.servers).filter(|_| scenario.servers > 1);
@@ -80,7 +82,7 @@ impl Topology {
         })
     }
 
-    /// Why links cannot be made slow and lossy, if they cannot.
+    /// Returns why `netem` is unavailable for simulating delay and loss, if it is.
     pub(crate) fn netem_error(&self) -> Option<&str> {
         match self {
             Self::Namespaces { netem_error, .. } => netem_error.as_deref(),
@@ -88,12 +90,11 @@ impl Topology {
         }
     }
 
-    /// Whether they have networks of their own.
     pub(crate) fn uses_namespaces(&self) -> bool {
         matches!(self, Self::Namespaces { .. })
     }
 
-    /// A command on the machine of a page server or a worker.
+    /// Returns a command that runs `program` in the network namespace of `node`.
     pub(crate) fn command(&self, node: Node, program: &Path) -> Command {
         match self {
             Self::Proxied(_) => Command::new(program),
@@ -105,7 +106,7 @@ impl Topology {
         }
     }
 
-    /// Where a page server that is alone listens for TCP.
+    /// The TCP listen address of a standalone page server.
     pub(crate) fn listen_address(&self) -> String {
         match self {
             Self::Proxied(_) => "127.0.0.1:0".to_owned(),
@@ -113,16 +114,18 @@ impl Topology {
         }
     }
 
-    /// Where one of several page servers that have networks of their own is found.
+    /// The address of a replicated page server in its network namespace.
     pub(crate) fn server_address(server: usize) -> String {
         format!("10.77.{}.2:{PORT}", Node::Server(server).number())
     }
 
-    /// Where a worker that uses TCP finds the page server, if that is alone.
+    /// The address at which a TCP worker reaches a standalone page server.
     pub(crate) fn join_address(&self, worker: usize) -> Result<String> {
         match self {
             Self::Proxied(proxies) => {
-                let proxy = proxies.get(&worker).context("a worker that uses TCP")?;
+                let proxy = proxies
+                    .get(&worker)
+                    .context("the worker does not use TCP")?;
                 Ok(proxy.address().to_string())
             }
             Self::Namespaces { .. } => {
@@ -131,7 +134,7 @@ impl Topology {
         }
     }
 
-    /// The addresses of all that have networks of their own.
+    /// The IP addresses of both ends of every link.
     pub(crate) fn addresses(&self) -> Vec<String> {
         let Self::Namespaces { nodes, .. } = self else {
             return Vec::new();
@@ -140,14 +143,14 @@ impl Topology {
         nodes.keys().flat_map(endpoints).collect()
     }
 
-    /// A page server listens at `address` now.
+    /// Points all proxies at the page server's new `address`.
     pub(crate) fn set_server_address(&self, address: SocketAddr) {
         if let Self::Proxied(proxies) = self {
             proxies.values().for_each(|proxy| proxy.set_server(address));
         }
     }
 
-    /// Breaks something; returns whether that can be done here.
+    /// Injects a network fault. Returns `false` if this topology does not support it.
     pub(crate) fn inject(&self, fault: Fault) -> Result<bool> {
         match (self, fault) {
             (Self::Proxied(proxies), Fault::Disconnect(worker)) => {
@@ -179,14 +182,13 @@ impl Topology {
         Ok(true)
     }
 
-    /// Repairs what a fault broke.
     pub(crate) fn repair(&self, fault: Fault) -> Result<()> {
         match (self, fault) {
             (Self::Proxied(proxies), Fault::Disconnect(worker) | Fault::Stall(worker, _)) => {
                 proxies[&worker].set_mode(Mode::Pass);
             }
             (Self::Proxied(proxies), Fault::BlackHole(worker, _)) => {
-                // Before anything passes again: what was lost cannot be left out of a stream.
+                // Close the connection first: a TCP stream cannot continue after dropped bytes.
                 proxies[&worker].disconnect();
                 proxies[&worker].set_mode(Mode::Pass);
             }
@@ -204,7 +206,7 @@ impl Topology {
         hub.run("ip", &change).map_err(|reason| anyhow!(reason))
     }
 
-    /// Drops where it is sent what goes in one direction.
+    /// Drops packets in `direction` with a blackhole route at the sender.
     fn drop_packets(&self, node: Node, direction: Direction) -> Result<()> {
         for (host, route_direction, route) in self.routes(node) {
             if direction == route_direction || direction == Direction::Both {
@@ -217,24 +219,24 @@ impl Topology {
 
     fn stop_dropping(&self, node: Node) {
         for (host, _, route) in self.routes(node) {
-            // Most often it is there in one direction only.
+            // The route usually exists in only one direction, so errors are expected.
             let _ = host.run("ip", &format!("route del blackhole {route}"));
         }
     }
 
-    /// The two ends of a machine's link, which way they send, and whereto.
+    /// The routes over a node's link, as (sender, direction, destination).
     fn routes(&self, node: Node) -> [(&Namespace, Direction, String); 3] {
         let ((hub, network), number) = (self.link_ends(node), node.number());
         let from = Direction::Outbound;
         [
             (hub, Direction::Inbound, format!("10.77.{number}.2/32")),
             (network, from, format!("10.77.{number}.1/32")),
-            // Before the way through the centre, which has a higher metric.
+            // Takes precedence over the route through the hub, which has a higher metric.
             (network, from, "10.77.0.0/16 metric 1".to_owned()),
         ]
     }
 
-    /// Sets the queue of both ends of a link.
+    /// Sets the queueing discipline on both ends of a node's link.
     fn set_qdisc(&self, node: Node, qdisc: &str) -> Result<()> {
         let (hub, network) = self.link_ends(node);
         let hub_device = format!("to{}", node.number());
@@ -248,12 +250,12 @@ impl Topology {
     fn link_ends(&self, node: Node) -> (&Namespace, &Namespace) {
         match self {
             Self::Namespaces { hub, nodes, .. } => (hub, &nodes[&node]),
-            Self::Proxied(_) => unreachable!("links are between networks"),
+            Self::Proxied(_) => unreachable!("links exist only between namespaces"),
         }
     }
 }
 
-/// The workers that use TCP.
+/// Indices of the workers that use TCP.
 fn tcp_workers(scenario: &Scenario) -> impl Iterator<Item = usize> {
     let is_remote = |index: &usize| scenario.workers[*index] == Transport::Tcp;
     (0..scenario.workers.len()).filter(is_remote)

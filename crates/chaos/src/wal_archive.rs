@@ -1,9 +1,9 @@
-//! Keeps every segment of the page server's log, whose own are removed once checkpoints hold what they
-//! say: the judge reads the log from its first record.
+//! Archives a page server's WAL segments. The page server deletes segments that a checkpoint
+//! covers, but the checker reads the WAL from its first record.
 //!
-//! A segment gets a second name in another directory as soon as it is seen. It is written in place, so
-//! the bytes behind that name are those that the page server wrote last, and they stay when the first
-//! name is removed. A segment lives for many times the period at which the directory is looked at.
+//! Each segment is hard-linked into the archive directory as soon as it appears. Segments are
+//! written in place, so the link always has the latest content and survives the deletion. A
+//! segment's lifetime is many times the polling interval.
 
 use std::fs::{self, DirEntry};
 use std::io;
@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result};
 
-/// The second names of the segments.
+/// A directory of hard links to WAL segments.
 #[derive(Debug)]
 pub(crate) struct WalArchive {
     wal_dir: PathBuf,
@@ -20,7 +20,7 @@ pub(crate) struct WalArchive {
 }
 
 impl WalArchive {
-    /// Keeps the segments in `log` in `kept`, which is made.
+    /// Creates `archive_dir` as the archive for the segments in `wal_dir`.
     pub(crate) fn new(wal_dir: PathBuf, archive_dir: PathBuf) -> Result<Self> {
         fs::create_dir_all(&archive_dir)?;
         Ok(Self {
@@ -29,10 +29,10 @@ impl WalArchive {
         })
     }
 
-    /// Keeps what is there now.
+    /// Links all segments that currently exist into the archive.
     pub(crate) fn update(&self) -> Result<()> {
         let segments = match fs::read_dir(&self.wal_dir) {
-            // The page server has not made its directory yet.
+            // The page server has not created its WAL directory yet.
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             segments => segments?,
         };
@@ -40,11 +40,11 @@ impl WalArchive {
             let entry = entry?;
             let result = self.link_segment(&entry);
             let result = result.or_else(|error| match error.kind() {
-                // It was removed meanwhile; it was kept long before.
+                // The segment was just deleted. An earlier call has archived it.
                 io::ErrorKind::NotFound => Ok(()),
                 _ => Err(error),
             });
-            result.with_context(|| format!("cannot keep {}", entry.path().display()))?;
+            result.with_context(|| format!("failed to archive {}", entry.path().display()))?;
         }
         Ok(())
     }
@@ -57,15 +57,15 @@ impl WalArchive {
         let link = self.archive_dir.join(entry.file_name());
         match fs::metadata(&link) {
             Ok(old) if old.ino() == entry.metadata()?.ino() => return Ok(()),
-            // A spare segment was removed after a kill, and is made anew.
+            // A spare segment was deleted after a kill and then recreated.
             Ok(_) => fs::remove_file(&link)?,
             Err(_) => {}
         }
         fs::hard_link(path, link)
     }
 
-    /// Copies the segments that checkpoints made superfluous into `log`, a copy of the directory. What came behind
-    /// those that are there was taken back.
+    /// Copies the segments that were deleted after checkpoints into `log`, a copy of the WAL
+    /// directory. Later segments are skipped: if they are missing from `log`, they were truncated.
     pub(crate) fn restore_removed(&self, log: &Path) -> Result<()> {
         let present: io::Result<Vec<_>> = fs::read_dir(log)?
             .map(|entry| Ok(entry?.file_name()))
@@ -101,13 +101,13 @@ mod tests {
         archive.update().unwrap();
         fs::write(log.join("1.log"), "full").unwrap();
         fs::remove_file(log.join("3.log")).unwrap();
-        fs::write(log.join("3.log"), "anew").unwrap();
+        fs::write(log.join("3.log"), "recreated").unwrap();
         archive.update().unwrap();
         fs::remove_file(log.join("1.log")).unwrap();
         archive.restore_removed(&copy).unwrap();
         let read = |name: &str| fs::read_to_string(copy.join(name)).ok();
         assert_eq!(read("1.log").as_deref(), Some("full"));
         assert_eq!(read("2.log.new"), None);
-        assert_eq!(read("3.log").as_deref(), Some("anew"));
+        assert_eq!(read("3.log").as_deref(), Some("recreated"));
     }
 }

@@ -1,8 +1,8 @@
-//! A worker: one station in a process of its own that runs its program until it is told otherwise,
-//! over its standard input, and says on its standard output what it has come to.
+//! The worker process: a station that runs the workload. It reads directives from standard input
+//! and acknowledges each by echoing it to standard output.
 //!
 //! ```text
-//!   go ──► works      pause ──► "paused"      drain ──► "drained"      stop ──► leaves
+//!   go: run the workload    pause: idle    drain: finish all tasks    stop: leave and exit
 //! ```
 
 use std::io::BufRead;
@@ -22,63 +22,63 @@ use crate::history::HistoryWriter;
 use crate::tables::Tables;
 use crate::workload::{ChaosTask, Workload};
 
-/// A page server that cannot be joined for so long will never be there.
+/// Time after which a worker gives up joining the cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// The pause between two attempts to join.
+/// Delay between attempts to join.
 const JOIN_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// How often a paused worker looks for orders.
+/// Interval at which a paused worker checks for a new directive.
 const DIRECTIVE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// How a worker is started.
+/// Command-line arguments of a worker process.
 #[derive(Debug, Args)]
 pub struct Worker {
-    /// The page server.
+    /// Address of the page server.
     #[arg(long)]
     join: Address,
-    /// The cluster's secret.
+    /// File that contains the cluster secret.
     #[arg(long)]
     secret_file: PathBuf,
-    /// This machine's keys.
+    /// Directory that contains this node's TLS keys.
     #[arg(long)]
     keys: Option<PathBuf>,
-    /// The station's number.
+    /// Station number.
     #[arg(long)]
     station: u32,
-    /// How many processes it was before, from one.
+    /// Number of times that this worker has been started, including this one.
     #[arg(long)]
     life: u32,
     /// The seed of the run.
     #[arg(long)]
     seed: u64,
-    /// Where to write its history.
+    /// Path of the history file to create.
     #[arg(long)]
     history: PathBuf,
-    /// Does not share memory with the page server.
+    /// Disable the shared-memory transport to the page server.
     #[arg(long)]
     socket_alone: bool,
-    /// Transactions each second, about.
+    /// Target number of transactions per second.
     #[arg(long)]
     rate: u64,
 }
 
-/// What a worker is told to do.
+/// An instruction from the runner to a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Directive {
-    /// Begin nothing new.
+    /// Start no new transactions.
     Pause,
-    /// Work.
+    /// Run the workload.
     Run,
-    /// Finish all activities and catch up.
+    /// Finish all tasks, then read the latest snapshot.
     Drain,
-    /// Leave the cluster and end.
+    /// Leave the cluster and exit.
     Stop,
 }
 
 impl Directive {
     const ALL: [Self; 4] = [Self::Pause, Self::Run, Self::Drain, Self::Stop];
 
-    /// As it is told.
+    /// Returns the directive's text on standard input and output.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -91,12 +91,13 @@ impl Directive {
 }
 
 impl Worker {
-    /// Works until it is told to stop.
+    /// Follows directives until it receives [`Directive::Stop`].
     pub fn run(self) -> Result<()> {
-        // Whatever happens to who started it, nothing stays behind.
+        // Do not outlive the runner, however it exits.
         set_parent_process_death_signal(Some(Signal::KILL))?;
         let current = spawn_stdin_reader()?;
-        let history = HistoryWriter::create(&self.history).context("cannot begin the history")?;
+        let history =
+            HistoryWriter::create(&self.history).context("failed to create the history file")?;
         let mut station = self.join()?;
         let tables = Tables::open(&mut station)?;
         ChaosTask::register(&mut station, &history, tables);
@@ -123,7 +124,7 @@ impl Worker {
                     acked = Some(directive);
                 }
                 Ok(()) => {}
-                // The station has a new life, unless it was cut off for good.
+                // The station rejoins as a new incarnation, unless it is permanently disconnected.
                 Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => {}
                 Err(error) => bail!("station {}: {error}", self.station),
             }
@@ -138,7 +139,7 @@ impl Worker {
         Ok(())
     }
 
-    /// Joins, also if the page server is only just being started again.
+    /// Joins the cluster, retrying while the page server restarts.
     fn join(&self) -> Result<Station> {
         let begin = Instant::now();
         loop {
@@ -156,7 +157,8 @@ impl Worker {
             };
             let is_transient = matches!(
                 error.kind(),
-                // A predecessor behind a broken link is noticed when it has been silent for long.
+                // If the link is broken, the previous incarnation remains a member until the
+                // failure timeout expires.
                 ErrorKind::Connect(_) | ErrorKind::ServerUnreachable { .. } | ErrorKind::Refused(_)
             );
             if !is_transient || begin.elapsed() > JOIN_TIMEOUT {
@@ -167,12 +169,12 @@ impl Worker {
     }
 }
 
-/// Hears orders, one a line; whoever gives them ends the process by ending the lines.
+/// Spawns a thread that reads one directive per line of standard input. End of input means stop.
 fn spawn_stdin_reader() -> Result<Arc<AtomicU8>> {
     let current = Arc::new(AtomicU8::new(Directive::Pause as u8));
     let shared = Arc::clone(&current);
     thread::Builder::new()
-        .name("orders".to_owned())
+        .name("directives".to_owned())
         .spawn(move || {
             for line in std::io::stdin().lock().lines().map_while(Result::ok) {
                 let directive = Directive::ALL

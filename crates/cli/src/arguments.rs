@@ -1,4 +1,4 @@
-//! The grammar of the command line.
+//! Top-level command-line definition and parsing.
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -21,28 +21,28 @@ use crate::{
 const EXAMPLES: &str = "\
 Examples:
   plurix run raytrace --stations 3 --kill 2@1s --out balls.png
-      a whole cluster on this machine; one station is killed after a second and replaced
+      Start a local cluster, and kill station 2 after one second to demonstrate recovery
   plurix run --hosts a,b,c ./program
-      a program on three hosts, over SSH; any one of them may fail
+      Run a program on three hosts over SSH, tolerating the failure of any one of them
   plurix page-server --dir heap --listen 0.0.0.0:7700 --keys keys
   plurix station --join node-1:7700 --keys keys
-      a cluster of several machines, one command on each
+      Start a cluster manually, with one command on each machine
   plurix status --join 127.0.0.1:7700
   plurix top 127.0.0.1:7700
-      what stations and teams do
-  plurix record jacobi --out trace
-  plurix replay trace --model sequential
-      a program's accesses, on another model; short for 'plurix run replay'
-  plurix replay trace --simulate --stations 1000
-      the same on simulated machines; short for 'plurix simulate'
+      Monitor stations and teams
+  plurix trace record jacobi --out trace
+  plurix trace replay trace --model sequential
+      Record a program's memory accesses and replay them under another consistency model
+  plurix trace simulate trace --stations 1000
+      Replay a trace on a simulated cluster
   plurix checkpoint list --dir heap
   plurix page-server --dir heap --restore 17
-      the heap goes back to one of its checkpoints
+      Roll the heap back to checkpoint 17
 
-Exit codes: 0 done, 1 failed, 2 wrong usage, 3 a station that cannot work where it is, 130 interrupted.";
+Exit codes: 0 success, 1 failure, 2 usage error, 3 fatal station error, 130 interrupted.";
 
-/// Fault-tolerant distributed shared memory: programs on several machines work in one heap, and any
-/// machine may be killed at any moment.
+/// Fault-tolerant distributed shared memory. Programs on several machines share one heap and
+/// survive the failure of any machine.
 #[derive(Debug, Parser)]
 #[command(name = "plurix", version, after_help = EXAMPLES, max_term_width = 100)]
 struct Arguments {
@@ -54,63 +54,63 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Run a program on a page server and several stations, on this machine or on several.
+    /// Start a cluster on this machine or on several hosts, and run a program on it.
     Run(Box<run::Options>),
-    /// Be a page server: order commits, serve pages, keep the log.
+    /// Run a page server, which orders commits, serves pages and stores the heap.
     PageServer(Box<page_server::Options>),
-    /// Be a station: run activities of all programs until told to end.
+    /// Run a station, a compute process that executes tasks and jobs.
     Station(station::Options),
-    /// Ask a page server how it and its stations stand.
+    /// Show the status of a page server and its stations.
     Status(status::Options),
-    /// Show what stations and running teams do, again and again.
+    /// Show live statistics of stations and teams.
     Top(top::Options),
-    /// Show which lines transactions conflict about, and what can be done.
+    /// Show the cache lines that cause the most transaction conflicts, and suggest fixes.
     Conflicts(conflicts::Options),
-    /// Show the names of a heap and what they stand for.
+    /// List the named roots of a heap.
     Roots(roots::Options),
-    /// Show what the pages of a heap are, and who holds them.
+    /// Show how the pages of a heap are allocated, and which stations cache them.
     Pages(pages::Options),
-    /// Show which activities wait, run, and have failed.
+    /// List pending, running and failed tasks.
     Activities(tasks::Options),
-    /// Take, look at, move and remove checkpoints of a heap.
+    /// Take, inspect, export and remove checkpoints of a heap.
     #[command(alias = "checkpoints")]
     Checkpoint(checkpoint::Options),
-    /// Make a page server's directory of copies that are kept elsewhere.
+    /// Restore a page server's data directory from a backup.
     Restore(restore::Options),
-    /// Make and look at the keys that machines of a cluster know each other by.
+    /// Create and inspect the TLS certificates of a cluster.
     Keys(keys::Options),
-    /// Show the page servers of a cluster, take one in, or let one go.
+    /// List, add or remove page servers.
     Members(members::Options),
-    /// Be the third beside two page servers: vote, and have no heap.
+    /// Run a voting-only member that stores no pages.
     Witness(witness::Options),
-    /// Compare models and checkpoints by runs on this machine, and write a report.
+    /// Benchmark consistency models and checkpoint strategies, and write a report.
     Compare(compare::Options),
-    /// Record what the workers of a program do to shared memory.
+    /// Record a program's shared-memory accesses in a trace file.
     Record(record::Options),
-    /// Play a recorded program on thousands of simulated machines, and say how fast it is.
+    /// Replay a trace on a simulated cluster and report the speedup.
     Simulate(simulate::Options),
-    /// Estimate what deaths would cost a recorded program on many machines.
+    /// Estimate from a trace how much work each checkpoint strategy loses in a failure.
     Estimate(estimate::Options),
-    /// Tell a page server to end in order; its stations end too.
+    /// Shut down a page server and its stations gracefully.
     Shutdown(shutdown::Options),
-    /// Bring a program into the heap, where stations run it, and return its number.
+    /// Submit an executable as a job and print the job number.
     Submit(jobs::SubmitOptions),
-    /// Show the programs of a heap, and what has become of them.
+    /// List jobs and their states.
     Programs(jobs::JobsOptions),
-    /// Print what a program has printed.
+    /// Print the output of a job.
     Output(jobs::LogsOptions),
-    /// End a program, wherever it runs.
+    /// Cancel a running job.
     Cancel(jobs::CancelOptions),
-    /// Print a script with which a shell completes the command.
+    /// Print a shell completion script.
     Completions(man_and_completions::CompletionsOptions),
-    /// Write manual pages of all commands.
+    /// Generate manual pages for all commands.
     Man(man_and_completions::ManOptions),
     /// Supervise one host of `plurix run --hosts`.
     #[command(hide = true)]
     Agent(run::hosts::agent::Options),
 }
 
-/// The grammar itself, for those who describe it.
+/// Returns the clap definition of the `plurix` command.
 pub(crate) fn definition() -> clap::Command {
     accept_any_socket_path(Arguments::command())
 }
@@ -134,7 +134,7 @@ fn accept_any_socket_path(command: clap::Command) -> clap::Command {
     command.mut_subcommands(accept_any_socket_path)
 }
 
-/// Parses the command line. Whatever ends here has been printed.
+/// Parses the command line. On `Err`, the help text or error has already been printed.
 pub(crate) fn parse(
     arguments: impl IntoIterator<Item = OsString>,
 ) -> Result<(Command, LogArgs), ExitCode> {
@@ -164,17 +164,17 @@ pub(crate) fn parse(
         if let Some(app) = unknown_app(&error) {
             let apps = AppCommand::NAMES.join(", ");
             output::eprint_line(format_args!(
-                "error: there is no app '{app}'; the apps are: {apps} (see 'plurix run --help')"
+                "error: unknown app '{app}'; available apps: {apps} (see 'plurix run --help')"
             ));
             return ExitCode::from(EXIT_USAGE);
         }
-        // A closed stdout is no reason to fail.
+        // Ignore write errors: stdout may be closed.
         let _ = error.print();
         ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(EXIT_USAGE))
     })
 }
 
-/// The options of `A` that were given to one command, for another one that takes them, too.
+/// Returns the options of `A` that the user set, as arguments to forward to a child process.
 pub(crate) fn explicit_args<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
     let mut args = Vec::new();
     for option in A::augment_args(clap::Command::new("")).get_arguments() {
@@ -197,7 +197,7 @@ pub(crate) fn explicit_args<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
     args
 }
 
-/// The name given as an app, if that is what is wrong.
+/// Returns the app name if `error` was caused by an unknown app.
 fn unknown_app(error: &clap::Error) -> Option<&str> {
     let is_subcommand = error.kind() == ErrorKind::InvalidSubcommand;
     let usage = error.get(ContextKind::Usage)?.to_string();

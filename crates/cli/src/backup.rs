@@ -1,4 +1,4 @@
-//! The options `--images…` of a page server: copies of its checkpoints on another machine.
+//! The page server's `--backup-*` options, which upload its checkpoints to a backup location.
 
 use std::ffi::OsString;
 use std::mem::replace;
@@ -14,7 +14,7 @@ use crate::checkpoint::describe_checkpoint;
 use crate::member_events::{MemberEvent, Reporter};
 use crate::units::parse_duration;
 
-/// What became of the copies, for whoever watches.
+/// State of the backups, for metrics and operator warnings.
 #[derive(Debug, Default)]
 pub(crate) struct BackupStatus {
     /// The newest backup of this timeline that was complete when the location was last listed.
@@ -28,14 +28,15 @@ pub(crate) struct BackupStatus {
 }
 
 impl BackupStatus {
-    /// Records `notice`, and returns a message if it changes something that the operator should know.
+    /// Records `event`, and returns a message if it changes something that the operator should
+    /// know.
     fn update(&mut self, event: BackupEvent, location: &Location) -> Option<String> {
         match event {
             BackupEvent::Newest(newest) => {
                 self.newest = newest.map(|checkpoint| checkpoint.status());
                 let first = describe_checkpoint(self.newest.as_ref().filter(|_| !self.has_announced)?);
                 self.has_announced = true;
-                Some(format!("{first} is copied to {location}; later ones follow"))
+                Some(format!("backed up {first} to {location}; later backups are not logged"))
             }
             BackupEvent::Repaired(count) => {
                 self.repaired += count;
@@ -73,16 +74,17 @@ pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
 pub(crate) type SharedBackupStatus = Arc<Mutex<BackupStatus>>;
 
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Copies of checkpoints")]
+#[command(next_help_heading = "Backups")]
 pub(crate) struct BackupArgs {
-    /// Copy checkpoints there, while stations work: s3://BUCKET/PREFIX, file:///PATH, or a path. An object store is
-    /// found by AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY.
+    /// Back up checkpoints in the background to s3://BUCKET/PREFIX, file:///PATH, or a path. S3
+    /// access is configured by AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and
+    /// AWS_SECRET_ACCESS_KEY.
     #[arg(long, global = true, value_name = "URL")]
     images: Option<Location>,
-    /// Look for a new checkpoint to copy so often.
+    /// Interval between checks for a new checkpoint to back up.
     #[arg(long, global = true, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
     images_every: Duration,
-    /// Checkpoints that are kept there.
+    /// Number of backups to retain.
     #[arg(long, global = true, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1000))]
     images_keep: u32,
     /// Fail a backup attempt if the location makes no progress for this long.
@@ -91,7 +93,8 @@ pub(crate) struct BackupArgs {
 }
 
 impl BackupArgs {
-    /// The same options for a page server that a run starts. Each of several has a place of its own for copies.
+    /// Returns these options as arguments for page server number `server` of a run. Each replica
+    /// backs up to its own subdirectory.
     pub(crate) fn forwarded_args(&self, server: u32) -> Vec<OsString> {
         let Some(location) = &self.images else {
             return Vec::new();
@@ -109,8 +112,8 @@ impl BackupArgs {
         ]
     }
 
-    /// Starts to copy the checkpoints of a page server's directory, if they shall be. What cannot be copied does not
-    /// disturb the page server; it is said once.
+    /// Starts backing up the checkpoints in `dir`, if a location is set. A failing backup is
+    /// reported once and does not affect the page server.
     pub(crate) fn start(
         &self,
         dir: &Path,

@@ -1,4 +1,5 @@
-//! `plurix compare`: runs programs on all models, with all ways to take checkpoints, and writes a report.
+//! `plurix compare`: benchmarks programs under each consistency model and checkpoint strategy, and
+//! writes a report.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,38 +24,40 @@ use crate::{Exit, output, signals};
 const EXAMPLES: &str = "\
 Examples:
   plurix compare quick --out report
-      some minutes; report/report.html says what checkpoints cost on which model
+      Takes a few minutes; report/report.html shows the checkpoint overhead of each model
   plurix compare paper --out report
-      some 40 minutes; whoever interrupts it goes on with the same command
+      Takes about 40 minutes; if interrupted, the same command resumes
   plurix compare my.toml --out report --rounds 10
-      a plan of one's own; 'plurix compare quick --show' prints one to begin with";
+      Run a custom plan; 'plurix compare quick --show' prints a template";
 
-/// What prints a page without a window.
+/// Browsers that can render the report as a PDF in headless mode.
 const BROWSERS: [&str; 4] = ["chromium", "chromium-browser", "google-chrome", "chrome"];
-/// Longer than any program of a plan should take.
+/// Timeout for each run. Longer than any program in a plan should take.
 const RUN_TIMEOUT_ARG: &str = "--timeout=10min";
-/// What is estimated of recorded programs; the report says it in words.
+/// Checkpoints and failures per trace-based estimate. The report's text repeats these numbers.
 const CHECKPOINTS: u32 = 20;
 const FAILURES: u32 = 100;
-/// Between stations of one machine: a raw round trip over a Unix socket (docs/measurements/transactions.md), and about what that carries.
+/// Network parameters that model stations on one machine: the raw round-trip time of a Unix socket
+/// (docs/measurements/transactions.md) and its approximate bandwidth.
 const LOCAL_NETWORK_ARGS: [&str; 2] = ["--round-trip=3us", "--bandwidth=2GiB"];
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
-    /// What to compare: quick, paper, or a file.
+    /// Benchmark plan: quick, paper, or the path of a TOML file.
     #[arg(default_value = "quick")]
     plan: String,
-    /// Where the report goes, with the data: a new directory, or one of the same comparison.
+    /// Output directory for the report and raw data. Must be empty or hold results of the same
+    /// plan.
     #[arg(long, value_name = "DIR", default_value = "report")]
     out: PathBuf,
-    /// How often everything is run, whatever the plan says.
+    /// Number of repetitions of each run. Overrides the plan.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     rounds: Option<u32>,
-    /// Print the plan, and run nothing.
+    /// Print the plan and exit.
     #[arg(long)]
     show: bool,
-    /// Print JSON at the end.
+    /// Print the final summary as JSON.
     #[arg(long)]
     json: bool,
 }
@@ -63,7 +66,10 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let text = match Plan::built_in(&options.plan) {
         Some(text) => text.to_owned(),
         None => fs::read_to_string(&options.plan).with_context(|| {
-            format!("'{}' is neither quick nor paper, nor a file", options.plan)
+            format!(
+                "cannot read plan '{}': expected quick or paper, or a file",
+                options.plan
+            )
         })?,
     };
     if options.show {
@@ -73,7 +79,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let mut plan: Plan = text.parse()?;
     plan.rounds = options.rounds.unwrap_or(plan.rounds);
     let out = &options.out;
-    fs::create_dir_all(out).with_context(|| format!("cannot make {}", out.display()))?;
+    fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
     save_or_check_plan(out, &text)?;
     let mut journal = Journal::open(&out.join("runs.jsonl"))?;
     let runner = Runner::start()?;
@@ -110,26 +116,25 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
             page.display()
         ));
         if pdf.is_none() {
-            output::eprint_line(
-                "no browser was found that could print it (chromium): there is no report.pdf",
-            );
+            output::eprint_line("skipped report.pdf: rendering it requires Chromium or Chrome");
         }
     })?;
     match is_complete {
         true => Ok(Exit::Done),
         false => {
-            output::eprint_line("interrupted; the same command goes on");
+            output::eprint_line("interrupted; run the same command to resume");
             Ok(Exit::Interrupted)
         }
     }
 }
 
-/// Has a browser print the report, if there is one; returns where.
+/// Renders the HTML report as a PDF with a headless browser. Returns the PDF's path, or `None` if
+/// no browser succeeded.
 fn render_pdf(page: &Path) -> anyhow::Result<Option<PathBuf>> {
     let pdf = page.with_extension("pdf");
     let page = std::path::absolute(page)?;
     let profile = tempfile::tempdir()?;
-    // As root it does not start with its sandbox.
+    // Chromium refuses to start as root unless its sandbox is disabled.
     let root = geteuid().is_root().then_some("--no-sandbox");
     for browser in BROWSERS {
         let printed = Command::new(browser)
@@ -159,20 +164,21 @@ fn render_pdf(page: &Path) -> anyhow::Result<Option<PathBuf>> {
     Ok(None)
 }
 
-/// A directory belongs to one plan: outcomes of two would not compare.
+/// Saves the plan in `out`, or checks that it matches the saved one. Results of different plans are
+/// not comparable.
 fn save_or_check_plan(out: &Path, text: &str) -> anyhow::Result<()> {
     let file = out.join("plan.toml");
     match fs::read_to_string(&file) {
         Ok(existing) => ensure!(
             existing == text,
-            "{} has another plan's runs; give another --out, or remove it",
+            "{} holds results of a different plan; choose another --out or remove it",
             out.display()
         ),
         Err(_) => {
             let is_empty = fs::read_dir(out)?.next().is_none();
             ensure!(
                 is_empty,
-                "{} is not empty, and no comparison",
+                "{} is not empty and holds no comparison; choose another --out",
                 out.display()
             );
             fs::write(file, text)?;
@@ -201,11 +207,11 @@ fn describe_machine() -> Machine {
     }
 }
 
-/// Runs one program after the other, until somebody wants an end.
+/// Runs `plurix` subprocesses one at a time, until SIGINT or SIGTERM.
 struct Runner {
     plurix: PathBuf,
     is_stopped: Arc<AtomicBool>,
-    /// The process that runs, or 0.
+    /// Process id of the current subprocess, or 0.
     child_pid: Arc<AtomicI32>,
 }
 
@@ -225,7 +231,7 @@ impl Runner {
         })
     }
 
-    /// Makes all runs that the journal lacks; returns whether there are none left.
+    /// Executes the runs that are missing from the journal. Returns `false` if interrupted.
     fn run_all(
         &self,
         plan: &Plan,
@@ -281,8 +287,8 @@ impl Runner {
         Ok(outcome.with_result(result, expected))
     }
 
-    /// Records each program with as many workers as the plan says, and plays it with other ways to take checkpoints.
-    /// What was found is kept beside the runs, and not found again.
+    /// Records a trace of each program with the plan's worker counts, and estimates each checkpoint
+    /// strategy from it. Results are cached in `estimates.json`.
     fn estimate_all(
         &self,
         plan: &Plan,
@@ -292,7 +298,7 @@ impl Runner {
         let file = out.join("estimates.json");
         let mut results: Vec<Simulation> = match fs::read(&file) {
             Ok(bytes) => serde_json::from_slice(&bytes)
-                .with_context(|| format!("cannot use {}; remove it", file.display()))?,
+                .with_context(|| format!("cannot parse {}; remove it", file.display()))?,
             Err(_) => Vec::new(),
         };
         let cases: Vec<_> = plan.studies.iter().flat_map(estimate_cases).collect();
@@ -308,13 +314,13 @@ impl Runner {
             match estimated {
                 Ok(estimated) => {
                     results.push(estimated);
-                    // As a whole, whenever this process ends.
+                    // Replace the file atomically, in case this process is killed.
                     let new = file.with_extension("new");
                     fs::write(&new, serde_json::to_vec_pretty(&results)?)?;
                     fs::rename(&new, &file)?;
                 }
                 Err(reason) => output::eprint_line(format_args!(
-                    "{} is not estimated with {} stations: {reason}",
+                    "cannot estimate {} with {} stations: {reason}",
                     case.program, case.stations
                 )),
             }
@@ -322,7 +328,8 @@ impl Runner {
         Ok(results)
     }
 
-    /// Records a program and estimates what it would do, by commands of their own: so an interruption ends them at once.
+    /// Records, simulates and estimates one case. Each stage is a subprocess, so that a signal can
+    /// stop it immediately.
     fn estimate(
         &self,
         case: &Simulation,
@@ -354,7 +361,8 @@ impl Runner {
         }))
     }
 
-    /// What a command prints, or why it failed.
+    /// Runs `plurix` with `arguments`. Returns its JSON output, or the last line of its stderr if
+    /// it failed.
     fn run<'a>(
         &self,
         arguments: impl IntoIterator<Item = &'a str>,
@@ -370,7 +378,7 @@ impl Runner {
             .context("cannot start a run")?;
         self.child_pid.store(child.id() as i32, Ordering::SeqCst);
         if self.is_stopped.load(Ordering::SeqCst) {
-            // Whoever wanted an end may have found nothing that runs.
+            // The signal handler may have run before the process id was stored.
             terminate_child(&self.child_pid);
         }
         let finished = child.wait_with_output();
@@ -380,7 +388,7 @@ impl Runner {
         let last = stderr
             .lines()
             .last()
-            .unwrap_or("it said nothing")
+            .unwrap_or("no error message")
             .to_owned();
         if !finished.status.success() {
             return Ok(Err(last));
@@ -389,15 +397,15 @@ impl Runner {
     }
 }
 
-/// Ends the process of this number, if there is one.
+/// Sends SIGTERM to the current subprocess, if any.
 fn terminate_child(child_pid: &AtomicI32) {
     if let Some(process) = Pid::from_raw(child_pid.load(Ordering::SeqCst)) {
-        // It may have ended just now.
+        // The process may already have exited.
         let _ = kill_process(process, Signal::TERM);
     }
 }
 
-/// A part of what a command has printed.
+/// Deserializes one field of a subprocess's JSON output.
 fn json_field<T: DeserializeOwned>(
     printed: Result<Value, String>,
     name: &str,
@@ -405,8 +413,8 @@ fn json_field<T: DeserializeOwned>(
     serde_json::from_value(printed?[name].take()).map_err(|error| error.to_string())
 }
 
-/// What is to be estimated of a study, without its figures, and the program's arguments: as many stations as it says, and as
-/// many as it really runs, to check the others by.
+/// Returns the cases to estimate for a study, with empty results, and each program's arguments. The
+/// station counts that are also measured are included, to validate the estimates.
 fn estimate_cases(study: &Study) -> Vec<(Simulation, &str)> {
     let measured = study
         .stations

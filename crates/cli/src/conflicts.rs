@@ -1,9 +1,9 @@
-//! `plurix conflicts`: which lines transactions conflict about, what they belong to, and what can be
-//! done about it.
+//! `plurix inspect conflicts`: shows the cache lines that cause transaction conflicts, the objects
+//! that contain them, and suggested fixes.
 //!
 //! ```text
-//!  page server: lines, who was refused, who wrote which bytes ──┐
-//!  observer: what lies at these addresses, which roots ─────────┴─► kind, advice
+//!  page server: cache lines, rejected stations, bytes written ──┐
+//!  observer: the heap block and root at each address ───────────┴─► kind of conflict, advice
 //! ```
 
 use std::collections::BTreeMap;
@@ -18,14 +18,15 @@ use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix conflicts 127.0.0.1:7700
-  plurix conflicts node-1:7700 --reset
-      counts anew from now on
-  plurix conflicts node-1:7700 --json | jq '.lines[] | select(.kind == \"false_sharing\")'
+  plurix inspect conflicts 127.0.0.1:7700
+  plurix inspect conflicts node-1:7700 --reset
+      Show the counters and then reset them
+  plurix inspect conflicts node-1:7700 --json |
+      jq '.cache_lines[] | select(.kind == \"false_sharing\")'
 
-A line has 64 bytes. Transactions conflict if one reads a line that another writes, also if they use
-different bytes of it. Where 'reached from root X' is said to be a guess, something in the root looks like
-a pointer to the block.";
+Two transactions conflict if one reads a 64-byte cache line that the other writes, even if they
+access different bytes. 'reached from root X (guess)' means that data under the root contains a
+value that looks like a pointer to the block.";
 
 const PAGE_BYTES: u64 = 4096;
 const CACHE_LINE_BYTES: u64 = 64;
@@ -35,10 +36,10 @@ const CACHE_LINE_BYTES: u64 = 64;
 pub(crate) struct Options {
     #[command(flatten)]
     target: ObserverArgs,
-    /// So many lines at most.
+    /// Maximum number of cache lines to show.
     #[arg(long, value_name = "N", default_value_t = 20)]
     limit: u32,
-    /// Count anew once they are shown.
+    /// Reset the conflict counters after showing them.
     #[arg(long)]
     reset: bool,
     /// Print JSON.
@@ -67,25 +68,25 @@ struct ContendedLine {
     has_more_stations: bool,
 }
 
-/// What one station does there.
+/// One station's accesses to a contended cache line.
 #[derive(Debug, Serialize)]
 struct StationAccess {
     station: u32,
     rejected: u64,
     caused: u64,
-    /// The bytes of the line that it writes, as ranges with their ends.
+    /// Half-open byte ranges that the station writes within the cache line.
     bytes: Vec<(u32, u32)>,
 }
 
-/// Why a line is contended.
+/// Why a cache line is contended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 enum ConflictKind {
     /// Stations write the same bytes.
     SameBytes,
-    /// Stations write different bytes of the line.
+    /// Stations write disjoint bytes of the cache line.
     FalseSharing,
-    /// One writes, others read.
+    /// One station writes the cache line and others read it.
     ReadWrite,
 }
 
@@ -111,7 +112,7 @@ impl ConflictKind {
         match self {
             Self::SameBytes => "same bytes",
             Self::FalseSharing => "false sharing",
-            Self::ReadWrite => "read and write",
+            Self::ReadWrite => "read-write",
         }
     }
 }
@@ -130,7 +131,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     output::print_result(options.json, &output, print_text)
 }
 
-/// Where a line begins; of its bytes, the first that somebody writes says which block it is about.
+/// Returns the heap offset of the first written byte in the cache line, or of the line's start. A
+/// cache line can span several blocks, and this byte selects the relevant one.
 fn offset_of(line: &CacheLineConflicts) -> u64 {
     let bytes = line
         .stations
@@ -189,7 +191,7 @@ impl ContendedLine {
         writers.map(|access| access.station).collect()
     }
 
-    /// What it belongs to, in words.
+    /// Describes the heap block that contains the cache line, and the root that leads to it.
     fn describe_location(&self) -> String {
         let location = &self.location;
         match (&location.root, location.guessed_hops) {
@@ -202,7 +204,7 @@ impl ContendedLine {
     }
 }
 
-/// The runs of set bits, with their ends.
+/// Returns the half-open ranges of consecutive set bits.
 fn bit_ranges(mut bits: u64) -> Vec<(u32, u32)> {
     let (mut ranges, mut at) = (Vec::new(), 0);
     while bits != 0 {
@@ -216,7 +218,7 @@ fn bit_ranges(mut bits: u64) -> Vec<(u32, u32)> {
     ranges
 }
 
-/// What can be done, the worst first.
+/// Returns suggestions for reducing the conflicts, starting with the most contended cache line.
 fn advice(lines: &[ContendedLine]) -> Vec<String> {
     let mut advice = Vec::new();
     let mut blocks: BTreeMap<u64, Vec<&ContendedLine>> = BTreeMap::new();
@@ -229,17 +231,17 @@ fn advice(lines: &[ContendedLine]) -> Vec<String> {
         match line.kind {
             _ if line.location.block.is_none() => {}
             ConflictKind::FalseSharing => advice.push(format!(
-                "{at}: stations {stations} write different bytes of one line: give each its own line, \
-                 e.g. by #[repr(align(64))], or a striped Counter"
+                "{at}: stations {stations} write different bytes of one cache line; give each its \
+                 own cache line with #[repr(align(64))], or use a striped Counter"
             )),
             ConflictKind::SameBytes => advice.push(format!(
-                "{at}: stations {stations} write the same bytes: keep one value for each station and add \
-                 them up when reading (a striped Counter), write without reading (tx.set), or let one \
-                 station do it"
+                "{at}: stations {stations} write the same bytes; keep one value per station and \
+                 sum them on read (a striped Counter), write without reading (tx.set), or use a \
+                 single writer"
             )),
             ConflictKind::ReadWrite => advice.push(format!(
-                "{at}: some read a line that others write: move what is written often away from what is \
-                 read often, to a line of its own"
+                "{at}: one station writes a cache line that others read; move frequently written \
+                 fields to a separate cache line"
             )),
         }
     }
@@ -249,8 +251,8 @@ fn advice(lines: &[ContendedLine]) -> Vec<String> {
         writers.dedup();
         if lines.len() > 1 && writers.len() > 1 {
             advice.push(format!(
-                "block {block:#x}: {} of its lines are contended, by stations {}: give each station a \
-                 part of its own, or split it into several blocks",
+                "block {block:#x}: {} cache lines are contended by stations {}; partition the \
+                 block by station, or split it into several blocks",
                 lines.len(),
                 format_stations(&writers)
             ));
@@ -271,7 +273,7 @@ fn format_stations(stations: &[u32]) -> String {
 fn print_text(output: &Output) {
     let since = std::time::Duration::from_millis(output.since_ms);
     output::print_line(format_args!(
-        "{} transactions were refused in {}",
+        "{} transactions were rejected in {}",
         output.rejected,
         format_duration(since)
     ));
@@ -306,7 +308,7 @@ fn print_text(output: &Output) {
             line.describe_location(),
         ]
     });
-    table::print("conflicts|address|kind|stations|what", rows);
+    table::print("conflicts|address|kind|stations|location", rows);
     output.advice.iter().for_each(output::print_line);
 }
 

@@ -1,5 +1,5 @@
-//! What every command needs that speaks to a page server: where it is, and what is shown to the other
-//! side.
+//! Options shared by the commands that connect to a page server: its address, and the credentials
+//! to authenticate with.
 
 use std::path::PathBuf;
 
@@ -10,14 +10,14 @@ use crate::output;
 
 #[derive(Debug, Args)]
 pub(crate) struct ConnectArgs {
-    /// The page server: HOST:PORT, or unix:PATH.
+    /// Address of the page server: HOST:PORT or unix:PATH.
     #[arg(long = "join", value_name = "ADDR")]
     pub(crate) address: Address,
     #[command(flatten)]
     pub(crate) protection: SecurityArgs,
 }
 
-/// A page server, and how to print what it says.
+/// Options of a command that queries a page server and prints the result.
 #[derive(Debug, Args)]
 pub(crate) struct QueryArgs {
     #[command(flatten)]
@@ -27,32 +27,32 @@ pub(crate) struct QueryArgs {
     pub(crate) json: bool,
 }
 
-/// What protects the connections between machines.
+/// Options for authenticating and encrypting connections.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct SecurityArgs {
-    /// This machine's keys, from 'plurix keys issue': connections over TCP are protected by TLS, and let
-    /// in nobody else; needed between machines.
+    /// Directory with this machine's TLS keys, from 'plurix keys issue'. Enables mutual TLS on TCP
+    /// connections. Required between machines.
     #[arg(long, global = true, value_name = "DIR", env = "PLURIX_KEYS")]
     keys: Option<PathBuf>,
-    /// The cluster's shared secret: a file of at least 16 bytes, the same on every machine [default: that
-    /// in the directory of keys].
+    /// File with the cluster's shared secret: at least 16 bytes, identical on every machine
+    /// [default: the secret in the --keys directory].
     #[arg(long, global = true, value_name = "FILE")]
     secret_file: Option<PathBuf>,
-    /// Allow connections between machines without keys: everybody between them can read and change what
-    /// is said there.
+    /// Allow unencrypted connections between machines. Anyone on the network path can read and
+    /// modify the traffic.
     #[arg(long, global = true)]
     insecure_plain: bool,
 }
 
 impl ConnectArgs {
-    /// What is shown to the page server.
+    /// Loads the credentials for authenticating to the page server.
     pub(crate) fn credentials(&self) -> anyhow::Result<Credentials> {
         self.protection.load_credentials()
     }
 }
 
 impl SecurityArgs {
-    /// The same for the processes of programs, as they are told it.
+    /// Returns these options as environment variables for a job's worker processes.
     pub(crate) fn environment(&self) -> Vec<(&'static str, std::ffi::OsString)> {
         use plurix_programs::environment::{KEYS, PLAIN, SECRET};
         let path = |name, path: &Option<PathBuf>| {
@@ -70,7 +70,7 @@ impl SecurityArgs {
         all.into_iter().flatten().collect()
     }
 
-    /// What is shown to the other side; says if something is wrong with it.
+    /// Loads the keys and the secret. Warns if encryption is off or the certificate expires soon.
     pub(crate) fn load_credentials(&self) -> anyhow::Result<Credentials> {
         let mut credentials = match &self.keys {
             Some(dir) => Credentials::from_dir(dir)?,
@@ -82,14 +82,14 @@ impl SecurityArgs {
         credentials.insecure_plain = self.insecure_plain;
         match &credentials.keys {
             None if self.insecure_plain => output::eprint_line(
-                "warning: --insecure-plain: what is said to other machines can be read and changed on the way",
+                "warning: --insecure-plain: traffic between machines can be read and modified",
             ),
             None => {}
             Some(keys) => {
                 if let Some(days) = keys.expires_in_days() {
                     output::eprint_line(format_args!(
-                        "warning: this machine's certificate ends in {days} days; make a new one with: \
-                         plurix keys issue --force"
+                        "warning: this machine's certificate expires in {days} days; renew it \
+                         with 'plurix keys issue --force'"
                     ));
                 }
             }

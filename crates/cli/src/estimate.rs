@@ -1,4 +1,5 @@
-//! `plurix estimate`: how far a death would take a recorded program back on many machines.
+//! `plurix trace estimate`: estimates from a trace how much work each checkpoint strategy loses
+//! when a station fails.
 
 use std::fs;
 use std::panic::resume_unwind;
@@ -19,28 +20,28 @@ use crate::{Exit, table};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix record jacobi --side 1000 --iterations 100 --workers 256 --out trace
-  plurix estimate trace
-  plurix estimate trace --checkpoints 50 --json
+  plurix trace record jacobi --side 1000 --iterations 100 --workers 256 --out trace
+  plurix trace estimate trace
+  plurix trace estimate trace --checkpoints 50 --json
 
-What would deaths cost, with each way to take checkpoints? These are
-  coordinated   at one moment for all, as Plurix takes them
-  independent   each station takes its own, and the newest ones that fit together are found after a death
-  induced       the same, with more of them where a checkpoint of another station would be spoilt
-  logged        each takes its own, and what it reads of others is kept: who dies repeats its work alone
+Estimates the cost of failures under four checkpoint strategies:
+  coordinated   All stations checkpoint together, as in Plurix
+  independent   Stations checkpoint independently; recovery finds the newest consistent set
+  induced       Like independent, plus forced checkpoints that keep the others' checkpoints usable
+  logged        Like independent, plus a log of remote reads; only the failed station rolls back
 
-Messages take no time: this says what follows from who shares what with whom, and nothing of a network. 'plurix simulate'
-says how fast the program is, and 'plurix compare' measures those ways that are built.";
+Messages take no time, so the result depends only on the program's sharing pattern. Use
+'plurix trace simulate' to predict speed, and 'plurix compare' to measure real runs.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
     recording: TraceArgs,
-    /// Checkpoints that each station takes in the whole run.
+    /// Number of checkpoints that each station takes during the run.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     checkpoints: u32,
-    /// Deaths in the second half of the run, each as if it were the only one.
+    /// Number of failures to sample in the second half of the run. Each is evaluated in isolation.
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
     deaths: u32,
     /// Print JSON.
@@ -48,22 +49,23 @@ pub(crate) struct Options {
     json: bool,
 }
 
-/// A trace, and who plays it.
+/// A trace file and the number of stations that replay it.
 #[derive(Debug, Args)]
 pub(crate) struct TraceArgs {
-    /// What 'plurix record' has written.
+    /// Trace file written by 'plurix trace record'.
     trace: PathBuf,
-    /// So many stations play it; by default one for each worker that was recorded.
+    /// Number of stations that replay the trace [default: one per recorded worker].
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=30_000))]
     stations: Option<u16>,
 }
 
 impl TraceArgs {
-    /// The trace with a worker for each station, and how many were recorded.
+    /// Loads the trace and redistributes it to one worker per station. Also returns the number of
+    /// recorded workers.
     pub(crate) fn load(&self) -> anyhow::Result<(Trace, usize)> {
         let name = self.trace.display();
         let encoded = fs::read(&self.trace).with_context(|| format!("cannot read {name}"))?;
-        let trace = Trace::decode(&encoded).with_context(|| format!("cannot use {name}"))?;
+        let trace = Trace::decode(&encoded).with_context(|| format!("invalid trace {name}"))?;
         let recorded = trace.workers.len();
         Ok((
             trace.for_workers(self.stations.map_or(recorded, usize::from)),
@@ -71,11 +73,13 @@ impl TraceArgs {
         ))
     }
 
-    /// Says what a trace cannot know of more stations.
+    /// Warns that a trace underestimates communication if it is replayed on more stations than it
+    /// has workers.
     pub(crate) fn warn_if_scaled(recorded: usize, stations: usize) {
         if stations > recorded {
             print_line(format_args!(
-                "the accesses of {recorded} workers were shared out; {stations} real ones would need more of each other, so record as many for that"
+                "the accesses of {recorded} workers were split among {stations} stations, which \
+                 underestimates communication; record with more workers for accurate results"
             ));
         }
     }
@@ -112,7 +116,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     print_result(options.json, &result, print_text)
 }
 
-/// Plays all cases at once, and shows how far they are. Each calls the function that it is given for each of so many `steps`.
+/// Runs each case on its own thread and shows the combined progress. Each case must call its
+/// callback `steps` times.
 pub(crate) fn run_in_parallel<C: Copy + Send, T: Send>(
     label: &'static str,
     (cases, steps): (&[C], u64),
@@ -122,7 +127,7 @@ pub(crate) fn run_in_parallel<C: Copy + Send, T: Send>(
     thread::scope(|scope| {
         let spawn_case = |&case| {
             let step_tx = step_tx.clone();
-            // It is heard until all have ended.
+            // The receiver stays alive until all threads have finished.
             scope.spawn(move || run_case(case, &|| step_tx.send(()).unwrap_or_default()))
         };
         let running: Vec<_> = cases.iter().map(spawn_case).collect();
@@ -142,7 +147,7 @@ pub(crate) fn run_in_parallel<C: Copy + Send, T: Send>(
 
 fn print_text(result: &Output) {
     print_line(format_args!(
-        "{} stations that share {}; {} deaths, each by itself",
+        "{} stations, {} of shared memory, {} independent failures",
         result.stations,
         format_bytes(result.shared_bytes),
         result.failures
@@ -160,11 +165,12 @@ fn print_text(result: &Output) {
         ]
     });
     table::print(
-        "checkpoints|each takes|forced|saved|logged|stations back|work lost|to the beginning",
+        "strategy|checkpoints/station|forced|saved|logged|stations rolled back|work lost|to start",
         rows,
     );
     print_line(
-        "work lost: 1 is what all stations together do from one checkpoint to the next; averages over all deaths",
+        "Averages over all failures. Work lost is in checkpoint intervals of all stations.\n\
+         'to start' is the share of failures that roll a station back to the start of the run.",
     );
     TraceArgs::warn_if_scaled(result.recorded_workers, result.stations);
 }

@@ -1,4 +1,4 @@
-//! Joining a page server that may be away for a while, and telling a lost session from a lost cause.
+//! Joins a cluster with retries, and classifies connection errors as transient or permanent.
 
 use std::time::{Duration, Instant};
 
@@ -6,11 +6,11 @@ use plurix::error::SessionRejection;
 use plurix::net::{Address, ConnectError};
 use plurix::{Error, ErrorKind, Options, Station};
 
-/// The pause between two attempts to join.
+/// Delay between two join attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// Joins; a page server that is away is waited for, up to the options' patience. `on_wait` hears
-/// once why there is a wait.
+/// Joins the cluster. Retries until the connect timeout in `options` while the page server is
+/// unavailable, and calls `on_wait` with the first such error.
 pub(crate) fn join(
     address: &Address,
     options: &Options,
@@ -19,8 +19,8 @@ pub(crate) fn join(
     join_retrying(address, options, is_unavailable, on_wait)
 }
 
-/// Joins a cluster that is expected to be running. A wrong address fails immediately, but an
-/// election is waited for, up to the options' patience.
+/// Joins a cluster that is expected to be running. A wrong address fails immediately. During a
+/// leader election, retries until the connect timeout in `options`.
 pub(crate) fn join_running(address: &Address, options: &Options) -> Result<Station, Error> {
     let is_electing = |error: &Error| {
         matches!(
@@ -31,7 +31,7 @@ pub(crate) fn join_running(address: &Address, options: &Options) -> Result<Stati
     join_retrying(address, options, is_electing, report_wait)
 }
 
-/// Tells the user why a client is waiting.
+/// Prints why the client is waiting.
 pub(crate) fn report_wait(error: &Error) {
     crate::output::eprint_line(format_args!("waiting for the page server: {error}"));
 }
@@ -60,7 +60,7 @@ fn join_retrying(
     }
 }
 
-/// Whether there is no page server now, though there may be one later.
+/// Returns whether the page server is unavailable now but may be available later.
 pub(crate) fn is_unavailable(error: &Error) -> bool {
     match error.kind() {
         ErrorKind::Connect(error) => error.is_transient(),
@@ -81,7 +81,7 @@ pub(crate) fn is_leader_unreachable(error: &Error) -> bool {
     matches!(cause, Some(ConnectError::NotLeader { leader, .. }) if leader.is_some())
 }
 
-/// Whether only this life of the station is over: a new one can go on with the work.
+/// Returns whether only this incarnation has ended, so that the station can rejoin and continue.
 pub(crate) fn is_lost_session(error: &Error) -> bool {
     matches!(
         error.kind(),
@@ -92,7 +92,7 @@ pub(crate) fn is_lost_session(error: &Error) -> bool {
     )
 }
 
-/// Whether the page server has ended in order.
+/// Returns whether the page server has shut down gracefully.
 pub(crate) fn is_shutdown(error: &Error) -> bool {
     matches!(
         error.kind(),

@@ -1,5 +1,5 @@
-//! `plurix keys`: makes the authority of a cluster and the keys of its machines, and tells what a
-//! certificate says. Nothing here needs a cluster that runs.
+//! `plurix keys`: creates a cluster's certificate authority, issues machine keys, and inspects
+//! certificates. These commands work offline.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -14,11 +14,11 @@ use crate::{Exit, output};
 const EXAMPLES: &str = "\
 Examples:
   plurix keys init authority
-      once for a cluster; keep the directory where nobody else can read it
+      Run once per cluster, and keep the directory private
   plurix keys issue authority --name node-1 --host node-1.example --host 10.0.0.1 --out node-1
-      once for each machine; copy the directory node-1 to it, and give it there as --keys
+      Run once per machine; copy the directory node-1 to that machine and pass it as --keys
   plurix keys issue authority --name operator --out operator
-      keys for a machine that only connects to others
+      Issue client-only keys, for a machine that accepts no connections
   plurix keys show node-1";
 
 #[derive(Debug, Args)]
@@ -33,41 +33,42 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Make the authority of a cluster, and its secret.
+    /// Create a cluster's certificate authority (CA) and shared secret.
     Init {
-        /// Where they shall be.
+        /// Directory in which to create the CA.
         dir: PathBuf,
-        /// How long the authority is valid.
+        /// Validity period of the CA, in days.
         #[arg(long, value_name = "N", default_value_t = 3650, value_parser = days_parser())]
         days: u32,
-        /// Replace an authority that is there; all keys that it has issued are of no more use.
+        /// Replace an existing CA. This invalidates all keys that it has issued.
         #[arg(long)]
         force: bool,
     },
-    /// Make the keys of a machine.
+    /// Issue a key and a certificate for a machine.
     Issue {
-        /// Where the authority is.
+        /// Directory of the CA.
         authority: PathBuf,
-        /// How people call the machine.
+        /// Human-readable name of the machine.
         #[arg(long)]
         name: String,
-        /// A host name or IP address by which others connect to it; may be given several times. Stations
-        /// of teams are reached by IP address.
+        /// Host name or IP address at which the machine is reached. May be repeated. Stations of a
+        /// team connect to each other by IP address.
         #[arg(long, value_name = "HOST")]
         host: Vec<String>,
-        /// Where the keys shall be [default: a directory of that name in the authority's].
+        /// Output directory [default: a subdirectory of the CA's directory, named after the
+        /// machine].
         #[arg(long, value_name = "DIR")]
         out: Option<PathBuf>,
-        /// How long they are valid; never longer than the authority.
+        /// Validity period in days, limited to that of the CA.
         #[arg(long, value_name = "N", default_value_t = 365, value_parser = days_parser())]
         days: u32,
-        /// Replace keys that are there.
+        /// Replace existing keys.
         #[arg(long)]
         force: bool,
     },
-    /// Tell what a certificate says, and when it ends.
+    /// Show a certificate's name, hosts and expiry date.
     Show {
-        /// A certificate, or a directory of keys.
+        /// Certificate file or key directory.
         path: PathBuf,
     },
 }
@@ -76,7 +77,7 @@ fn days_parser() -> clap::builder::RangedI64ValueParser<u32> {
     clap::value_parser!(u32).range(1..=36_500)
 }
 
-/// A certificate in JSON.
+/// JSON output of all `keys` subcommands.
 #[derive(Debug, Serialize)]
 struct Output<'a> {
     path: String,
@@ -123,16 +124,16 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     output::print_result(options.json, &output, print_text)
 }
 
-/// The directory of a machine within the authority's.
+/// Returns the default directory for a machine's keys, inside the CA's directory.
 fn default_key_dir(authority: &Path, name: &str) -> anyhow::Result<PathBuf> {
     anyhow::ensure!(
         !name.contains('/') && !name.starts_with('.'),
-        "'{name}' is no name of a directory; give one with --out"
+        "'{name}' is not a valid directory name; specify a directory with --out"
     );
     Ok(authority.join(name))
 }
 
-/// The certificate that is meant by `path`.
+/// Resolves `path`, a certificate file or a key directory, to a certificate file.
 fn certificate_path(path: &Path) -> PathBuf {
     if !path.is_dir() {
         return path.to_owned();
@@ -150,8 +151,8 @@ fn print_text(Output { path, certificate }: &Output<'_>) {
     output::print_line(format_args!("issuer    {}", certificate.issuer()));
     output::print_line(format_args!("serial    {}", certificate.serial()));
     let hosts = match (certificate.hosts(), certificate.is_authority()) {
-        (_, true) => "none: it is an authority".to_owned(),
-        ([], false) => "none: it only connects to others".to_owned(),
+        (_, true) => "none (certificate authority)".to_owned(),
+        ([], false) => "none (client only)".to_owned(),
         (hosts, false) => hosts.join(", "),
     };
     output::print_line(format_args!("hosts     {hosts}"));

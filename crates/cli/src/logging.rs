@@ -1,5 +1,4 @@
-//! `--log`: spans and events of the library on standard error, for those who want to know what a
-//! member does in between.
+//! The `--log` options, which write `tracing` spans and events to standard error.
 
 use std::str::FromStr;
 
@@ -11,15 +10,15 @@ use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::output;
 
-/// What is logged, and how.
+/// Log filter and format.
 #[derive(Debug, Clone, Default, Args)]
 #[command(next_help_heading = "Logging")]
 pub(crate) struct LogArgs {
-    /// Log to standard error: a level (error, warn, info, debug, trace), or levels of parts of the
-    /// library: warn,plurix::session=debug.
+    /// Log to standard error. FILTER is a level (error, warn, info, debug, trace) or a list with
+    /// per-module levels, such as warn,plurix::session=debug.
     #[arg(long, global = true, value_name = "FILTER", env = "PLURIX_LOG")]
     log: Option<Filter>,
-    /// How a line of the log looks.
+    /// Format of log lines.
     #[arg(long, global = true, value_name = "FORMAT", env = "PLURIX_LOG_FORMAT")]
     #[arg(value_enum, default_value_t = Format::Pretty)]
     log_format: Format,
@@ -27,10 +26,10 @@ pub(crate) struct LogArgs {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
 enum Format {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Pretty,
-    /// An object of JSON in each line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -44,7 +43,7 @@ impl LogArgs {
         let layer = tracing_subscriber::fmt::layer()
             .with_writer(|| output::StderrWriter)
             .with_ansi(false)
-            // Who has closed standard error misses nothing that it wanted.
+            // Ignore write errors: stderr may be closed.
             .log_internal_errors(false)
             .with_span_events(FmtSpan::CLOSE);
         let layer = match self.log_format {
@@ -61,11 +60,11 @@ impl LogArgs {
 #[derive(Debug, Clone)]
 struct Filter(Targets);
 
-/// A filter that means nothing.
+/// An invalid directive in a log filter.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "'{0}' is neither a level (off, error, warn, info, debug, trace) nor PART=LEVEL, \
-     like plurix::session=debug"
+    "invalid log filter '{0}': expected a level (off, error, warn, info, debug, trace) or \
+     MODULE=LEVEL, such as plurix::session=debug"
 )]
 struct FilterError(String);
 
@@ -80,7 +79,7 @@ impl FromStr for Filter {
                 Some((target, level)) => (Some(target), level),
                 None => (None, directive),
             };
-            // A number would be a level, too, of which nobody knows the order.
+            // `LevelFilter` also parses numbers. Reject them, because their order is not obvious.
             if !level.starts_with(|first: char| first.is_ascii_alphabetic()) {
                 return Err(invalid());
             }
@@ -131,7 +130,7 @@ mod tests {
             "info,,warn",
         ] {
             let error = text.parse::<Filter>().unwrap_err();
-            assert!(error.to_string().contains("neither a level"), "{text}");
+            assert!(error.to_string().contains("expected a level"), "{text}");
         }
     }
 }

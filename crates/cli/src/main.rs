@@ -1,13 +1,13 @@
-//! The `plurix` command: one binary that is each member of a cluster, and the supervisor that runs
-//! a whole cluster on one machine.
+//! The `plurix` command. One binary runs every cluster role, the administration tools, and the
+//! supervisor that starts a whole cluster.
 //!
 //! ```text
-//!  plurix run APP ──starts──► plurix page-server      SIGKILL any of them: the supervisor starts
-//!      │          ──starts──► plurix station  × N     its successor, and the program goes on
-//!      └── observes: set up, progress, finish
+//!  plurix run APP ──starts──► plurix page-server      if any of them is killed, the supervisor
+//!      │          ──starts──► plurix station  × N     restarts it and the program continues
+//!      └── observes: setup, progress, result
 //! ```
 //!
-//! Exit codes: 0 done, 1 failed, 2 wrong usage, 3 a station that cannot work where it is, 130 interrupted.
+//! Exit codes: 0 success, 1 failure, 2 usage error, 3 fatal station error, 130 interrupted.
 
 mod arguments;
 mod backup;
@@ -54,17 +54,17 @@ use std::process::ExitCode;
 
 use arguments::Command;
 
-/// How a command ended.
+/// Exit status of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Exit {
     Done,
     Failed,
     Interrupted,
-    /// As a program that was run.
+    /// The exit code of the user's program, passed through.
     Code(u8),
 }
 
-/// The command line asks for what cannot be; beyond what its grammar could tell.
+/// An invalid command line that clap cannot detect, such as an unsupported combination of options.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct UsageError(String);
@@ -80,11 +80,11 @@ impl From<Exit> for ExitCode {
     }
 }
 
-/// The exit code after Ctrl-C, as shells have it.
+/// Exit code after Ctrl-C. Follows the shell convention of 128 + SIGINT.
 const EXIT_INTERRUPTED: u8 = 130;
-/// The exit code for wrong usage, as clap has it.
+/// Exit code for a usage error. Matches clap's.
 const EXIT_USAGE: u8 = 2;
-/// The exit code of a station that would fail again wherever it was started like this.
+/// Exit code of a station that would fail again if it were restarted on the same host.
 const EXIT_FATAL: u8 = 3;
 
 fn main() -> ExitCode {
@@ -147,7 +147,7 @@ fn main() -> ExitCode {
     code
 }
 
-/// An error, and those of its causes that it does not name itself.
+/// Formats an error followed by its causes, omitting causes that the message already contains.
 fn format_error_chain(error: &anyhow::Error) -> String {
     let causes = error.chain().skip(1).map(ToString::to_string);
     causes.fold(error.to_string(), |text, cause| {
@@ -158,7 +158,7 @@ fn format_error_chain(error: &anyhow::Error) -> String {
     })
 }
 
-/// Whether it helps nobody to start the process again as it was.
+/// Returns whether restarting the process with the same options would fail again.
 fn is_fatal(error: &anyhow::Error) -> bool {
     let error = error.downcast_ref::<plurix::Error>();
     error.is_some_and(|error| match error.kind() {

@@ -1,5 +1,5 @@
-//! `plurix completions` and `plurix man`: what shells and readers of manuals want to know of the
-//! command, made from its grammar.
+//! `plurix completions` and `plurix man`: generate shell completions and manual pages from the clap
+//! definition.
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -24,40 +24,40 @@ Example:
 #[derive(Debug, Args)]
 #[command(after_help = COMPLETIONS_EXAMPLES)]
 pub(crate) struct CompletionsOptions {
-    /// The shell to be told.
+    /// Shell to generate completions for.
     shell: Shell,
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = MAN_EXAMPLES)]
 pub(crate) struct ManOptions {
-    /// Where the pages go; made if it is not there.
+    /// Output directory. Created if it does not exist.
     dir: PathBuf,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// The pages that were written.
+/// JSON output of `plurix man`: the paths of the generated pages.
 #[derive(Debug, Serialize)]
 struct ManOutput {
     pages: Vec<String>,
 }
 
-/// Prints a script for a shell.
+/// Prints a shell completion script.
 pub(crate) fn completions(options: &CompletionsOptions) -> anyhow::Result<Exit> {
     let mut script = Vec::new();
     let mut cli = arguments::definition();
     clap_complete::generate(options.shell, &mut cli, "plurix", &mut script);
-    // A reader that has gone misses nothing that it wanted.
+    // Ignore write errors: the reader may have closed the pipe.
     let _ = std::io::stdout().write_all(&script);
     Ok(Exit::Done)
 }
 
-/// Writes a page for each command.
+/// Writes a manual page for each command.
 pub(crate) fn man(options: &ManOptions) -> anyhow::Result<Exit> {
     let dir = &options.dir;
-    std::fs::create_dir_all(dir).with_context(|| format!("cannot make {}", dir.display()))?;
+    std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut pages = Vec::new();
     write_man_pages(arguments::definition(), "plurix", dir, &mut pages)?;
     let pages = pages
@@ -65,11 +65,15 @@ pub(crate) fn man(options: &ManOptions) -> anyhow::Result<Exit> {
         .map(|page| page.display().to_string())
         .collect();
     output::print_result(options.json, &ManOutput { pages }, |ManOutput { pages }| {
-        output::print_line(format_args!("{} pages in {}", pages.len(), dir.display()));
+        output::print_line(format_args!(
+            "wrote {} pages to {}",
+            pages.len(),
+            dir.display()
+        ));
     })
 }
 
-/// Writes the page of a command, and those of its subcommands.
+/// Writes the manual pages of `command` and, recursively, of its subcommands.
 fn write_man_pages(
     command: Command,
     name: &str,
@@ -84,7 +88,7 @@ fn write_man_pages(
             pages,
         )?;
     }
-    // A command lives as long as the process, and so may its name.
+    // clap needs a `&'static str`. The leak is harmless in this short-lived command.
     let title: &'static str = Box::leak(name.to_owned().into_boxed_str());
     let path = dir.join(format!("{name}.1"));
     let mut text = Vec::new();

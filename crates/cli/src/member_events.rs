@@ -1,4 +1,4 @@
-//! What a member says to the supervisor that has started it: lines of JSON on its standard output.
+//! Events that a member process reports to its supervisor, as JSON lines on standard output.
 //!
 //! ```text
 //!   plurix page-server ──{"ready":"page_server",…}──────────────────────► plurix run
@@ -7,8 +7,8 @@
 //!                      ──{"event":"notice","at_ns":…,"text":…}──────────►
 //! ```
 //!
-//! Times are of the clock that all processes of a host share. A line that is neither is for people,
-//! and so is what a member says that nobody supervises.
+//! Timestamps use the host's monotonic clock, which all its processes share. Any other line is
+//! plain text for the user. A member without a supervisor prints its notices as plain text.
 
 use std::fmt::Display;
 
@@ -22,7 +22,7 @@ use crate::ready::Ready;
 use crate::timeline::{Details, Lane, MarkKind, SpanKind, Timeline, details};
 use crate::timestamp::Timestamp;
 
-/// A line of JSON.
+/// One JSON line of a member's output.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(untagged)]
 pub(crate) enum MemberLine {
@@ -30,38 +30,38 @@ pub(crate) enum MemberLine {
     Event(MemberEvent),
 }
 
-/// What has happened in a member.
+/// An event in a member process.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "event")]
 pub(crate) enum MemberEvent {
-    /// A person should know.
+    /// A message for the user.
     Notice {
         #[serde(rename = "at_ns")]
         at: Timestamp,
         text: String,
     },
-    /// Something begins that takes its time. Told in two events, it is seen even if the process dies in the
-    /// middle of it.
+    /// Start of a long-running operation. Start and end are separate events, so that the operation
+    /// is recorded even if the process crashes during it.
     Begin {
         name: String,
         #[serde(rename = "at_ns")]
         at: Timestamp,
-        /// Names end in their units.
+        /// Attributes of the operation. Keys end in their unit, such as `_ms`.
         #[serde(default)]
         details: Details,
     },
-    /// What has begun last under this name ends.
+    /// End of the most recently started operation with this name.
     End {
         name: String,
         #[serde(rename = "at_ns")]
         at: Timestamp,
-        /// What is known now, too.
+        /// Additional attributes, known only at the end.
         #[serde(default)]
         details: Details,
     },
 }
 
-/// What a checkpoint took.
+/// Size and duration of a completed checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct CheckpointStats {
     pub(crate) pages_written: u64,
@@ -69,9 +69,9 @@ pub(crate) struct CheckpointStats {
     pub(crate) took_ms: f64,
 }
 
-/// As a leadership is called in events.
+/// Event name for the period in which a page server is the leader.
 const LEADERSHIP: &str = "leads";
-/// As a checkpoint is called in events.
+/// Event name for a checkpoint.
 const CHECKPOINT: &str = "checkpoint";
 
 impl MemberEvent {
@@ -82,12 +82,12 @@ impl MemberEvent {
         }
     }
 
-    /// Whether a page server tells that it leads from now on.
+    /// Returns whether this event reports that the page server has become the leader.
     pub(crate) fn is_leadership_start(&self) -> bool {
         matches!(self, Self::Begin { name, .. } if name == LEADERSHIP)
     }
 
-    /// What a page server has noticed just now, if it begins or ends something that lasts.
+    /// Converts a page server event that starts or ends a leadership or a checkpoint.
     fn from_server_event(event: &ServerEvent) -> Option<Self> {
         let (name, at) = (CHECKPOINT.to_owned(), Timestamp::now());
         Some(match event {
@@ -128,7 +128,8 @@ impl MemberEvent {
         })
     }
 
-    /// If a checkpoint ends here: what it took, or nothing if it failed.
+    /// Returns `Some` if this event ends a checkpoint. The inner value is `None` if the checkpoint
+    /// failed.
     pub(crate) fn checkpoint_end(&self) -> Option<Option<CheckpointStats>> {
         let Self::End { name, details, .. } = self else {
             return None;
@@ -144,7 +145,7 @@ impl MemberEvent {
         (name == CHECKPOINT).then(stats)
     }
 
-    /// Puts it into a lane.
+    /// Adds this event to `lane` of `timeline`.
     pub(crate) fn record(&self, timeline: &mut Timeline, lane: Lane) {
         match self.clone() {
             Self::Notice { at, text } => {
@@ -158,10 +159,10 @@ impl MemberEvent {
     }
 }
 
-/// How a member speaks.
+/// Reports a member's events to its supervisor or the user, and to its timeline.
 #[derive(Debug, Clone)]
 pub(crate) struct Reporter {
-    /// Whoever listens reads JSON.
+    /// Set if a supervisor reads the output, in which case events are printed as JSON.
     is_supervised: bool,
     timeline: Option<MemberTimeline>,
 }
@@ -174,20 +175,20 @@ impl Reporter {
         }
     }
 
-    /// Says that it is ready, in the first line of all.
+    /// Prints the ready line, which is the first line on the member's standard output.
     pub(crate) fn ready(&self, ready: &Ready, json: bool) {
         self.timeline
             .iter()
             .for_each(|timeline| timeline.ready(ready));
         if json {
             let json = serde_json::to_string(ready);
-            output::print_line(json.expect("strings and numbers are JSON"));
+            output::print_line(json.expect("strings and numbers always serialize"));
         } else {
             output::print_line(ready);
         }
     }
 
-    /// Says what has happened. People are not told how long everything took.
+    /// Reports an event. Without a supervisor, only notices are printed.
     pub(crate) fn report(&self, event: MemberEvent) {
         self.timeline
             .iter()
@@ -195,14 +196,14 @@ impl Reporter {
         match event {
             event if self.is_supervised => {
                 let json = serde_json::to_string(&MemberLine::Event(event));
-                output::print_line(json.expect("strings and numbers are JSON"));
+                output::print_line(json.expect("strings and numbers always serialize"));
             }
             MemberEvent::Notice { text, .. } => output::eprint_line(text),
             MemberEvent::Begin { .. } | MemberEvent::End { .. } => {}
         }
     }
 
-    /// Says what a page server has noticed just now.
+    /// Reports a page server event that has just occurred.
     pub(crate) fn server_event(&self, server_event: &ServerEvent) {
         if let Some(span) = MemberEvent::from_server_event(server_event) {
             self.report(span);
@@ -212,10 +213,10 @@ impl Reporter {
         }
     }
 
-    /// The session is over, and another one shall begin.
+    /// Reports that the session was lost and that the member is rejoining.
     pub(crate) fn session_lost(&self, error: impl Display) {
         self.timeline.iter().for_each(MemberTimeline::session_lost);
-        self.report(MemberEvent::notice(format_args!("joining anew: {error}")));
+        self.report(MemberEvent::notice(format_args!("rejoining: {error}")));
     }
 
     /// Writes the timeline, if there is one.
@@ -236,7 +237,7 @@ mod tests {
         let now = Timestamp::now();
         let (station, incarnation) = (1, 2);
         for sent in [
-            MemberLine::Event(MemberEvent::notice("no room")),
+            MemberLine::Event(MemberEvent::notice("disk full")),
             MemberLine::Event(MemberEvent::Begin {
                 name: "checkpoint".to_owned(),
                 at: now,
@@ -256,7 +257,7 @@ mod tests {
             let parsed: MemberLine = serde_json::from_str(&line).unwrap();
             assert_eq!(parsed, sent, "{line}");
         }
-        for line in ["warning: no room", "7", "{}", r#"{"event":"party"}"#] {
+        for line in ["warning: disk full", "7", "{}", r#"{"event":"party"}"#] {
             assert!(serde_json::from_str::<MemberLine>(line).is_err(), "{line}");
         }
     }

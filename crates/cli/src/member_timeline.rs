@@ -1,5 +1,5 @@
-//! A member's own timeline, for one that nobody supervises: when it was a member or led, and what it
-//! had to say.
+//! The `--timeline` of a single member that runs without a supervisor: its sessions or terms, and
+//! its events.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -9,7 +9,7 @@ use crate::ready::Ready;
 use crate::timeline::{Lane, MarkKind, SpanKind, Timeline, TimelineFile, details};
 use crate::timestamp::Timestamp;
 
-/// Puts it into a timeline that a process has become a member, or a leader.
+/// Records that a station has joined or that a page server is ready.
 pub(crate) fn record_ready(
     timeline: &mut Timeline,
     lane: Lane,
@@ -30,7 +30,7 @@ pub(crate) fn record_ready(
     attributes.extend(pid.map(|pid| ("pid".to_owned(), pid.into())));
     let name = match ready {
         Ready::PageServer(server) => format!("term {}", server.term),
-        // The number by which the report of kills names it, too.
+        // Label the span with the pid, which the chaos report also shows.
         Ready::Station(_) => pid.map_or_else(String::new, |pid| format!("pid {pid}")),
     };
     if let Ready::PageServer(server) = ready
@@ -43,7 +43,7 @@ pub(crate) fn record_ready(
     timeline.open(lane, SpanKind::Running, name, at, attributes);
 }
 
-/// A timeline with one lane. Clones write the same one.
+/// A timeline with a single lane. Clones share the same timeline.
 #[derive(Debug, Clone)]
 pub(crate) struct MemberTimeline {
     lane: Lane,
@@ -52,7 +52,7 @@ pub(crate) struct MemberTimeline {
 }
 
 impl MemberTimeline {
-    /// Begins with the start of this process.
+    /// Creates a timeline that starts now, with a span for the process's startup.
     pub(crate) fn start(lane: Lane, file: TimelineFile) -> anyhow::Result<Self> {
         file.check()?;
         let now = Timestamp::from_instant(Instant::now());
@@ -68,7 +68,7 @@ impl MemberTimeline {
     }
 
     fn timeline(&self) -> MutexGuard<'_, Timeline> {
-        // Whatever a thread that panicked has left of it, it is a list of events.
+        // A panic cannot leave the list of events inconsistent, so ignore poisoning.
         self.timeline.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -83,20 +83,20 @@ impl MemberTimeline {
         );
     }
 
-    /// The session is over; another one may come.
+    /// Records that the session was lost and that the member is rejoining.
     pub(crate) fn session_lost(&self) {
         let now = Timestamp::now();
         let mut timeline = self.timeline();
         timeline.close(self.lane, now);
         let attributes = details([("pid", std::process::id().into())]);
-        timeline.open(self.lane, SpanKind::Recovery, "joins anew", now, attributes);
+        timeline.open(self.lane, SpanKind::Recovery, "rejoining", now, attributes);
     }
 
     pub(crate) fn event(&self, event: &MemberEvent) {
         event.record(&mut self.timeline(), self.lane);
     }
 
-    /// Writes the file.
+    /// Ends the timeline and writes it to its file.
     pub(crate) fn finish(&self) -> anyhow::Result<()> {
         let mut timeline = self.timeline();
         let title = format!("plurix {}: pid {}", self.lane.name(), std::process::id());

@@ -1,4 +1,4 @@
-//! `plurix members`: which page servers a cluster has, and how one joins or leaves while programs run.
+//! `plurix members`: lists the page servers of a running cluster, and adds or removes one.
 
 use std::time::{Duration, Instant};
 
@@ -13,10 +13,11 @@ const EXAMPLES: &str = "\
 Examples:
   plurix members list --join one:7700
   plurix members add four:7700 --join one:7700
-      then, on the machine four: plurix page-server --dir heap --peers one:7700,two:7700,four:7700
+      Then run on host four: plurix page-server --dir heap --peers one:7700,two:7700,four:7700
   plurix members remove three:7700 --join one:7700";
 
-/// A majority that is there agrees within milliseconds; a server that leaves may have to be waited for.
+/// Deadline for a membership change. A healthy quorum commits it within milliseconds, but removing
+/// a server can take longer.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -30,9 +31,9 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Show all page servers, and how far each is.
+    /// List the page servers with their roles and replication lag.
     List(QueryArgs),
-    /// Let a page server join that listens at an address, or will; returns when a majority knows.
+    /// Add a page server, which need not be running yet. Returns when a quorum has the change.
     Add(Change),
     /// Remove a page server, unless that would lose the quorum; returns when it can be stopped.
     Remove(Change),
@@ -40,7 +41,7 @@ enum Action {
 
 #[derive(Debug, Args)]
 struct Change {
-    /// The page server, as the others reach it.
+    /// Address at which the other page servers reach this one.
     #[arg(value_name = "ADDR")]
     server: Address,
     #[command(flatten)]
@@ -60,12 +61,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     };
     anyhow::ensure!(
         !status.servers.is_empty(),
-        "the page server is the only one; give all of them their addresses (--peers) to have several"
+        "the page server is standalone; start it with --peers to enable replication"
     );
     output::print_result(query.json, &status.servers, |_| print_servers(&status))
 }
 
-/// Has a page server join or leave, and waits until a majority has agreed to it.
+/// Requests that a page server be added or removed, and waits until a quorum has accepted the
+/// change.
 fn change_membership(
     address: &Address,
     credentials: &Credentials,
@@ -90,19 +92,19 @@ fn change_membership(
         }
         anyhow::ensure!(
             started_at.elapsed() < CHANGE_TIMEOUT,
-            "a majority of the page servers has not agreed within {CHANGE_TIMEOUT:?}, and still may; plurix members \
-             list tells"
+            "the membership change was not committed within {CHANGE_TIMEOUT:?}, but may still \
+             complete; check with 'plurix members list'"
         );
         std::thread::sleep(POLL_INTERVAL);
         let result = match sent_at.elapsed() > RESEND_INTERVAL {
-            // Whoever led may have given way to another one before it was done.
+            // Resend the request, because the leader may have changed before completing it.
             true => {
                 sent_at = Instant::now();
                 plurix::change_servers(address, credentials.clone(), server, is_add)
             }
             false => plurix::status(address, credentials.clone()),
         };
-        // There is none that leads while the one that leaves gives way.
+        // Requests fail while a departing leader transfers its leadership.
         status = result.unwrap_or(status);
     }
     Ok(status)

@@ -1,4 +1,4 @@
-//! What the commands share that look at a heap: who is asked, and joining as an observer.
+//! Options shared by the commands that inspect a heap by joining the cluster as an observer.
 
 use clap::Args;
 use plurix::net::{Address, Credentials};
@@ -9,10 +9,10 @@ use crate::join::join_running;
 
 #[derive(Debug, Args)]
 pub(crate) struct ObserverArgs {
-    /// The page server: HOST:PORT, or unix:PATH.
+    /// Address of the page server: HOST:PORT or unix:PATH.
     #[arg(value_name = "ADDRESS", required_unless_present = "join")]
     address: Option<Address>,
-    /// The page server, as other commands are told of it.
+    /// Alternative to the ADDRESS argument, for consistency with other commands.
     #[arg(long, value_name = "ADDR", conflicts_with = "address")]
     join: Option<Address>,
     #[command(flatten)]
@@ -22,15 +22,15 @@ pub(crate) struct ObserverArgs {
 impl ObserverArgs {
     pub(crate) fn address(&self) -> &Address {
         let address = self.address.as_ref().or(self.join.as_ref());
-        address.expect("the grammar asks for one of them")
+        address.expect("clap requires ADDRESS or --join")
     }
 
-    /// What is shown to the page server.
+    /// Loads the credentials for authenticating to the page server.
     pub(crate) fn credentials(&self) -> anyhow::Result<Credentials> {
         self.protection.load_credentials()
     }
 
-    /// A station that only looks, and sees all that was committed before.
+    /// Joins as an observer whose snapshot includes all earlier commits.
     pub(crate) fn join_observer(&self) -> anyhow::Result<Station> {
         self.join(false)
     }
@@ -46,18 +46,19 @@ impl ObserverArgs {
     }
 }
 
-/// A heap as it is, or as its newest checkpoint has it.
+/// Options that select the live heap or its newest checkpoint.
 #[derive(Debug, Args)]
 pub(crate) struct InspectArgs {
     #[command(flatten)]
     target: ObserverArgs,
-    /// Look at the newest checkpoint, which any page server can show, and do not trouble the one that leads.
+    /// Read the newest checkpoint instead of the live heap. Any page server can serve it, which
+    /// avoids load on the leader.
     #[arg(long)]
     snapshot: bool,
 }
 
 impl InspectArgs {
-    /// A station that only looks.
+    /// Joins as an observer of the live heap or, with `--snapshot`, of the newest checkpoint.
     pub(crate) fn join_observer(&self) -> anyhow::Result<Station> {
         self.target.join(self.snapshot)
     }

@@ -1,7 +1,10 @@
-//! Writing for people and scripts. Who reads may go away (`plurix … | head`); that ends nothing.
+//! Output to stdout and stderr that tolerates a closed or blocked reader.
 //!
-//! Who reads may also stand still: a pipe is full, or somebody has pressed Ctrl-S. A member of a cluster must not stand
-//! still with him, so its lines are written by a thread of their own, and those that find no room are left out.
+//! Write errors are ignored, so `plurix … | head` does not abort a command.
+//!
+//! A reader can also block, for example on a full pipe or after Ctrl-S. A cluster member must not
+//! block with it. Members therefore write through a background thread, and drop lines when its
+//! queue is full.
 
 use std::fmt::Display;
 use std::io::{self, Write};
@@ -15,14 +18,14 @@ use serde::Serialize;
 
 use crate::Exit;
 
-/// Lines that may wait for their reader.
+/// Maximum number of lines queued for the background writer.
 const QUEUE_CAPACITY: usize = 4096;
-/// How long the last of them may keep a process that ends.
+/// Maximum time that an exiting process waits for queued lines to be written.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 static BACKGROUND: OnceLock<BackgroundWriter> = OnceLock::new();
 
-/// Where lines go if nobody here shall wait for their reader.
+/// Handle to the thread that writes the queued lines.
 #[derive(Debug)]
 struct BackgroundWriter {
     lines: SyncSender<Line>,
@@ -33,18 +36,19 @@ struct BackgroundWriter {
 enum Line {
     Stdout(String),
     Stderr(String),
-    /// Tells that all before it are written.
+    /// Requests an acknowledgment after all earlier lines have been written.
     Flush(Sender<()>),
 }
 
-/// From here on nobody waits for those who read; to be called once, before [`flush_background`].
+/// Starts the background writer, after which printing never blocks. Must be called at most once,
+/// before [`flush_background`].
 pub(crate) fn start_background_writer() -> io::Result<()> {
     let (lines, queue) = sync_channel(QUEUE_CAPACITY);
     let thread = thread::Builder::new().name("plurix-lines".to_owned());
     thread.spawn(move || write_all(&queue))?;
     let dropped = AtomicU64::new(0);
     let set = BACKGROUND.set(BackgroundWriter { lines, dropped });
-    set.expect("it is called once");
+    set.expect("the background writer is started only once");
     Ok(())
 }
 
@@ -53,7 +57,7 @@ fn write_all(queue: &Receiver<Line>) {
         match line {
             Line::Stdout(text) => write_stdout(text),
             Line::Stderr(text) => write_stderr(text),
-            // If it has waited for too long, it has ended.
+            // The receiver is gone if the flush has timed out.
             Line::Flush(written) => drop(written.send(())),
         }
         let dropped = BACKGROUND
@@ -61,22 +65,22 @@ fn write_all(queue: &Receiver<Line>) {
             .map_or(0, |it| it.dropped.swap(0, Ordering::Relaxed));
         if dropped > 0 {
             write_stderr(format_args!(
-                "{dropped} lines were left out, since nobody read those before them"
+                "dropped {dropped} lines of output because the reader was too slow"
             ));
         }
     }
 }
 
-/// Waits a moment until all is written that nobody has waited for.
+/// Waits up to [`FLUSH_TIMEOUT`] for the background writer to drain its queue.
 pub(crate) fn flush_background() {
     let (written, is_written) = channel();
     if enqueue(|| Line::Flush(written)) {
-        // Who has not read by now will not.
+        // Do not let a blocked reader prevent the exit.
         let _ = is_written.recv_timeout(FLUSH_TIMEOUT);
     }
 }
 
-/// Leaves a line to be written, if nobody shall wait for that.
+/// Queues a line for the background writer. Returns `false` if there is no background writer.
 fn enqueue(line: impl FnOnce() -> Line) -> bool {
     let Some(background) = BACKGROUND.get() else {
         return false;
@@ -96,7 +100,7 @@ pub(crate) fn print_line(text: impl Display) {
 
 fn write_stdout(text: impl Display) {
     let mut out = io::stdout().lock();
-    // A reader that has gone misses nothing that it wanted.
+    // Ignore write errors: the reader may have closed the pipe.
     let _ = writeln!(out, "{text}").and_then(|()| out.flush());
 }
 
@@ -108,11 +112,11 @@ pub(crate) fn eprint_line(text: impl Display) {
 }
 
 fn write_stderr(text: impl Display) {
-    // As above.
+    // Ignore write errors: the reader may have closed the pipe.
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
-/// Standard error for a log, whose every write is a line.
+/// Writer that prints each `write` call as one line on standard error. Used by the logger.
 #[derive(Debug)]
 pub(crate) struct StderrWriter;
 
@@ -127,7 +131,7 @@ impl Write for StderrWriter {
     }
 }
 
-/// Ends a command with what it has `result`: in JSON, if that is wished, or as `print_text` shows it to people.
+/// Prints a command's result, as JSON if `as_json` is set and with `print_text` otherwise.
 pub(crate) fn print_result<T: Serialize>(
     as_json: bool,
     result: &T,

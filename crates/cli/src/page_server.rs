@@ -1,4 +1,5 @@
-//! `plurix page-server`: orders commits, serves pages and keeps the log, until told to end.
+//! `plurix page-server`: runs a page server, which orders commits, serves pages and stores the
+//! write-ahead log.
 
 use std::path::PathBuf;
 use std::process::exit;
@@ -24,54 +25,55 @@ use crate::timeline::{Details, Lane, TimelineFile, details};
 use crate::timestamp::Timestamp;
 use crate::{Exit, UsageError, signals};
 
-/// The other page servers are usually found sooner.
+/// Time after which a page server reports that it is still waiting for its peers.
 const PEER_WAIT_NOTICE_DELAY: Duration = Duration::from_secs(2);
 
 const EXAMPLES: &str = "\
 Examples:
   plurix page-server --dir heap
-      stations of this machine join with: plurix station --join 127.0.0.1:7700
+      Accept local stations, started with: plurix station --join 127.0.0.1:7700
   plurix page-server --dir heap --listen 0.0.0.0:7700 --keys keys
-      stations of other machines, too; make keys with: plurix keys init, plurix keys issue
+      Also accept remote stations; create keys with 'plurix keys init' and 'plurix keys issue'
   plurix page-server --dir heap --peers one:7700,two:7700,three:7700 --keys keys
-      the same on three machines: they have one heap, and each of them may be lost
+      Run this on three machines to replicate the heap; any one of them may fail
   plurix page-server --dir heap --durability durable --segment-bytes 256MiB
   plurix page-server --dir heap --metrics 127.0.0.1:9100
-      curl http://127.0.0.1:9100/metrics
-  plurix page-server --dir heap --images s3://bucket/heap
-      checkpoints are copied there; another machine goes on with: plurix restore
+      Serve Prometheus metrics at http://127.0.0.1:9100/metrics
+  plurix page-server --dir heap --backup-to s3://bucket/heap
+      Back up checkpoints to S3; recover on another machine with 'plurix restore'
   plurix page-server --dir heap --restore 17
-      the heap goes back to checkpoint 17 of 'plurix checkpoint list --dir heap'
+      Roll back to checkpoint 17, as listed by 'plurix checkpoint list --dir heap'
 
-The same directory again continues with the same heap. SIGINT or SIGTERM ends it in order.";
+Restarting with the same directory resumes the same heap. SIGINT or SIGTERM shuts down gracefully.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
-    /// Where the heap's log is, or shall be.
+    /// Data directory for the heap's write-ahead log and checkpoints.
     #[arg(long)]
     dir: PathBuf,
-    /// Where to listen: HOST:PORT, or unix:PATH; may be given several times [default: 127.0.0.1:7700, or this
-    /// machine's address among --peers].
+    /// Address to listen on: HOST:PORT or unix:PATH. May be repeated [default: 127.0.0.1:7700, or
+    /// this machine's address in --peers].
     #[arg(long, value_name = "ADDR")]
     listen: Vec<Address>,
-    /// All page servers of the cluster, this one included: each has the heap, and a minority of them may be lost.
+    /// Addresses of all page servers, including this one. Each holds a replica of the heap, and a
+    /// minority may fail.
     #[arg(long, value_name = "ADDR,ADDR,...")]
     peers: Option<Address>,
-    /// Where the others reach it, if what is said there is passed on to it: one of --peers.
+    /// Advertised address of this page server, if it differs from --listen (NAT, port forwarding).
+    /// Must be one of --peers.
     #[arg(long = "address", value_name = "ADDR", requires = "peers")]
     reached_at: Option<Address>,
-    /// The other page servers of this heap are gone for good: go on without them, and without answered commits that only
-    /// they had. They must never come back with what they have.
+    /// Run standalone after all other page servers are permanently lost. Acknowledged commits that
+    /// only they stored are lost. They must never be restarted with their old data.
     #[arg(long, conflicts_with = "peers")]
     alone: bool,
     #[command(flatten)]
     restore: RestoreArgs,
-    /// Write what happened when to this file at the end: a page (.html), a picture (.svg), or a trace
-    /// for ui.perfetto.dev (.json).
+    /// On exit, write a timeline of events to this file: .html, .svg, or .json for ui.perfetto.dev.
     #[arg(long, value_name = "FILE")]
     timeline: Option<TimelineFile>,
-    /// Say in JSON that it is ready.
+    /// Print the ready message as JSON.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
@@ -85,8 +87,8 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    // In order, so that the log is marked clean: what is not clean costs a rollback if the power
-    // fails before the next start.
+    // Use SIGTERM, so that the log is marked clean. An unclean log forces a rollback if the machine
+    // loses power before the next start.
     options.supervised.exit_with_supervisor(Signal::TERM)?;
     let placeholder = Address::Unix(PathBuf::new());
     let mut config = ServerOptions::new(&options.dir, placeholder);
@@ -99,7 +101,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     };
     options.settings.check_servers(config.servers.len())?;
     if !config.servers.is_empty() && options.restore.point().is_some() {
-        let text = "--restore: a heap of several page servers goes back while one has it alone; start that with --alone instead of --peers first";
+        let text = "--restore is not supported with --peers; restore on one page server first, \
+                    with --alone instead of --peers";
         return Err(UsageError(text.to_owned()).into());
     }
     options.settings.apply(&mut config)?;
@@ -116,12 +119,12 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 }
 
 fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyhow::Result<()> {
-    // As process 1 of a container, it would not end by a signal that nobody waits for.
+    // Install the handler early: PID 1 of a container ignores signals that have no handler.
     let stop = Arc::new(Mutex::new(None::<Arc<StopHandle>>));
     let signal_stop = Arc::clone(&stop);
     signals::on_stop(move || match &*lock(&signal_stop) {
         Some(stop) => stop.stop(),
-        // It reads, and has begun nothing; or it has ended.
+        // The server is still reading its data and has written nothing, or it has already stopped.
         None => exit(0),
     })?;
     let monitor = Arc::new(OnceLock::new());
@@ -143,27 +146,28 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
     report_replay(reporter, &server);
     if let Some(damage) = &server.startup_info().repaired {
         reporter.report(MemberEvent::notice(format_args!(
-            "warning: the heap here was damaged, and is a copy of another page server's now; nothing is \
-             lost: {damage}"
+            "warning: the local heap was damaged and has been replaced by a snapshot from another \
+             page server; no data was lost: {damage}"
         )));
     }
     for skipped in &server.startup_info().skipped_checkpoints {
         reporter.report(MemberEvent::notice(format_args!(
-            "warning: {skipped}; nothing is lost, for the one before it and the log say the same"
+            "warning: {skipped}; recovered from the previous version and the log, no data was lost"
         )));
     }
     let backup_agent = options
         .images
         .start(&options.dir, reporter, backup_status)?;
     let ran = server.run();
-    // Whoever does not want to wait for the copy of the last checkpoint ends this at once by another signal.
+    // From here on, a second signal exits immediately instead of waiting for the final backup.
     *lock(&stop) = None;
     let backed_up = backup_agent.map_or(Ok(()), BackupAgent::finish);
     ran?;
     backed_up.context("the page server stopped cleanly, but its final backup failed")
 }
 
-/// Says so if the other page servers cannot be found for a while. Ends when what it returns is dropped.
+/// Reports that the server is waiting for its peers, unless the returned guard is dropped within
+/// [`PEER_WAIT_NOTICE_DELAY`].
 fn report_if_waiting(servers: &[Address], reporter: &Reporter) -> anyhow::Result<Sender<()>> {
     let (guard, guard_dropped) = channel();
     if !servers.is_empty() {
@@ -172,7 +176,7 @@ fn report_if_waiting(servers: &[Address], reporter: &Reporter) -> anyhow::Result
             if guard_dropped.recv_timeout(PEER_WAIT_NOTICE_DELAY) == Err(RecvTimeoutError::Timeout)
             {
                 reporter.report(MemberEvent::notice(format_args!(
-                    "waits for the other page servers, of which most must be there: {servers}"
+                    "waiting for a quorum of the page servers {servers}"
                 )));
             }
         };
@@ -182,7 +186,7 @@ fn report_if_waiting(servers: &[Address], reporter: &Reporter) -> anyhow::Result
     Ok(guard)
 }
 
-/// Who is given addresses of others alone has been called in the wrong way.
+/// Adds the relevant command-line options to a configuration error.
 fn with_option_hint(error: ServerError) -> anyhow::Error {
     match error {
         ServerError::OwnAddressUnknown => UsageError(format!("--peers: {error}")).into(),
@@ -198,8 +202,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// How long reading the log took. What follows it, the begin of a term and the sockets, is counted
-/// neither here nor there, so the span ends a little late.
+/// Reports the log replay as a span that ends now. The span's length is exact, but it is shifted by
+/// the time that starting the term and opening the sockets took.
 fn report_replay(reporter: &Reporter, server: &PageServer) {
     let (started, end) = (server.startup_info(), Timestamp::now());
     let name = "replay".to_owned();

@@ -1,4 +1,5 @@
-//! `plurix pages`: what the pages of a heap are, who holds them, and which commit wrote them last.
+//! `plurix inspect pages`: shows how the heap's pages are allocated, which stations cache them, and
+//! which commit last wrote them.
 
 use std::str::FromStr;
 
@@ -12,13 +13,14 @@ use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix pages 127.0.0.1:7700
-  plurix pages node-1:7700 --range 65568..66000 --json | jq '.[] | select(.use == \"slab\")'
+  plurix inspect pages 127.0.0.1:7700
+  plurix inspect pages node-1:7700 --range 65568..66000 --json | jq '.[] | select(.use == \"slab\")'
 
-A page has 4 KiB. Of a long block the page server is asked about the first pages only.";
+A page is 4 KiB. For a large block, only the first 256 pages are queried, which is marked with '+'.";
 
 const PAGE_BYTES: u64 = 4096;
-/// Pages of one block that the page server is asked about; it answers so many times as many at once.
+/// Maximum number of pages queried per block. One request may cover [`BLOCKS_PER_QUERY`] such
+/// ranges.
 const QUERY_PAGES_PER_BLOCK: u64 = 256;
 const BLOCKS_PER_QUERY: usize = 4096;
 
@@ -27,10 +29,10 @@ const BLOCKS_PER_QUERY: usize = 4096;
 pub(crate) struct Options {
     #[command(flatten)]
     target: ObserverArgs,
-    /// The pages FIRST..END, END not among them; either may be left out.
+    /// Page range FIRST..END, excluding END. Either bound may be omitted.
     #[arg(long, default_value = "..")]
     range: PageRange,
-    /// So many blocks at most.
+    /// Maximum number of blocks to show.
     #[arg(long, value_name = "N", default_value_t = 1000)]
     limit: usize,
     /// Print JSON.
@@ -38,7 +40,7 @@ pub(crate) struct Options {
     json: bool,
 }
 
-/// Some pages.
+/// A half-open range of page numbers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct PageRange {
     first: u32,
@@ -49,7 +51,7 @@ impl FromStr for PageRange {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || format!("'{text}' are no pages; write them like 32..100, 32.. or ..100");
+        let invalid = || format!("invalid page range '{text}': expected 32..100, 32.. or ..100");
         let (first, end) = text.split_once("..").ok_or_else(invalid)?;
         let number = |text: &str, default: u64| match text {
             "" => Ok(default),
@@ -68,12 +70,12 @@ impl FromStr for PageRange {
 struct Output {
     #[serde(flatten)]
     block: PageSpan,
-    /// How many of its pages somebody holds, of those that were asked about.
+    /// Number of the queried pages that at least one station caches.
     held_pages: u64,
     queried_pages: u64,
-    /// The lives that hold any of these.
+    /// Incarnations of the stations that cache any of the queried pages.
     holders: Vec<u64>,
-    /// The newest commit that wrote any of them; none if none did.
+    /// The newest commit that wrote any of the queried pages, or `None` if none was written.
     last_commit: Option<u64>,
 }
 
@@ -94,7 +96,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     output::print_result(options.json, &entries, |entries| print_text(entries))
 }
 
-/// What the page server is asked about a block.
+/// Returns the first page and the number of pages to query for `block`.
 fn query_range(block: &PageSpan) -> (u32, u32) {
     (block.page, block.pages.min(QUERY_PAGES_PER_BLOCK) as u32)
 }
@@ -147,7 +149,7 @@ fn print_text(entries: &[Output]) {
                 .map_or("-".to_owned(), |commit| commit.to_string()),
         ]
     });
-    let header = "page|pages|bytes|what|held|stations|last commit";
+    let header = "page|pages|size|use|cached|stations|last commit";
     table::print(header, rows);
 }
 

@@ -1,4 +1,4 @@
-//! What a member says when it is ready: one line for people, or one of JSON for a supervisor.
+//! The line that a member prints when it is ready: text for the user, or JSON for a supervisor.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::units::{format_bytes, format_duration};
 
-/// The one line of JSON of a member that is ready.
+/// The ready message of a member.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", tag = "ready")]
 pub(crate) enum Ready {
@@ -17,16 +17,16 @@ pub(crate) enum Ready {
     Station(StationReady),
 }
 
-/// A page server listens.
+/// Ready message of a page server that has recovered its heap and is listening.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct ServerReady {
     pub(crate) cluster: String,
     pub(crate) term: u64,
     pub(crate) generation: u32,
     pub(crate) commit: u64,
-    /// The checkpoint that it started from.
+    /// The checkpoint from which recovery started.
     pub(crate) checkpoint: Option<u32>,
-    /// What could not be used, and why.
+    /// Data that recovery could not use, with the reason for each item.
     pub(crate) skipped: Vec<String>,
     pub(crate) records: u64,
     pub(crate) replay_ms: f64,
@@ -34,18 +34,18 @@ pub(crate) struct ServerReady {
     pub(crate) is_heap_reduced: bool,
     pub(crate) addresses: Vec<String>,
     pub(crate) torn: Option<String>,
-    /// It is the only one, or leads the others.
+    /// Whether this page server is the leader. Always set for a standalone server.
     #[serde(default)]
     pub(crate) is_leader: bool,
     pub(crate) rolled_back: bool,
-    /// The cut of the checkpoint that the heap went back to, as it was told to.
+    /// Commit number that the heap was rolled back to by `--restore`.
     pub(crate) restored: Option<u64>,
-    /// Where it serves metrics.
+    /// Address of the metrics endpoint.
     #[serde(default)]
     pub(crate) metrics: Option<String>,
 }
 
-/// A station is a member.
+/// Ready message of a station that has joined the cluster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct StationReady {
     pub(crate) station: u32,
@@ -82,16 +82,16 @@ impl ServerReady {
         }
     }
 
-    /// How long reading the log took.
+    /// Returns the time that replaying the log took.
     pub(crate) fn replay_time(&self) -> Duration {
         Duration::try_from_secs_f64(self.replay_ms / 1e3).unwrap_or_default()
     }
 }
 
-/// What was passed over, for people.
+/// Describes data that was skipped during recovery.
 fn describe_skipped(entry: &Skipped) -> String {
     match entry.checkpoint {
-        Some(id) => format!("checkpoint {} was passed over: {}", id.0, entry.reason),
+        Some(id) => format!("skipped checkpoint {}: {}", id.0, entry.reason),
         None => entry.reason.clone(),
     }
 }
@@ -132,24 +132,24 @@ impl fmt::Display for ServerReady {
             format_bytes(self.heap_bytes),
         )?;
         if !self.is_leader {
-            f.write_str("; another page server leads")?;
+            f.write_str("; running as a follower")?;
         }
         if self.is_heap_reduced {
-            f.write_str(" (smaller than the usual 1 TiB: the system allows no more)")?;
+            f.write_str(" (reduced from the default 1 TiB by an address space limit)")?;
         }
         for entry in &self.skipped {
             write!(f, "; {entry}")?;
         }
         if let Some(torn) = &self.torn {
-            write!(f, "; cut off what was left unfinished: {torn}")?;
+            write!(f, "; truncated an incomplete write: {torn}")?;
         }
         if let Some(commit) = self.restored {
             write!(
                 f,
-                "; the heap went back to commit {commit}, so everybody starts afresh"
+                "; rolled back to commit {commit}, so all stations must rejoin"
             )?;
         } else if self.rolled_back {
-            f.write_str("; answered commits may be missing, so everybody starts afresh")?;
+            f.write_str("; acknowledged commits may be lost, so all stations must rejoin")?;
         }
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! `plurix record`: what the workers of a program do, as a file.
+//! `plurix trace record`: records the shared-memory accesses of a program's workers in a trace
+//! file.
 
 use std::ffi::OsString;
 use std::fs;
@@ -17,28 +18,29 @@ use crate::{EXIT_INTERRUPTED, Exit, UsageError, output, signals};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix record jacobi --side 500 --workers 4 --out trace
-  plurix replay trace --stations 4 --model sequential --checkpoint log
-      the same accesses again, without the program
-  plurix simulate trace
-  plurix estimate trace
-      how fast it would be on as many machines as it had workers, and what deaths would cost
-  plurix record --out trace --native ./program --threads 8
-      an ordinary program with pthreads, whatever it is written in
+  plurix trace record jacobi --side 500 --workers 4 --out trace
+  plurix trace replay trace --stations 4 --model sequential --checkpoint log
+      Replay the recorded accesses without the program
+  plurix trace simulate trace
+  plurix trace estimate trace
+      Predict the speed and the cost of failures with one machine per recorded worker
+  plurix trace record --out trace --native ./program --threads 8
+      Record any executable that uses pthreads
 
-An app runs by threads of this process; --workers says how many. Of a native program all is recorded that its threads do to
-memory that is mapped with MAP_SHARED, a file's or none's, by page. They run as processes, so everything else that one of them
-changes is its own. It runs twice, to tell how much longer recording takes.";
+A built-in app runs on --workers threads of this process. For a native program, accesses to
+MAP_SHARED memory (anonymous or file-backed) are recorded at page granularity. Its threads run as
+separate processes, so all other memory is private to each thread. The program runs twice, to
+measure the overhead of recording.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES, subcommand_value_name = "APP", subcommand_help_heading = "Apps")]
 pub(crate) struct Options {
     #[command(subcommand)]
     app: Option<RecordCommand>,
-    /// Record this program instead, with all arguments that follow.
+    /// Record this executable instead of a built-in app. All following arguments are passed to it.
     #[arg(long, value_name = "PROGRAM", num_args = 1.., allow_hyphen_values = true)]
     native: Vec<OsString>,
-    /// Where the trace goes.
+    /// Trace file to write.
     #[arg(long, global = true, value_name = "FILE", default_value = "trace")]
     out: PathBuf,
     /// Print JSON.
@@ -59,7 +61,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
             let directory = tempfile::tempdir()?;
             let temp_path = directory.path().to_owned();
             signals::on_stop(move || {
-                // The program has heard of Ctrl-C as well; what it has left goes.
+                // The program has also received the Ctrl-C. Remove its temporary files.
                 let _ = fs::remove_dir_all(&temp_path);
                 exit(i32::from(EXIT_INTERRUPTED));
             })?;
@@ -71,7 +73,7 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
             }
         }
         _ => {
-            let message = "what is to be recorded? One APP, or --native PROGRAM";
+            let message = "specify what to record: either APP or --native PROGRAM";
             return Err(UsageError(message.to_owned()).into());
         }
     };
@@ -94,7 +96,8 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
     });
     output::print_result(json, &summary, |_| {
         output::print_line(format_args!(
-            "{}: {events} events in {}, {:.2} bytes each; recording took {}, {:.1} times as long as the program",
+            "{}: {events} events in {}, {:.2} bytes each; recording took {}, {:.1} times the \
+             untraced run time",
             out.display(),
             format_bytes(bytes),
             bytes as f64 / events as f64,

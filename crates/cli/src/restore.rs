@@ -1,4 +1,4 @@
-//! `plurix restore`: a page server's directory on a new machine, made of copies of its checkpoints.
+//! `plurix restore`: creates a page server's data directory from a backup.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -18,28 +18,29 @@ const EXAMPLES: &str = "\
 Examples:
   plurix restore --from s3://bucket/heap --dir heap
   plurix page-server --dir heap
-      goes on with the newest checkpoint that 'plurix page-server --images' has copied
+      Resume from the newest backup written by 'plurix page-server --backup-to'
   plurix restore --from /mnt/backup --list
   plurix restore --from /mnt/backup --verify
-      reads every backup and checks its checksums; exits with 1 if one cannot be restored
+      Read every backup and check its checksums; exits with 1 if one cannot be restored
   plurix restore --from /mnt/backup --timeline 1 --checkpoint 17 --dir heap
 
-The backups of a restored directory start a new timeline. The default is the newest checkpoint of the
-latest timeline. If an older timeline was written to after that one started, --timeline is required.
+The backups of a restored directory start a new timeline. The default is the newest checkpoint of
+the latest timeline. If an older timeline was written to after that one started, --timeline is
+required.
 
-What was committed after the copy is gone, and stations of before answer `RolledBack`. End the page server of
-the original before: both would be the same cluster.";
+Commits made after the backup are lost, and existing stations get a `RolledBack` error. Stop the
+original page server first, because the restored one has the same cluster id.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
-    /// Where the copies are: s3://BUCKET/PREFIX, file:///PATH, or a path.
+    /// Backup location: s3://BUCKET/PREFIX, file:///PATH, or a path.
     #[arg(long, value_name = "URL")]
     from: Location,
-    /// The directory to make; it must be empty, if it is there.
+    /// Data directory to create. Must be empty if it exists.
     #[arg(long, required_unless_present_any = ["list", "verify"])]
     dir: Option<PathBuf>,
-    /// Which checkpoint [default: the newest].
+    /// Checkpoint to restore [default: the newest].
     #[arg(long, value_name = "N", value_parser = parse_id)]
     checkpoint: Option<CheckpointId>,
     /// Number or id of the timeline, as shown by --list [default: the latest].
@@ -54,7 +55,7 @@ pub(crate) struct Options {
     /// Fail if the location makes no progress for this long.
     #[arg(long, value_name = "TIME", default_value = DEFAULT_TIMEOUT, value_parser = parse_timeout)]
     timeout: Duration,
-    /// Size of the first segment of the log.
+    /// Size of the first segment of the write-ahead log.
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_bytes)]
     segment_bytes: u64,
     /// Print JSON.

@@ -1,4 +1,4 @@
-//! The option `--restore`, the same for a page server that is started alone and for that of a run.
+//! The `--restore` option, shared by `plurix page-server` and `plurix run`.
 
 use std::path::Path;
 
@@ -8,13 +8,13 @@ use plurix::{CheckpointId, RestorePoint};
 
 use crate::UsageError;
 
-/// What stands for a number that was not given.
+/// Value of `--restore` when no checkpoint id is given.
 const NEWEST: &str = "newest";
 
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct RestoreArgs {
-    /// Take the heap back to checkpoint N first, or to the newest: what was committed since is gone,
-    /// and stations of before answer `RolledBack`.
+    /// Before starting, roll the heap back to checkpoint N, or to the newest one. Later commits are
+    /// lost, and existing stations get a `RolledBack` error.
     #[arg(
         id = "restore", long = "restore", global = true, value_name = "N",
         num_args = 0..=1, default_missing_value = NEWEST, value_parser = parse,
@@ -27,15 +27,13 @@ impl RestoreArgs {
         self.point
     }
 
-    /// Whether the heap in `dir` can go back there, as far as can be told before anything is started.
+    /// Checks that `dir` contains the requested checkpoint, before any process is started.
     pub(crate) fn check(self, dir: Option<&Path>) -> anyhow::Result<()> {
         let Some(point) = self.point else {
             return Ok(());
         };
         let Some(dir) = dir else {
-            return Err(
-                UsageError("--restore: say in which directory, with --dir".to_owned()).into(),
-            );
+            return Err(UsageError("--restore requires --dir".to_owned()).into());
         };
         let id = match point {
             RestorePoint::Latest => None,
@@ -56,8 +54,8 @@ fn parse(text: &str) -> Result<RestorePoint, String> {
         Ok(id @ 1..) => Ok(RestorePoint::Checkpoint(CheckpointId(id))),
         _ if text == NEWEST => Ok(RestorePoint::Latest),
         _ => Err(format!(
-            "'{text}' is no number of a checkpoint; 'plurix checkpoint list' shows them, and \
-             --restore without one takes the newest"
+            "invalid checkpoint id '{text}': use an id from 'plurix checkpoint list', or omit it \
+             to restore the newest checkpoint"
         )),
     }
 }

@@ -1,4 +1,4 @@
-//! `plurix roots`: the names of a heap and what they stand for.
+//! `plurix inspect roots`: lists the named roots of a heap with their types, offsets and sizes.
 
 use clap::Args;
 
@@ -8,10 +8,10 @@ use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix roots 127.0.0.1:7700
-  plurix roots node-1:7700 --keys keys --json | jq '.[] | [.name, .bytes]'
+  plurix inspect roots 127.0.0.1:7700
+  plurix inspect roots node-1:7700 --keys keys --json | jq '.[] | [.name, .bytes]'
 
-The type is a fingerprint of the layout: two roots with the same one hold the same kind of value.";
+The type column is a fingerprint of the value's layout. Equal fingerprints mean equal types.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

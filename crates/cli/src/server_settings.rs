@@ -1,4 +1,4 @@
-//! The settings of a page server, the same for one that is started alone and for that of a run.
+//! Page server options shared by `plurix page-server` and `plurix run`, and their validation.
 
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
@@ -16,17 +16,18 @@ use crate::UsageError;
 use crate::connect_args::SecurityArgs;
 use crate::units::{one_of, parse_bytes, parse_duration};
 
-/// What is promised of a commit that was answered.
+/// The failures that an acknowledged commit survives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 enum DurabilityLevel {
-    /// It survives the death of every process; with several page servers, the same as replicated.
+    /// Survives the crash of any process. With several page servers, same as replicated.
     #[default]
     Memory,
-    /// It is on disk: a power cut as well; with several page servers, the same as replicated-durable.
+    /// Synced to disk, so it also survives power loss. With several page servers, same as
+    /// replicated-durable.
     Durable,
-    /// Most page servers have it: the loss of a minority with their disks.
+    /// Stored by a quorum of page servers. Survives the loss of a minority, including their disks.
     Replicated,
-    /// Most page servers have it on disk: a power cut everywhere as well.
+    /// Synced to disk by a quorum of page servers. Also survives power loss on all of them.
     ReplicatedDurable,
 }
 
@@ -46,77 +47,74 @@ impl DurabilityLevel {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Page server")]
 pub(crate) struct ServerSettings {
-    /// What an answered commit survives.
-    #[arg(
-        long,
-        global = true,
-        value_name = "PROMISE",
-        value_enum,
-        default_value_t
-    )]
+    /// The failures that an acknowledged commit must survive.
+    #[arg(long, global = true, value_name = "LEVEL", value_enum, default_value_t)]
     durability: DurabilityLevel,
-    /// Where the bytes that a commit changes are: `update`: the page server has them, and sends them to whoever has a copy;
-    /// `invalidate`: its station, until somebody needs them. What it alone has when it dies is lost.
+    /// Coherence protocol for transactions. `update`: commits carry their data to the page server,
+    /// which forwards it to the stations that cache the page. `invalidate`: the data stays on the
+    /// committing station until another station needs it, and is lost if that station fails first.
     #[arg(long, global = true, default_value_t, value_parser = one_of(Coherence::ALL, Coherence::name))]
     pub(crate) coherence: Coherence,
-    /// When a station hands over what it has kept, with `--coherence invalidate`: `induced`: all of it, before others see
-    /// any, so that its death takes nobody back; `independent`: page by page, as others need them. If it dies when they
-    /// have seen a part of what is lost, all go back to the newest checkpoint.
+    /// When a station writes back its dirty pages with `--coherence invalidate`. `induced`: all of
+    /// them before another station reads any, so that its failure rolls no other station back.
+    /// `independent`: each page on demand; if the station fails after others have read part of its
+    /// lost commits, all stations roll back to the newest checkpoint.
     #[arg(
         long,
         global = true,
-        value_name = "WHEN",
+        value_name = "POLICY",
         default_value_t,
         value_parser = one_of(StationCheckpoints::ALL, StationCheckpoints::name)
     )]
     pub(crate) station_checkpoints: StationCheckpoints,
-    /// Hear the pages that stations of a team send each other, so that recovery lines bring only the rest:
-    /// `multicast[=DEFAULT_MULTICAST_GROUP:PORT]`: stations send pages to a group; `capture[=INTERFACE]`: to each other, and the page server
-    /// takes them from the wire, for which it needs root or CAP_NET_RAW. Pages cross the network as they are: not for
-    /// clusters with keys or a secret.
-    #[arg(long, global = true, value_name = "HOW", default_value = "off", value_parser = parse_snoop)]
+    /// Snoop on the pages that a team's stations exchange, so that team checkpoints upload only the
+    /// remaining pages. `multicast[=DEFAULT_MULTICAST_GROUP:PORT]`: stations send pages to a multicast group.
+    /// `capture[=INTERFACE]`: the page server captures unicast packets, which requires root or
+    /// CAP_NET_RAW. Pages are sent unencrypted, so this is not for clusters with keys or a secret.
+    #[arg(long, global = true, value_name = "MODE", default_value = "off", value_parser = parse_snoop)]
     snoop: SnoopConfig,
-    /// Memory for pages that were heard.
+    /// Memory limit for snooped pages.
     #[arg(long, global = true, value_name = "SIZE", default_value = "256MiB", value_parser = parse_bytes)]
     snoop_bytes: u64,
     #[command(flatten)]
     protection: SecurityArgs,
-    /// Size of a new heap: address space, not memory [default: 1TiB, or what the system allows].
+    /// Address space to reserve for a new heap [default: 1TiB, or the system's limit].
     #[arg(long, global = true, value_name = "SIZE", value_parser = parse_bytes)]
     heap_bytes: Option<u64>,
-    /// Memory for older versions of what changed lately, for transactions that run long.
+    /// Memory limit for old page versions, which long-running transactions read.
     #[arg(long, global = true, value_name = "SIZE", default_value = "64MiB", value_parser = parse_bytes)]
     history_bytes: u64,
-    /// How long others' commits wait for a transaction that lost against them again and again.
+    /// Maximum time that other commits are blocked to let a repeatedly aborted transaction finish.
     #[arg(long, global = true, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     token_max: Duration,
-    /// How far a slow station may be behind before its changes are merged.
+    /// Size of the updates queued for a slow station at which they are coalesced.
     #[arg(long, global = true, value_name = "SIZE", default_value = "4MiB", value_parser = parse_bytes)]
     backlog_bytes: u64,
-    /// Size of a segment of the log. The largest commit must fit into one.
+    /// Size of a write-ahead log segment. The largest commit must fit in one segment.
     #[arg(long, global = true, value_name = "SIZE", default_value = "64MiB", value_parser = parse_bytes)]
     segment_bytes: u64,
-    /// How checkpoints are taken, so that the log stays short: `nonblocking`: nobody waits;
-    /// `blocking`: nobody commits until it is on disk; `log`: the log is folded into pages;
-    /// `independent`: the same, and several page servers take turns; `none`: the log keeps everything.
+    /// Checkpoint strategy. `nonblocking`: commits continue during a checkpoint. `blocking`:
+    /// commits wait until it is on disk. `log`: build checkpoints from the write-ahead log.
+    /// `independent`: like log, but the page servers checkpoint in rotation. `none`: take no
+    /// checkpoints and never truncate the log.
     #[arg(long, global = true, default_value = CheckpointStrategy::NonBlocking.name(), value_parser = checkpoint_mode_parser())]
     checkpoint: CheckpointMode,
-    /// A checkpoint so often, if anything changed: a time like 1s or 5min, or a size of changed
-    /// pages like 256MiB.
+    /// Interval between checkpoints: a time such as 1s or 5min, or an amount of changed pages such
+    /// as 256MiB. No checkpoint is taken if nothing has changed.
     #[arg(long, global = true, value_name = "TIME|SIZE", default_value = "1s", value_parser = parse_interval)]
     every: CheckpointInterval,
-    /// Checkpoints that are kept, 2 to 1000; the heap can go back to each.
+    /// Number of checkpoints to retain, from 2 to 1000. The heap can be rolled back to any of them.
     #[arg(long, global = true, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(2..=1000))]
     keep: u32,
-    /// How pages are compressed in checkpoints.
+    /// Compression of the pages in checkpoint files.
     #[arg(long, global = true, default_value_t, value_parser = one_of(Compression::ALL, Compression::name))]
     compress: Compression,
-    /// Memory for pages that a checkpoint holds; others are read from it when they are needed
+    /// Memory limit for cached checkpoint pages. Evicted pages are read from disk on demand
     /// [default: no limit].
     #[arg(long, global = true, value_name = "SIZE", value_parser = parse_bytes)]
     cache_bytes: Option<u64>,
-    /// Read the pages of the newest checkpoint into memory after the start, while stations work, and
-    /// not only when they are asked for.
+    /// After startup, load the newest checkpoint into memory in the background instead of on
+    /// demand.
     #[arg(long, global = true)]
     preload: bool,
     /// Declare a station failed after it has sent nothing for this long.
@@ -127,11 +125,11 @@ pub(crate) struct ServerSettings {
     election_timeout: Duration,
 }
 
-/// The group where pages are sent, unless another is given. Its addresses are for a network of one's own (RFC 2365).
+/// Default multicast group for snooping. The address is administratively scoped (RFC 2365).
 const DEFAULT_MULTICAST_GROUP: SocketAddrV4 =
     SocketAddrV4::new(Ipv4Addr::new(239, 255, 80, 76), 7_686);
 
-/// Whether and where the page server listens.
+/// Parsed value of `--snoop`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct SnoopConfig {
     mode: Snooping,
@@ -148,23 +146,23 @@ fn parse_snoop(text: &str) -> Result<SnoopConfig, String> {
         ("multicast", target) => {
             let group = target.map_or(Ok(DEFAULT_MULTICAST_GROUP), str::parse);
             let group = group.ok().filter(|group| group.ip().is_multicast());
-            let group = group.ok_or("give a group and a port like 239.1.2.3:7000")?;
+            let group = group.ok_or("expected a multicast GROUP:PORT, such as 239.1.2.3:7000")?;
             let (host, port) = (group.ip().octets(), group.port());
             (Snooping::Multicast(UdpAddress { host, port }), None)
         }
         ("capture", interface) if interface != Some("") => {
             (Snooping::Capture, interface.map(str::to_owned))
         }
-        _ => return Err("give off, multicast[=GROUP:PORT] or capture[=INTERFACE]".to_owned()),
+        _ => return Err("expected off, multicast[=GROUP:PORT] or capture[=INTERFACE]".to_owned()),
     };
     Ok(SnoopConfig { mode, interface })
 }
 
-/// How checkpoints are taken, if they are.
+/// Parsed value of `--checkpoint`. `None` disables checkpoints.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CheckpointMode(Option<CheckpointStrategy>);
 
-/// The name for no checkpoints.
+/// The value of `--checkpoint` that disables checkpoints.
 const NONE: &str = "none";
 
 fn checkpoint_mode_parser() -> impl TypedValueParser<Value = CheckpointMode> {
@@ -172,18 +170,18 @@ fn checkpoint_mode_parser() -> impl TypedValueParser<Value = CheckpointMode> {
     PossibleValuesParser::new(names.chain([NONE])).map(|name| CheckpointMode(name.parse().ok()))
 }
 
-/// When a checkpoint is due.
+/// Parsed value of `--checkpoint-interval`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum CheckpointInterval {
     Time(Duration),
     ChangedBytes(u64),
 }
 
-/// Checkpoints more often than this would leave no time for anything else.
+/// Minimum checkpoint interval. A shorter one would leave no time for other work.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
-/// What the option says if it is not given.
+/// Default of `--checkpoint-interval`.
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
-/// Time between checkpoints when they are due by size alone.
+/// Time limit between checkpoints when the interval is given as a size.
 const SIZE_MODE_INTERVAL: Duration = Duration::from_secs(3600);
 
 fn parse_interval(text: &str) -> Result<CheckpointInterval, String> {
@@ -191,14 +189,14 @@ fn parse_interval(text: &str) -> Result<CheckpointInterval, String> {
         && !text.chars().all(|c| c.is_ascii_digit())
     {
         return match bytes {
-            0 => Err("give a size of at least one page".to_owned()),
+            0 => Err("expected a size of at least one page".to_owned()),
             _ => Ok(CheckpointInterval::ChangedBytes(bytes)),
         };
     }
     let interval = parse_duration(text)
-        .map_err(|_| "give a time like 500ms, 1s, 5min, or a size like 64MiB".to_owned())?;
+        .map_err(|_| "expected a time such as 500ms or 5min, or a size such as 64MiB".to_owned())?;
     if interval < MIN_INTERVAL {
-        return Err("give 10ms or more".to_owned());
+        return Err("expected at least 10ms".to_owned());
     }
     Ok(CheckpointInterval::Time(interval))
 }
@@ -214,12 +212,12 @@ pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
 }
 
 impl ServerSettings {
-    /// What is shown to others, and wanted to be shown.
+    /// Loads the credentials with which the page server and its peers authenticate.
     pub(crate) fn credentials(&self) -> anyhow::Result<Credentials> {
         self.protection.load_credentials()
     }
 
-    /// Sets what the user wants.
+    /// Copies these settings into `options`.
     pub(crate) fn apply(&self, options: &mut ServerOptions) -> anyhow::Result<()> {
         options.credentials = self.credentials()?;
         options.durability = self.durability.durability();
@@ -264,56 +262,61 @@ impl ServerSettings {
         self.snoop.mode != Snooping::Off
     }
 
-    /// Whether checkpoints shall be taken more often than by default.
+    /// Returns whether the checkpoint interval is shorter than the default.
     pub(crate) fn has_short_interval(&self) -> bool {
         matches!(self.every, CheckpointInterval::Time(interval) if interval < DEFAULT_INTERVAL)
     }
 
-    /// Whether so many page servers can promise this, and take checkpoints like this.
+    /// Checks that the durability, coherence and checkpoint options are supported with `count` page
+    /// servers.
     pub(crate) fn check_servers(&self, count: usize) -> Result<(), UsageError> {
         if count <= 1 && self.durability.needs_replication() {
-            let text = "--durability replicated: there is one page server; give --page-servers 3, or --peers";
+            let text = "--durability replicated requires several page servers; use \
+                        --page-servers 3 or --peers";
             return Err(UsageError(text.to_owned()));
         }
         if self.coherence == Coherence::Invalidate {
             self.check_invalidate(count)?;
         }
         let reason = match self.checkpoint.0 {
-            None => "a server that comes back begins with a checkpoint of the others",
-            Some(CheckpointStrategy::Blocking) => "nobody can wait for the disks of all",
+            None => "a rejoining page server needs a checkpoint from its peers",
+            Some(CheckpointStrategy::Blocking) => "commits cannot wait for all replicas' disks",
             Some(_) => return Ok(()),
         };
         let name = self.checkpoint.0.map_or(NONE, CheckpointStrategy::name);
         match count {
             0 | 1 => Ok(()),
             _ => Err(UsageError(format!(
-                "--checkpoint {name} is for one page server: {reason}; give nonblocking, log or independent"
+                "--checkpoint {name} requires a single page server, because {reason}; use \
+                 nonblocking, log or independent"
             ))),
         }
     }
 
-    /// Whether a heap can go back to its checkpoints when commits are lost with a station.
+    /// Checks the options for invalidate mode, which must be able to roll back to a checkpoint when
+    /// a station fails with unsaved commits.
     fn check_invalidate(&self, servers: usize) -> Result<(), UsageError> {
         let reason = match (self.durability.durability(), self.checkpoint.0) {
             _ if servers > 1 => {
-                "is for one page server: the others would have nothing but its checkpoints"
+                "requires a single page server, because followers would receive only checkpoints"
             }
             (Durability::Durable, _) => {
-                "promises what the newest checkpoint holds, and no more; leave out --durability, or give --coherence \
-                 update"
+                "guarantees durability only up to the newest checkpoint; omit --durability or use \
+                 --coherence update"
             }
             (_, Some(CheckpointStrategy::Blocking | CheckpointStrategy::NonBlocking)) => {
                 return Ok(());
             }
             (_, _) => {
-                "needs checkpoints of pages, for the log has no bytes; give --checkpoint nonblocking or blocking"
+                "requires --checkpoint nonblocking or blocking, because the log holds no page data"
             }
         };
         Err(UsageError(format!("--coherence invalidate {reason}")))
     }
 
-    /// When teams take recovery lines, if they shall: as often as checkpoints are taken. How much a team has
-    /// changed is known to its stations one by one, and to none of them in all.
+    /// Returns the checkpoint policy for teams, or `None` if checkpoints are disabled. Teams use
+    /// the page server's interval. It must be a time, because no station knows how much the whole
+    /// team has changed.
     pub(crate) fn team_checkpoint_policy(&self) -> Result<Option<CheckpointPolicy>, UsageError> {
         let Some(options) = self.checkpoint_options() else {
             return Ok(None);
@@ -323,8 +326,8 @@ impl ServerSettings {
                 CheckpointPolicy::every(interval).strategy(options.strategy),
             )),
             CheckpointInterval::ChangedBytes(bytes) => Err(UsageError(format!(
-                "--every {bytes}B: a team takes its recovery lines by time; give one, like --every 1s, or \
-                 --checkpoint none for no lines"
+                "--checkpoint-interval {bytes}B: teams require a time such as 1s; use --checkpoint \
+                 none to disable their checkpoints"
             ))),
         }
     }

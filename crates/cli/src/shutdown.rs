@@ -1,4 +1,4 @@
-//! `plurix shutdown`: ends a page server, and with it its stations, from any machine.
+//! `plurix shutdown`: gracefully stops a local or remote page server and its stations.
 
 use clap::Args;
 
@@ -9,7 +9,7 @@ const EXAMPLES: &str = "\
 Example:
   plurix shutdown --join node-1:7700 --keys keys
 
-The heap stays in the page server's directory; the same page-server command continues with it.";
+The heap remains in the page server's directory. Restart the page server to resume.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]

@@ -1,4 +1,5 @@
-//! `plurix simulate`: how fast a recorded program is on many machines, in virtual time.
+//! `plurix trace simulate`: replays a trace on a simulated cluster in virtual time, and reports the
+//! speedup.
 
 use std::time::Duration;
 
@@ -16,37 +17,37 @@ use crate::{Exit, UsageError, table};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix record jacobi --side 1000 --iterations 20 --workers 256 --out trace
-  plurix simulate trace
-      on 256 machines, with each model
-  plurix simulate trace --stations 2000 --model weak --checkpoint nonblocking --every 100ms
-  plurix replay trace --simulate --model transactional --coherence invalidate
-      another way to say it
+  plurix trace record jacobi --side 1000 --iterations 20 --workers 256 --out trace
+  plurix trace simulate trace
+      Simulate 256 machines under each consistency model
+  plurix trace simulate trace --stations 2000 --model weak --checkpoint nonblocking
+  plurix trace simulate trace --model transactional --coherence invalidate
 
-The protocols of Plurix play the trace, with a machine for each station and one for the page server. The program's own work takes
-as long as it did when it was recorded, and messages as long as the network has it.";
+The trace is replayed through the real protocol code, with one simulated machine per station and
+one for the page server. Computation takes as long as in the recording. Message times follow from
+--round-trip and --bandwidth.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
     recording: TraceArgs,
-    /// What workers see of each other's stores; each model if none is named.
+    /// Consistency model to simulate [default: all].
     #[arg(long)]
     model: Option<ModelArg>,
-    /// Transactions alone, with the bytes of commits there; both ways if none is named.
+    /// Simulate only transactions, with this coherence protocol [default: both protocols].
     #[arg(long, value_parser = one_of(Coherence::ALL, Coherence::name))]
     coherence: Option<Coherence>,
-    /// Recovery lines of weak and sequential teams.
+    /// Checkpoint strategy for the weak and sequential models.
     #[arg(long, default_value = "none")]
     checkpoint: CheckpointArg,
-    /// A line so often.
+    /// Interval between checkpoints.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     every: Duration,
-    /// How long a small message takes there and back.
+    /// Network round-trip time of a small message.
     #[arg(long, value_name = "TIME", default_value = "30us", value_parser = parse_round_trip)]
     round_trip: Duration,
-    /// What each machine can send in a second, and receive.
+    /// Network bandwidth of each machine, per second and direction.
     #[arg(long, value_name = "SIZE", default_value = "1200MiB", value_parser = parse_bandwidth)]
     bandwidth: u64,
     /// Print JSON.
@@ -63,9 +64,9 @@ enum ModelArg {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum CheckpointArg {
-    /// There are none.
+    /// No checkpoints.
     None,
-    /// Nobody waits for them.
+    /// Workers continue during a checkpoint.
     #[value(alias = "log")]
     Nonblocking,
     /// Workers wait until the page server has all pages.
@@ -79,21 +80,22 @@ struct Output {
     shared_bytes: u64,
     work_s: f64,
     speeds: Vec<Speed>,
-    /// Models on which the program cannot be played, and why.
+    /// Models that cannot replay this trace, each with the reason.
     skipped: Vec<(Model, String)>,
 }
 
-/// On a slower network, virtual time would soon be more than 64 bits count.
+/// Parses `--round-trip`. The limit keeps virtual time from overflowing 64 bits.
 fn parse_round_trip(text: &str) -> Result<Duration, String> {
     let time = parse_duration(text)?;
     let fits = time <= Duration::from_secs(1);
-    fits.then_some(time).ok_or("give 1s or less".to_owned())
+    fits.then_some(time).ok_or("expected at most 1s".to_owned())
 }
 
 fn parse_bandwidth(text: &str) -> Result<u64, String> {
     let bytes = parse_bytes(text)?;
     let fits = bytes >= 1 << 20;
-    fits.then_some(bytes).ok_or("give 1MiB or more".to_owned())
+    fits.then_some(bytes)
+        .ok_or("expected at least 1MiB".to_owned())
 }
 
 impl Options {
@@ -134,10 +136,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     if models.is_empty() {
         let reason = match options.model {
             Some(ModelArg::Weak | ModelArg::Sequential) => {
-                "--coherence is for --model transactional"
+                "--coherence needs --model transactional"
             }
             _ => {
-                "checkpoints of a page server are not simulated; leave --checkpoint out, or choose another --model"
+                "checkpoints are not simulated for transactions; omit --checkpoint or choose \
+                 another --model"
             }
         };
         return Err(UsageError(reason.to_owned()).into());
@@ -170,7 +173,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 
 fn print_text(result: &Output) {
     print_line(format_args!(
-        "{} simulated stations that share {}; one alone would work for {}",
+        "{} simulated stations, {} of shared memory; a single station would take {}",
         result.stations,
         format_bytes(result.shared_bytes),
         format_duration(Duration::from_secs_f64(result.work_s))
@@ -188,7 +191,7 @@ fn print_text(result: &Output) {
         ]
     });
     table::print(
-        "memory|time|speed-up|pages moved|messages|sent|lines|run again",
+        "model|time|speedup|pages moved|messages|sent|checkpoints|retries",
         rows,
     );
     for (model, reason) in &result.skipped {

@@ -1,4 +1,4 @@
-//! `plurix station`: a member that runs the activities of all programs.
+//! `plurix station`: runs a station, the compute process that executes tasks and jobs.
 
 use std::process::exit;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,46 +23,45 @@ const EXAMPLES: &str = "\
 Examples:
   plurix station --join 127.0.0.1:7700
   plurix station --join node-1:7700 --keys keys --station 2
-  plurix station --join unix:/run/plurix.sock --patience 10min
+  plurix station --join unix:/run/plurix.sock --connect-timeout 10min
   plurix station --join node-1:7700 --cache-bytes 256MiB
 
-It ends with exit code 0 on SIGINT or SIGTERM, and when the page server ends in order. Killing it
-does no harm: others do its work again.";
+Exits with code 0 on SIGINT or SIGTERM, or when the page server shuts down. Killing a station is
+safe: other stations redo its unfinished work.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
     contact: ConnectArgs,
-    /// Take this number over, that of a predecessor [default: the smallest free one].
+    /// Station number to use, for example that of a failed station [default: the lowest free one].
     #[arg(long, value_name = "N")]
     station: Option<u32>,
-    /// How long to wait for a page server that is away, now or later.
+    /// Maximum time to wait for an unavailable page server, at startup or when reconnecting.
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
     patience: Duration,
-    /// Memory for pages of the heap; what was used the longest ago is given up for others. A
-    /// transaction that touches more has it until it ends [default: no limit].
+    /// Memory limit for cached heap pages. The least recently used pages are evicted. A transaction
+    /// may exceed the limit until it ends [default: no limit].
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
     cache_bytes: Option<u64>,
-    /// Write what happened when to this file at the end: a page (.html), a picture (.svg), or a trace
-    /// for ui.perfetto.dev (.json).
+    /// On exit, write a timeline of events to this file: .html, .svg, or .json for ui.perfetto.dev.
     #[arg(long, value_name = "FILE")]
     timeline: Option<TimelineFile>,
-    /// Run no programs that the heap holds, which others may have brought.
+    /// Do not run submitted jobs, which are executables that other users may have uploaded.
     #[arg(long)]
     no_programs: bool,
-    /// Say in JSON that it is ready.
+    /// Print the ready message as JSON.
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     supervised: SupervisorArgs,
 }
 
-/// What SIGINT and SIGTERM do to the station.
+/// Stops the station on SIGINT or SIGTERM.
 #[derive(Debug, Default)]
 struct StopSignal {
     requested: AtomicBool,
-    /// Of the present life.
+    /// Interrupt handle of the current session.
     interrupt: Mutex<Option<Interrupt>>,
 }
 
@@ -75,7 +74,7 @@ impl StopSignal {
             .unwrap_or_else(PoisonError::into_inner)
         {
             Some(interrupt) => interrupt.interrupt(),
-            // Not a member yet: nobody will miss it.
+            // The station has not joined yet, so there is nothing to clean up.
             None => exit(0),
         }
     }
@@ -99,7 +98,8 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     config.station = options.station;
     config.connect_timeout = options.patience;
     config.cache_bytes = options.cache_bytes.unwrap_or(u64::MAX);
-    // Ending would make no room; the page server says what is the matter.
+    // Wait indefinitely for a full log. Exiting would free no space, and the page server reports
+    // the problem.
     config.log_full_timeout = Duration::MAX;
     config.credentials = options.contact.credentials()?;
     let stop = Arc::new(StopSignal::default());
@@ -116,7 +116,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     Ok(Exit::Done)
 }
 
-/// One membership after the other, until the end is asked for.
+/// Runs the station until it is stopped, and rejoins whenever its session is lost.
 fn run_until_stopped(
     options: &Options,
     config: &plurix::Options,
@@ -136,7 +136,7 @@ fn run_until_stopped(
     Ok(())
 }
 
-/// One membership, from the join to its end.
+/// Joins the cluster and runs tasks and jobs until the session ends.
 fn run_session(
     options: &Options,
     config: &plurix::Options,

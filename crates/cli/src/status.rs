@@ -1,4 +1,4 @@
-//! `plurix status`: how a page server and its stations stand.
+//! `plurix status`: shows the status of a page server and its stations.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     output::print_result(options.json, &output, |output| print_text(&output.status))
 }
 
-/// The status in JSON.
+/// JSON output of `plurix status`.
 #[derive(Debug, Serialize)]
 struct Output {
     #[serde(flatten)]
@@ -54,12 +54,12 @@ fn print_text(status: &Status) {
         status.term, status.generation, status.durability
     ));
     output::print_line(format_args!(
-        "commits   newest {}, durable through {}; in this term {}, and refused {} for conflicts, {} for \
-         a full log",
+        "commits   newest {}, durable through {}; in this term: {} committed, {} rejected for \
+         conflicts, {} rejected for a full log",
         status.commit, status.durable, status.commits, status.conflicts, status.log_full
     ));
     output::print_line(format_args!(
-        "heap      {}, {} of it written, {} in memory; {} pages served; log {}",
+        "heap      {}, {} written, {} in memory; {} pages served; log {}",
         format_bytes(status.heap_bytes),
         format_bytes(status.pages * PAGE_BYTES),
         format_bytes(status.cached_pages * PAGE_BYTES),
@@ -69,13 +69,13 @@ fn print_text(status: &Status) {
     output::print_line(format_args!(
         "restart   from {}",
         match &status.checkpoint {
-            Some(newest) => format!("{}, and the log behind it", describe_checkpoint(newest)),
-            None => "the log alone; there is no checkpoint yet".to_owned(),
+            Some(newest) => format!("{}, plus the log after it", describe_checkpoint(newest)),
+            None => "the log only (no checkpoint yet)".to_owned(),
         }
     ));
     if status.generation > 0 {
         output::print_line(format_args!(
-            "went back to commit {}; {} commits are known to be lost",
+            "rollback  to commit {}; at least {} commits were lost",
             status.rollback_point, status.lost_commits
         ));
     }
@@ -84,9 +84,9 @@ fn print_text(status: &Status) {
     }
     let rows = status.stations.iter().map(|station| {
         let state = match (station.connected, station.observer) {
-            (false, _) => "lost",
-            (true, true) => "observes",
-            (true, false) => "works",
+            (false, _) => "disconnected",
+            (true, true) => "observer",
+            (true, false) => "running",
         };
         vec![
             station.station.to_string(),

@@ -1,4 +1,4 @@
-//! A member that a supervisor has started ends with it, also if the supervisor is killed.
+//! Makes a member process exit when its supervisor exits or is killed.
 
 use clap::Args;
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
@@ -10,13 +10,13 @@ use crate::timeline::{Lane, TimelineFile};
 /// Set by `plurix run` for the processes it starts.
 #[derive(Debug, Args)]
 pub(crate) struct SupervisorArgs {
-    /// The process to end with.
+    /// Process id of the supervisor.
     #[arg(long, value_name = "PID", hide = true)]
     supervisor: Option<i32>,
 }
 
 impl SupervisorArgs {
-    /// How this process speaks, and where its timeline goes if it keeps one.
+    /// Creates the event reporter of this process, with a timeline if a file is given.
     pub(crate) fn reporter(
         &self,
         lane: Lane,
@@ -29,15 +29,15 @@ impl SupervisorArgs {
         ))
     }
 
-    /// Asks the kernel for `signal` when the supervisor ends.
+    /// Asks the kernel to send `signal` to this process when the supervisor exits.
     pub(crate) fn exit_with_supervisor(&self, signal: Signal) -> anyhow::Result<()> {
         let Some(supervisor) = self.supervisor else {
             return Ok(());
         };
         set_parent_process_death_signal(Some(signal))?;
-        // It may have ended before the kernel was asked.
+        // The supervisor may have exited before the signal was registered.
         let parent = getppid().map(|parent| parent.as_raw_nonzero().get());
-        anyhow::ensure!(parent == Some(supervisor), "the supervisor has ended");
+        anyhow::ensure!(parent == Some(supervisor), "the supervisor has exited");
         Ok(())
     }
 }

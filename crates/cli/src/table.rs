@@ -1,8 +1,8 @@
-//! Aligned columns.
+//! Text tables with aligned columns.
 
 use crate::output;
 
-/// Writes rows of cells to standard output, as [`lines`] makes them.
+/// Prints a table to standard output. See [`format()`] for the layout.
 pub(crate) fn print(header: &str, rows: impl IntoIterator<Item = Vec<String>>) {
     let lines = format(header, rows);
     lines
@@ -11,8 +11,8 @@ pub(crate) fn print(header: &str, rows: impl IntoIterator<Item = Vec<String>>) {
         .for_each(output::print_line);
 }
 
-/// Rows of cells as lines, below the names of the columns, which `|` parts. Every column is as wide as its
-/// widest cell, aligned to the right.
+/// Formats a table as lines of text. `header` holds the column names, separated by `|`. Each column
+/// is right-aligned and as wide as its widest cell.
 pub(crate) fn format(header: &str, rows: impl IntoIterator<Item = Vec<String>>) -> Vec<String> {
     let header = header.split('|').map(str::to_owned).collect();
     let rows: Vec<Vec<String>> = std::iter::once(header).chain(rows).collect();

@@ -1,4 +1,4 @@
-//! `plurix activities`: what waits to be run, who runs what, and what has failed.
+//! `plurix tasks`: lists pending, running and failed tasks.
 
 use clap::Args;
 use plurix::task::{TaskInfo, TaskState};
@@ -9,17 +9,17 @@ use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix activities 127.0.0.1:7700
-  plurix activities node-1:7700 --limit 1000 --json | jq '.list[] | select(.state == \"failed\")'
+  plurix tasks 127.0.0.1:7700
+  plurix tasks node-1:7700 --limit 1000 --json | jq '.list[] | select(.state == \"failed\")'
 
-The heap knows no clock: since when an activity is claimed is shown as a number of commits.";
+The heap stores no timestamps, so the age of a claim is shown as a number of commits.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
     state: InspectArgs,
-    /// So many at most of those that wait, of those that run, and of those that failed.
+    /// Maximum number of tasks to list in each state (pending, running, failed).
     #[arg(long, value_name = "N", default_value_t = 100)]
     limit: usize,
     /// Print JSON.
@@ -33,7 +33,7 @@ struct Output {
     claimed: u64,
     completed: u64,
     failed: u64,
-    /// The newest commit that was looked at.
+    /// Commit number of the snapshot that was read.
     commit: u64,
     list: Vec<TaskInfo>,
 }
@@ -54,7 +54,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 
 fn print_text(output: &Output) {
     output::print_line(format_args!(
-        "{} wait, {} are being run, {} are done, {} have failed",
+        "{} pending, {} running, {} completed, {} failed",
         output.pending, output.claimed, output.completed, output.failed
     ));
     if output.list.is_empty() {
@@ -62,14 +62,14 @@ fn print_text(output: &Output) {
     }
     let rows = output.list.iter().map(|task| {
         let (state, claims, details) = match &task.state {
-            TaskState::Pending { claims } => ("waits", claims.to_string(), String::new()),
+            TaskState::Pending { claims } => ("pending", claims.to_string(), String::new()),
             TaskState::Claimed {
                 incarnation,
                 is_alive,
                 since,
                 claims,
             } => {
-                let state = if *is_alive { "runs" } else { "orphan" };
+                let state = if *is_alive { "running" } else { "orphaned" };
                 let details = match since {
                     0 => format!("by i{incarnation}"),
                     _ => {
@@ -84,5 +84,5 @@ fn print_text(output: &Output) {
         };
         vec![task.name.clone(), state.to_owned(), claims, details]
     });
-    table::print("name|state|claims|about", rows);
+    table::print("name|state|claims|details", rows);
 }

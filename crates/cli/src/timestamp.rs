@@ -1,12 +1,12 @@
-//! A point in time that all processes of this machine understand: members say when something
-//! happened to them, and their supervisor puts it beside what it saw itself.
+//! Timestamps that are comparable between the processes of one host, so that a supervisor can merge
+//! its members' events with its own.
 
 use std::time::{Duration, Instant};
 
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
-/// Nanoseconds of `CLOCK_MONOTONIC`, which is one clock for all processes of a host.
+/// Nanoseconds on `CLOCK_MONOTONIC`, which all processes of a host share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub(crate) struct Timestamp(u64);
@@ -18,7 +18,7 @@ impl Timestamp {
         Self(nanos)
     }
 
-    /// `instant`, which is of the same clock but does not tell its number.
+    /// Converts an [`Instant`], which uses the same clock but does not expose its value.
     pub(crate) fn from_instant(instant: Instant) -> Self {
         let (now, now_instant) = (Self::now(), Instant::now());
         match now_instant.checked_duration_since(instant) {
@@ -27,7 +27,7 @@ impl Timestamp {
         }
     }
 
-    /// Zero if `earlier` is none.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     pub(crate) fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
@@ -54,7 +54,7 @@ mod tests {
         let first = Instant::now();
         let second = first + Duration::from_millis(70);
         let distance = Timestamp::from_instant(second).since(Timestamp::from_instant(first));
-        // Between the two conversions the clocks are read again.
+        // Each conversion reads the clocks again, which adds a small error.
         assert!(distance >= Duration::from_millis(69), "{distance:?}");
         assert_eq!(
             Timestamp::from_instant(first).since(Timestamp::from_instant(second)),

@@ -1,4 +1,4 @@
-//! Sizes, times and choices as people write and read them.
+//! Parsing and formatting of sizes, durations, counts and named choices.
 
 use std::time::Duration;
 
@@ -7,10 +7,11 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 const BINARY_UNITS: [(&str, u32); 5] =
     [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40), ("B", 0)];
 
-/// For ever, as far as this program is concerned: it can still be added to any time.
+/// Upper bound for parsed durations. It is effectively infinite, but adding it to an `Instant`
+/// cannot overflow.
 const DURATION_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
-/// Reads one of `all` by its `name`.
+/// Returns a clap parser that selects one of `all` by its `name`.
 pub(crate) fn one_of<T>(
     all: &'static [T],
     name: fn(T) -> &'static str,
@@ -25,9 +26,9 @@ where
     })
 }
 
-/// Reads `1TiB`, `64MiB`, or a plain number of bytes.
+/// Parses a size such as `1TiB`, `64MiB`, or a plain number of bytes.
 pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
-    let invalid = || format!("'{text}' is no size; write it like 64MiB, 1TiB or 4096");
+    let invalid = || format!("invalid size '{text}': expected a value such as 64MiB, 1TiB or 4096");
     let (number, shift) = BINARY_UNITS
         .iter()
         .find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, *shift)))
@@ -35,12 +36,12 @@ pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
     let number: u64 = number.trim_end().parse().map_err(|_| invalid())?;
     number
         .checked_mul(1 << shift)
-        .ok_or_else(|| format!("{text} is more than 64 bits can count"))
+        .ok_or_else(|| format!("size {text} does not fit in 64 bits"))
 }
 
-/// Reads `300ms`, `1.5s` or `2min`.
+/// Parses a duration such as `300ms`, `1.5s` or `2min`.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let invalid = || format!("'{text}' is no time; write it like 300ms, 1.5s or 2min");
+    let invalid = || format!("invalid time '{text}': expected a value such as 300ms, 1.5s or 2min");
     let units = [("ms", 1e-3), ("us", 1e-6), ("min", 60.0), ("s", 1.0)];
     let (number, seconds) = units
         .iter()
@@ -51,7 +52,7 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     Ok(time.min(DURATION_MAX))
 }
 
-/// `64 MiB`, `1.5 GiB`, `100 B`.
+/// Formats a size, such as `64 MiB`, `1.5 GiB` or `100 B`.
 pub(crate) fn format_bytes(bytes: u64) -> String {
     let unit = BINARY_UNITS[..4]
         .iter()
@@ -66,7 +67,7 @@ pub(crate) fn format_bytes(bytes: u64) -> String {
     }
 }
 
-/// `7.3 ms`, `1.00 s`.
+/// Formats a duration, such as `7.3 ms` or `1.00 s`.
 pub(crate) fn format_duration(time: Duration) -> String {
     if time < Duration::from_secs(1) {
         format!("{:.1} ms", time.as_secs_f64() * 1e3)
@@ -75,7 +76,7 @@ pub(crate) fn format_duration(time: Duration) -> String {
     }
 }
 
-/// `950`, `12.3 k`, `1.2 M`.
+/// Formats a count, such as `950`, `12.3 k` or `1.2 M`.
 pub(crate) fn format_count(count: f64) -> String {
     match count {
         ..1e3 => format!("{count:.0}"),

@@ -1,4 +1,5 @@
-//! `plurix witness`: the third of three page servers, which only votes.
+//! `plurix witness`: runs a voting-only member, which gives two page servers a quorum that survives
+//! one failure.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -18,27 +19,27 @@ const EXAMPLES: &str = "\
 Examples:
   plurix members add three:7700 --join one:7700
   plurix witness --dir witness --listen three:7700 --peers one:7700,two:7700 --keys keys
-      on the machine three, beside two page servers: any one of the three may be lost";
+      Run on host three; any one of the two page servers and the witness may then fail";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
-    /// Where it remembers how it has voted: some kilobytes.
+    /// Directory for the witness's voting state, which takes a few kilobytes.
     #[arg(long)]
     dir: PathBuf,
-    /// Where it listens, as the page servers reach it: HOST:PORT, or unix:PATH.
+    /// Address to listen on, as the page servers reach it: HOST:PORT or unix:PATH.
     #[arg(long, value_name = "ADDR")]
     listen: Address,
-    /// The page servers.
+    /// Addresses of the page servers.
     #[arg(long, value_name = "ADDR,ADDR,...")]
     peers: Address,
-    /// Have on disk what it confirms: for page servers with --durability replicated-durable.
+    /// Sync to disk before acknowledging. Use this with --durability replicated-durable.
     #[arg(long)]
     durable: bool,
     /// The election timeout of the page servers.
     #[arg(long, value_name = "TIME", default_value = "600ms", value_parser = parse_timeout)]
     election_timeout: Duration,
-    /// Say in JSON that it is ready.
+    /// Print the ready message as JSON.
     #[arg(long)]
     json: bool,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Backups that lose objects, locations that stop responding, and timelines.
+//! Tests of backups with lost objects, unresponsive backup locations and diverging timelines.
 
 use std::fs;
 use std::net::TcpListener;
@@ -199,7 +199,7 @@ fn list_and_verify_report_broken_backups() {
 #[test]
 fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
     let site = Site::new();
-    // The kernel accepts connections for this socket, and nothing ever answers.
+    // The kernel accepts connections on this socket, but no request is ever answered.
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let endpoint = format!("http://{}", silent.local_addr().unwrap());
     // Opening a FIFO blocks like a file on an unreachable network file system.

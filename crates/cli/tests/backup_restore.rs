@@ -1,4 +1,5 @@
-//! Checkpoints are copied elsewhere while stations work, and a new machine goes on from there when the directory is gone.
+//! Tests of `--backup-to` and `plurix restore`: checkpoints are backed up while stations run, and a
+//! heap whose directory is lost resumes from its backup.
 
 use std::fs;
 use std::path::Path;
@@ -8,7 +9,7 @@ use rustix::process::Signal;
 use crate::common::ledger::{Ledger, wait_for_checkpoint};
 use crate::common::{Member, assert_fails, flip_bit, json, output, text, wait_until};
 
-/// Where copies go in these tests, unless an object store is there: see `cargo xtask s3`.
+/// Returns the backup URL: a local directory, or an S3 bucket under `cargo xtask s3`.
 fn location(dir: &Path) -> String {
     let bucket = std::env::var("PLURIX_TEST_S3");
     let name = dir.file_name().unwrap().to_str().unwrap();
@@ -42,14 +43,14 @@ fn heap_is_restored_after_its_directory_is_lost() {
         wait_for_checkpoint(&address);
     }
     let newest = crate::common::ledger::status(&address).commit;
-    wait_until("the newest checkpoint to be copied", || {
+    wait_until("a backup of the latest checkpoint", || {
         backup_commits(&location)
             .last()
             .is_some_and(|commit| *commit >= newest)
     });
     assert!(
         backup_commits(&location).len() <= 3,
-        "two are kept, and one may be added"
+        "at most two retained backups and one new one"
     );
     server.stop_with(Signal::KILL);
     fs::remove_dir_all(&heap).unwrap();
@@ -65,7 +66,7 @@ fn heap_is_restored_after_its_directory_is_lost() {
     let (server, address) = Member::server(&restored, &options);
     let mut ledger = Ledger::join(&address).unwrap();
     assert_eq!(ledger.check().unwrap(), 50);
-    // What follows is copied to the same place, the last checkpoint when the page server ends.
+    // The restored server backs up to the same location, including its final checkpoint.
     ledger.change_until(60);
     drop(ledger);
     assert_eq!(server.stop_with(Signal::TERM).0, Some(0));
@@ -87,7 +88,7 @@ fn run_backs_up_its_checkpoints() {
         "run bank --transfers 500 --images {backup_url} --json"
     ));
     assert!(backup_commits(&backup_url).last() > Some(&500));
-    // Each of several takes checkpoints when it likes, and none at the end.
+    // Replicated page servers checkpoint independently, and take no final checkpoint.
     json(&format!(
         "run bank --seconds 3 --page-servers 3 --images {backup_url} --json"
     ));
@@ -128,7 +129,7 @@ fn failed_restore_reports_cause_and_creates_no_heap() {
         &["s3://"],
     );
 
-    // Another heap does not mix its copies with these.
+    // A different heap refuses to back up to the same location.
     let other = dir.path().join("other");
     let (server, address) = Member::server(&other, &format!("{options} --images-every 20ms"));
     Ledger::join(&address).unwrap().change_until(5);
@@ -144,7 +145,7 @@ fn failed_restore_reports_cause_and_creates_no_heap() {
     assert!(!restored.join("cluster").exists());
     flip_bit(&checkpoint_file, |_| 5000);
 
-    // A description that cannot be read keeps no later one from being made.
+    // An unreadable backup descriptor does not prevent later backups.
     let entries = fs::read_dir(backups.join("checkpoints")).unwrap();
     let descriptor = entries.map(|entry| entry.unwrap().path()).max().unwrap();
     flip_bit(&descriptor, |_| 100);

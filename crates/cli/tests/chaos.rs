@@ -1,5 +1,5 @@
-//! `plurix run --chaos`: whatever is killed at random, the program ends with the right result, and
-//! the report says what was killed and how it healed.
+//! Tests of `plurix run --chaos`: the job produces the correct result despite random kills, and the
+//! report lists each kill and its recovery.
 use serde_json::Value;
 
 use crate::common::{assert_fails, concurrently, json, output};
@@ -8,7 +8,7 @@ fn kills(summary: &Value) -> &Vec<Value> {
     summary["chaos"]["kills"].as_array().unwrap()
 }
 
-/// What must hold of every kill, whatever the machine was doing.
+/// Asserts the properties of a reported kill that do not depend on timing.
 fn assert_valid_kill(kill: &Value, stations: u64) {
     let station = |name: &str| {
         let number = name.strip_prefix("station ")?.parse().ok()?;
@@ -25,7 +25,7 @@ fn assert_valid_kill(kill: &Value, stations: u64) {
         "{kill}"
     );
     let Some(recovery_ms) = kill["back_after_ms"].as_f64() else {
-        return; // The run was over before.
+        return; // The run ended before the recovery.
     };
     assert!(recovery_ms > 0.0);
     let [before, after] = ["term_before", "term_after"].map(|name| kill[name].as_u64().unwrap());
@@ -58,7 +58,7 @@ fn bank_preserves_total_under_chaos() {
             (&seed.into(), &0.into())
         );
         assert_eq!(chaos["ended_early"], false);
-        // A strike may find its victim dying already.
+        // Some faults target a process that is already exiting.
         assert!(kills(&summary).len() >= 10, "{chaos}");
         for kill in kills(&summary) {
             assert_valid_kill(kill, 2);
@@ -74,7 +74,7 @@ fn bank_preserves_total_under_chaos() {
 
 #[test]
 fn stopped_process_is_resumed_or_replaced() {
-    // The first strike of each seed: its kind, and whether it hits the page server.
+    // The first fault of each seed: its kind, and whether it hits the page server.
     let cases = [
         (68, "hang", false),
         (116, "hang", true),

@@ -1,5 +1,5 @@
-//! Checkpoints by command, with real page servers: taken, looked at, gone back to, moved, removed, and
-//! what is said to who gets it wrong.
+//! Tests of `plurix checkpoint` and `--restore` with real page servers: taking, inspecting,
+//! restoring, exporting and pruning checkpoints, and the error messages.
 use std::path::PathBuf;
 
 use plurix::{ErrorKind, Ptr, Station};
@@ -10,10 +10,10 @@ use tempfile::TempDir;
 use crate::common::namespace::{Kind, Namespace};
 use crate::common::{Member, assert_fails, flip_bit, join, json, output, wait_for};
 
-/// Checkpoints are taken when a test says so, and small disks are enough.
+/// Disables automatic checkpoints, and uses small WAL segments to save disk space.
 const SETTINGS: &str = "--checkpoint none --segment-bytes 20MiB --keep 4";
 
-/// A directory with a heap in which a number is counted up.
+/// A temporary heap directory that holds one counter.
 struct Heap {
     temp_dir: TempDir,
     server: Option<(Member, String)>,
@@ -35,7 +35,7 @@ impl Heap {
         self.path("heap").display().to_string()
     }
 
-    /// Starts a page server there; returns a station.
+    /// Starts a page server on the heap and returns a station that has joined it.
     fn start(&mut self, extra_args: &str) -> Station {
         let started = Member::server(&self.path("heap"), &format!("{SETTINGS} {extra_args}"));
         let address = started.1.clone();
@@ -56,7 +56,8 @@ impl Heap {
         json(&format!("checkpoint now --json --join {}", self.address()))
     }
 
-    /// A heap with three checkpoints, of 1, 2 and 3, that has come to 4; nobody serves it.
+    /// Creates a heap with checkpoints at the counter values 1, 2 and 3, and a current value of 4.
+    /// Its page server is stopped.
     fn with_three_checkpoints() -> Self {
         let mut heap = Self::new();
         let mut station = heap.start("");
@@ -71,7 +72,7 @@ impl Heap {
     }
 }
 
-/// Counts up; returns the number.
+/// Increments the counter and returns its new value.
 fn increment(station: &mut Station) -> u64 {
     station.latest().unwrap();
     let result = station.transaction(|tx| {
@@ -107,7 +108,7 @@ fn manual_checkpoint_can_be_inspected_while_server_runs() {
     assert_eq!(taken["strategy"], "nonblocking");
     assert!(taken["bytes"].as_u64().unwrap() > 0, "{taken}");
     assert!(taken["age_ms"].as_u64().unwrap() < 60_000, "{taken}");
-    // Nothing was committed since.
+    // Nothing has been committed since, so no new checkpoint is taken.
     assert_eq!(heap.checkpoint_now()["id"], taken["id"]);
     let reported = json(&format!("status --json --join {}", heap.address()));
     let newest = &reported["checkpoint"];
@@ -119,7 +120,7 @@ fn manual_checkpoint_can_be_inspected_while_server_runs() {
         reported["checkpoint_age_ms"].as_u64().unwrap() < 60_000,
         "{reported}"
     );
-    // Its manifest was written after the log was on disk through its cut.
+    // The WAL is synced up to the checkpoint position before the manifest is written.
     assert_eq!(reported["durable"], taken["commit"]);
     increment(&mut station);
     assert_eq!(heap.checkpoint_now()["id"], 2);
@@ -133,7 +134,7 @@ fn manual_checkpoint_can_be_inspected_while_server_runs() {
     assert_eq!(verified["is_whole"], true);
     let diff = json(&format!("checkpoint diff 1 2 --json --dir {dir}"));
     assert!(diff["pages_changed"].as_u64().unwrap() > 0, "{diff}");
-    // For people, no line is longer than a terminal is wide.
+    // Human-readable output fits an 80-column terminal.
     for subcommand in ["list", "show", "verify", "diff 1 2"] {
         let printed = output(&format!("checkpoint {subcommand} --dir {dir}"));
         assert!(printed.status.success(), "{subcommand}");
@@ -157,8 +158,8 @@ fn restore_rolls_back_heap_and_notifies_stations() {
     heap.kill();
     let mut fresh = heap.start("--restore 1");
     assert_eq!(increment(&mut fresh), 2);
-    // It saw 3 of what is now abandoned.
-    let error = wait_for("the end of the old handle", || station.latest().err());
+    // The old station has seen the value 3, which was rolled back.
+    let error = wait_for("the old station to fail", || station.latest().err());
     assert!(
         matches!(error.kind(), ErrorKind::RolledBack { .. }),
         "{error}"
@@ -167,13 +168,13 @@ fn restore_rolls_back_heap_and_notifies_stations() {
     assert_eq!(ids(&listed), [1, 2, 3]);
     assert_eq!(listed[2]["strategy"], "restored");
     assert_eq!(listed[2]["commit"], listed[0]["commit"]);
-    // Killed and started as ever, it goes on from there; and what was abandoned can be had again.
+    // A normal restart continues from the restored state. Abandoned checkpoints stay restorable.
     heap.kill();
     assert_eq!(increment(&mut heap.start("")), 3);
     heap.kill();
     assert_eq!(increment(&mut heap.start("--restore 2")), 3);
     heap.kill();
-    // Without a number it is the newest one.
+    // Without an ID, `--restore` uses the latest checkpoint.
     assert_eq!(increment(&mut heap.start("--restore")), 3);
 }
 
@@ -235,7 +236,7 @@ fn export_and_import_move_a_heap() {
         let (dir, address) = (copy.display(), format!("unix:{}.socket", copy.display()));
         let start = format!("page-server --dir {dir} --listen {address} {SETTINGS}");
         let (server, ready) = Member::start_ready(&start);
-        // It has a generation of its own, and yet nothing of it is missing.
+        // The imported heap starts a new generation, but does not report a rollback.
         assert_eq!(
             (&ready["generation"], &ready["rolled_back"]),
             (&1.into(), &false.into())
@@ -245,7 +246,7 @@ fn export_and_import_move_a_heap() {
     }
     let refused = output(&format!("checkpoint import {file} --dir {dir}"));
     assert_fails(&refused, 1, &[&dir, "empty"]);
-    // The original is as it was.
+    // The original heap is unchanged.
     assert_eq!(increment(&mut heap.start("")), 5);
 }
 
@@ -346,7 +347,7 @@ fn full_disk_is_reported_and_leaves_no_partial_file() {
     let shown = disk.display().to_string();
     namespace.run("mount", &format!("-t tmpfs -o size=1m tmpfs {shown}"));
     let inside = namespace.root().join(disk.strip_prefix("/").unwrap());
-    // Room for less than the file, or than a segment.
+    // Leave too little free space for the exported file or a WAL segment.
     std::fs::write(inside.join("ballast"), vec![1; (1 << 20) - 8192]).unwrap();
     let refused = namespace.output(&format!(
         "checkpoint export {shown}/file --dir {}",

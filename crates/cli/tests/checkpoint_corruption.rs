@@ -1,5 +1,6 @@
-//! What decay, a lost file and a newer program do to the images and manifests of checkpoints: an older
-//! checkpoint and the log give the same heap, or the page server names the file and does not start.
+//! Tests recovery from checkpoint files and manifests that are corrupt, missing or of a newer
+//! format. The page server must either rebuild the same heap from an older checkpoint and the WAL,
+//! or refuse to start and name the file.
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -9,16 +10,16 @@ use tempfile::TempDir;
 use crate::common::ledger::{Ledger, wait_for_checkpoint};
 use crate::common::{self, Member, assert_fails, flip_bit, join, output, server_args, wait_for};
 
-/// How many changes each heap is through when its page server is killed.
+/// Number of ledger changes committed before the page server is killed.
 const CHANGES: u64 = 60;
-/// Where the parts of the files are; `docs/file-format.md` has all of this.
+/// File layout constants; see `docs/file-format.md`.
 const BLOCK_BYTES: usize = 4096;
 const FOOTER_BYTES: usize = 128;
 const INDEX_OFFSET: usize = 64;
 const VERSION_OFFSET: usize = 8;
 const CHECKSUM_OFFSET: usize = 12;
 
-/// A heap whose page server was killed, with several checkpoints and a log behind the newest one.
+/// The heap of a killed page server, with several checkpoints and WAL records after the newest.
 struct KilledHeap {
     dir: TempDir,
 }
@@ -34,7 +35,8 @@ impl KilledHeap {
             wait_for_checkpoint(&address);
         }
         server.stop_with(Signal::KILL);
-        // The end of the log is written where no checkpoint can be under way, whose image would be the newest.
+        // Write the WAL's tail with checkpoints disabled, so that no unfinished checkpoint file
+        // exists.
         let (server, address) = Member::server(&heap, "--checkpoint none");
         let mut ledger = Ledger::join(&address).unwrap();
         ledger.change_until(CHANGES);
@@ -42,7 +44,7 @@ impl KilledHeap {
         Self { dir }
     }
 
-    /// As [`new`](Self::new), with a log that does not reach back to the empty heap.
+    /// Like [`new`](Self::new), but the WAL's first segment has been deleted.
     fn with_truncated_wal() -> Self {
         let killed = Self::new();
         let (server, address) =
@@ -52,7 +54,7 @@ impl KilledHeap {
         let bulk = station.transaction(|tx| tx.alloc_slice_from(&values));
         let bulk = bulk.unwrap();
         let mut value = 0;
-        wait_for("the log to be shortened", || {
+        wait_for("WAL truncation", || {
             value += 1;
             let filled = station.transaction(|tx| {
                 tx.get_mut(bulk)?.fill(value);
@@ -71,7 +73,7 @@ impl KilledHeap {
         self.dir.path().join("heap")
     }
 
-    /// The images, oldest first.
+    /// Returns the checkpoint files, oldest first.
     fn checkpoint_files(&self) -> Vec<PathBuf> {
         let entries = fs::read_dir(self.heap().join("images")).unwrap();
         let mut files: Vec<_> = entries.map(|entry| entry.unwrap().path()).collect();
@@ -84,7 +86,7 @@ impl KilledHeap {
         self.checkpoint_files().pop().unwrap()
     }
 
-    /// The manifests, the one that counts first.
+    /// Returns both manifests, the current one first.
     fn manifests(&self) -> [PathBuf; 2] {
         let mut manifests = ["manifest.0", "manifest.1"].map(|name| self.heap().join(name));
         manifests.sort_by_key(|path| {
@@ -99,13 +101,13 @@ impl KilledHeap {
         server_args(&self.heap())
     }
 
-    /// Starts the page server and checks all of the heap; returns what it said meanwhile.
+    /// Starts the page server, verifies the whole heap, and returns the server's standard error.
     #[track_caller]
     fn assert_recovers(&self) -> String {
         let (server, address) = Member::server(&self.heap(), "--every 20ms");
         let mut ledger = Ledger::join(&address).unwrap();
         assert_eq!(ledger.check().unwrap(), CHANGES);
-        // And it goes on: the next checkpoint is made of what is whole.
+        // The server keeps working, and its next checkpoint is built from intact files only.
         ledger.change().unwrap();
         wait_for_checkpoint(&address);
         let (code, errors) = server.stop_with(Signal::TERM);
@@ -130,7 +132,7 @@ fn modify_file(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     fs::write(file, bytes).unwrap();
 }
 
-/// A number in the footer of an image.
+/// Reads the integer at offset `at` in the footer of a checkpoint file.
 fn footer_field(file: &[u8], at: usize) -> usize {
     let footer = &file[file.len() - FOOTER_BYTES..];
     u64::from_le_bytes(footer[at..at + 8].try_into().unwrap()) as usize
@@ -140,7 +142,7 @@ fn name(path: &Path) -> String {
     path.file_name().unwrap().to_str().unwrap().to_owned()
 }
 
-/// What is done to a file.
+/// A function that corrupts or deletes a file.
 type Corruption = fn(&Path);
 
 #[test]
@@ -181,7 +183,7 @@ fn checkpoint_with_corrupt_page_is_skipped_after_restart() {
     let killed = KilledHeap::new();
     let file = killed.newest_checkpoint_file();
     let (server, address) = Member::server(&killed.heap(), "--every 20ms --cache-bytes 64KiB");
-    // While it runs: every blob of the image from which it reads pages when they are asked for.
+    // While the server runs, corrupt all page data in the file that it reads on demand.
     modify_file(&file, |bytes| {
         let end = footer_field(bytes, INDEX_OFFSET);
         bytes[BLOCK_BYTES..end]
@@ -189,7 +191,7 @@ fn checkpoint_with_corrupt_page_is_skipped_after_restart() {
             .for_each(|byte| *byte ^= 1);
     });
     let result = Ledger::join(&address).and_then(|mut ledger| ledger.check());
-    assert!(result.is_err(), "a page that is damaged was answered");
+    assert!(result.is_err(), "the server returned a corrupt page");
     let (code, errors) = server.wait();
     assert_eq!(code, Some(1), "{errors}");
     let line = errors.lines().find(|line| line.starts_with("error: "));
@@ -219,7 +221,7 @@ fn missing_base_file_is_reported_if_wal_is_truncated() {
     flip_bit(&moved, |bytes| footer_field(bytes, INDEX_OFFSET) + 2);
     fs::copy(&moved, &oldest).unwrap();
     killed.assert_startup_fails(&["no checkpoint", &name(&oldest), "damaged", "restore"]);
-    // A refusal has changed nothing: what is restored is taken.
+    // The failed starts changed nothing, so restoring the file is enough.
     flip_bit(&moved, |bytes| footer_field(bytes, INDEX_OFFSET) + 2);
     fs::copy(&moved, &oldest).unwrap();
     killed.assert_recovers();
@@ -265,7 +267,7 @@ fn truncated_wal_without_manifests_is_rejected() {
 fn newer_format_version_is_rejected_unmodified() {
     let killed = KilledHeap::new();
     let original = fs::read(killed.newest_checkpoint_file()).unwrap();
-    // The head of an image is a block with a checksum of its own; a manifest is one piece.
+    // The checksum covers the header block of a checkpoint file, but the whole of a manifest.
     let newest = |manifests: [PathBuf; 2]| manifests[0].clone();
     for (file, covered) in [
         (killed.newest_checkpoint_file(), Some(BLOCK_BYTES)),
@@ -286,7 +288,7 @@ fn newer_format_version_is_rejected_unmodified() {
     killed.assert_recovers();
 }
 
-/// Another heap with the same files.
+/// Copies the heap to a new temporary directory.
 fn copy_of(killed: &KilledHeap) -> KilledHeap {
     let dir = tempfile::tempdir().unwrap();
     common::copy_dir(&killed.heap(), &dir.path().join("heap"));

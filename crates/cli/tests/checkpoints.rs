@@ -1,5 +1,5 @@
-//! Page servers that take a checkpoint every few milliseconds, and are killed, copied and kept short
-//! of memory meanwhile: the heap is always that of one commit, and no answered one is missing.
+//! Tests of page servers that checkpoint every few milliseconds while they are killed, copied or
+//! short of memory. The heap must always match one commit, and no acknowledged commit may be lost.
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,12 +10,12 @@ use rustix::process::{Signal, kill_process};
 use crate::common::ledger::{Ledger, mix, status, wait_for_checkpoint};
 use crate::common::{self, Member, json, members_of, server_args, wait_for, wait_until};
 
-/// As often as checkpoints may be taken, nearly.
+/// Close to the shortest supported checkpoint interval.
 const FREQUENT_CHECKPOINTS: &str = "--every 20ms";
 const STRATEGIES: [&str; 3] = ["nonblocking", "blocking", "log"];
-/// How long a test strikes at least,
+/// Base duration of the tests that inject faults in a loop.
 const MIN_DURATION: Duration = Duration::from_millis(2500);
-/// and until there were so many changes.
+/// Minimum number of acknowledged changes before a kill loop ends.
 const MIN_CHANGES: u64 = 10;
 
 #[test]
@@ -29,7 +29,7 @@ fn acked_commits_survive_kills_at_any_time() {
             kills += 1;
             let delay = Duration::from_millis(mix(seed, kills) % 90);
             if kills % 3 == 0 {
-                // Before it is ready, mostly: while it reads its checkpoint and its log.
+                // This kill usually hits recovery, while the server reads its checkpoint and WAL.
                 let server = Member::start(&format!("{} {line}", server_args(&heap)));
                 std::thread::sleep(delay / 6);
                 server.stop_with(Signal::KILL);
@@ -48,7 +48,7 @@ fn acked_commits_survive_kills_at_any_time() {
     }
 }
 
-/// Makes changes until the page server is gone; returns the newest one that is known to be made.
+/// Commits changes until the page server fails. Returns the last acknowledged change.
 fn change_until_disconnected(address: &str, acked: u64) -> u64 {
     let mut newest = acked;
     let Ok(mut ledger) = Ledger::join(address) else {
@@ -95,7 +95,7 @@ fn cluster_recovers_from_disk_after_all_processes_are_killed() {
         let run = Member::start(&line);
         std::thread::sleep(Duration::from_millis(30 + mix(9, round) % 250));
         let members = members_of(run.pid());
-        // The run may have ended, and members may end by themselves.
+        // The run and its members may already have exited.
         let _ = kill_process(run.pid(), Signal::KILL);
         for (pid, _) in &members {
             let _ = kill_process(*pid, Signal::KILL);
@@ -105,14 +105,14 @@ fn cluster_recovers_from_disk_after_all_processes_are_killed() {
         }
         kills += 1;
         for (pid, _) in members {
-            wait_until("the end of a member", || {
+            wait_until("a member to exit", || {
                 !Path::new(&format!("/proc/{}", pid.as_raw_nonzero())).exists()
             });
         }
     }
     let summary = json(&line);
     assert_eq!(summary["verified"], true, "{summary}");
-    assert!(kills >= 3, "the bank was done after {kills} strikes");
+    assert!(kills >= 3, "the bank finished after only {kills} kills");
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn clean_shutdown_leaves_nothing_to_replay() {
     for strategy in STRATEGIES {
         let dir = tempfile::tempdir().unwrap();
         let heap = dir.path().join("heap");
-        // Due in an hour: only the end takes a checkpoint.
+        // With this interval, only the shutdown takes a checkpoint.
         let line = format!("--every 60min --checkpoint {strategy}");
         let (server, address) = Member::server(&heap, &line);
         Ledger::join(&address).unwrap().change_until(200);
@@ -161,11 +161,12 @@ fn copy_of_live_directory_is_consistent_or_rejected() {
         }
         is_done.store(true, Ordering::Relaxed);
     });
-    assert!(usable > 0, "{refused} copies were refused, all of them");
-    eprintln!("{usable} copies could be used, {refused} were refused");
+    assert!(usable > 0, "all {refused} copies were rejected");
+    eprintln!("{usable} copies were usable, {refused} were rejected");
 }
 
-/// Starts a page server on a copy; returns whether it holds the heap of one commit, or was refused.
+/// Starts a page server on a copied directory. Returns `true` if the heap is consistent, and
+/// `false` if the server rejects the copy.
 fn start_copy(copy: &Path) -> bool {
     let address = format!("unix:{}.socket", copy.display());
     let mut server = Member::start(&server_args(copy));
@@ -239,9 +240,12 @@ fn page_cache_stays_within_limit() {
             Ledger::join(&address).unwrap().check().unwrap();
         }
     }
-    // Half as much again while a checkpoint is written, and what one commit changes.
+    // Allow 50% extra while a checkpoint is written, plus the pages of one commit.
     assert!(peak <= CACHE_PAGES * 3 / 2 + 8, "{peak} pages in memory");
-    assert!(status(&address).pages >= 64, "more than fit");
+    assert!(
+        status(&address).pages >= 64,
+        "the heap must exceed the cache"
+    );
     server.stop_with(Signal::KILL);
     let (_server, address) = Member::server(&heap, "--cache-bytes 64KiB");
     assert_eq!(Ledger::join(&address).unwrap().check().unwrap(), 400);

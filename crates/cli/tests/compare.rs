@@ -1,4 +1,5 @@
-//! A comparison: it is made of real runs, goes on after an interruption, and says what it has found.
+//! Tests that `plurix compare` executes real runs, resumes after an interruption and writes a
+//! report.
 
 use std::fs;
 
@@ -29,7 +30,10 @@ fn interrupted_comparison_resumes_and_writes_report() {
     wait_until("two runs", || runs() >= 2);
     assert_eq!(first.stop_with(Signal::TERM).0, Some(130));
     let before = runs();
-    assert!((2..16).contains(&before), "{before} runs before the end");
+    assert!(
+        (2..16).contains(&before),
+        "{before} runs before the interruption"
+    );
 
     let result = json(&format!("{line} --json"));
     assert_eq!(
@@ -47,7 +51,7 @@ fn interrupted_comparison_resumes_and_writes_report() {
     }
     let table = fs::read_to_string(out.join("runs.csv")).unwrap();
     assert_eq!(table.lines().count(), 17);
-    // One run has computed what all must find.
+    // Only one run computes the reference result, which the others must match.
     assert_eq!(table.matches("--no-verify").count(), 15);
     for line in fs::read_to_string(out.join("runs.jsonl")).unwrap().lines() {
         let run: serde_json::Value = serde_json::from_str(line).unwrap();

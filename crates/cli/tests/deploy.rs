@@ -1,5 +1,5 @@
-//! The files of `deploy/`: each is checked by the tool that reads it where there is one, and every command
-//! line of `plurix` in them is one that the command takes.
+//! Validates the files in `deploy/` with their own tools, where those are installed, and checks
+//! that every `plurix` command line in them parses.
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -25,7 +25,8 @@ fn assert_succeeds(command: &mut Command) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned() + &errors
 }
 
-/// Asks for help behind the arguments: the command reads them in order, so it meets a wrong one first.
+/// Asserts that `arguments` parse, by appending `--help`. Arguments are parsed from left to right,
+/// so an invalid one fails before the help is printed.
 #[track_caller]
 fn assert_valid_arguments<'a>(arguments: impl IntoIterator<Item = &'a str>) {
     let arguments: Vec<_> = arguments.into_iter().collect();
@@ -46,7 +47,7 @@ fn systemd_units_are_valid() {
             let path = dir.path().join(name);
             fs::write(&path, unit.replace("/usr/local/bin/plurix", PLURIX)).unwrap();
             let printed = assert_succeeds(Command::new("systemd-analyze").arg("verify").arg(&path));
-            // It may warn of other units of this machine.
+            // Ignore warnings about other units on this host.
             assert!(!printed.contains(name), "{printed}");
         }
     }
@@ -106,11 +107,14 @@ fn kubernetes_manifests_are_valid() {
 fn containerfile_has_current_toolchain_and_entrypoint() {
     let file = read("container/Containerfile");
     let toolchain = format!("rust:{}", rust_version());
-    assert!(file.contains(&toolchain), "the image is not of {toolchain}");
+    assert!(
+        file.contains(&toolchain),
+        "the base image is not {toolchain}"
+    );
     assert_eq!(file.lines().last(), Some("ENTRYPOINT [\"plurix\"]"));
 }
 
-/// The oldest Rust that the workspace is built with.
+/// Returns the workspace's minimum supported Rust version.
 fn rust_version() -> String {
     let manifest = fs::read_to_string(deploy_dir().join("../Cargo.toml")).unwrap();
     let line = manifest

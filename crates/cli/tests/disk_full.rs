@@ -1,4 +1,4 @@
-//! A disk that fills up under a page server, and one that is too small from the start.
+//! Tests of a page server whose disk fills up, or is too small from the start.
 use std::fs::File;
 use std::io::Write;
 use std::path::PathBuf;
@@ -12,16 +12,16 @@ use crate::common::namespace::{Kind, Namespace};
 use crate::common::{Member, assert_fails, json, json_of, ledger, output, wait_for, wait_until};
 
 const MIB: usize = 1 << 20;
-/// Two segments fit a disk of 64 MiB beside the ballast, three do not.
+/// With the ballast file, the disk fits two WAL segments but not three.
 const DISK_MIB: usize = 64;
 const SEGMENT_SIZE: &str = "--segment-bytes 20MiB";
-/// Checkpoints would make room in the log.
+/// Disables checkpoints, which would free WAL space.
 const NO_CHECKPOINTS: &str = "--segment-bytes 20MiB --checkpoint none";
 const BALLAST_MIB: usize = 20;
-/// What one commit changes.
+/// Number of bytes that each commit writes.
 const COMMIT_BYTES: usize = MIB;
 
-/// A file system of its own, with a heap's directory in it and a socket beside it.
+/// A size-limited tmpfs for the heap directory. The page server's socket is outside it.
 struct Disk {
     temp_dir: TempDir,
     namespace: Namespace,
@@ -41,14 +41,14 @@ impl Disk {
         })
     }
 
-    /// Where `name` is, as seen from outside.
+    /// Returns the path of the file `name` as seen from outside the mount namespace.
     fn file(&self, name: &str) -> PathBuf {
         let disk = self.temp_dir.path().join("disk");
         let disk = disk.strip_prefix("/").unwrap();
         self.namespace.root().join(disk).join(name)
     }
 
-    /// A file that takes room; returns how much of it there was.
+    /// Writes a ballast file of up to `mib` MiB, and returns the number of bytes that fit.
     fn add_ballast(&self, mib: usize) -> usize {
         let mut file = File::create(self.file("ballast")).unwrap();
         let write_block = |_: &usize| file.write_all(&[1; 4096]).is_ok();
@@ -83,7 +83,7 @@ impl Disk {
     }
 }
 
-/// A number that says how many commits were answered, in commits that take much room.
+/// A commit counter that is replicated over 1 MiB, so that each increment uses much WAL space.
 struct Counter(Ptr<[u64]>);
 
 impl Counter {
@@ -104,7 +104,7 @@ impl Counter {
         })
     }
 
-    /// Raises it until there is no room, once at least; returns how often.
+    /// Increments the counter until the WAL is full, and returns the number of increments.
     fn increment_until_full(&self, station: &mut Station) -> u64 {
         let mut acked = 0;
         loop {
@@ -135,7 +135,7 @@ fn leader_with_full_disk_exits_and_fails_over() {
     let Some(disk) = Disk::new(DISK_MIB) else {
         return;
     };
-    // With room for one segment alone, no checkpoint can help.
+    // Leave space for only one segment, so that no checkpoint can free any.
     disk.add_ballast(BALLAST_MIB + 10);
     let path = |name: &str| disk.temp_dir.path().join(name).display().to_string();
     let addresses = ["a", "b", "c"].map(|name| format!("unix:{}", path(name)));
@@ -156,7 +156,7 @@ fn leader_with_full_disk_exits_and_fails_over() {
     let mut station = Station::join(&peers.parse().unwrap(), Options::default()).unwrap();
     let bytes = station.transaction(|tx| tx.alloc_slice::<u8>(COMMIT_BYTES));
     let bytes = bytes.unwrap();
-    // More than the disk has.
+    // Commit more data than the disk holds.
     for round in 1..=DISK_MIB + 20 {
         let fill = |tx: &mut plurix::Transaction<'_>| {
             tx.get_mut(bytes)?.fill(round as u8);
@@ -185,24 +185,24 @@ fn full_disk_rejects_commits_until_space_is_freed() {
     assert!(acked > 30, "{acked} commits in 40 MiB");
     let status = json(&format!("status --json --join {}", disk.address()));
     assert!(status["log_full"].as_u64().unwrap() > 0, "{status}");
-    // Reading and joining go on.
+    // Stations can still join and read.
     assert_eq!(Counter::value(&mut disk.station()), acked);
 
-    // What was answered survives the page server; the refused commit has not happened.
+    // Acknowledged commits survive a kill, and the rejected commit is not applied.
     server.stop_with(Signal::KILL);
     let server = disk.server();
     assert_eq!(Counter::value(&mut disk.station()), acked);
     acked += counter.increment_until_full(&mut station);
 
-    // The same page server goes on once there is room.
+    // The page server resumes without a restart once space is freed.
     disk.remove_ballast();
-    wait_for("room", || counter.increment(&mut station).ok());
+    wait_for("free disk space", || counter.increment(&mut station).ok());
     acked += 1 + counter.increment_until_full(&mut station);
     assert_eq!(Counter::value(&mut disk.station()), acked);
     drop(station);
     let (code, errors) = server.stop_with(Signal::TERM);
     assert_eq!(code, Some(0), "{errors}");
-    // Whoever looks after the machine was told: short, room, short again.
+    // The operator sees three messages: disk full, space available, disk full again.
     let warnings = errors.lines().filter(|line| line.contains("heap/log"));
     assert_eq!(warnings.count(), 3, "{errors}");
     assert!(!errors.contains("panicked"), "{errors}");
@@ -210,7 +210,7 @@ fn full_disk_rejects_commits_until_space_is_freed() {
 
 #[test]
 fn full_disk_stops_checkpoints_before_commits() {
-    // Beside three segments there is room for the images that are kept, and the next one.
+    // The disk fits three segments, the retained checkpoint files and one new checkpoint file.
     let Some(disk) = Disk::new(DISK_MIB + 8) else {
         return;
     };
@@ -226,25 +226,25 @@ fn full_disk_stops_checkpoints_before_commits() {
             .is_some_and(|newest| newest.commit == status.commit)
     };
     wait_until("a checkpoint", &is_checkpointed);
-    // Nothing is left for an image; the log has what was set aside for it.
+    // No space is left for a checkpoint file, but the WAL has its preallocated segments.
     assert!(disk.add_ballast(DISK_MIB) < DISK_MIB * MIB);
     let mut acked = counter.increment_until_full(&mut station);
     assert!(acked > 10, "{acked} commits in the log's reserve");
-    assert!(!is_checkpointed(), "a checkpoint found room on a full disk");
+    assert!(!is_checkpointed(), "a checkpoint succeeded on a full disk");
     assert_eq!(Counter::value(&mut disk.station()), acked);
 
     disk.remove_ballast();
-    wait_for("room", || counter.increment(&mut station).ok());
+    wait_for("free disk space", || counter.increment(&mut station).ok());
     acked += 1;
     wait_until("a checkpoint", &is_checkpointed);
-    wait_until("the log to be shortened", || {
+    wait_until("WAL truncation", || {
         acked += u64::from(counter.increment(&mut station).is_ok());
         let first = disk.file("heap/log/0000000000000001.log");
         !first.exists()
     });
-    // It can be led on for much longer than the disk is large.
+    // With checkpoints, the server commits much more data than the disk holds.
     for _ in 0..2 * DISK_MIB {
-        wait_for("room", || counter.increment(&mut station).ok());
+        wait_for("free disk space", || counter.increment(&mut station).ok());
         acked += 1;
     }
     drop(station);
@@ -261,7 +261,7 @@ fn full_disk_stops_checkpoints_before_commits() {
 
 #[test]
 fn wal_leaves_space_for_checkpoints() {
-    // Three segments would fit, and then no image.
+    // Three segments would fit, but would leave no space for a checkpoint file.
     let Some(disk) = Disk::new(61) else {
         return;
     };
@@ -270,7 +270,7 @@ fn wal_leaves_space_for_checkpoints() {
     let mut station = disk.station();
     let counter = Counter::open(&mut station);
     let commits = 3 * DISK_MIB as u64;
-    (0..commits).for_each(|_| wait_for("room", || counter.increment(&mut station).ok()));
+    (0..commits).for_each(|_| wait_for("free disk space", || counter.increment(&mut station).ok()));
     drop(station);
     let (_, errors) = server.stop_with(Signal::KILL);
     assert_eq!(errors.matches("nearly full").count(), 1, "{errors}");
@@ -306,7 +306,7 @@ fn run_waits_for_disk_space() {
     Counter::open(&mut station).increment_until_full(&mut station);
     drop(station);
     server.stop_with(Signal::TERM);
-    // At most one commit of the counter would have fitted; the bank needs some of that size.
+    // Less than one counter commit of WAL space is left, and the bank needs several times that.
     let (heap, address) = (disk.heap(), disk.address());
     let run = Member::spawn(disk.namespace.plurix(&format!(
         "run bank --transfers 5000 --dir {heap} --listen {address} {NO_CHECKPOINTS} --json"
@@ -320,7 +320,10 @@ fn run_waits_for_disk_space() {
     let summary: serde_json::Value = serde_json::from_str(&summary).expect(&errors);
     assert_eq!(summary["verified"], true, "{errors}");
     assert_eq!(summary["deaths"].as_array().unwrap().len(), 0, "{errors}");
-    assert!(errors.contains("heap/log"), "it was not told why: {errors}");
+    assert!(
+        errors.contains("heap/log"),
+        "the cause was not reported: {errors}"
+    );
 }
 
 #[test]
@@ -334,7 +337,7 @@ fn startup_reports_disk_too_small_for_segment() {
     let heap = disk.heap();
     let refused = disk.namespace.output(&format!("run bank --dir {heap}"));
     assert_fails(&refused, 1, &["no room", &heap]);
-    // It left nothing that is in the way of another attempt.
+    // The failed starts left nothing that blocks a retry.
     disk.remove_ballast();
     let run = format!("run bank --transfers 10 --json --dir {heap}");
     assert_eq!(json_of(disk.namespace.plurix(&run))["verified"], true);
@@ -351,7 +354,7 @@ fn startup_on_full_disk_fails_without_data_loss() {
     counter.increment(&mut station).unwrap();
     drop(station);
     server.stop_with(Signal::KILL);
-    // It may have made the next segment already, or be making it under another name, and a start would give that back.
+    // Remove any preallocated or temporary segment, because the server would free it at startup.
     for file in std::fs::read_dir(disk.file("heap/log")).unwrap() {
         let file = file.unwrap();
         if file.file_name() != "0000000000000001.log" {

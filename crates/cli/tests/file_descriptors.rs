@@ -1,4 +1,4 @@
-//! Servers that are short of file descriptors while idle connections pile up.
+//! Tests of servers that run out of file descriptors while idle connections accumulate.
 
 use std::fs;
 use std::net::TcpStream;
@@ -84,7 +84,7 @@ fn cluster_with_witness_forms_despite_idle_connections() {
     let socket = |name: &str| dir.path().join(format!("{name}.socket"));
     let address = |name: &str| format!("unix:{}", socket(name).display());
     let peers = ["a", "b", "w"].map(address).join(",");
-    // Each is flooded while it waits for the others; the founder, `a`, starts last.
+    // Each member is flooded while it waits for its peers. The founder, `a`, starts last.
     let _members =
         [("witness", "w"), ("page-server", "b"), ("page-server", "a")].map(|(role, name)| {
             let (heap, listen) = (dir.path().join(name), address(name));

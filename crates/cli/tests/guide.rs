@@ -1,5 +1,5 @@
-//! The guide's commands, typed as they stand there: each chapter's shell blocks are one session of bash in a
-//! directory of its own, and what is shown below a block must be what it said.
+//! Runs the guide's commands verbatim. The shell blocks of a chapter form one bash session in a
+//! temporary directory, and their output must match the output shown in the guide.
 use std::fs;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
@@ -7,7 +7,7 @@ use std::process::Command;
 
 use crate::common::PLURIX;
 
-/// What a block of a chapter is, with what is in it.
+/// A fenced code block. `kind` is its info string.
 #[derive(Debug)]
 struct Block {
     kind: String,
@@ -46,20 +46,20 @@ fn blocks(chapter: &str) -> Vec<Block> {
     blocks
 }
 
-/// What a session begins with. Some build scripts read which package cargo runs this test of; with these
-/// variables they would build all anew.
+/// Start of every session. It unsets the variables that cargo sets for this test, because some
+/// build scripts read them and would trigger a full rebuild.
 const PREAMBLE: &str = "set -euo pipefail
 trap 'kill $(jobs -p) 2>/dev/null || :' EXIT
 unset ${!CARGO_PKG_@} ${!CARGO_MANIFEST_@}
 ";
 
-/// A session of bash that runs all shell blocks, each of which writes to a file of its own.
+/// Returns a bash script that runs all shell blocks and captures the output of each in a file.
 fn script(blocks: &[Block], port: u16) -> String {
     let mut script = PREAMBLE.to_owned();
     for (index, block) in blocks.iter().enumerate() {
         match block.kind.as_str() {
             "sh" => {
-                // By the same path as the workspace's own, so that it is not built again.
+                // Use the workspace's real path, so that Plurix is not rebuilt.
                 let text = block
                     .text
                     .replace("../plurix", &root().display().to_string());
@@ -67,8 +67,8 @@ fn script(blocks: &[Block], port: u16) -> String {
                 script += &format!("{{\n{text}}} > $OUT/{index} 2> >(tee -a $OUT/{index} >&2)\n");
             }
             kind if kind.starts_with("rust") => {
-                // The program of the first chapter; the others are documentation tests. With the workspace's
-                // versions, what it takes from others is not built again.
+                // This is the first chapter's program; other Rust blocks are doctests. The
+                // workspace's lock file avoids rebuilding the dependencies.
                 script += &format!(
                     "if test -d src; then cp $OUT/{index}.rs src/main.rs; cp ../plurix/Cargo.lock .; fi\n"
                 );
@@ -79,7 +79,7 @@ fn script(blocks: &[Block], port: u16) -> String {
     script
 }
 
-/// Whether `line` is `shown`, in which each `…` stands for anything.
+/// Returns whether `line` matches `pattern`, in which `…` is a wildcard.
 fn matches_pattern(line: &str, pattern: &str) -> bool {
     let mut rest = line;
     let mut parts = pattern.split('…').map(str::trim);
@@ -96,7 +96,7 @@ fn matches_pattern(line: &str, pattern: &str) -> bool {
     rest.trim().is_empty() || pattern.ends_with('…')
 }
 
-/// Checks that the output shown behind a shell block is what that one has said, some lines perhaps left out.
+/// Checks that the lines shown after each shell block appear, in the same order, in its output.
 #[track_caller]
 fn check_output(blocks: &[Block], out: &Path) {
     for (index, pair) in blocks.windows(2).enumerate() {
@@ -109,20 +109,20 @@ fn check_output(blocks: &[Block], out: &Path) {
         for expected in shown.text.lines() {
             assert!(
                 lines.any(|line| matches_pattern(line.trim(), expected)),
-                "{expected:?} is not in this order in the output of\n{}\n{printed}",
+                "{expected:?} is missing or out of order in the output of\n{}\n{printed}",
                 command.text
             );
         }
     }
 }
 
-/// A port that nobody listens on.
+/// Returns an unused TCP port.
 fn free_port() -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     listener.local_addr().unwrap().port()
 }
 
-/// Runs a chapter, in a directory beside which lie the sources of Plurix.
+/// Runs a chapter in a temporary directory that contains a link to the Plurix sources.
 #[track_caller]
 fn run_chapter(name: &str) {
     let dir = tempfile::tempdir().unwrap();
@@ -130,7 +130,7 @@ fn run_chapter(name: &str) {
     fs::create_dir(&out).unwrap();
     fs::create_dir(&work_dir).unwrap();
     std::os::unix::fs::symlink(root(), work_dir.join("plurix")).unwrap();
-    // Nor if it is built in the same way.
+    // Use the workspace's `dev` profile, so that Plurix is not rebuilt.
     let workspace = fs::read_to_string(root().join("Cargo.toml")).unwrap();
     let (_, profile) = workspace.split_once("[profile.dev]").unwrap();
     fs::create_dir(work_dir.join(".cargo")).unwrap();
@@ -191,7 +191,7 @@ fn deployment_chapter_connects_with_keys() {
     run_chapter("deployment.md");
 }
 
-/// A block that is neither run nor compiled must say so by being plain text, or a file's format.
+/// A block that is neither run nor compiled must be marked as plain text or as a file format.
 #[test]
 fn every_code_block_has_a_known_language() {
     for entry in fs::read_dir(root().join("docs/guide")).unwrap() {

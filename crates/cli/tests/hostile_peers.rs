@@ -1,5 +1,5 @@
-//! Peers that are broken or mean harm, at a page server with work to do: the work goes on, the server's
-//! memory stays bounded, and its log says why each of them was refused.
+//! Tests a busy page server against broken and malicious peers. The workload must make progress,
+//! the server's memory must stay bounded, and its log must give the reason for each rejection.
 use std::collections::VecDeque;
 use std::fs;
 use std::io::{Read, Write};
@@ -24,15 +24,15 @@ use crate::common::{
     Member, PLURIX, WAIT_TIMEOUT, issue_keys, port, stations, wait_for, wait_until,
 };
 
-/// The version of the protocol, as one byte.
+/// The current protocol version, as encoded on the wire.
 const PROTOCOL_VERSION: u8 = handshake::VERSION as u8;
-/// What the page server may need more for all that is done to it: the bytes that one member may have
-/// asked for and not read, and their keeping.
+/// Allowed growth of the page server's peak memory: the unread replies that one member may have
+/// queued, plus bookkeeping.
 const MAX_MEMORY_GROWTH_KIB: u64 = 300 << 10;
-/// The files that the page server may open.
+/// The page server's file descriptor limit.
 const MAX_OPEN_FILES: u64 = 400;
 
-/// A page server that listens on TCP with keys, a station that reaches it by TLS, and their work.
+/// A page server with TLS, one station, and a running bank workload.
 struct Fixture {
     dir: TempDir,
     server: Member,
@@ -75,7 +75,7 @@ impl Fixture {
         self.dir.path().join("log")
     }
 
-    /// The most memory that the page server has had so far.
+    /// Returns the page server's peak resident memory.
     fn peak_kib(&self) -> u64 {
         let pid = self.server.pid().as_raw_nonzero();
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
@@ -84,7 +84,7 @@ impl Fixture {
         peak.parse().unwrap()
     }
 
-    /// The work goes on, and the log comes to say `reason`.
+    /// Asserts that the workload makes progress and that the server logs a rejection for `reason`.
     #[track_caller]
     fn assert_rejects(&mut self, reason: &str) {
         self.bank.wait_for_commits(20);
@@ -96,15 +96,15 @@ impl Fixture {
         });
     }
 
-    /// Somebody of whom nothing is known.
+    /// Opens an unauthenticated TCP connection and sends `bytes`.
     fn connect_raw(&self, bytes: &[u8]) -> TcpStream {
         let mut stream = TcpStream::connect(("127.0.0.1", self.port)).unwrap();
-        // The server may close the connection before it has heard all of it.
+        // The server may close the connection before it has read everything.
         let _ = stream.write_all(bytes);
         stream
     }
 
-    /// Somebody who has keys and the secret, at this address.
+    /// Connects to `address` with valid keys and the cluster secret.
     fn connect_authenticated(&self, address: &str) -> Option<AuthenticatedPeer> {
         let client = Client {
             credentials: &self.keys,
@@ -125,7 +125,7 @@ impl Fixture {
     }
 }
 
-/// A message behind its length.
+/// Prefixes `message` with its length.
 fn framed(message: &[u8]) -> Vec<u8> {
     let length = u32::try_from(message.len()).unwrap();
     [&length.to_le_bytes(), message].concat()
@@ -135,7 +135,7 @@ fn noise() -> Vec<u8> {
     (0..10_000u32).map(|n| ((n * n) >> 3) as u8).collect()
 }
 
-/// What no member would say.
+/// A message that does not decode as any valid request.
 #[derive(Serialize)]
 struct Noise(Vec<u8>);
 
@@ -150,7 +150,7 @@ impl AuthenticatedPeer {
         let _ = self.0.flush();
     }
 
-    /// The next reply, or nothing at the end of the connection.
+    /// Returns the next reply, or `None` if the connection was closed.
     fn reply(&mut self) -> Option<ToStation> {
         wait_for("a reply", || {
             let received = self.0.receive();
@@ -172,9 +172,10 @@ impl AuthenticatedPeer {
         }
     }
 
-    /// Asks again and again and reads nothing; returns whether the server comes to take nothing more.
+    /// Sends `message` repeatedly without reading replies. Returns whether the server stops
+    /// accepting input.
     fn flood(&mut self, message: &ToLeader) -> bool {
-        // The kernel alone may take tens of mebibytes for a reader that does not come.
+        // The kernel's socket buffers alone can absorb tens of MiB.
         const BYTES: u64 = 64 << 20;
         let mut stalls = 0;
         while self.0.traffic().sent < BYTES && stalls < 100 {
@@ -201,11 +202,11 @@ fn workload_progresses_despite_hostile_peers() {
     fixture.bank.wait_for_commits(100);
     let before = fixture.peak_kib();
 
-    // Those who do not read what they ask for, and those who stop in the middle, are given some time.
+    // Start the peers that ignore replies or stall mid-frame first, because they have to time out.
     let mut status_flooder = fixture.connect_tls();
     assert!(
         status_flooder.flood(&ToLeader::Status),
-        "the server buffers it all"
+        "the server buffers without limit"
     );
     let _silent = [&b""[..], &framed(&[7; 100])[..50], &[0x16, 3, 1, 2, 0]]
         .map(|bytes| fixture.connect_raw(bytes));
@@ -222,23 +223,23 @@ fn workload_progresses_despite_hostile_peers() {
         snapshot,
         allow_follower_read: false,
     };
-    // It is not heard any more, or its session ends and what it still says is dropped.
+    // Either the server stops reading, or it ends the session and discards further requests.
     if !fetch_flooder.flood(&ToLeader::Request(tag, request)) {
         fixture.assert_rejects("too many commits in flight");
     }
 
-    // Before others come, for which those who are silent have to make room.
+    // Check the timeout before the flood, which would evict the silent connections.
     fixture.assert_rejects("no handshake within");
     check_connection_flood(&mut fixture);
     fixture.assert_rejects("read nothing");
     let growth = fixture.peak_kib() - before;
     assert!(
         growth < MAX_MEMORY_GROWTH_KIB,
-        "{growth} KiB more than before"
+        "peak memory grew by {growth} KiB"
     );
 }
 
-/// Of whom nothing is known, and who says what no peer would.
+/// Checks that unauthenticated peers that send invalid data are rejected.
 fn check_unauthenticated_peers(fixture: &mut Fixture) {
     let hello = framed(&[b"PLURIX\r\n", &[PROTOCOL_VERSION][..], &[7; 16], &[0]].concat());
     let tls = [&[0x16, 3, 1, 2, 0], &noise()[..]].concat();
@@ -258,7 +259,7 @@ fn check_unauthenticated_peers(fixture: &mut Fixture) {
     }
 }
 
-/// Who has keys, and breaks the protocol.
+/// Checks that authenticated peers that violate the protocol are rejected.
 fn check_protocol_violations(fixture: &mut Fixture) {
     fixture.connect_tls().send(&Noise(noise()));
     fixture.assert_rejects("malformed message");
@@ -310,7 +311,7 @@ fn check_protocol_violations(fixture: &mut Fixture) {
         let mut peer = fixture.connect_tls();
         let own = peer.join();
         let other = IncarnationTag::new(Incarnation(own.incarnation.0 - 1), own.generation);
-        // In the name of another, which changes nothing; then in its own.
+        // A request with another incarnation's tag is ignored. The second one is rejected.
         for tag in [other, own] {
             peer.send(&ToLeader::Request(tag, request.clone()));
         }
@@ -318,7 +319,8 @@ fn check_protocol_violations(fixture: &mut Fixture) {
     }
 }
 
-/// Thousands who connect and say nothing, and more members than the page server may have files.
+/// Opens thousands of silent connections, then more authenticated ones than the server has file
+/// descriptors.
 fn check_connection_flood(fixture: &mut Fixture) {
     let mut idle = VecDeque::new();
     for _ in 0..3000 {
@@ -339,13 +341,13 @@ fn check_connection_flood(fixture: &mut Fixture) {
 fn version_mismatch_reports_both_versions() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = plain_server(&dir);
-    // Magic and version, as they stand in every version, and fields of later times.
+    // The magic bytes and version are the same in all versions. Unknown fields follow.
     let hello = framed(&[b"PLURIX\r\n", &[PROTOCOL_VERSION + 1][..], &[0xee; 100]].concat());
     let mut stream = TcpStream::connect(&address).unwrap();
     stream.write_all(&hello).unwrap();
     let mut reply = Vec::new();
     stream.read_to_end(&mut reply).unwrap();
-    // Rejected, for the version: ours, and theirs.
+    // A version-mismatch rejection, with the server's version and the client's.
     assert_eq!(
         reply,
         framed(&[2, 1, PROTOCOL_VERSION, PROTOCOL_VERSION + 1])
@@ -356,7 +358,7 @@ fn version_mismatch_reports_both_versions() {
 fn unauthenticated_peers_are_dropped_and_block_no_station() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = plain_server(&dir);
-    // More than are let wait at a time.
+    // More connections than the limit on pending handshakes.
     let connect = |_| TcpStream::connect(&address).unwrap();
     let silent: Vec<TcpStream> = (0..300).map(connect).collect();
     let (_station, _) = Member::start_ready(&format!("station --join {address}"));
@@ -374,7 +376,7 @@ fn unauthenticated_peers_are_dropped_and_block_no_station() {
     assert_eq!((stations(&address), before.len()), (before, 1));
 }
 
-/// A page server without keys, and its address.
+/// Starts a page server without TLS, and returns it with its address.
 fn plain_server(dir: &TempDir) -> (Member, String) {
     let heap = dir.path().join("heap");
     let line = format!("page-server --dir {} --listen 127.0.0.1:0", heap.display());

@@ -1,4 +1,4 @@
-//! The commands that look into a running cluster, beside real processes.
+//! Tests of the commands and HTTP endpoints that inspect a running cluster.
 use std::net::{TcpListener, TcpStream};
 use std::process::Command;
 
@@ -12,7 +12,7 @@ use crate::common::{
     Member, PLURIX, assert_fails, join, json, output, server_args, text, wait_for,
 };
 
-/// An activity that nobody here runs.
+/// A task that no station in these tests runs, so it stays pending.
 struct PendingTask;
 
 impl Task for PendingTask {
@@ -150,7 +150,7 @@ fn metrics_are_served_on_loopback_unless_public() {
     let (_station, _) = Member::start_ready(&format!("station --join {address}"));
     assert_eq!(get(&metrics_address, "/healthz").0, 200);
     assert_eq!(get(&metrics_address, "/readyz").0, 200);
-    let text = wait_for("what a station tells", || {
+    let text = wait_for("station metrics", || {
         let (code, text) = get(&metrics_address, "/metrics");
         assert_eq!(code, 200, "{text}");
         text.contains("plurix_station_attempts_total{")
@@ -171,13 +171,13 @@ fn metrics_are_served_on_loopback_unless_public() {
     assert_eq!(send_request(&metrics_address, "nonsense\r\n\r\n").0, 400);
 }
 
-/// It is process 1, as in a container, which no signal ends that it does not wait for.
+/// The server runs as PID 1, as in a container, where signals without a handler are ignored.
 #[test]
 fn starting_page_server_is_live_and_exits_on_sigterm() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
     std::fs::create_dir(&heap).unwrap();
-    // To read this takes until somebody writes to it.
+    // Reading the FIFO blocks, which keeps the server in its startup phase.
     let created = Command::new("mkfifo").arg(heap.join("cluster")).status();
     assert!(created.unwrap().success());
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr();

@@ -1,5 +1,5 @@
-//! Submitted jobs: their restarts have a limit and a visible cause, their waits are reported, their
-//! memory is freed, and clients that follow them survive a change of leader.
+//! Tests of submitted jobs: restart limits and failure causes, reporting of waits, reclamation of
+//! memory, and clients that follow a job across a leader change.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -60,7 +60,7 @@ fn station(address: &str) -> Member {
     Member::start_ready(&format!("station --join {address}")).0
 }
 
-/// Starts `output --follow`, with its standard output and error in files of `dir`.
+/// Starts `plurix logs --follow`, with its standard output and error redirected to files in `dir`.
 fn follow(dir: &Path, address: &str, number: u64) -> (Member, [PathBuf; 2]) {
     let files = ["out", "err"].map(|name| dir.join(name));
     let [out, err] = files.each_ref().map(|file| file.display());
@@ -72,7 +72,7 @@ fn follow(dir: &Path, address: &str, number: u64) -> (Member, [PathBuf; 2]) {
     (Member::spawn(command), files)
 }
 
-/// The command with `arguments`, run after the shell command `setup`.
+/// Returns a `plurix` command that runs after the shell command `setup`.
 fn after_shell_setup(setup: &str, arguments: &str) -> Command {
     let mut command = Command::new("sh");
     command.args(["-c", &format!("{setup} && exec \"$@\""), "sh", PLURIX]);
@@ -132,7 +132,7 @@ fn worker_startup_failure_fails_job_with_cause() {
 fn job_reports_waiting_for_station_or_address_space() {
     let Some(program) = program() else { return };
     let dir = tempfile::tempdir().unwrap();
-    // Room for one job.
+    // The heap's address space fits only one job.
     let (_server, address) = Member::server(&dir.path().join("heap"), "--heap-bytes 16GiB");
     let stop = dir.path().join("stop");
     let line = format!(
@@ -202,7 +202,7 @@ fn clients_continue_when_the_leader_fails() {
         wait_until("more output", || length() > before);
         let leader = servers.leader();
         servers.members[leader].as_ref().unwrap().signal(signal);
-        // This arrives during the election.
+        // This job is submitted during the election.
         let other = submit(&address, &format!("{program} fill 4 other"));
         let printed = text(&format!("output {other} --follow --join {address}"));
         assert_eq!(printed, "filled\nother\n");
@@ -360,7 +360,7 @@ fn run_over_memory_limit_stops_and_reports_limit() {
     }
 }
 
-/// What the cluster uses while no job is running, in bytes.
+/// Resource usage of the cluster while no job is running, in bytes.
 #[derive(Debug)]
 struct ResourceUsage {
     heap: u64,

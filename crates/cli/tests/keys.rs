@@ -1,4 +1,4 @@
-//! `plurix keys`, and a cluster of processes that know each other by them.
+//! Tests of `plurix keys`, and of a cluster that authenticates with TLS keys.
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -57,14 +57,14 @@ fn invalid_keys_are_diagnosed() {
         fs::copy(from.join(name), node.join(name)).unwrap();
         bytes
     };
-    // Of an authority, which is no machine.
+    // An authority's directory instead of a machine's.
     let authority = dir.path().join("authority");
     assert_fails(
         &status(&authority),
         1,
         &["machine.pem", "plurix keys issue"],
     );
-    // The key of another machine.
+    // The private key of another machine.
     let original = replace_from(&other, "machine-key.pem");
     assert_fails(&status(&node), 1, &["machine-key.pem", "is not the key to"]);
     fs::write(node.join("machine-key.pem"), "nothing").unwrap();
@@ -81,25 +81,25 @@ fn invalid_keys_are_diagnosed() {
         fs::Permissions::from_mode(0o600),
     )
     .unwrap();
-    // Another authority.
+    // The certificate of another authority.
     let elsewhere = dir.path().join("elsewhere");
     json(&format!("keys init {} --json", elsewhere.display()));
     let original = replace_from(&elsewhere, "authority.pem");
     assert_fails(&status(&node), 1, &["was not issued by"]);
     fs::write(node.join("authority.pem"), original).unwrap();
-    // All is well again, but nobody is there.
+    // The keys are valid again, so only the connection fails.
     assert_fails(
         &status(&node),
         1,
         &["127.0.0.1:1", "no page server answers"],
     );
-    // And a warning comes before the end.
+    // A certificate that expires soon causes a warning.
     let expiring = issue_machine_keys(&dir.path().join("authority"), "node-3", "--days 20");
     let warned = status(&expiring);
     assert!(common::stderr_text(&warned).contains("warning: this machine's certificate ends in"));
 }
 
-/// A page server and its port.
+/// Starts a page server with TLS, and returns it with its port.
 fn server(dir: &Path, keys: &Path, port: u16) -> (Member, u16) {
     let (heap, keys) = (dir.join("heap"), keys.display());
     let (member, ready) = Member::start_ready(&format!(
@@ -130,7 +130,7 @@ fn tls_cluster_survives_failure_of_each_member() {
     leader.stop_with(Signal::KILL);
     let (leader, _) = server(dir.path(), &keys, port);
     bank.wait_for_commits(100);
-    // Who has no keys is told so, and disturbs nobody.
+    // A client without keys gets an error, and does not affect the cluster.
     let plain = output(&format!("status --join 0.0.0.0:{port}"));
     assert_fails(&plain, 1, &["--keys"]);
     bank.finish();
@@ -157,7 +157,7 @@ fn tls_client_reports_server_without_tls() {
         keys.display()
     ));
     assert_fails(&refused, 1, &["nobody speaks TLS"]);
-    // It serves others as before.
+    // The server still accepts plain connections.
     wait_until("the status", || {
         output(&format!("status --join {address}")).status.success()
     });

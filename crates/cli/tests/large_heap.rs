@@ -1,7 +1,11 @@
-//! A heap that is larger than the memory of all who work on it: all of it is written and verified, and
-//! nobody takes more memory than was allowed. The station is this process, so no other test may run in it.
+//! Writes and verifies a heap that is larger than the caches of all members, and checks that memory
+//! usage stays within its limits. The station runs in this process, so this test needs its own
+//! binary.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic is the right way to fail a test"
+)]
 
 use std::fs;
 use std::sync::Arc;
@@ -17,12 +21,13 @@ use common::Member;
 mod common;
 
 const MIB: u64 = 1 << 20;
-/// What a transaction writes or reads.
+/// Number of bytes that each transaction writes or reads.
 const CHUNK_BYTES: u64 = MIB;
-/// Far behind what a new heap uses.
+/// Start of the test data, far above the addresses that a new heap uses.
 const BASE: u64 = 1 << 34;
 
-/// The most memory of its own that a process has had, files aside: those are the system's to take back.
+/// Samples the peak memory of a process. File-backed pages are excluded, because the kernel can
+/// reclaim them.
 struct MemoryMonitor {
     peak: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -58,7 +63,7 @@ impl Drop for MemoryMonitor {
     }
 }
 
-/// Bytes of anonymous and shared memory of a process.
+/// Returns the resident anonymous and shared memory of a process, in bytes.
 fn memory_of(pid: u32) -> u64 {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
     let lines = status
@@ -72,13 +77,13 @@ fn chunk(at: u64) -> Ptr<[u64]> {
     Ptr::slice_at(BASE + at, CHUNK_BYTES / 8)
 }
 
-/// What stands in word `index` of the piece at `at`.
+/// Returns the value of word `index` in the chunk at offset `at`.
 fn expected_word(at: u64, index: u64) -> u64 {
     (at + 8 * index).wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }
 
-/// Writes a heap of `heap` bytes and reads it again, where everybody may have `cache` bytes; returns
-/// the most memory that the page server and the process of the stations had, less what they had before.
+/// Writes and verifies `heap` bytes with caches of `cache` bytes. Returns the peak memory growth of
+/// the page server and of this process.
 fn write_and_verify(heap: u64, cache: u64) -> (u64, u64) {
     let dir = tempfile::tempdir().unwrap();
     let settings = format!(
@@ -114,7 +119,7 @@ fn write_and_verify(heap: u64, cache: u64) -> (u64, u64) {
                 .filter(|(index, value)| **value != expected_word(at, *index as u64))
                 .count())
         });
-        assert_eq!(mismatches.unwrap(), 0, "piece at {at}");
+        assert_eq!(mismatches.unwrap(), 0, "chunk at {at}");
     }
     (
         monitors.0.peak().saturating_sub(before.0),
@@ -122,15 +127,15 @@ fn write_and_verify(heap: u64, cache: u64) -> (u64, u64) {
     )
 }
 
-/// What the station may have: its cache, the piece that a transaction touches, what is asked for ahead
-/// and is under way twice, and its tables of 17 bytes a page of the heap.
+/// The station's memory budget: its cache, the current chunk, prefetched pages (buffered twice
+/// while in flight), and 17 bytes of metadata per heap page.
 fn station_bytes_max(heap: u64, cache: u64) -> u64 {
     cache + cache / 5 + heap / 4096 * 17 + 16 * MIB
 }
 
-/// What the page server may have: its cache and half as much again for a checkpoint, tables of at most
-/// 160 bytes a page, of the heap and of who holds it, and its buffers: on a busy machine these are full, of pages
-/// that wait for the disk and of what stations have not taken yet.
+/// The page server's memory budget: its cache, 50% extra for a checkpoint, up to 160 bytes of page
+/// and holder metadata per page, and its buffers. On a loaded host, the buffers fill with pages
+/// that wait for the disk or for a station.
 fn server_bytes_max(heap: u64, cache: u64) -> u64 {
     cache + cache / 2 + heap / 4096 * 160 + 64 * MIB
 }
@@ -148,13 +153,13 @@ fn assert_memory_bounded(heap: u64, cache: u64) {
     );
     assert!(
         station <= station_bytes_max(heap, cache),
-        "the station had {} MiB of {}",
+        "the station used {} MiB, limit {} MiB",
         in_mib(station),
         in_mib(station_bytes_max(heap, cache))
     );
     assert!(
         server <= server_bytes_max(heap, cache),
-        "the page server had {} MiB of {}",
+        "the page server used {} MiB, limit {} MiB",
         in_mib(server),
         in_mib(server_bytes_max(heap, cache))
     );
@@ -166,7 +171,7 @@ fn heap_16_times_cache_size_is_written_and_verified() {
 }
 
 #[test]
-#[ignore = "takes a minute, and 5 GiB of disk"]
+#[ignore = "takes a minute and 5 GiB of disk space"]
 fn heap_of_4_gib_is_written_and_verified_in_256_mib() {
     assert_memory_bounded(4096 * MIB, 256 * MIB);
 }

@@ -1,10 +1,10 @@
-//! Members whose process may do less than others: addresses that a limit takes away, locks that the file
-//! system does not have.
+//! Tests of members in restricted environments: a limited address space, or a file system without
+//! locks.
 use std::process::{Command, Output};
 
 use crate::common::{Member, PLURIX, assert_fails, json_of, server_args, stderr_text};
 
-/// The command under `ulimit -v`, in KiB.
+/// Returns a `plurix` command whose address space is limited to `kib` KiB.
 fn with_address_limit(kib: u64, arguments: &str) -> Command {
     let mut command = Command::new("sh");
     let line = format!("ulimit -v {kib} && exec {PLURIX} {arguments}");
@@ -34,7 +34,7 @@ fn station_out_of_address_space_fails_without_restart() {
     assert!(!stderr_text(&run).contains("died"), "{}", stderr_text(&run));
 }
 
-/// Runs the command while the kernel refuses every `flock`; nothing where there is no `strace`.
+/// Runs `plurix` with every `flock` call failing. Returns `None` if `strace` is unavailable.
 fn without_locks(arguments: &str) -> Option<Output> {
     let mut command = Command::new("strace");
     command.args([
@@ -48,7 +48,7 @@ fn without_locks(arguments: &str) -> Option<Output> {
         .ok()
         .filter(|output| !stderr_text(output).starts_with("strace:"));
     if output.is_none() {
-        plurix_skip::skip("strace", "strace is missing or may not trace");
+        plurix_skip::skip("strace", "strace is missing or not permitted to trace");
     }
     output
 }
@@ -61,6 +61,6 @@ fn file_system_without_flock_is_rejected() {
     if let Some(output) = without_locks(&line) {
         assert_fails(&output, 1, &["locks no files", "flock", " at /"]);
     }
-    // Nothing stands in the way of one with locks.
+    // The failed start does not block a later start with working locks.
     drop(Member::start_ready(&server_args(&heap)));
 }

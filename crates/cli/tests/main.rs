@@ -1,7 +1,10 @@
-//! The tests of the command, with real processes. One program for all of them is linked once, and while one test
-//! waits, another goes on.
+//! End-to-end tests of the `plurix` command with real processes. They share one test binary, so
+//! that it is linked only once and tests that wait can overlap.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic is the right way to fail a test"
+)]
 
 mod backup_faults;
 mod backup_restore;

@@ -1,5 +1,5 @@
-//! `plurix page-server`, `station`, `status` and `shutdown`, each a process of its own, and what
-//! mistakes do to them.
+//! Tests of `plurix page-server`, `station`, `status` and `shutdown` as separate processes,
+//! including their handling of operator errors.
 use std::net::TcpListener;
 
 use rustix::process::Signal;
@@ -28,7 +28,7 @@ fn cluster_starts_reports_status_and_shuts_down() {
             .success()
     );
     assert_eq!((server.wait().0, station.wait().0), (Some(0), Some(0)));
-    // The heap is still there, with a clean mark, in the next term.
+    // After a clean shutdown, the heap restarts in the next term without a rollback.
     let (server, ready) = Member::start_ready(&server_args(&heap));
     assert_eq!(
         (&ready["term"], &ready["rolled_back"]),
@@ -67,7 +67,7 @@ fn station_waits_for_page_server() {
     let station = Member::start(&format!("station --join {address}"));
     let (server, address) = Member::server(&heap, "");
     wait_until("the station", || stations(&address).len() == 1);
-    // It outlives a page server that is killed, in the same incarnation.
+    // The station keeps its incarnation when the page server is killed and restarted.
     let before = stations(&address);
     server.stop_with(Signal::KILL);
     let (_server, address) = Member::server(&heap, "");

@@ -1,5 +1,5 @@
-//! Several machines: a page server and two stations in networks of their own, joined by links that
-//! can be cut.
+//! Multi-host tests: a page server and two stations run in separate network namespaces, with links
+//! that can be disconnected.
 //!
 //! The page server runs on host 0, and station N on host N.
 use std::path::PathBuf;
@@ -23,14 +23,14 @@ use crate::common::{
 const PORT: u16 = 7700;
 const SERVER_IP: &str = "10.78.0.1";
 
-/// What the machines know each other by.
+/// How the hosts authenticate each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Auth {
     Secret,
     Keys,
 }
 
-/// Machines that share nothing but a secret or an authority, and the links between them.
+/// Hosts that share only a secret or a certificate authority, and the network between them.
 struct Hosts {
     network: Network,
     auth: Auth,
@@ -55,7 +55,7 @@ impl Hosts {
         })
     }
 
-    /// What a machine shows to others.
+    /// Returns the authentication options for `host`.
     fn auth_args(&self, host: usize) -> String {
         match self.auth {
             Auth::Secret => {
@@ -83,7 +83,7 @@ impl Hosts {
         Member::spawn_ready(station).0
     }
 
-    /// The incarnation of a station that is connected.
+    /// Returns the incarnation of station `number`, if it is connected.
     fn incarnation(&self, number: u64) -> Option<u64> {
         let (address, secret) = (self.address(), self.secret.display());
         let line = format!("status --json --join {address} --secret-file {secret}");
@@ -93,7 +93,7 @@ impl Hosts {
         all.iter().find(is_match)?["incarnation"].as_u64()
     }
 
-    /// Where the test itself reaches the page server: all networks share the files.
+    /// The Unix socket at which the test reaches the page server. All hosts share the file system.
     fn address(&self) -> String {
         format!("unix:{}/socket", self.network.dir().display())
     }
@@ -123,25 +123,25 @@ fn check_kills_and_partition(auth: Auth) {
     let mut bank = Workload::bank(&hosts.address(), Some(&hosts.secret));
     bank.wait_for_commits(100);
 
-    // A process dies; over TCP nothing proves that, so the number is free after some silence.
+    // Kill a station. TCP cannot prove its failure, so its number is free only after a timeout.
     let before = hosts.incarnation(1).unwrap();
     first.stop_with(Signal::KILL);
     let first = hosts.start_station(1);
     assert!(hosts.incarnation(1).unwrap() > before);
     bank.wait_for_commits(100);
 
-    // A link is cut until its station is given up; the other one goes on meanwhile.
+    // Disconnect a station until it is removed. The other station keeps working.
     let before = hosts.incarnation(2).unwrap();
     hosts.network.detach(2);
-    wait_until("the end of the silent station", || {
+    wait_until("the removal of the disconnected station", || {
         hosts.incarnation(2).is_none()
     });
     bank.wait_for_commits(100);
     hosts.network.attach(2);
-    let rejoined = wait_for("the station behind the link", || hosts.incarnation(2));
+    let rejoined = wait_for("the station to rejoin", || hosts.incarnation(2));
     assert!(rejoined > before);
 
-    // The page server dies, and comes back on the same directory.
+    // Kill the page server and restart it on the same directory.
     server.stop_with(Signal::KILL);
     let server = hosts.start_server();
     bank.wait_for_commits(100);
@@ -152,8 +152,8 @@ fn check_kills_and_partition(auth: Auth) {
     }
 }
 
-/// Under each model. One of its stations knows the page server by the loopback address, which leads elsewhere on the other's
-/// machine.
+/// One station reaches the page server by the loopback address, which is not valid on the other
+/// station's host. Runs once per consistency model.
 #[test]
 fn team_forms_with_one_station_on_page_server_host() {
     let Some(hosts) = Hosts::new(Auth::Secret) else {

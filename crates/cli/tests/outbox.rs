@@ -1,4 +1,5 @@
-//! An outbox that is delivered to a file while its page server is killed, and whoever delivers dies.
+//! Tests exactly-once delivery from an outbox to a file, while the page server is killed and the
+//! delivering station crashes.
 use std::fs;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,7 +15,8 @@ use crate::common::{Member, wait_for};
 const NAME: &str = "receipts";
 const KILLS: u32 = 6;
 
-/// A journal in a station that dies every few entries, with the last one taken but not removed.
+/// A journal sink that panics after `remaining` entries, when the last entry is written but not yet
+/// removed from the outbox.
 struct CrashingSink {
     journal: Journal,
     remaining: u32,
@@ -28,7 +30,7 @@ impl Sink for CrashingSink {
     fn accept(&mut self, entry: &Entry) -> std::io::Result<()> {
         self.journal.accept(entry)?;
         self.remaining -= 1;
-        assert!(self.remaining > 0, "dies");
+        assert!(self.remaining > 0, "simulated crash");
         Ok(())
     }
 
@@ -43,7 +45,7 @@ fn join(address: &str) -> Station {
     })
 }
 
-/// Pushes until `stop`; returns how many entries.
+/// Pushes entries until `stop` is set, and returns their number.
 fn push(address: &str, stop: &AtomicBool) -> u64 {
     let mut station = join(address);
     loop {
@@ -52,7 +54,7 @@ fn push(address: &str, stop: &AtomicBool) -> u64 {
             let next = outbox.pushed()? + 1;
             outbox.push(format!("entry {next}").as_bytes())
         });
-        // The pauses are no part of what is tested; they keep the file short.
+        // The sleep only keeps the journal small.
         thread::sleep(Duration::from_micros(200));
         if stop.load(Ordering::Relaxed) {
             return pushed.unwrap();
@@ -60,7 +62,7 @@ fn push(address: &str, stop: &AtomicBool) -> u64 {
     }
 }
 
-/// Delivers in one life after the other, until all of what was pushed is delivered.
+/// Delivers entries, restarting after each crash, until `stop` is set and the outbox is empty.
 fn deliver(address: &str, path: &Path, stop: &AtomicBool) {
     for incarnation in 1.. {
         let crashed = thread::scope(|scope| {

@@ -1,10 +1,10 @@
-//! Scene files that are missing or malformed: what `plurix run raytrace` makes of them.
+//! Tests how `plurix run raytrace` reports missing and malformed scene files.
 use crate::common::{assert_fails, output, write_file};
 
 const VIEW: &str = "v\nfrom 0 0 9\nat 0 0 0\nup 0 1 0\nangle 40\nhither 1\nresolution 8 6\n";
 
-/// Renders a file with this name and text, which must fail with an error that names the file, the
-/// line if there is one, and `message`.
+/// Asserts that rendering a scene file with this name and content fails, with an error that
+/// contains the path, the line number if given, and `message`.
 #[track_caller]
 fn assert_rejected(name: &str, text: &str, line: Option<u32>, message: &str) {
     let dir = tempfile::tempdir().unwrap();
@@ -80,5 +80,5 @@ fn unwritable_output_is_rejected_before_rendering() {
     let (out, line) = (out.display(), heap.display());
     let refused = output(&format!("run raytrace --size 1 --dir {line} --out {out}"));
     assert_fails(&refused, 1, &["missing/picture.png", "No such file"]);
-    assert!(!heap.exists(), "work was begun");
+    assert!(!heap.exists(), "the run was started");
 }

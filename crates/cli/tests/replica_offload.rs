@@ -1,5 +1,5 @@
-//! What several page servers do for each other beside keeping the same log: they take turns with checkpoints, and send
-//! pages in the leader's place.
+//! Tests the work that replicated page servers share in addition to the WAL: checkpoint rotation
+//! and follower reads.
 
 use plurix::net::Address;
 use plurix::{Options, Ptr, Station, Transaction};
@@ -8,12 +8,12 @@ use crate::common::http::get;
 use crate::common::{json, wait_for};
 use crate::replication::Servers;
 
-/// Numbers in the heap: 8 MiB, of which a page server keeps 1 MiB in memory.
+/// Number of values in the heap. They take 8 MiB, of which a page server caches 1 MiB.
 const COUNT: usize = 1 << 20;
 const CHUNK: usize = 1 << 16;
 
 fn chunk(numbers: Ptr<[u64]>, at: usize) -> Ptr<[u64]> {
-    numbers.range(at..at + CHUNK).expect("a part of it")
+    numbers.range(at..at + CHUNK).expect("chunk is in bounds")
 }
 
 fn write(station: &mut Station) -> Ptr<[u64]> {
@@ -27,7 +27,7 @@ fn write(station: &mut Station) -> Ptr<[u64]> {
     numbers
 }
 
-/// How many pages the server with these metrics has sent.
+/// Returns the number of pages served, from the metrics endpoint at address `metrics`.
 fn pages_served(metrics: &str) -> u64 {
     let (_, text) = get(metrics, "/metrics");
     let mut lines = text.lines();
@@ -45,13 +45,17 @@ fn replicas_rotate_checkpoints_and_serve_follower_reads() {
     let numbers = write(&mut writer);
     drop(writer);
 
-    let rotation = wait_for("a checkpoint of everything, and one of each", || {
-        let rotation = json(&format!("checkpoint servers --join {address} --json"));
-        let all = rotation["servers"].as_array()?;
-        let has_checkpoint = |it: &serde_json::Value| it["checkpoint"]["strategy"] == "independent";
-        let is_current = rotation["commit"] == rotation["newest"];
-        (all.len() == 3 && all.iter().all(has_checkpoint) && is_current).then_some(rotation)
-    });
+    let rotation = wait_for(
+        "a checkpoint on each server, and one of the latest commit",
+        || {
+            let rotation = json(&format!("checkpoint servers --join {address} --json"));
+            let all = rotation["servers"].as_array()?;
+            let has_checkpoint =
+                |it: &serde_json::Value| it["checkpoint"]["strategy"] == "independent";
+            let is_current = rotation["commit"] == rotation["newest"];
+            (all.len() == 3 && all.iter().all(has_checkpoint) && is_current).then_some(rotation)
+        },
+    );
     assert!(rotation["commit"].as_u64() > Some(16), "{rotation}");
 
     let mut reader = Station::join(&address, Options::default()).unwrap();
@@ -60,7 +64,7 @@ fn replicas_rotate_checkpoints_and_serve_follower_reads() {
             let values = tx.get(chunk(numbers, at))?.iter().copied();
             Ok(values.eq((at as u64..).take(CHUNK)))
         };
-        assert!(reader.transaction(read).unwrap(), "part at {at}");
+        assert!(reader.transaction(read).unwrap(), "chunk at {at}");
     }
     let metrics = ready.iter().map(|it| it["metrics"].as_str().unwrap());
     let served: Vec<u64> = metrics.map(pages_served).collect();

@@ -1,4 +1,5 @@
-//! Several page servers with one heap: each kind of loss, with real processes, while a program runs.
+//! Tests of replicated page servers as real processes: failures and membership changes while a
+//! workload runs.
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -8,10 +9,10 @@ use serde_json::Value;
 use crate::common::workload::Workload;
 use crate::common::{Member, assert_fails, flip_bit, json, output, text, wait_for, wait_until};
 
-/// Three page servers, each with a directory.
+/// Three replicated page servers, each with its own directory.
 pub(crate) struct Servers {
     dir: PathBuf,
-    /// More for their command lines.
+    /// Additional command-line options for every server.
     options: String,
     pub(crate) members: Vec<Option<Member>>,
 }
@@ -33,7 +34,7 @@ impl Servers {
         servers
     }
 
-    /// Starts all with these options, and returns what each says when it is ready.
+    /// Starts all servers with `options`, and returns their ready messages.
     pub(crate) fn start_with(dir: &Path, options: &str) -> (Self, Vec<Value>) {
         let mut servers = Self::new(dir, &format!("{options} --json"));
         servers.start_all();
@@ -65,21 +66,21 @@ impl Servers {
         self.members[index] = Some(Member::start(&self.command_line(index)));
     }
 
-    /// Starts all, and waits until they have found each other.
+    /// Starts all servers and waits until they have caught up.
     fn start_all(&mut self) {
         (0..3).for_each(|index| self.launch(index));
         self.wait_for_catch_up();
     }
 
-    /// All page servers, as the one that leads tells.
+    /// Returns the leader's member list, which is empty if there is no leader.
     fn list(&self) -> Vec<Value> {
         let list = output(&format!("members list --join {} --json", self.addresses()));
         serde_json::from_slice(&list.stdout).unwrap_or_default()
     }
 
-    /// Waits until three are there and have nearly the whole log.
+    /// Waits until all three servers are voters and have replicated nearly the whole WAL.
     pub(crate) fn wait_for_catch_up(&self) {
-        wait_until("three page servers with the log", || {
+        wait_until("three caught-up page servers", || {
             let list = self.list();
             let is_caught_up =
                 |server: &Value| server["behind"].as_u64().is_some_and(|it| it < 1000);
@@ -115,7 +116,7 @@ fn workload_survives_page_server_failures() {
     let mut bank = Workload::bank(&address, None);
     bank.wait_for_commits(100);
 
-    // Its disk is lost with it: an empty one takes its place, and gets the heap from the others.
+    // Lose the leader and its disk. An empty replacement receives the heap from its peers.
     let failed = servers.leader();
     drop(servers.members[failed].take());
     fs::remove_dir_all(servers.heap(failed)).unwrap();
@@ -123,7 +124,7 @@ fn workload_survives_page_server_failures() {
     servers.launch(failed);
     servers.wait_for_catch_up();
 
-    // One that is silent is left, and does no harm when it comes back.
+    // A paused leader is replaced, and rejoins safely when it resumes.
     let silent = servers.leader();
     servers.signal(silent, Signal::STOP);
     bank.wait_for_commits(100);
@@ -131,7 +132,7 @@ fn workload_survives_page_server_failures() {
     servers.wait_for_catch_up();
     bank.wait_for_commits(100);
 
-    // All at once: any two of the three have everything.
+    // Kill all servers. Any two of the three have every commit.
     let leader = servers.leader();
     servers.members.iter_mut().for_each(|it| drop(it.take()));
     let absent = leader;
@@ -141,7 +142,7 @@ fn workload_survives_page_server_failures() {
     bank.wait_for_commits(100);
     servers.launch(absent);
     bank.finish();
-    // Who is not there yet does not hear of the end.
+    // A server that has not rejoined yet would miss the shutdown.
     servers.wait_for_catch_up();
     for station in stations {
         assert_eq!(station.stop_with(Signal::TERM).0, Some(0));
@@ -167,7 +168,7 @@ fn page_server_is_replaced_while_workload_runs() {
         "page-server --dir {} --listen {fourth} --peers {address},{fourth}",
         heap.display()
     ));
-    wait_until("the fourth one", || {
+    wait_until("the fourth server to become a voter", || {
         let list = servers.list();
         list.len() == 4 && list.iter().all(|server| server["role"] != "learner")
     });
@@ -176,7 +177,7 @@ fn page_server_is_replaced_while_workload_runs() {
         "members remove {} --join {address}",
         servers.address(old)
     ));
-    wait_until("the end of the first one", || {
+    wait_until("the removal of the old leader", || {
         let list = servers.list();
         list.len() == 3
             && list
@@ -200,7 +201,7 @@ fn removal_that_would_lose_quorum_is_rejected() {
     let leader = servers.leader();
     let (healthy, failed) = ((leader + 1) % 3, (leader + 2) % 3);
     servers.members[failed] = None;
-    // An unreachable server is only invited, and does not count for the quorum.
+    // An unreachable server is only invited, and does not count toward the quorum.
     let absent = format!("unix:{}/absent.socket", dir.path().display());
     assert!(members("add", &absent).status.success());
     for server in [healthy, leader] {
@@ -249,7 +250,7 @@ fn standalone_server_grows_to_three_replicas() {
     let before = json(&format!("status --join {address} --json"))["commit"].as_u64();
     assert_eq!(standalone.stop_with(Signal::TERM).0, Some(0));
     let mut servers = Servers::start(dir.path());
-    // None of them takes itself for the only one, the two that got a copy included.
+    // No replica restarts as standalone, including the two that received a snapshot.
     for index in [1, 2, 0] {
         drop(servers.members[index].take());
         servers.launch(index);
@@ -273,23 +274,23 @@ fn last_replica_can_be_forced_to_run_standalone() {
         heap.display(),
         servers.address(2)
     );
-    // The others may be in use.
+    // Standalone mode must be forced, because the other replicas might still be running.
     assert_fails(&output(&line), 1, &["one of several", "--peers", "--alone"]);
     let (standalone, _) = Member::start_ready(&format!("{line} --alone"));
     let now = json(&format!("status --join {} --json", servers.address(2)));
-    // What only the others had may be missing.
+    // The generation increases, because commits that only the other replicas had may be lost.
     assert!(now["generation"].as_u64() > before["generation"].as_u64());
     assert!(now["commit"].as_u64() > Some(0), "{now}");
     assert_eq!(standalone.stop_with(Signal::TERM).0, Some(0));
 
-    // If they come back all the same, it founds no cluster beside them.
+    // If the other replicas return after all, this server does not found a competing cluster.
     (0..2).for_each(|index| servers.launch(index));
-    wait_until("the others", || !servers.list().is_empty());
+    wait_until("the other replicas", || !servers.list().is_empty());
     let refounded = output(&format!("{line} --peers {}", servers.addresses()));
     assert_fails(&refounded, 1, &["has a heap already", "empty directory"]);
     servers.members.iter_mut().for_each(|it| drop(it.take()));
 
-    // It founds the next cluster, with new ones.
+    // The survivor founds a new cluster with empty replicas.
     fs::rename(&heap, servers.heap(0).with_extension("kept")).unwrap();
     (0..2).for_each(|index| fs::remove_dir_all(servers.heap(index)).unwrap());
     fs::rename(servers.heap(0).with_extension("kept"), servers.heap(0)).unwrap();
@@ -356,7 +357,7 @@ fn any_page_server_serves_read_only_snapshots() {
     let mut bank = Workload::bank(&address, None);
     bank.wait_for_commits(100);
     for index in 0..3 {
-        wait_until("a checkpoint with the program's data", || {
+        wait_until("a checkpoint with the workload's data", || {
             let line = format!("roots --json --snapshot {}", servers.address(index));
             let roots = output(&line).stdout;
             let roots = serde_json::from_slice::<Vec<Value>>(&roots).unwrap_or_default();
@@ -370,7 +371,11 @@ fn any_page_server_serves_read_only_snapshots() {
     let before = reader.snapshot();
     bank.wait_for_commits(100);
     reader.latest().unwrap();
-    assert_eq!(reader.snapshot(), before, "it has one state for good");
+    assert_eq!(
+        reader.snapshot(),
+        before,
+        "a snapshot reader must not advance"
+    );
     let roots = reader.roots().unwrap();
     assert!(!roots.is_empty());
     let error = reader.transaction(|tx| tx.alloc(1u64)).unwrap_err();
@@ -395,7 +400,7 @@ fn two_page_servers_and_witness_tolerate_one_failure() {
         serde_json::from_slice::<Vec<Value>>(&list).unwrap_or_default()
     };
     let wait_for_members = |count: usize| {
-        wait_until("all of them", || {
+        wait_until("all members to catch up", || {
             let list = list();
             let is_caught_up = |it: &Value| {
                 let roles = ["leader", "voter", "witness"];
@@ -426,7 +431,7 @@ fn two_page_servers_and_witness_tolerate_one_failure() {
     servers[leader] = None;
     bank.wait_for_commits(100);
     servers[leader] = Some(start(leader));
-    wait_until("the one that was lost", || {
+    wait_until("the failed server to rejoin", || {
         list().len() == 3 && {
             let mut all = list().into_iter();
             all.all(|it| it["role"] != "lost")
@@ -442,7 +447,7 @@ fn two_page_servers_and_witness_tolerate_one_failure() {
         .sum();
     assert!(
         witness_bytes < 64 << 10,
-        "{witness_bytes} bytes are more than some votes"
+        "the witness stores {witness_bytes} bytes, more than its votes need"
     );
     for member in [station, third] {
         assert_eq!(member.stop_with(Signal::TERM).0, Some(0));
@@ -502,8 +507,8 @@ fn leader_without_quorum_steps_down_until_follower_returns() {
     for other in &others {
         servers.members[*other] = None;
     }
-    // Nobody is told that something is committed which the next leader may lack.
-    wait_until("that it does not lead any more", || {
+    // Without a quorum, the leader must not acknowledge commits that its successor may lack.
+    wait_until("the leader to step down", || {
         let status = output(&format!("status --join {}", servers.address(leader)));
         !status.status.success()
     });

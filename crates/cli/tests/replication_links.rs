@@ -1,4 +1,4 @@
-//! Links between page servers, and administrative commands, when hosts fail silently.
+//! Tests of links between page servers, and of administrative commands, when hosts fail silently.
 
 use serde_json::Value;
 
@@ -42,7 +42,8 @@ impl Cluster {
         self.network.switch().plurix_with_keys(&line)
     }
 
-    /// The role of each host's page server, or nothing while there is no leader.
+    /// Returns the role of each host's page server. The result is empty while there is no leader or
+    /// a member is catching up.
     fn roles(&self) -> Vec<String> {
         let list = self.client("members list --json").output().unwrap().stdout;
         let list: Vec<Value> = serde_json::from_slice(&list).unwrap_or_default();
@@ -62,7 +63,7 @@ impl Cluster {
     }
 
     fn wait_until_failed(&self, host: usize) {
-        wait_until("the loss to be noticed", || {
+        wait_until("the failure to be detected", || {
             self.roles().get(host).is_some_and(|it| it == "lost")
         });
     }

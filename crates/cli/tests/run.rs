@@ -1,4 +1,5 @@
-//! `plurix run` with real processes: every app, and every kind of death in the middle of it.
+//! Tests of `plurix run` with real processes: the built-in apps, with stations, page servers and
+//! the supervisor killed mid-run.
 use std::fs;
 use std::path::Path;
 use std::process::Stdio;
@@ -11,7 +12,7 @@ use crate::common::{
     wait_for_members, wait_until,
 };
 
-/// A picture that takes a moment: many tiles, so that a death always comes in the middle.
+/// Renders an image with enough tiles that a kill always occurs mid-run.
 fn raytrace(out: &Path, extra_args: &str) -> Value {
     let out = out.display();
     json(&format!(
@@ -64,7 +65,7 @@ fn invalidate_mode_rolls_back_and_finishes_correctly() {
     ));
     assert_eq!(summary["verified"], true);
     assert!(failure_count(&summary) >= 1, "{summary}");
-    // The end was in order, so all is there.
+    // The shutdown was clean, so no commit is lost.
     let checkpoints = json(&format!("checkpoint list --json --dir {}", heap.display()));
     let checkpoints = checkpoints.as_array().unwrap();
     let snooped = checkpoints.iter().map(|it| it["snooped_percent"].as_u64());
@@ -112,7 +113,7 @@ fn raytrace_output_is_identical_despite_kills() {
         assert!(failure_count(&summary) >= 1, "{name}: {summary}");
         assert!(
             fs::read(path(name)).unwrap() == expected,
-            "{name}: another picture"
+            "{name}: the image differs"
         );
     }
 }
@@ -204,14 +205,14 @@ fn repeatedly_failing_station_ends_run() {
         let members = members_of(run.pid());
         (members.len() == 3).then_some(members)
     });
-    // From here on whoever starts anew cannot read the secret.
+    // From now on, a newly started station fails to read the secret.
     fs::write(secret.path(), "short").unwrap();
     let station = running
         .iter()
         .find(|(_, line)| line.contains("--station=1"))
         .unwrap()
         .0;
-    // One that had not read it yet has ended by itself.
+    // If the station had not read the secret yet, it has already exited.
     let _ = rustix::process::kill_process(station, Signal::KILL);
     let (code, errors) = run.wait();
     assert_eq!(code, Some(1), "{errors}");
@@ -273,8 +274,8 @@ fn next_run_removes_only_stale_temporary_directories() {
     killed.stop_with(Signal::KILL);
     wait_for_members(pid, 0);
     assert_eq!(count_dirs(), 2);
-    // The kernel may still be closing the files of the last of them.
-    wait_until("the removal", || {
+    // The kernel may still be closing the files of the killed run's last member.
+    wait_until("the removal of the stale directory", || {
         assert!(command(10).output().unwrap().status.success());
         count_dirs() == 1
     });

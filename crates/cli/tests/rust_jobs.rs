@@ -13,7 +13,7 @@ use rustix::process::{Signal, getpid, getppid, kill_process};
 const WORKERS: u64 = 3;
 const VALUES: u64 = 3000;
 
-/// In every phase, each worker increments its part of the values and prints a line.
+/// In every phase, each worker increments its chunk of the values and prints a line.
 #[derive(Debug)]
 struct Count {
     phases: u64,
@@ -161,7 +161,7 @@ fn run(options: &str, phases: &str, faults: &str) -> Run {
     run
 }
 
-/// Asserts that the job has succeeded, and has printed each line once and in order.
+/// Asserts that the job succeeded and printed each line exactly once, in the expected order.
 #[track_caller]
 fn assert_complete(mut run: Run, phases: u64) {
     assert_eq!(run.code, Some(0), "{}", run.stderr);
@@ -222,7 +222,7 @@ fn errors_and_panics_end_the_job_with_their_message() {
         ),
         ("", "panic@phase1-worker1", 101, "injected panic"),
         ("", "panic@end", 101, "injected panic"),
-        // The code that asks for a restart is the program's own here.
+        // Exit code 75 normally requests a restart, but here it comes from the job itself.
         ("", "exit75@end", 75, "job: on stderr"),
     ] {
         let run = run(options, "2", fault);

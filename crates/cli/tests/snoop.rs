@@ -1,11 +1,11 @@
-//! A page server that hears what stations of a team send each other: by a group on one machine, and from the wire between
-//! several.
+//! Tests of a page server that snoops the pages that a team's stations exchange: by multicast on
+//! one host, and by packet capture between hosts.
 //!
 //! ```text
-//!  network A: page server, which listens at the bridge
+//!  namespace A: page server, capturing on the bridge
 //!    br0  10.78.0.1
-//!     ├── to1 ═══ uplink  10.78.0.2   network B: station 1
-//!     └── to2 ═══ uplink  10.78.0.3   network C: station 2
+//!     ├── to1 ═══ uplink  10.78.0.2   namespace B: station 1
+//!     └── to2 ═══ uplink  10.78.0.3   namespace C: station 2
 //! ```
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Stations that the system stops for a while: the others go on, and who wakes begins a new life.
+//! Tests of stalled processes: the other stations continue, and a station that resumes after
+//! SIGSTOP rejoins as a new incarnation.
 use std::time::{Duration, Instant};
 
 use plurix_apps::wordcount::{self, Wordcount};
@@ -15,9 +16,9 @@ fn station_rejoins_after_exceeding_failure_timeout() {
     let (_other, _) = Member::start_ready(&format!("station --join {address} --station 2"));
     let old = ready["incarnation"].as_u64().unwrap();
     stopped.signal(Signal::STOP);
-    wait_until("the drop", || stations(&address).len() == 1);
+    wait_until("the station's removal", || stations(&address).len() == 1);
     stopped.signal(Signal::CONT);
-    let rejoined = wait_for("the return", || {
+    let rejoined = wait_for("the station to rejoin", || {
         stations(&address).into_iter().find(|s| s.0 == 1)
     });
     assert!(rejoined.1 > old);
@@ -28,13 +29,13 @@ fn station_rejoins_after_exceeding_failure_timeout() {
 fn page_server_does_not_block_on_full_stdout() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
-    // To its supervisor it tells each checkpoint.
+    // A supervised page server reports every checkpoint on standard output.
     let supervised = format!("--every 10ms --supervisor {}", std::process::id());
     let (server, address) = Member::server(&heap, &supervised);
     server.shrink_stdout_pipe();
     let (station, _) = Member::start_ready(&format!("station --join {address}"));
     let mut bank = Workload::bank(&address, None);
-    wait_until("more checkpoints than there is room for", || {
+    wait_until("enough checkpoint reports to fill the pipe", || {
         bank.wait_for_commits(10);
         let status = json(&format!("status --join {address} --json"));
         status["checkpoint"]["id"].as_u64() > Some(100)
@@ -79,19 +80,19 @@ fn station_works_again_after_30_second_stop() {
 
     stopped.signal(Signal::STOP);
     let stop = Instant::now();
-    wait_until("the drop", || {
+    wait_until("the station's removal", || {
         stations(&address).iter().all(|station| station.0 != 1)
     });
     bank.wait_for_commits(100);
     std::thread::sleep(Duration::from_secs(30).saturating_sub(stop.elapsed()));
     stopped.signal(Signal::CONT);
-    let rejoined = wait_for("the return", || {
+    let rejoined = wait_for("the station to rejoin", || {
         stations(&address).into_iter().find(|s| s.0 == 1)
     });
     assert!(rejoined.1 > old);
     bank.finish();
 
-    // Whatever is left to do now, it alone can do.
+    // Stop the other stations, so that the rejoined station must do all further work.
     for other in others {
         assert_eq!(other.stop_with(Signal::TERM).0, Some(0));
     }
@@ -122,7 +123,7 @@ fn run_replaces_stopped_station_and_page_server() {
         let stopped = wait_for(name, find);
         rustix::process::kill_process(stopped, Signal::STOP).unwrap();
         wait_until("a new process", || find().is_some_and(|it| it != stopped));
-        wait_until("its return", || has_logged(&format!("{name} is back")));
+        wait_until("the restart", || has_logged(&format!("{name} is back")));
     }
     rustix::process::kill_process(supervisor, Signal::TERM).unwrap();
     assert_eq!(run.wait().unwrap().code(), Some(130));

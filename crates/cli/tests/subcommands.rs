@@ -1,12 +1,12 @@
-//! Every subcommand is known to shells and manuals, and prints JSON where it prints.
+//! Checks that every subcommand has examples, shell completions, a man page and `--json` output.
 use std::fs;
 
 use crate::common::{json, output, text};
 
-/// Commands that print nothing of their own, or text for another program.
+/// Commands that have no output of their own, or whose output is input for another program.
 const WITHOUT_JSON: [&str; 5] = ["completions", "shutdown", "checkpoint", "members", "cancel"];
 
-/// The subcommands that the help of `command` lists.
+/// Returns the subcommands listed in the help of `command`.
 fn subcommands(command: &str) -> Vec<String> {
     let help = text(&format!("{command} --help"));
     let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);

@@ -1,4 +1,5 @@
-//! `plurix run` with programs for teams: real processes on weak memory, of which one dies in the middle.
+//! Tests of `plurix run` with team apps: real processes under weak consistency, with stations
+//! killed mid-run.
 use std::fs;
 
 use crate::common::{assert_fails, json, output};
@@ -23,7 +24,7 @@ fn jacobi_result_is_unchanged_by_station_failures() {
         assert!(failures >= 1, "{extra_args}: {run}");
         restarts += run["facts"]["team restarts"].as_u64().unwrap_or(0);
     }
-    assert!(restarts >= 1, "nobody died while a team was at work");
+    assert!(restarts >= 1, "no kill hit a running team");
 }
 
 #[test]
@@ -52,13 +53,13 @@ fn jacobi_resumes_from_last_checkpoint() {
         );
         resumed += u64::from(run["facts"]["first phase"].as_u64() > Some(0));
     }
-    assert!(resumed >= 1, "no team lost a station behind a line");
+    assert!(resumed >= 1, "no team lost a station after a checkpoint");
 }
 
 #[test]
 fn timed_out_run_resumes_from_last_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
-    // Longer runs, should the first ones be over, or not have come behind a line, before the time is.
+    // Retry with a longer run if a run finishes, or takes no checkpoint, before its timeout.
     for (iterations, ms) in [(8_000, 700), (16_000, 1_500), (48_000, 4_000)] {
         let line = format!("run jacobi --side 400 --iterations {iterations} --no-verify --json");
         let heap = dir.path().join(iterations.to_string());
@@ -75,7 +76,7 @@ fn timed_out_run_resumes_from_last_checkpoint() {
             return;
         }
     }
-    panic!("no run went on behind a line");
+    panic!("no run resumed from a checkpoint");
 }
 
 #[test]

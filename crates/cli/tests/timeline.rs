@@ -1,5 +1,4 @@
-//! `--timeline`: what happened when, as a trace, a picture or a page; also of a run that was cut
-//! short.
+//! Tests of `--timeline` output as a JSON trace, SVG and HTML, including for runs that end early.
 use std::fs;
 use std::path::Path;
 
@@ -8,7 +7,7 @@ use serde_json::Value;
 
 use crate::common::{Member, assert_fails, json, output, wait_for_members};
 
-/// The events of a trace, each of which must have what its kind needs.
+/// Reads the events of a trace, and asserts that each has the fields that its type requires.
 fn events(file: &Path) -> Vec<Value> {
     let trace: Value = serde_json::from_slice(&fs::read(file).unwrap()).unwrap();
     let events = trace["traceEvents"].as_array().unwrap().clone();
@@ -24,7 +23,7 @@ fn events(file: &Path) -> Vec<Value> {
     events
 }
 
-/// How many events have this phase, and this name or category.
+/// Counts the events of type `phase` whose name or category is `name`.
 fn count(events: &[Value], phase: &str, name: &str) -> usize {
     let named = |event: &&Value| event["name"] == name || event["cat"] == name;
     let events = events.iter().filter(|event| event["ph"] == phase);

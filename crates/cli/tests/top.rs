@@ -1,10 +1,10 @@
-//! `plurix top` beside real processes: teams that run, that have ended, and none.
+//! Tests of `plurix top` against real processes, with a running team, a finished team and no team.
 use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::common::{Member, assert_fails, json, output, plurix, text, wait_for};
 
-/// What the stations of the only team have done, if each has told something.
+/// Returns the totals of each station of the first team, once all stations have reported.
 fn totals(overview: &Value) -> Option<Vec<Value>> {
     let stations = overview["teams"][0]["stations"].as_array()?.iter();
     let totals = stations.map(|station| station["total"].clone());
@@ -18,18 +18,18 @@ fn running_team_counters_increase() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
     let heap = heap.display();
-    // It lasts as long as the test.
+    // This job runs until the test ends.
     let line = format!(
         "run jacobi --side 300 --iterations 100000000 --stations 2 --workers 2 --no-verify --dir {heap}"
     );
     let run = Member::start(&line);
     let poll = || {
         let output = output(&format!("top unix:{heap}/socket --once --json"));
-        // At first there is nobody to ask.
+        // The page server may not be listening yet.
         let overview: Value = serde_json::from_slice(&output.stdout).ok()?;
         Some((totals(&overview)?, overview))
     };
-    let (first, overview) = wait_for("what stations tell", poll);
+    let (first, overview) = wait_for("station statistics", poll);
     let team = &overview["teams"][0];
     assert_eq!(team["name"], "jacobi", "{overview}");
     assert_eq!(team["state"], "runs", "{overview}");
@@ -39,7 +39,7 @@ fn running_team_counters_increase() {
     let share = team["imbalance"].as_f64().unwrap();
     assert!((0.0..=1.0).contains(&share), "{overview}");
     assert_eq!(first.len(), 2);
-    // Not every station needs to fetch.
+    // Compare sums, because a single station may fetch nothing.
     let sum = |totals: &[Value], field: &str| {
         let counts = totals.iter().map(|total| total[field].as_u64().unwrap());
         counts.sum::<u64>()
@@ -55,7 +55,7 @@ fn running_team_counters_increase() {
     let table = text(&format!("top unix:{heap}/socket --once"));
     assert!(table.contains("jacobi: runs"), "{table}");
     let teams = text(&format!("top unix:{heap}/socket --once --view teams"));
-    // Two stations and two regions, with heads and a title.
+    // A title, and tables of two stations and two regions with their headers.
     assert_eq!(teams.lines().count(), 8, "{teams}");
     drop(run);
 }
@@ -65,7 +65,7 @@ fn station_local_statistics_are_shown() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = Member::server(&dir.path().join("heap"), "");
     let (_station, _) = Member::start_ready(&format!("station --join {address}"));
-    let overview = wait_for("what a station tells", || {
+    let overview = wait_for("station statistics", || {
         let overview = json(&format!("top {address} --once --json"));
         let has_reported = |station: &Value| station["attempts"].as_u64() > Some(0);
         let stations = overview["stations"].as_array()?;
@@ -155,6 +155,6 @@ fn top_exits_when_stdout_is_closed() {
         .spawn()
         .unwrap();
     drop(child.stdout.take());
-    let status = wait_for("its end", || child.try_wait().unwrap());
+    let status = wait_for("top to exit", || child.try_wait().unwrap());
     assert!(status.success());
 }

@@ -1,4 +1,5 @@
-//! What a program's workers did is recorded, and done again on other teams.
+//! Tests of `plurix trace`: recording a program's workers, and replaying, simulating and estimating
+//! the trace on other teams.
 
 use std::fs;
 use std::path::Path;
@@ -64,7 +65,7 @@ fn native_threaded_program_is_recorded_via_page_faults() {
     let (program, trace) = (program.display(), trace.display());
     let record = format!("record --json --out {trace} --native {program}");
     let result = output(&format!("{record} --threads 4"));
-    // The program prints first.
+    // The program's own output precedes the JSON summary.
     let (printed, recorded) = result
         .stdout
         .split_at(result.stdout.iter().position(|it| *it == b'\n').unwrap());
@@ -73,7 +74,7 @@ fn native_threaded_program_is_recorded_via_page_faults() {
     assert_eq!(recorded["workers"], 4, "{recorded}");
 
     let found = json(&format!("simulate {trace} --json"));
-    // Each of four parts reads a page of the next one in each of six steps.
+    // In each of six iterations, each of the four threads reads a page of its neighbor.
     let weak = &found["speeds"][0];
     assert!(weak["pages"].as_u64() >= Some(24), "{found}");
     for team in ["--workers 2 --model weak", "--model transactional"] {
@@ -156,7 +157,7 @@ fn rollback_cost_is_estimated_for_100_stations() {
     let estimate = |at: usize, field: &str| found["estimates"][at][field].as_f64().unwrap();
     let [coordinated, independent, induced, logged] = [0, 1, 2, 3];
     assert_eq!(estimate(coordinated, "stations_back"), 100.0, "{found}");
-    // How far one takes the other back depends on how long each of them was recorded to work.
+    // The extent of the cascading rollback depends on the recorded timing.
     assert!(estimate(independent, "lost") > 1.0, "{found}");
     assert_eq!(estimate(induced, "to_the_beginning"), 0.0, "{found}");
     assert_eq!(estimate(logged, "stations_back"), 1.0, "{found}");

@@ -1,5 +1,4 @@
-//! What a crash, a power cut and decay leave of a page server's log, and what the next start makes
-//! of it.
+//! Tests a page server's recovery of its WAL after a crash, a power loss or corruption.
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -11,11 +10,11 @@ use crate::common::{
     Member, assert_fails, crc32, flip_bit, join, output, server_args, stations, wait_for,
 };
 
-/// Where the first record of a segment begins; `docs/file-format.md` has all of this.
+/// Offset of the first record in a segment; see `docs/file-format.md`.
 const FIRST_RECORD_OFFSET: usize = 128;
 const RECORD_HEADER_BYTES: usize = 40;
 
-/// A heap on disk whose page server was killed, and how many commits it had answered.
+/// The heap of a killed page server, and the number of commits that the server acknowledged.
 struct CrashedHeap {
     dir: TempDir,
     durability: &'static str,
@@ -42,7 +41,8 @@ impl CrashedHeap {
             });
             incremented.unwrap();
         }
-        // While the station lives, so that the last record is that of its last commit.
+        // Kill the server while the station is connected, so that the WAL ends with a commit
+        // record.
         server.stop_with(Signal::KILL);
         Self {
             dir,
@@ -59,7 +59,7 @@ impl CrashedHeap {
         self.heap().join("log/0000000000000001.log")
     }
 
-    /// Changes the log, given the offsets of its records, the last one that of their end.
+    /// Edits the WAL segment. The callback also receives the result of [`record_offsets`].
     fn change(&self, change: impl FnOnce(&mut Vec<u8>, &[usize])) {
         let mut log = fs::read(self.segment()).unwrap();
         let records = record_offsets(&log);
@@ -67,7 +67,7 @@ impl CrashedHeap {
         fs::write(self.segment(), log).unwrap();
     }
 
-    /// Makes the last leadership one of another run of the kernel: the power has failed since.
+    /// Changes the boot ID recorded for the last term, so that the next start assumes a power loss.
     fn simulate_power_loss(&self) {
         let file = self.heap().join("cluster");
         let mut identity = fs::read(&file).unwrap();
@@ -85,7 +85,7 @@ impl CrashedHeap {
         )
     }
 
-    /// Starts the page server anew; returns what it says, and the counter's value.
+    /// Restarts the page server, and returns its ready message and the counter's value.
     fn restart(&self) -> (Value, u64) {
         let (_server, ready) = Member::start_ready(&self.command_line());
         let address = ready["addresses"][0].as_str().unwrap();
@@ -93,7 +93,7 @@ impl CrashedHeap {
     }
 }
 
-/// What the counter says at `address`.
+/// Reads the counter from the page server at `address`.
 fn read_counter(address: &str) -> u64 {
     let mut station = join(address);
     let value = station.transaction(|tx| {
@@ -103,7 +103,7 @@ fn read_counter(address: &str) -> u64 {
     value.unwrap()
 }
 
-/// Where the records of a segment begin, and where they end.
+/// Returns the offset of each record in a segment, followed by the end of the last record.
 fn record_offsets(segment: &[u8]) -> Vec<usize> {
     let mut at = FIRST_RECORD_OFFSET;
     let mut records = vec![at];
@@ -117,7 +117,7 @@ fn record_offsets(segment: &[u8]) -> Vec<usize> {
     }
 }
 
-/// The beginning of a record that a power cut left half on disk.
+/// Simulates a torn write at `at` by copying only the header of the record at `from`.
 fn write_torn_record(log: &mut [u8], at: usize, from: usize) {
     let header: Vec<u8> = log[from..from + RECORD_HEADER_BYTES].to_vec();
     log[at..at + RECORD_HEADER_BYTES].copy_from_slice(&header);
@@ -143,7 +143,7 @@ fn torn_record_after_power_loss_is_truncated() {
     assert_truncated(&ready, &crashed.segment(), end);
     assert_eq!(ready["rolled_back"], false);
     assert_eq!(value, crashed.acked);
-    // What was cut off is gone for good.
+    // The truncation is permanent.
     let (ready, value) = crashed.restart();
     assert_eq!((&ready["torn"], value), (&Value::Null, crashed.acked));
 }
@@ -166,14 +166,14 @@ fn losing_unsynced_commits_rolls_back_all_stations() {
     let crashed = CrashedHeap::new("memory");
     let heap = crashed.heap();
     let address = format!("unix:{}.socket", heap.display());
-    // A station of another machine, which the power cut leaves alive.
+    // This station stands for one on another host, which survives the power loss.
     let (server, _) = Member::server(&heap, "");
     let (station, ready) = Member::start_ready(&format!("station --join {address}"));
     let old = ready["incarnation"].as_u64().unwrap();
     server.stop_with(Signal::KILL);
     let mut at = 0;
     crashed.change(|log, records| {
-        // The last five commits are not on disk, the fifth last but for its first bytes.
+        // Drop the last five commits, except for the first 16 bytes of the earliest.
         at = commit_offset(log, records, 5);
         log[at + 16..].fill(0);
     });
@@ -193,7 +193,7 @@ fn losing_unsynced_commits_rolls_back_all_stations() {
     assert_eq!(station.stop_with(Signal::TERM).0, Some(0));
 }
 
-/// Where the record of a commit stands, counted from the last one.
+/// Returns the offset of the `from_end`-th commit record from the end, counting from 1.
 fn commit_offset(log: &[u8], records: &[usize], from_end: usize) -> usize {
     let is_commit = |at: &&usize| log[**at + 8] == 1;
     let (_, starts) = records.split_last().unwrap();
@@ -233,7 +233,7 @@ fn corrupt_wal_is_reported_and_not_loaded() {
         .unwrap()
         .unwrap()
         .path();
-    // In the middle of what was logged, so that whole records follow.
+    // Corrupt the middle of the WAL, so that valid records follow.
     flip_bit(&segment, |bytes| {
         let end = bytes.iter().rposition(|byte| *byte != 0).unwrap();
         (end / 2..end).find(|at| bytes[*at] != 0).unwrap()

@@ -1,63 +1,63 @@
-//! What is asked of the outcomes of one study. Each answer is an estimate, with the runs compared round by round, since what a
-//! machine does beside changes from one to the next.
+//! Queries over the outcomes of one study. Each result is a median with a confidence interval. Runs
+//! are paired within a round, because the machine's background load varies between rounds.
 
 use std::collections::BTreeMap;
 
 use crate::journal::{NO_CHECKPOINTS, Outcome};
 use crate::statistics::{Estimate, geometric_mean};
 
-/// Something that was measured of a run.
+/// Extracts one measurement from a run.
 pub(crate) type Metric = fn(&Outcome) -> f64;
 
-/// Its running time.
+/// The running time, in seconds.
 pub(crate) const TIME: Metric = |it| it.work_s;
 
-/// The runs of a study that count.
+/// The successful runs of one study.
 pub(crate) struct Study<'o> {
     pub(crate) name: &'o str,
     all: Vec<&'o Outcome>,
 }
 
-/// Some of them.
+/// A selection of a study's runs.
 #[derive(Clone)]
 pub(crate) struct Runs<'s, 'o> {
     study: &'s Study<'o>,
     selected: Vec<&'o Outcome>,
 }
 
-/// Some of them, each with the one that it is held against.
+/// Runs, each paired with the reference run that it is compared to.
 pub(crate) struct Pairs<'o>(Vec<[&'o Outcome; 2]>);
 
 impl<'o> Study<'o> {
-    /// That of this name.
+    /// Collects the successful runs of the study `name`.
     pub(crate) fn new(name: &'o str, outcomes: &'o [Outcome]) -> Self {
         let is_valid = |it: &&Outcome| it.study == name && it.error.is_none();
         let all = outcomes.iter().filter(is_valid).collect();
         Self { name, all }
     }
 
-    /// Those without deaths.
+    /// Selects the runs without injected failures.
     pub(crate) fn failure_free(&self) -> Runs<'_, 'o> {
         self.runs(|it| !it.has_failures)
     }
 
-    /// Those without deaths and checkpoints, with the units that the programs have chosen.
+    /// Selects the runs without failures or checkpoints that use the default block size.
     pub(crate) fn baseline(&self) -> Runs<'_, 'o> {
         self.failure_free().strategy(NO_CHECKPOINTS).block_size(0)
     }
 
-    /// Those without deaths, and with checkpoints.
+    /// Selects the failure-free runs with checkpoints.
     pub(crate) fn checkpointed(&self) -> Runs<'_, 'o> {
         self.failure_free()
             .filter(|it| it.strategy != NO_CHECKPOINTS)
     }
 
-    /// Those in which one station died.
+    /// Selects the runs in which one station was killed.
     pub(crate) fn with_single_failure(&self) -> Runs<'_, 'o> {
         self.runs(|it| it.has_failures && it.failure_period_s == 0.0)
     }
 
-    /// Those in which stations died again and again.
+    /// Selects the runs in which stations were killed periodically.
     pub(crate) fn with_periodic_failures(&self) -> Runs<'_, 'o> {
         self.runs(|it| it.failure_period_s > 0.0)
     }
@@ -101,13 +101,14 @@ impl<'o> Runs<'_, 'o> {
         self.filter(|it| it.block_size_kib == kib)
     }
 
-    /// Those with the most stations, and how many that are.
+    /// Selects the runs with the most stations, and also returns that number.
     pub(crate) fn largest(&self) -> (Self, u32) {
         let max = self.values(|it| it.stations).pop().unwrap_or(0);
         (self.filter(|it| it.stations == max), max)
     }
 
-    /// Those with the shortest interval, where checkpoints cost most, and what that is.
+    /// Selects the runs with the shortest checkpoint interval, where the overhead is highest, and
+    /// also returns that interval.
     pub(crate) fn most_frequent(&self) -> (Self, &'o str) {
         let interval = self
             .intervals()
@@ -116,7 +117,7 @@ impl<'o> Runs<'_, 'o> {
         (self.interval(interval), interval)
     }
 
-    /// Which values there are of something, ascending.
+    /// Returns the distinct values of an attribute, in ascending order.
     pub(crate) fn values<T: Ord>(&self, value: impl Fn(&'o Outcome) -> T) -> Vec<T> {
         let mut values: Vec<T> = self.selected.iter().map(|it| value(it)).collect();
         values.sort_unstable();
@@ -128,7 +129,8 @@ impl<'o> Runs<'_, 'o> {
         self.values(|it| it.program.as_str())
     }
 
-    /// From weak to transactional, and what there is of that.
+    /// Returns the models, ordered from weak to transactional, followed by the transactional
+    /// variants.
     pub(crate) fn models(&self) -> Vec<&'o str> {
         const ORDER: [&str; 4] = ["weak", "tso", "sequential", "transactional"];
         let position = |model: &str| ORDER.iter().position(|it| *it == model);
@@ -141,15 +143,16 @@ impl<'o> Runs<'_, 'o> {
         models.into_iter().map(|(_, model)| model).collect()
     }
 
-    /// None first.
+    /// Returns the checkpoint strategies, with `none` first.
     pub(crate) fn strategies(&self) -> Vec<&'o str> {
         let strategies = self.values(|it| (it.strategy != NO_CHECKPOINTS, it.strategy.as_str()));
         strategies.into_iter().map(|(_, name)| name).collect()
     }
 
-    /// Ascending, with their seconds; these are zero for those that are sizes.
+    /// Returns the checkpoint intervals in ascending order, each with its length in seconds. The
+    /// length is zero for intervals that are given as sizes.
     pub(crate) fn intervals(&self) -> Vec<(&'o str, f64)> {
-        // The bits of numbers that are not negative ascend as they do.
+        // Non-negative floats sort in the same order as their bit patterns.
         let intervals = self.values(|it| (it.interval_s.to_bits(), it.interval.as_str()));
         let intervals = intervals
             .into_iter()
@@ -159,12 +162,13 @@ impl<'o> Runs<'_, 'o> {
             .collect()
     }
 
-    /// A figure of these runs; of several in a round, their mean.
+    /// Estimates the median of `metric`. Several runs in one round are averaged first.
     pub(crate) fn metric(&self, metric: Metric) -> Option<Estimate> {
         by_round(self.selected.iter().map(|it| (it.round, metric(it))), mean)
     }
 
-    /// Each with the run of its round that is the same but for what `change` changes.
+    /// Pairs each run with the run of the same round that differs only in the settings that
+    /// `change` modifies.
     pub(crate) fn paired_with(&self, change: impl Fn(&mut RunKey<'o>)) -> Pairs<'o> {
         let pair = |it: &&'o Outcome| {
             let mut wanted = RunKey::of(it);
@@ -175,24 +179,25 @@ impl<'o> Runs<'_, 'o> {
         Pairs(self.selected.iter().filter_map(pair).collect())
     }
 
-    /// Each with the same without checkpoints and deaths.
+    /// Pairs each run with its counterpart without checkpoints or failures.
     pub(crate) fn paired_with_baseline(&self) -> Pairs<'o> {
         self.paired_with(|it| {
             (it.strategy, it.interval, it.failure_period_s) = (NO_CHECKPOINTS, "", None)
         })
     }
 
-    /// Each with the same without deaths.
+    /// Pairs each run with its counterpart without failures.
     pub(crate) fn paired_with_failure_free(&self) -> Pairs<'o> {
         self.paired_with(|it| it.failure_period_s = None)
     }
 
-    /// How many times as long these take as without checkpoints and deaths.
+    /// Estimates the running time relative to the runs without checkpoints or failures.
     pub(crate) fn overhead(&self) -> Option<Estimate> {
         self.paired_with_baseline().ratio(TIME)
     }
 
-    /// Seconds that one checkpoint costs: what runs take longer, for each that was taken.
+    /// Estimates the cost of one checkpoint in seconds: the extra running time divided by the
+    /// number of checkpoints.
     pub(crate) fn checkpoint_cost(&self) -> Option<Estimate> {
         let mut rounds = BTreeMap::<u32, (f64, u64)>::new();
         for [with, without] in self.paired_with_baseline().0 {
@@ -204,14 +209,15 @@ impl<'o> Runs<'_, 'o> {
         Estimate::of(rounds.map(|(extra_s, taken)| extra_s / taken as f64))
     }
 
-    /// Seconds of work that a death loses: what runs take longer, beside the time until the successor is there.
+    /// Estimates the work lost to a failure in seconds: the extra running time, minus the time
+    /// until the replacement has joined.
     pub(crate) fn work_lost(&self) -> Option<Estimate> {
         let pairs = self.paired_with_failure_free();
         pairs.difference(|it| it.work_s - it.recovery_ms / 1e3)
     }
 }
 
-/// What tells a run from the others of its study.
+/// The settings that identify a run within its study.
 #[derive(PartialEq)]
 pub(crate) struct RunKey<'o> {
     round: u32,
@@ -221,7 +227,7 @@ pub(crate) struct RunKey<'o> {
     pub(crate) block_size_kib: u32,
     pub(crate) strategy: &'o str,
     interval: &'o str,
-    /// Seconds between them, or zero for one.
+    /// Seconds between failures, zero for a single failure, or `None` without failures.
     failure_period_s: Option<f64>,
 }
 
@@ -241,7 +247,8 @@ impl<'o> RunKey<'o> {
 }
 
 impl Pairs<'_> {
-    /// How many times as large a figure is in the first ones; of several in a round, the geometric mean counts.
+    /// Estimates the ratio of `metric` between the runs and their references. Several pairs in one
+    /// round are combined by their geometric mean.
     pub(crate) fn ratio(&self, metric: Metric) -> Option<Estimate> {
         let pairs = self
             .0
@@ -251,7 +258,8 @@ impl Pairs<'_> {
         by_round(ratios, geometric_mean)
     }
 
-    /// How much larger it is; of several in a round, the mean counts.
+    /// Estimates the difference in `metric` between the runs and their references. Several pairs in
+    /// one round are averaged.
     pub(crate) fn difference(&self, metric: Metric) -> Option<Estimate> {
         let pairs = self.0.iter();
         by_round(
@@ -261,7 +269,8 @@ impl Pairs<'_> {
     }
 }
 
-/// Makes one value of those of each round: rounds are what is independent of each other.
+/// Combines the values of each round into one sample, because only rounds are independent, and
+/// estimates the median.
 fn by_round(
     values: impl Iterator<Item = (u32, f64)>,
     combine: fn(Vec<f64>) -> f64,
@@ -277,7 +286,7 @@ fn mean(values: Vec<f64>) -> f64 {
     values.iter().sum::<f64>() / values.len() as f64
 }
 
-/// Those that have an estimate, from the least to the greatest.
+/// Sorts the items by ascending median, and drops those without an estimate.
 pub(crate) fn ranked<T>(
     all: impl IntoIterator<Item = (T, Option<Estimate>)>,
 ) -> Vec<(T, Estimate)> {
@@ -307,7 +316,7 @@ mod tests {
     fn runs_are_paired_within_their_round() {
         let mut outcomes = Vec::new();
         for round in 0..7 {
-            // The machine becomes slower and slower.
+            // The machine slows down from round to round.
             let slowdown = f64::from(1 << round);
             outcomes.push(outcome(round, "one", NO_CHECKPOINTS, slowdown));
             outcomes.push(outcome(round, "one", "log", 1.1 * slowdown));
@@ -319,7 +328,7 @@ mod tests {
                 ..outcome(round, "two", "log", 5.5 * slowdown + 2.0)
             });
         }
-        // One that failed says nothing, nor one of another study.
+        // Failed runs and runs of other studies are ignored.
         let wrong = outcome(3, "one", "log", 0.1);
         let error = Some("killed".to_owned());
         outcomes.push(Outcome {
@@ -335,8 +344,10 @@ mod tests {
         };
         assert!(is_exactly(logs.overhead(), 1.1));
         assert!(logs.strategy("blocking").overhead().is_none());
-        // 0.6 s longer for four checkpoints, in the quickest round.
-        let cost = logs.checkpoint_cost().expect("it was run");
+        // In the fastest round, four checkpoints add 0.6 s.
+        let cost = logs
+            .checkpoint_cost()
+            .expect("there are runs with checkpoints");
         assert!((cost.low - 0.15).abs() < 1e-9);
         assert!(is_exactly(study.with_single_failure().work_lost(), 1.5));
     }

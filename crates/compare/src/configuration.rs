@@ -1,60 +1,62 @@
-//! One combination of all that is compared, and the command that runs it.
+//! One configuration of an experiment, and the command line that runs it.
 
 use crate::plan::Program;
 use crate::random::Random;
 
-/// Transactional memory whose commits leave their bytes with the station that wrote them, and when that hands them over.
+/// The models that use invalidate mode, each with its `--station-checkpoints` policy.
 const INVALIDATE_MODELS: [(&str, &str); 2] = [
     ("invalidate", "induced"),
     ("invalidate-independent", "independent"),
 ];
-/// Checkpoints for which nobody waits, with one more option.
+/// The strategies that are non-blocking checkpoints plus one option, each with that option.
 const NONBLOCKING_VARIANTS: [(&str, &str); 2] =
     [("logging", "--logging"), ("snooping", "--snoop=multicast")];
-/// The models whose stations pass pages to each other: only they have these variants, and units.
+/// The models in which stations exchange pages directly. Only these support block sizes and the
+/// non-blocking variants.
 const PAGE_MODELS: [&str; 3] = ["weak", "sequential", "tso"];
-/// Of what is killed once, this share of its undisturbed time has passed.
+/// Time of a single failure, as a fraction of the failure-free running time.
 const FAILURE_AT: f64 = 0.5;
-/// Deaths that come again and again go on for so many times the undisturbed time, and are no more than so many.
+/// Periodic failures are scheduled for this multiple of the failure-free running time, up to
+/// [`FAILURES_MAX`] failures.
 const FAILURES_DURATION_FACTOR: f64 = 10.0;
 const FAILURES_MAX: usize = 500;
 
-/// How checkpoints are taken, and how often.
+/// The checkpoint settings of a run.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Checkpoints {
-    /// How.
+    /// Name of the checkpoint strategy.
     pub strategy: String,
-    /// How often.
+    /// The checkpoint interval, as written in the plan.
     pub interval: String,
 }
 
-/// What goes wrong in a run.
+/// The failures that are injected into a run.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub enum Faults {
-    /// Nothing.
+    /// No failures.
     None,
-    /// A station is killed in the middle.
+    /// One station is killed halfway through the run.
     Single,
-    /// A station is killed somewhere in each period of so many seconds.
+    /// One station is killed at a random time in each period of this length, in seconds.
     Periodic(f64),
 }
 
-/// See the module's text.
+/// One combination of program, model, team size, checkpoint settings and failures.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Configuration {
-    /// The name of its study.
+    /// Name of the study that the configuration belongs to.
     pub study: String,
-    /// What is run.
+    /// The program to run.
     pub program: Program,
-    /// On which model.
+    /// The consistency model.
     pub model: String,
-    /// On how many stations.
+    /// Number of stations.
     pub stations: u32,
-    /// What a page fault fetches, unless the program says that.
+    /// Block size in KiB, or `None` for the program's default.
     pub block_size_kib: Option<u32>,
-    /// With these checkpoints, or none.
+    /// The checkpoint settings, or `None` to run without checkpoints.
     pub checkpoints: Option<Checkpoints>,
-    /// With these deaths.
+    /// The failures to inject.
     pub faults: Faults,
 }
 
@@ -64,8 +66,9 @@ fn look_up(table: &[(&str, &'static str)], name: &str) -> Option<&'static str> {
 }
 
 impl Configuration {
-    /// Whether there is such a thing. Where bytes stay with stations, the log has none to make checkpoints of; and a program
-    /// that begins anew after each of many deaths never ends.
+    /// Returns whether the combination can be run. In invalidate mode the WAL has no page data to
+    /// build checkpoints from, and a run with periodic failures but no checkpoints would never
+    /// finish.
     pub(crate) fn is_supported(&self) -> bool {
         let has_pages = PAGE_MODELS.contains(&self.model.as_str());
         let has_checkpoints = match self.checkpoints.as_ref().map(|it| it.strategy.as_str()) {
@@ -76,7 +79,7 @@ impl Configuration {
         has_checkpoints && (has_pages || self.block_size_kib.is_none())
     }
 
-    /// The same without deaths.
+    /// Returns the same configuration without injected failures.
     #[must_use]
     pub fn without_failures(&self) -> Self {
         Self {
@@ -85,7 +88,7 @@ impl Configuration {
         }
     }
 
-    /// A name that no other cell of a plan has.
+    /// Returns a name that is unique within the plan.
     #[must_use]
     pub fn name(&self) -> String {
         let Program { name, arguments } = &self.program;
@@ -94,20 +97,20 @@ impl Configuration {
             self.model.clone(),
             format!("{} stations", self.stations),
         ];
-        parts.extend(self.block_size_kib.map(|kib| format!("units of {kib} KiB")));
+        parts.extend(self.block_size_kib.map(|kib| format!("{kib} KiB blocks")));
         let checkpoints = self.checkpoints.iter();
-        parts.extend(checkpoints.map(|it| format!("{} each {}", it.strategy, it.interval)));
+        parts.extend(checkpoints.map(|it| format!("{} every {}", it.strategy, it.interval)));
         match self.faults {
             Faults::None => {}
-            Faults::Single => parts.push("a death".to_owned()),
-            Faults::Periodic(seconds) => parts.push(format!("a death each {seconds} s")),
+            Faults::Single => parts.push("one failure".to_owned()),
+            Faults::Periodic(seconds) => parts.push(format!("a failure every {seconds} s")),
         }
         parts.extend((!self.study.is_empty()).then(|| format!("study {}", self.study)));
         parts.join(", ")
     }
 
-    /// The arguments for `plurix`, if the run takes `failure_free_s` seconds without deaths. In one round of a plan with this
-    /// seed, deaths that come again and again come at the same times in all cells.
+    /// Returns the arguments for `plurix`, given the failure-free running time in seconds. For one
+    /// `seed` and `round`, periodic failures occur at the same times in all configurations.
     #[must_use]
     pub fn arguments(&self, failure_free_s: f64, seed: u64, round: u32) -> Vec<String> {
         let mut arguments = vec!["run".to_owned(), self.program.name.clone()];
@@ -123,7 +126,7 @@ impl Configuration {
         arguments.push(format!("--stations={}", self.stations));
         arguments.extend(self.block_size_kib.map(|kib| format!("--unit={kib}")));
         match &self.checkpoints {
-            // It cannot do without any.
+            // Invalidate mode requires checkpoints, so choose an interval that is never reached.
             None if station_checkpoints.is_some() => arguments.push("--every=60min".to_owned()),
             None => arguments.push("--checkpoint=none".to_owned()),
             Some(Checkpoints { strategy, interval }) => {
@@ -140,7 +143,7 @@ impl Configuration {
         arguments
     }
 
-    /// When stations die, in seconds.
+    /// Returns the times at which stations are killed, in seconds from the start.
     fn failure_times(&self, failure_free_s: f64, mut random: Random) -> Vec<f64> {
         match self.faults {
             Faults::None => Vec::new(),

@@ -1,4 +1,5 @@
-//! What came of each run, in a file that a comparison which was interrupted goes on with: a line of JSON for each.
+//! The journal of run outcomes, with one line of JSON per run. An interrupted comparison resumes
+//! from it.
 
 use std::fs::{File, OpenOptions};
 use std::io::{BufRead, BufReader, Write};
@@ -10,92 +11,105 @@ use serde_json::Value;
 use crate::configuration::{Configuration, Faults};
 use crate::plan::Program;
 
-/// Why outcomes cannot be kept.
+/// An error while reading, writing or exporting the journal.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JournalError {
-    /// The file.
-    #[error("the outcomes of the runs cannot be kept: {0}")]
+    /// The journal file cannot be read or written.
+    #[error("cannot access the journal of runs: {0}")]
     File(#[from] std::io::Error),
-    /// Somebody has changed it.
-    #[error("line {0} of the outcomes is none, or of another version; give another directory")]
+    /// The line with this number is not a valid outcome.
+    #[error("line {0} of the journal is malformed or from another version; use another directory")]
     Malformed(usize),
-    /// For a spreadsheet.
-    #[error("the table cannot be written: {0}")]
+    /// The CSV export failed.
+    #[error("cannot write the CSV file: {0}")]
     Csv(#[from] csv::Error),
-    /// For a notebook.
+    /// The Parquet export failed.
     #[cfg(feature = "parquet")]
-    #[error("the table for notebooks cannot be written: {0}")]
+    #[error("cannot write the Parquet file: {0}")]
     Parquet(#[from] parquet::errors::ParquetError),
 }
 
-/// What one run has come to. Fields end in their units; what was not measured is zero.
+/// The settings and measurements of one run. Field names end in their unit, and values that were
+/// not measured are zero.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "parquet", derive(parquet_derive::ParquetRecordWriter))]
 pub struct Outcome {
-    /// The name of its study.
+    /// Name of the study.
     pub study: String,
-    /// In which round, from 0.
+    /// The round (repetition) of the plan, from 0.
     pub round: u32,
-    /// The name of its [`Configuration`].
+    /// Name of the run's [`Configuration`].
+    #[serde(alias = "cell")]
     pub configuration: String,
-    /// The program,
+    /// Name of the program.
     pub program: String,
-    /// with these arguments.
+    /// The program's arguments.
     pub arguments: String,
-    /// The model.
+    /// The consistency model.
     pub model: String,
-    /// How many stations there were.
+    /// Number of stations.
     pub stations: u32,
-    /// What a page fault fetched; zero if the program has said that.
+    /// The block size, or zero for the program's default.
+    #[serde(alias = "unit_kib")]
     pub block_size_kib: u32,
-    /// How checkpoints were taken, or `none`,
+    /// The checkpoint strategy, or `none`.
     pub strategy: String,
-    /// and how often, as the plan says it
+    /// The checkpoint interval, as written in the plan.
+    #[serde(alias = "every")]
     pub interval: String,
-    /// and as a number, if that is a time.
+    /// The checkpoint interval in seconds, or zero if it is not a duration.
+    #[serde(alias = "every_s")]
     pub interval_s: f64,
-    /// Whether stations were killed,
+    /// Whether failures were injected.
+    #[serde(alias = "is_disturbed")]
     pub has_failures: bool,
-    /// one in each period of this length, unless it was one alone.
+    /// The period of repeated failures, or zero for a single failure.
+    #[serde(alias = "between_deaths_s")]
     pub failure_period_s: f64,
-    /// How many died.
+    /// Number of stations that failed.
+    #[serde(alias = "deaths")]
     pub failures: u64,
-    /// From the end of its setup to its result.
+    /// Running time from the end of setup to the result.
     pub work_s: f64,
-    /// Bytes that stations sent to each other and to the page server for the team.
+    /// Bytes of team traffic that stations sent to each other and to the page server.
     pub bytes_sent: u64,
-    /// Messages, likewise.
+    /// Number of messages in the team traffic.
     pub messages: u64,
-    /// Recovery lines of the team; where it has none, checkpoints of the page server.
+    /// Number of team checkpoints, or of the page server's checkpoints if the team took none.
     pub checkpoints_taken: u64,
-    /// What the page server wrote for its checkpoints.
+    /// Bytes that the page server wrote for its checkpoints.
     pub checkpoint_bytes: u64,
-    /// Pages in recovery lines,
+    /// Total number of pages in team checkpoints.
+    #[serde(alias = "line_pages")]
     pub checkpoint_pages: u64,
-    /// and those of them that the page server had heard pass.
+    /// Number of checkpoint pages that the page server obtained by snooping.
     pub snooped_pages: u64,
-    /// The most resident memory that the process of any station had,
+    /// Peak resident memory of the largest station process.
     pub station_memory_bytes: u64,
-    /// and that of the page server.
+    /// Peak resident memory of the page server.
     pub server_memory_bytes: u64,
-    /// From a death to the successor being a member.
+    /// Median time from a failure until the replacement station has joined.
     pub recovery_ms: f64,
-    /// How often somebody went back to a recovery line, or ran something again.
+    /// Number of team rollbacks plus transaction retries.
+    #[serde(alias = "repeated")]
     pub retries: u64,
-    /// Of what the program has found, if it tells one.
+    /// Checksum of the program's result, if it reports one.
     pub checksum: String,
-    /// Why it does not count: it failed, or found something else than the program must.
+    /// Why the run is excluded from the analysis, for example because it failed or computed a wrong
+    /// result.
+    #[serde(alias = "failure")]
     pub error: Option<String>,
-    /// To run it again.
+    /// The command line that reproduces the run.
     pub command: String,
 }
 
-/// The strategy of a run without checkpoints.
+/// The strategy name of a run without checkpoints.
 pub(crate) const NO_CHECKPOINTS: &str = "none";
 
 impl Outcome {
-    /// Of a run that is about to be made with these arguments, and has checkpoints each so many seconds.
+    /// Creates the outcome of a run that is about to start with `arguments`. `interval_s` is its
+    /// checkpoint interval in seconds.
     #[must_use]
     pub fn new(
         round: u32,
@@ -128,7 +142,8 @@ impl Outcome {
         }
     }
 
-    /// The run has printed `result`, or failed. If a checksum is `expected`, it must have found that.
+    /// Fills in the measurements from the run's JSON `result`, or records its error. If `expected`
+    /// is given, the run's checksum must match it.
     #[must_use]
     pub fn with_result(mut self, result: Result<Value, String>, expected: Option<&str>) -> Self {
         let result = match result {
@@ -158,14 +173,14 @@ impl Outcome {
             .unwrap_or("")
             .to_owned();
         let is_correct = match expected {
-            // The run has skipped its own check.
+            // The run skipped its own verification.
             Some(checksum) => result["verified"] != false && checksum == self.checksum,
             None => result["verified"] == true,
         };
         self.error = match is_correct {
-            false => Some("it found something else than it must".to_owned()),
+            false => Some("the run computed a wrong result".to_owned()),
             true if self.has_failures && self.failures == 0 => {
-                Some("it was over before the station was to die".to_owned())
+                Some("the run finished before the failure was injected".to_owned())
             }
             true => None,
         };
@@ -173,7 +188,7 @@ impl Outcome {
     }
 }
 
-/// The file.
+/// An append-only file of run outcomes.
 #[derive(Debug)]
 pub struct Journal {
     file: File,
@@ -181,10 +196,10 @@ pub struct Journal {
 }
 
 impl Journal {
-    /// Opens it, with what there is; a last line that was cut off is written anew.
+    /// Opens or creates the journal and loads its outcomes. An incomplete last line is discarded.
     ///
     /// # Errors
-    /// [`JournalError`] if it cannot be read, or is none.
+    /// Returns a [`JournalError`] if the file cannot be read or is malformed.
     pub fn open(path: &Path) -> Result<Self, JournalError> {
         let mut file = OpenOptions::new()
             .read(true)
@@ -205,10 +220,10 @@ impl Journal {
         Ok(Self { file, outcomes })
     }
 
-    /// Keeps one more.
+    /// Appends an outcome.
     ///
     /// # Errors
-    /// [`JournalError::File`] if there is no room, for instance; it is not kept then.
+    /// Returns [`JournalError::File`] if the write fails. The outcome is then not recorded.
     pub fn push(&mut self, outcome: Outcome) -> Result<(), JournalError> {
         let mut line = serde_json::to_string(&outcome).map_err(std::io::Error::from)?;
         line.push('\n');
@@ -217,13 +232,13 @@ impl Journal {
         Ok(())
     }
 
-    /// All of them.
+    /// Returns all recorded outcomes.
     #[must_use]
     pub fn outcomes(&self) -> &[Outcome] {
         &self.outcomes
     }
 
-    /// What came of this cell in this round, if it was run.
+    /// Returns the outcome of `configuration` in `round`, if it has been run.
     #[must_use]
     pub fn find(&self, round: u32, configuration: &Configuration) -> Option<&Outcome> {
         let name = configuration.name();
@@ -231,7 +246,8 @@ impl Journal {
         outcomes.find(|outcome| outcome.round == round && outcome.configuration == name)
     }
 
-    /// What a program must find, if a run has found that and was verified: later runs need not compute it by themselves.
+    /// Returns the checksum of a verified run of `program`, if there is one. Later runs compare
+    /// against it instead of recomputing the reference result.
     #[must_use]
     pub fn checksum(&self, program: &Program) -> Option<&str> {
         let mut verified = self.outcomes.iter().filter(|it| it.error.is_none());
@@ -240,10 +256,10 @@ impl Journal {
         Some(first.checksum.as_str()).filter(|checksum| !checksum.is_empty())
     }
 
-    /// Writes all of them as a table: a row for each run, with the names of the fields at the top.
+    /// Exports the outcomes as CSV, with a header row and one row per run.
     ///
     /// # Errors
-    /// [`JournalError::Csv`].
+    /// Returns [`JournalError::Csv`] if the file cannot be written.
     pub fn write_csv(&self, path: &Path) -> Result<(), JournalError> {
         let mut table = csv::Writer::from_path(path)?;
         for outcome in &self.outcomes {
@@ -252,10 +268,10 @@ impl Journal {
         Ok(table.flush()?)
     }
 
-    /// Writes the same table as [Parquet](https://parquet.apache.org), whose columns have types.
+    /// Exports the outcomes as [Parquet](https://parquet.apache.org), with typed columns.
     ///
     /// # Errors
-    /// [`JournalError::Parquet`].
+    /// Returns [`JournalError::Parquet`] if the file cannot be written.
     #[cfg(feature = "parquet")]
     pub fn write_parquet(&self, path: &Path) -> Result<(), JournalError> {
         use parquet::file::writer::SerializedFileWriter;
@@ -287,7 +303,7 @@ mod tests {
             let outcome = Outcome {
                 round,
                 work_s: 0.5,
-                error: (round == 1).then(|| "it fell over".to_owned()),
+                error: (round == 1).then(|| "crashed".to_owned()),
                 ..Outcome::default()
             };
             journal.push(outcome).unwrap();
@@ -303,7 +319,7 @@ mod tests {
         assert_eq!(rows.len(), 3);
         let text = rows[1].to_string();
         assert!(
-            text.contains("work_s: 0.5") && text.contains("it fell over"),
+            text.contains("work_s: 0.5") && text.contains("crashed"),
             "{text}"
         );
         std::fs::remove_dir_all(dir).unwrap();

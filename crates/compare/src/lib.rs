@@ -1,15 +1,17 @@
-//! A comparison of designs of distributed memory: the same programs on each of them, with all ways to take checkpoints,
-//! with and without deaths. This crate says which runs are to be made and in which order, and writes the report; it starts
-//! no process itself.
+//! Experiments that compare DSM designs by running the same programs under each consistency model
+//! and checkpoint strategy, with and without failures. This crate plans the runs and writes the
+//! report. It starts no processes.
 //!
 //! ```text
-//!   plan.toml ─► Plan ─► Cell, Cell, … in random order, block by block ─► command lines
-//!                                                                            │ the caller runs them
-//!   report.html, runs.csv ◄─ Report ◄─ questions ◄─ Journal ◄─ Outcome ◄─────┘
-//!                               └─ Estimated: what was recorded, played on many stations
+//!   plan.toml ─► Plan ─► Configurations, in randomized blocks ─► command lines
+//!                                                                     │ run by the caller
+//!   report.html, runs.csv ◄─ report ◄─ analysis ◄─ Journal ◄─ Outcome ◄┘
+//!                               ▲
+//!                           Simulation: recorded traces, replayed on many stations
 //! ```
 //!
-//! All numbers and sentences of a report are computed from the outcomes. A run that failed is in it as failed.
+//! Every number and finding in the report is computed from the outcomes. Failed runs are listed as
+//! failed.
 
 mod analysis;
 mod configuration;

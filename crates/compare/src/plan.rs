@@ -1,4 +1,4 @@
-//! A plan: what is compared, as a file says it.
+//! Experiment plans: the TOML format, its validation, and the order of the runs.
 
 use std::str::FromStr;
 
@@ -7,90 +7,101 @@ use serde::Deserialize;
 use crate::configuration::{Checkpoints, Configuration, Faults};
 use crate::random::Random;
 
-/// Why a plan cannot be carried out.
+/// An invalid plan.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum PlanError {
-    /// It is no plan.
-    #[error("the plan cannot be read: {0}")]
+    /// The text is not valid TOML, or does not match the plan format.
+    #[error("cannot parse the plan: {0}")]
     Malformed(#[from] toml::de::Error),
-    /// Something must be there.
-    #[error("the plan names no {0}")]
+    /// A required list is empty, or the number of rounds is zero.
+    #[error("the plan must specify at least one {0}")]
     Missing(&'static str),
-    /// Deaths must have time between them.
-    #[error("seconds_between_deaths is {0}; let it be from 0.01 to 86400")]
+    /// The period of repeated failures is out of range.
+    #[error("invalid failure_period_s {0}: expected a value from 0.01 to 86400")]
     FailurePeriod(f64),
 }
 
-/// See the module's text. In the file each study is a table `[[study]]`; the fields of a single one may stand at the top.
+/// A set of studies to run. In the file, each study is a `[[study]]` table. A plan with a single
+/// study may put its fields at the top level.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Plan {
-    /// What the report is called.
+    /// Title of the report.
     pub title: String,
-    /// How often everything is run.
+    /// Number of times that each configuration is run.
     pub rounds: u32,
-    /// Decides the order of the runs, and when stations die.
+    /// Seed for the order of the runs and the times of failures.
     #[serde(default)]
     pub seed: u64,
-    /// What is run in each round.
+    /// The studies that each round runs.
     #[serde(rename = "study")]
     pub studies: Vec<Study>,
 }
 
-/// All combinations of some programs and settings. Runs are compared within their study; several of one name are one.
+/// The cross product of some programs and settings. Runs are only compared within their study.
+/// Studies with the same name are merged.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Study {
-    /// What the data call it.
+    /// Name of the study in the exported data.
     #[serde(default)]
     pub name: String,
-    /// The programs.
+    /// The programs to run.
     pub programs: Vec<Program>,
-    /// What stations see of each other's stores, as `--model` has it. `invalidate` is the transactional model with `--coherence
-    /// invalidate`, and `invalidate-independent` the same with `--station-checkpoints independent`.
+    /// Consistency models, as for `--model`. `invalidate` is the transactional model with
+    /// `--coherence invalidate`, and `invalidate-independent` adds
+    /// `--station-checkpoints independent`.
     pub models: Vec<String>,
-    /// How many stations there are.
+    /// The team sizes to run with, in stations.
     pub stations: Vec<u32>,
-    /// What one page fault fetches, in KiB; without any, what each program has chosen.
+    /// Block sizes in KiB. If empty, each program uses its default.
     #[serde(default)]
+    #[serde(alias = "units")]
     pub block_sizes: Vec<u32>,
-    /// How checkpoints are taken, beside none, as `--checkpoint` has it. `logging` and `snooping` are those for which nobody waits,
-    /// with `--logging` and with `--snoop multicast`.
+    /// Checkpoint strategies, as for `--checkpoint`. A run without checkpoints is always included.
+    /// `logging` and `snooping` are non-blocking checkpoints with `--message-logging` and
+    /// `--snoop multicast`, respectively.
     #[serde(default)]
     pub checkpoints: Vec<String>,
-    /// How often.
+    /// Checkpoint intervals, as for `--checkpoint-interval`.
     #[serde(default)]
+    #[serde(alias = "every")]
     pub intervals: Vec<String>,
-    /// Everything is run once more, with a station killed in the middle.
+    /// Whether to repeat each configuration with one station killed halfway through.
     #[serde(default)]
+    #[serde(alias = "deaths")]
     pub single_failure: bool,
-    /// Everything with checkpoints is run once more, with a station killed somewhere in each period of this length.
+    /// If set, each configuration with checkpoints is repeated with one station killed at a random
+    /// time in each period of this length, in seconds.
+    #[serde(alias = "seconds_between_deaths")]
     pub failure_period_s: Option<f64>,
-    /// Each program is also recorded with so many workers, if it can be. From that it is estimated how fast it would be on as
-    /// many stations, and what other ways to take checkpoints would cost there.
+    /// Team sizes to simulate. Each program that supports tracing is recorded with this many
+    /// workers, and the trace is used to estimate its speed and checkpoint costs on that many
+    /// stations.
     #[serde(default)]
+    #[serde(alias = "estimate")]
     pub simulated_stations: Vec<u16>,
 }
 
-/// A program, and its arguments for `plurix run`.
+/// A program and its arguments for `plurix run`.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Program {
-    /// Its name there.
+    /// Name of the program, as passed to `plurix run`.
     pub name: String,
-    /// Separated by spaces.
+    /// The program's arguments, separated by spaces.
     #[serde(default)]
     pub arguments: String,
 }
 
-/// A few minutes on two cores.
+/// A plan that takes a few minutes on two cores.
 const QUICK: &str = include_str!("../plans/quick.toml");
-/// Some 40 minutes.
+/// A plan that takes about 40 minutes.
 const PAPER: &str = include_str!("../plans/paper.toml");
 
 impl Plan {
-    /// The text of a plan that needs no file.
+    /// Returns the TOML text of the built-in plan `name`.
     #[must_use]
     pub fn built_in(name: &str) -> Option<&'static str> {
         match name {
@@ -100,9 +111,12 @@ impl Plan {
         }
     }
 
-    /// The cells of one round in the order in which they are run: another one in each, so that what changes on the machine
-    /// meanwhile hurts all alike. Those that are compared stay near each other: programs are shuffled, the models of each
-    /// program, and the cells of each model (split plots in randomised blocks: Yates, "Complex experiments", 1935).
+    /// Returns the configurations of one round, in execution order.
+    ///
+    /// The order differs in each round, so that drift in the machine's performance affects all
+    /// configurations equally. Configurations that are compared stay close together: the programs
+    /// are shuffled, then each program's models, then each model's configurations (a split-plot
+    /// design in randomized blocks; Yates, "Complex experiments", 1935).
     #[must_use]
     pub fn round(&self, round: u32) -> Vec<Configuration> {
         let mut random = Random::new(self.seed, round);
@@ -112,7 +126,7 @@ impl Plan {
         for (study, program) in random.shuffled(programs) {
             for model in random.shuffled(&study.models) {
                 let mut configurations = random.shuffled(study.configurations(program, model));
-                // When a station dies depends on how long the same takes undisturbed.
+                // Failure times depend on the failure-free running time, so measure that first.
                 configurations.sort_by_key(|configuration| configuration.faults != Faults::None);
                 all.extend(configurations);
             }
@@ -122,7 +136,7 @@ impl Plan {
 }
 
 impl Study {
-    /// Everything that is run of a program on a model.
+    /// Returns all supported configurations of `program` under `model`.
     fn configurations(&self, program: &Program, model: &str) -> Vec<Configuration> {
         let mut checkpoints = vec![None];
         for strategy in &self.checkpoints {
@@ -162,7 +176,7 @@ impl Study {
             ("program", self.programs.is_empty()),
             ("model", self.models.is_empty()),
             ("number of stations", self.stations.is_empty()),
-            ("interval for its checkpoints", lacks_interval),
+            ("checkpoint interval", lacks_interval),
         ];
         if let Some((what, _)) = lists.into_iter().find(|(_, is_empty)| *is_empty) {
             return Err(PlanError::Missing(what));
@@ -203,12 +217,12 @@ mod tests {
     use super::*;
 
     fn paper() -> &'static str {
-        Plan::built_in("paper").expect("it is")
+        Plan::built_in("paper").expect("the plan is built in")
     }
 
     #[test]
     fn each_round_runs_all_configurations_in_a_different_order() {
-        let plan: Plan = paper().parse().expect("a plan");
+        let plan: Plan = paper().parse().expect("the plan is valid");
         let [first, second] = [0, 1].map(|round| plan.round(round));
         assert_ne!(first, second);
         assert_eq!(first, plan.round(0));
@@ -219,7 +233,7 @@ mod tests {
             names
         };
         assert_eq!(sorted(&first), sorted(&second));
-        assert_eq!(sorted(&first).len(), first.len(), "names tell cells apart");
+        assert_eq!(sorted(&first).len(), first.len(), "names must be unique");
         for (index, configuration) in first.iter().enumerate() {
             assert!(
                 first[..=index].contains(&configuration.without_failures()),
@@ -232,11 +246,11 @@ mod tests {
     fn invalid_plans_are_rejected() {
         let error_after_replacing = |from, to| {
             let error = paper().replace(from, to).parse::<Plan>();
-            error.expect_err("it is no plan").to_string()
+            error.expect_err("the plan is invalid").to_string()
         };
         assert_eq!(
             error_after_replacing("rounds = ", "rounds = 0 # "),
-            "the plan names no round"
+            "the plan must specify at least one round"
         );
         assert!(error_after_replacing("deaths = 1.0", "deaths = 0.0").contains("from 0.01"));
         assert!(error_after_replacing("units = ", "unit = ").contains("unknown field `unit`"));

@@ -1,14 +1,15 @@
-//! What is left to chance, and is the same again when a comparison goes on after an interruption.
+//! Seeded random numbers, so that a resumed comparison makes the same choices.
 
-/// Steele, Lea, Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014.
+/// SplitMix64 (Steele, Lea, Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014).
 pub(crate) struct Random(u64);
 
 const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
 impl Random {
-    /// The numbers of one round.
+    /// Creates the generator for one round.
     pub(crate) fn new(seed: u64, round: u32) -> Self {
-        // Those of two rounds must not be the same ones shifted, as they are for states that differ by a multiple of the step.
+        // Hash the seed, because states that differ by a multiple of the increment yield shifted
+        // copies of one sequence.
         Self(Self(seed ^ u64::from(round) << 32).next())
     }
 
@@ -20,12 +21,12 @@ impl Random {
         mixed ^ (mixed >> 31)
     }
 
-    /// From 0 to below 1.
+    /// Returns a uniformly distributed value in `[0, 1)`.
     pub(crate) fn fraction(&mut self) -> f64 {
         (self.next() >> 11) as f64 / (1_u64 << 53) as f64
     }
 
-    /// These in any order, each as likely as the others.
+    /// Returns the items in a uniformly random order.
     pub(crate) fn shuffled<T>(&mut self, all: impl IntoIterator<Item = T>) -> Vec<T> {
         let mut all: Vec<T> = all.into_iter().collect();
         for last in (1..all.len()).rev() {

@@ -1,28 +1,30 @@
-//! What was estimated from recorded programs: how fast they would be on more machines, and what other ways to take
-//! checkpoints would cost there.
+//! Results of trace-driven simulation: a program's speed on more machines, and the cost of other
+//! checkpoint strategies there.
 
 use plurix_estimate::{Estimate, Speed};
 use serde::{Deserialize, Serialize};
 
-/// A program that was recorded with so many workers, each of which counts as a station.
+/// The simulation results for one trace, in which each recorded worker acts as a station.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Simulation {
-    /// The name of its study.
+    /// Name of the study.
     pub study: String,
-    /// Its own.
+    /// Name of the program.
     pub program: String,
-    /// How many there were.
+    /// Number of simulated stations.
     pub stations: u16,
-    /// They are taken to be on this machine, so that real runs can be held against it. Else each has a machine of its own.
+    /// Whether all stations are simulated on one host, for validation against real runs. Otherwise
+    /// each station has its own machine.
+    #[serde(alias = "is_near")]
     pub is_single_host: bool,
-    /// How fast it would be, on each kind of memory.
+    /// The simulated performance under each consistency model.
     pub speeds: Vec<Speed>,
-    /// For each way to take checkpoints.
+    /// The estimated cost of each checkpoint strategy.
     pub estimates: Vec<Estimate>,
 }
 
 impl Simulation {
-    /// Whether both are of the same program on the same machines.
+    /// Returns whether both results are for the same study, program and simulated cluster.
     #[must_use]
     pub fn is_same_case(&self, other: &Self) -> bool {
         (&self.study, &self.program) == (&other.study, &other.program)

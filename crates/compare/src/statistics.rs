@@ -1,23 +1,24 @@
-//! What a few measurements say of all that could have been made. Nothing is assumed of how they are distributed.
+//! Non-parametric statistics for small samples, and formulas for the optimal checkpoint interval.
 
 use std::cmp::Ordering;
 
-/// The median of a sample, and between which values that of all measurements lies.
+/// A sample median with a confidence interval for the population median.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Estimate {
-    /// The sample's median.
+    /// The sample median.
     pub median: f64,
-    /// Of all measurements it is between this
+    /// Lower bound of the confidence interval.
     pub low: f64,
-    /// and this,
+    /// Upper bound of the confidence interval.
     pub high: f64,
-    /// with this probability: 0.95 at least, unless there are fewer than six values.
+    /// The confidence level. At least 0.95, unless the sample has fewer than six values.
     pub confidence: f64,
 }
 
 impl Estimate {
-    /// By order statistics: of `n` values, the number below the true median follows a binomial distribution (David,
-    /// Nagaraja, "Order Statistics", 2003, section 7.1). `None` for an empty sample.
+    /// Computes the estimate from order statistics: the number of sample values below the
+    /// population median is binomially distributed (David, Nagaraja, "Order Statistics", 2003,
+    /// section 7.1). Returns `None` for an empty sample.
     #[must_use]
     pub fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut values: Vec<f64> = values.into_iter().collect();
@@ -33,7 +34,7 @@ impl Estimate {
         })
     }
 
-    /// The same in another unit; `convert` must not fall.
+    /// Converts the estimate to another unit. `convert` must be non-decreasing.
     #[must_use]
     pub fn map(self, convert: impl Fn(f64) -> f64) -> Self {
         let [median, low, high] = [self.median, self.low, self.high].map(convert);
@@ -45,7 +46,8 @@ impl Estimate {
         }
     }
 
-    /// Whether the true median is surely above `value` or surely below it: too few values say nothing for sure.
+    /// Compares the population median with `value`. Returns `None` if the difference is not
+    /// significant at the 95% level, or if the sample is too small.
     #[must_use]
     pub fn significant_cmp(&self, value: f64) -> Option<Ordering> {
         match self.confidence >= 0.95 {
@@ -56,8 +58,8 @@ impl Estimate {
     }
 }
 
-/// How many values may be left out at each end, so that the rest holds the median with a probability of 0.95; and the
-/// probability.
+/// Returns how many values can be dropped from each end of a sorted sample so that the rest still
+/// contains the median with 95% confidence, and the exact confidence level.
 fn confidence_rank(count: usize) -> (usize, f64) {
     let mut term = 0.5_f64.powi(count as i32);
     let mut outside = 2.0 * term;
@@ -72,7 +74,8 @@ fn confidence_rank(count: usize) -> (usize, f64) {
     }
 }
 
-/// The geometric mean, which treats twice as long and half as long alike. Of nothing it is 1.
+/// Returns the geometric mean, which is the appropriate average for ratios. Returns 1 for no
+/// values.
 #[must_use]
 pub fn geometric_mean(values: impl IntoIterator<Item = f64>) -> f64 {
     let (mut sum, mut count) = (0.0, 0.0);
@@ -87,15 +90,17 @@ pub fn geometric_mean(values: impl IntoIterator<Item = f64>) -> f64 {
     }
 }
 
-/// How long to compute from one checkpoint to the next, if each costs `cost` and something fails every `mtbf`: all in
-/// one unit. Young, "A first order approximation to the optimum checkpoint interval", CACM 17(9), 1974.
+/// Returns Young's optimal checkpoint interval, given the `cost` of one checkpoint and the mean
+/// time between failures in the same unit (Young, "A first order approximation to the optimum
+/// checkpoint interval", CACM 17(9), 1974).
 #[must_use]
 pub fn young(cost: f64, mtbf: f64) -> f64 {
     (2.0 * cost * mtbf).sqrt()
 }
 
-/// The same, more exactly where failures are frequent. Daly, "A higher order estimate of the optimum checkpoint interval
-/// for restart dumps", Future Generation Computer Systems 22(3), 2006.
+/// Returns Daly's optimal checkpoint interval, which is more accurate than [`young`] when failures
+/// are frequent (Daly, "A higher order estimate of the optimum checkpoint interval for restart
+/// dumps", Future Generation Computer Systems 22(3), 2006).
 #[must_use]
 pub fn daly(cost: f64, mtbf: f64) -> f64 {
     if cost >= 2.0 * mtbf {
@@ -109,7 +114,7 @@ pub fn daly(cost: f64, mtbf: f64) -> f64 {
 mod tests {
     use super::*;
 
-    /// The ranks are those of printed tables, as in Conover, "Practical Nonparametric Statistics".
+    /// The expected ranks are from Conover, "Practical Nonparametric Statistics".
     #[test]
     fn confidence_ranks_match_published_tables() {
         let ranks = [
@@ -136,13 +141,13 @@ mod tests {
     #[test]
     fn estimate_is_robust_to_an_outlier() {
         let values = [3.0, 1.0, 2.0, 5.0, 4.0, 6.0, 7.0, 8.0, 9.0, 1000.0];
-        let estimate = Estimate::of(values).expect("there are some");
+        let estimate = Estimate::of(values).expect("the sample is not empty");
         assert_eq!(
             (estimate.median, estimate.low, estimate.high),
             (5.5, 2.0, 9.0)
         );
         assert!(Estimate::of([]).is_none());
-        let one = Estimate::of([4.0]).expect("there is one");
+        let one = Estimate::of([4.0]).expect("the sample is not empty");
         assert_eq!((one.low, one.high, one.confidence), (4.0, 4.0, 0.0));
         assert_eq!(one.significant_cmp(5.0), None);
         let against = [1.5, 2.0, 9.5].map(|value| estimate.significant_cmp(value));
@@ -152,7 +157,8 @@ mod tests {
         );
     }
 
-    /// By hand, from the formulas of the papers: a checkpoint of 5 minutes and a failure a day.
+    /// The expected values were computed by hand, for a 5-minute checkpoint and one failure per
+    /// day.
     #[test]
     fn optimal_intervals_match_young_and_daly() {
         assert!((young(5.0, 1440.0) - 120.0).abs() < 1e-9);

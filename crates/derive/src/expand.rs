@@ -1,5 +1,5 @@
-//! What `#[plain]` turns a struct into. Token streams in, token streams out, so that the rules can
-//! be tested without a compiler.
+//! Expansion of `#[plain]`. It works on `proc_macro2` token streams, so that it can be unit-tested
+//! outside the compiler.
 
 use proc_macro2::{Span, TokenStream};
 use quote::{quote, quote_spanned};
@@ -11,7 +11,7 @@ use syn::{
     Result, parse_quote,
 };
 
-/// The struct `item` with representation and derives, followed by its implementation of `Plain`.
+/// Returns the struct `item` with its `repr` and derives, followed by its `Plain` implementation.
 pub(crate) fn expand(arguments: TokenStream, item: TokenStream) -> Result<TokenStream> {
     let plurix = library_path(arguments)?;
     let mut input: DeriveInput = syn::parse2(item)?;
@@ -22,7 +22,7 @@ pub(crate) fn expand(arguments: TokenStream, item: TokenStream) -> Result<TokenS
     let missing = missing_traits(&input.attrs, &plurix)?;
     let implementation = plain_impl(&input, fields, &plurix);
     let size_check = size_check(&input, fields, representation);
-    // A helper attribute must follow every derive that knows it, the struct's own included.
+    // A helper attribute must come after every derive that declares it, including the user's.
     let zerocopy = quote!(#plurix::zerocopy).to_string();
     input
         .attrs
@@ -36,7 +36,7 @@ pub(crate) fn expand(arguments: TokenStream, item: TokenStream) -> Result<TokenS
     })
 }
 
-/// The path under which the expansion finds the library: `::plurix`, or what `crate = "…"` says.
+/// Returns the path of the library: the `crate = "…"` argument, or `::plurix` by default.
 fn library_path(arguments: TokenStream) -> Result<Path> {
     let mut library: Path = parse_quote!(::plurix);
     let parser = syn::meta::parser(|meta| {
@@ -51,8 +51,8 @@ fn library_path(arguments: TokenStream) -> Result<Path> {
     });
     parser.parse2(arguments)?;
 
-    // Zerocopy takes a path as absolute unless it starts with one of these words; both expansions
-    // must mean the same.
+    // Zerocopy treats a path as absolute unless it starts with one of these keywords. Our expansion
+    // must resolve the path in the same way.
     let first = &library.segments[0].ident;
     if !["crate", "self", "super"].iter().any(|word| first == word) {
         library.leading_colon.get_or_insert_default();
@@ -60,26 +60,26 @@ fn library_path(arguments: TokenStream) -> Result<Path> {
     Ok(library)
 }
 
-/// The fields of the struct, after checking that it is of a kind that can live in the heap.
+/// Checks that `input` is a struct that can be stored in the heap, and returns its fields.
 fn validated_fields(input: &DeriveInput) -> Result<&Fields> {
     let Data::Struct(data) = &input.data else {
         return Err(Error::new(
             input.ident.span(),
-            "only structs can be `plain`: any bytes must be a valid value, which enums and unions \
-             cannot promise; store an integer and convert it",
+            "only structs can be `plain`: every bit pattern must be a valid value, which enums and \
+             unions do not guarantee; store an integer and convert it",
         ));
     };
     if !input.generics.params.is_empty() {
         return Err(Error::new(
             input.generics.span(),
-            "a `plain` struct cannot be generic: its layout must be one and its bytes free of \
-             padding and references; write a struct for each type stored",
+            "a `plain` struct cannot be generic: it needs a fixed layout without padding or \
+             references; define a separate struct for each stored type",
         ));
     }
     if data.fields.is_empty() {
         return Err(Error::new(
             input.ident.span(),
-            "a `plain` struct needs a field: a value without bytes has no place in the heap",
+            "a `plain` struct needs a field: zero-sized values cannot be stored in the heap",
         ));
     }
     for attribute in data.fields.iter().flat_map(|field| &field.attrs) {
@@ -94,7 +94,7 @@ fn validated_fields(input: &DeriveInput) -> Result<&Fields> {
     Ok(&data.fields)
 }
 
-/// What the struct's own `#[repr]` attributes say.
+/// The representation that the struct's own `#[repr]` attributes declare.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Representation {
     Unspecified,
@@ -117,8 +117,8 @@ impl Representation {
                     bytes.parse::<LitInt>()?;
                 } else {
                     return Err(meta.error(
-                        "a `plain` struct is `repr(C)` or `repr(transparent)`, optionally with \
-                         `align(N)`",
+                        "a `plain` struct must be `repr(C)` or `repr(transparent)`, optionally \
+                         with `align(N)`",
                     ));
                 }
                 Ok(())
@@ -128,7 +128,7 @@ impl Representation {
     }
 }
 
-/// The traits to derive: all that are needed and that the struct does not derive itself.
+/// Returns the required traits that the struct does not already derive.
 fn missing_traits(attributes: &[Attribute], plurix: &Path) -> Result<Vec<Path>> {
     let mut needed: Vec<Path> = vec![
         parse_quote!(::core::clone::Clone),
@@ -167,8 +167,8 @@ fn plain_impl(input: &DeriveInput, fields: &Fields, plurix: &Path) -> TokenStrea
     let layouts = fields.members().zip(fields).map(|(member, field)| {
         let text = member_text(&member);
         let ty = &field.ty;
-        // Located at the type, so that a type that is not `Plain` is pointed at, but marked as
-        // generated, so that lints leave the path alone.
+        // The span points at the field's type, for the error if it is not `Plain`, but is marked as
+        // macro-generated, so that lints ignore the path.
         let span = Span::mixed_site().located_at(ty.span());
         let layout = quote_spanned!(span=> <#ty as #plurix::Plain>::LAYOUT);
         quote!(.field(#text, ::core::mem::offset_of!(Self, #member), #layout))
@@ -186,17 +186,17 @@ fn plain_impl(input: &DeriveInput, fields: &Fields, plurix: &Path) -> TokenStrea
     }
 }
 
-/// A constant that refuses a struct without bytes or with padding. Zerocopy refuses padding as
-/// well; this one says where it is and what to do.
+/// Generates a compile-time check that the struct is not zero-sized and has no padding. Zerocopy
+/// also rejects padding, but this check reports its position and the fix.
 fn size_check(input: &DeriveInput, fields: &Fields, representation: Representation) -> TokenStream {
     let name = &input.ident;
     let where_clause = &input.generics.where_clause;
-    // A transparent struct has the layout of its one field with bytes; the place of the others is
-    // the compiler's choice.
+    // A transparent struct has the layout of its only non-zero-sized field, and the offsets of its
+    // other fields are unspecified.
     let padding =
         (representation != Representation::Transparent).then(|| padding_assertions(name, fields));
-    // The local trait gives field types that say `Self` their meaning without adding a name to the
-    // struct; unlike `Plain`, it can be evaluated when the derives above have failed.
+    // The local trait resolves `Self` in field types without adding an associated item to the
+    // struct. Unlike `Plain`, it can be evaluated even if the derives have failed.
     quote! {
         const _: () = {
             trait __PlainChecked {
@@ -206,7 +206,7 @@ fn size_check(input: &DeriveInput, fields: &Fields, representation: Representati
                 const CHECKED: () = {
                     ::core::assert!(
                         ::core::mem::size_of::<Self>() > 0,
-                        "a `plain` struct needs a field with bytes",
+                        "a `plain` struct cannot be zero-sized",
                     );
                     #padding
                 };
@@ -216,14 +216,14 @@ fn size_check(input: &DeriveInput, fields: &Fields, representation: Representati
     }
 }
 
-/// Assertions that each field begins where the one before ends, and the struct ends with the last.
+/// Generates assertions that there is no padding between the fields or after the last one.
 fn padding_assertions(name: &Ident, fields: &Fields) -> TokenStream {
     let mut assertions = TokenStream::new();
     let mut end = quote!(0);
     for (member, field) in fields.members().zip(fields) {
         let message = format!(
             "`{}` has padding before field `{}`: add a field that fills it, or order the fields \
-             by falling alignment",
+             by decreasing alignment",
             name.unraw(),
             member_text(&member)
         );

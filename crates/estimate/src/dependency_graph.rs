@@ -1,9 +1,10 @@
-//! The checkpoints of all stations, what each hangs on, and which of them a death undoes.
+//! The rollback-dependency graph over the checkpoint intervals of all stations.
 //!
-//! A station's *interval* is what it does from one checkpoint to the next. If one thing had to come before another, the
-//! interval of the latter hangs on that of the former: undone is either both, the latter alone, or neither. What is left
-//! is the newest recovery line that there is (Wang, Chung, Lin, Fuchs, "Consistent Global Checkpoints That Contain a Given
-//! Set of Local Checkpoints", 1997).
+//! An *interval* is a station's execution between two checkpoints. If one access had to precede
+//! another, the interval of the later access depends on that of the earlier one, and must be rolled
+//! back whenever that one is. The intervals that survive a failure form the latest recovery line
+//! (Wang, Chung, Lin, Fuchs, "Consistent Global Checkpoints That Contain a Given Set of Local
+//! Checkpoints", 1997).
 
 use rustc_hash::FxHashMap;
 
@@ -12,23 +13,24 @@ use crate::last_access::IntervalId;
 #[derive(Debug, Default)]
 struct Interval {
     start_time: u64,
-    /// Numbers that order checkpoints of all stations, for strategies that need them.
+    /// Index of the checkpoint that started the interval, as used by communication-induced
+    /// checkpointing.
     ordinal: u32,
-    /// For other stations, the first of their intervals that hangs on this one.
+    /// For each other station, its first interval that depends on this one.
     dependents: FxHashMap<u32, u32>,
 }
 
-/// See the module's text.
+/// The checkpoint intervals of all stations, and the dependencies between them.
 #[derive(Debug)]
 pub(crate) struct DependencyGraph {
-    /// For each station, in order; the last one is still going on.
+    /// The intervals of each station, oldest first. The last one is the current interval.
     stations: Vec<Vec<Interval>>,
 }
 
-/// What a death undoes.
+/// The intervals that a failure rolls back.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Rollback {
-    /// For each station the first interval that it has to do again, if any.
+    /// For each station, the first interval that it must re-execute, if any.
     pub(crate) from: Vec<Option<u32>>,
 }
 
@@ -39,7 +41,7 @@ impl DependencyGraph {
         Self { stations }
     }
 
-    /// What a station does now is of this interval.
+    /// Returns the interval that `station` is executing.
     pub(crate) fn current_interval(&self, station: u32) -> IntervalId {
         let interval = self.stations[station as usize].len() as u32 - 1;
         IntervalId { station, interval }
@@ -53,7 +55,7 @@ impl DependencyGraph {
         self.stations[id.station as usize][id.interval as usize].start_time
     }
 
-    /// A station takes a checkpoint.
+    /// Records a checkpoint of `station`, which starts a new interval.
     pub(crate) fn checkpoint(&mut self, station: u32, now: u64, ordinal: u32) {
         self.stations[station as usize].push(Interval {
             start_time: now,
@@ -62,7 +64,7 @@ impl DependencyGraph {
         });
     }
 
-    /// Something had to come before something else.
+    /// Records that the interval `after` depends on the interval `before`.
     pub(crate) fn add_dependency(&mut self, after: IntervalId, before: IntervalId) {
         let interval = &mut self.stations[before.station as usize][before.interval as usize];
         let first = interval
@@ -72,7 +74,8 @@ impl DependencyGraph {
         *first = (*first).min(after.interval);
     }
 
-    /// What is to be done again if a station dies now, and goes back to its last checkpoint.
+    /// Computes what must be rolled back if station `failed` fails now and restarts from its last
+    /// checkpoint.
     pub(crate) fn rollback(&self, failed: u32) -> Rollback {
         let mut from: Vec<Option<u32>> = vec![None; self.stations.len()];
         let mut next = vec![self.current_interval(failed)];
@@ -105,7 +108,7 @@ mod tests {
     const STATIONS: u32 = 3;
 
     proptest! {
-        /// All lines are tried, and the newest consistent one is found.
+        /// Checks the result against an exhaustive search of all consistent global checkpoints.
         #[test]
         fn rollback_finds_the_latest_recovery_line(
             steps in prop::collection::vec((0..STATIONS, prop::option::of(0..STATIONS)), 0..24),
@@ -124,7 +127,8 @@ mod tests {
                     _ => {}
                 }
             }
-            // A line keeps so many intervals of each station.
+            // A global checkpoint is represented by the number of intervals that each station
+            // retains.
             let all = |station| graph.current_interval(station).interval + 1;
             let is_kept = |line: &[u32; 3], it: &IntervalId| it.interval < line[it.station as usize];
             let mut newest = [0; 3];
@@ -136,7 +140,8 @@ mod tests {
                         let mut pairs = pairs.iter();
                         let is_consistent = pairs.all(|(before, after)| !is_kept(&line, after) || is_kept(&line, before));
                         if loses_own && is_consistent {
-                            // Two that fit together fit with each other's newer parts, too.
+                            // The element-wise maximum of two consistent global checkpoints is also
+                            // consistent.
                             newest = std::array::from_fn(|index| newest[index].max(line[index]));
                         }
                     }

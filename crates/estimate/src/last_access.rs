@@ -1,25 +1,25 @@
-//! Which station has touched which memory last, and at which of its checkpoints it was then.
+//! Tracks which stations last wrote and read each byte, and in which checkpoint interval.
 //!
-//! Neighbouring bytes with the same past are one piece, so that this grows with how a program parts its memory, and not
-//! with how much it has.
+//! Adjacent bytes with the same state are stored as one extent, so the size of the map depends on
+//! how the program partitions its memory, not on how much it has.
 
 use std::collections::BTreeMap;
 
 use crate::script::Access;
 
-/// A station, and how many checkpoints it had taken.
+/// A checkpoint interval: a station, and the number of checkpoints that it had taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct IntervalId {
     pub(crate) station: u32,
     pub(crate) interval: u32,
 }
 
-/// What an access moves.
+/// The data that one access adds to logs and checkpoints.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct AccessBytes {
-    /// Bytes that another station had written, and this one had not read since.
+    /// Bytes that another station wrote, and that this station had not read since.
     pub(crate) received: u64,
-    /// Bytes that this station changes for the first time since its last checkpoint.
+    /// Bytes that this station writes for the first time since its last checkpoint.
     pub(crate) changed: u64,
 }
 
@@ -27,14 +27,14 @@ pub(crate) struct AccessBytes {
 struct Extent {
     end: u64,
     writer: Option<IntervalId>,
-    /// Who has read what was written last, by station, and when for the last time.
+    /// The interval of each station's latest read since the last write, sorted by station.
     readers: Vec<IntervalId>,
 }
 
-/// See the module's text.
+/// The last writer and the subsequent readers of every byte.
 #[derive(Debug)]
 pub(crate) struct AccessMap {
-    /// By their first bytes; there is no gap.
+    /// The extents, keyed by start address. They cover the address space without gaps.
     extents: BTreeMap<u64, Extent>,
 }
 
@@ -49,8 +49,9 @@ impl AccessMap {
         Self { extents }
     }
 
-    /// Finds whose accesses must have been before this one: who has written what it touches, and for a store whoever has
-    /// read it, too. For they would find something else if they did it again, and others did not.
+    /// Finds the intervals of other stations that `access` depends on: the last writers of its
+    /// bytes, and for a write also their readers. Re-executing one of those intervals alone would
+    /// observe different data.
     pub(crate) fn find_conflicts(
         &self,
         station: u32,
@@ -74,7 +75,7 @@ impl AccessMap {
         found.dedup();
     }
 
-    /// The access happens.
+    /// Records an access in the interval `by`.
     pub(crate) fn record(&mut self, by: IntervalId, access: &Access) -> AccessBytes {
         let range = access.range.clone();
         let mut counts = AccessBytes::default();
@@ -119,13 +120,13 @@ impl AccessMap {
         counts
     }
 
-    /// Sees to it that a piece begins there.
+    /// Splits the extent that contains `at`, so that an extent starts there.
     fn split_at(&mut self, at: u64) {
         let (begin, extent) = self
             .extents
             .range_mut(..=at)
             .next_back()
-            .expect("pieces begin with the first byte");
+            .expect("the first extent starts at 0");
         if *begin < at && at < extent.end {
             let following = extent.clone();
             extent.end = at;
@@ -133,7 +134,7 @@ impl AccessMap {
         }
     }
 
-    /// Makes one of neighbours that have become alike, from the one before `begin` to that at `end`.
+    /// Merges adjacent extents with equal state, from the one before `begin` to the one at `end`.
     fn coalesce(&mut self, begin: u64, end: u64) {
         let first = self.extents.range(..begin).next_back().map(|it| *it.0);
         let mut last = first.unwrap_or(begin);
@@ -169,7 +170,7 @@ mod tests {
         }
     }
 
-    /// What is known of each byte by itself.
+    /// The state of one byte in the reference model.
     #[derive(Default, Clone, PartialEq)]
     struct Byte {
         writer: Option<IntervalId>,
@@ -215,9 +216,9 @@ mod tests {
                 }
                 prop_assert_eq!(memory.record(by, &access), counts);
             }
-            // As few pieces as there can be.
+            // The extents must be fully coalesced.
             let mut extents = memory.extents.values();
-            let mut before = extents.next().expect("there is always one");
+            let mut before = extents.next().expect("the map is never empty");
             for extent in extents {
                 let are_equal = before.writer == extent.writer && before.readers == extent.readers;
                 prop_assert!(!are_equal, "{:?}", memory.extents);

@@ -1,16 +1,18 @@
-//! Says what a program would do on more stations than there are machines here. For that it plays what the workers of the program
-//! were recorded doing, each of them as a station of its own.
+//! Trace-driven simulation of a program on more stations than there are machines available. Each
+//! recorded worker is replayed as a station of its own.
 //!
 //! ```text
-//!   what each worker did ─► script ─┬─► speed: the real protocols in virtual time ──► Speed
-//!                                   │
-//!                                   └─► schedule: one thing after the other ─► player ─┬─► memory: who had touched that before?
-//!                                             Estimate ◄── deaths, each by itself ◄────┴─► history: what then hangs on what
+//!   trace ─► script ─┬─► speed: the real protocols in virtual time ─► Speed
+//!                    │
+//!                    └─► schedule: interleaves the workers ─► recovery ─► Estimate
+//!                                                                ├─ last_access: conflicts
+//!                                                                └─ dependency_graph: rollbacks
 //! ```
 //!
-//! The program's own work takes as long as it did when it was recorded. [`simulate`] tells how fast it is on which memory.
-//! [`estimate`] tells how far a death takes it back by the way in which stations take checkpoints. There messages take no time: so
-//! those figures say what follows from who shares what with whom, and nothing of a network.
+//! Computation takes as long as it did in the recording. [`simulate`] predicts the running time
+//! under a consistency model. [`estimate`] predicts how much work a failure loses under a
+//! checkpoint strategy. In [`estimate`], messages take no time, so its results reflect the
+//! program's sharing pattern and not the network.
 
 mod dependency_graph;
 mod last_access;
@@ -24,52 +26,57 @@ use serde::{Deserialize, Serialize};
 
 pub use speed::{CheckpointPolicy, Cluster, Model, Network, Speed, simulate, total_work};
 
-/// Why a program cannot be played.
+/// An error while simulating a trace.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Nobody can go on, which no recorded program comes to.
-    #[error("{waiting} workers wait for each other; is it a trace of a whole program?")]
+    /// No worker can make progress. This cannot happen with a complete trace.
+    #[error("deadlock: {waiting} workers are waiting for each other; the trace may be incomplete")]
     Deadlock {
-        /// How many have not come to their end.
+        /// Number of workers that have not finished.
         waiting: usize,
     },
-    /// It does what a transactional team does not allow.
-    #[error("the program cannot run on transactions: {0}")]
+    /// The program uses an operation that transactional teams do not support.
+    #[error("the program cannot run under the transactional model: {0}")]
     NotTransactional(&'static str),
-    /// What all stations know would not fit into this machine.
+    /// The simulation would need too much memory.
     #[error(
-        "so many stations would take some {gibibytes} GiB to simulate; choose fewer, or a smaller problem"
+        "the simulation would need about {gibibytes} GiB of memory; use fewer stations or a \
+         smaller problem"
     )]
     TooLarge {
-        /// About.
+        /// Approximate memory requirement, in GiB.
         gibibytes: u64,
     },
-    /// A protocol has refused something.
-    #[error("{0}; is the trace damaged?")]
+    /// A protocol state machine rejected an operation.
+    #[error("{0}; the trace may be corrupt")]
     Protocol(String),
 }
 
-/// A way to take checkpoints, and to go on after a death.
+/// A checkpointing and rollback-recovery strategy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Strategy {
-    /// All stations take theirs at the same moment, and go back together. This is what Plurix does.
+    /// All stations checkpoint at the same moment and roll back together. Plurix uses this
+    /// strategy.
     Coordinated,
-    /// Each takes its own when it likes. After a death the newest ones that fit together are looked for, which may be
-    /// old: one station takes the other back (Randell, "System Structure for Software Fault Tolerance", 1975).
+    /// Each station checkpoints on its own schedule. Recovery searches for the latest consistent
+    /// set of checkpoints, which can be old because of the domino effect (Randell, "System
+    /// Structure for Software Fault Tolerance", 1975).
     Independent,
-    /// The same, but a station takes one more before it touches what another one has touched since a newer checkpoint
-    /// than its own newest (Briatico, Ciuffoletti, Simoncini, "A Distributed Domino-Effect Free Recovery Algorithm",
-    /// 1984).
+    /// Communication-induced checkpointing. Like [`Independent`](Self::Independent), but a station
+    /// takes a forced checkpoint before it accesses data that another station accessed after a
+    /// checkpoint with a higher index than its own (Briatico, Ciuffoletti, Simoncini, "A
+    /// Distributed Domino-Effect Free Recovery Algorithm", 1984).
     Induced,
-    /// Each takes its own, and what it reads of others is kept. Whoever dies goes back alone, and reads it again (Strom,
-    /// Yemini, "Optimistic Recovery in Distributed Systems", 1985).
+    /// Each station checkpoints on its own schedule and logs the data that it reads from others.
+    /// Only the failed station rolls back, and it replays its log (Strom, Yemini, "Optimistic
+    /// Recovery in Distributed Systems", 1985).
     Logged,
 }
 
 impl Strategy {
-    /// All of them.
+    /// All strategies.
     pub const ALL: [Self; 4] = [
         Self::Coordinated,
         Self::Independent,
@@ -77,7 +84,7 @@ impl Strategy {
         Self::Logged,
     ];
 
-    /// Its name in commands and tables.
+    /// Returns the name used on the command line and in tables.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -89,42 +96,49 @@ impl Strategy {
     }
 }
 
-/// How often something happens.
+/// The number of checkpoints and failures to simulate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Settings {
-    /// Checkpoints that each station takes in the whole run, beside those that are forced on it.
+    /// Number of scheduled checkpoints per station over the whole run, excluding forced ones.
     pub checkpoints: u32,
-    /// Deaths in the second half of the run, each of another station and as if there were no other.
+    /// Number of failures to sample in the second half of the run. They are spread over the
+    /// stations, and each is evaluated as if it were the only one.
     pub failures: u32,
 }
 
-/// What one strategy would cost a program.
+/// The estimated cost of one checkpoint strategy for a program.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Estimate {
-    /// Which.
+    /// The strategy that was simulated.
     pub strategy: Strategy,
-    /// Checkpoints of a station, on average.
+    /// Mean number of checkpoints per station.
     pub checkpoints: f64,
-    /// How many of them were forced on it.
+    /// Mean number of forced checkpoints per station, which are included in `checkpoints`.
     pub forced: f64,
-    /// What all checkpoints together save: memory that has changed since the station's last one.
+    /// Total size of all checkpoints. Each one saves the bytes changed since the station's previous
+    /// checkpoint.
     pub saved_bytes: u64,
-    /// What is kept of all that stations read of each other.
+    /// Total size of the logs of data that stations read from each other.
     pub logged_bytes: u64,
-    /// Stations that a death takes back, on average; one of them is the dead one.
+    /// Mean number of stations that a failure rolls back, including the failed one.
+    #[serde(alias = "stations_back")]
     pub stations_rolled_back: f64,
-    /// The work that is lost with a death, on average: 1 is what all stations together do from one checkpoint to the next.
+    /// Mean work lost per failure, where 1 is the work of all stations in one checkpoint interval.
+    #[serde(alias = "lost")]
     pub work_lost: f64,
-    /// How many of its checkpoints the station that goes back furthest loses, on average.
+    /// Mean number of checkpoints discarded by the station that rolls back furthest.
     pub checkpoints_lost: f64,
-    /// The part of all deaths that take some station back to its beginning.
+    /// Fraction of failures that roll some station back to the start of the program.
+    #[serde(alias = "to_the_beginning")]
     pub restart_fraction: f64,
 }
 
-/// Plays what each worker did, up to the end of its last phase, and takes checkpoints.
+/// Replays the trace of each worker under a checkpoint strategy, and estimates the cost of
+/// checkpoints and failures.
 ///
 /// # Errors
-/// [`Error::Deadlock`] if the workers wait for each other, which no recorded program does.
+/// Returns [`Error::Deadlock`] if the workers wait for each other, which means that the trace is
+/// incomplete.
 pub fn estimate(
     workers: &[Vec<Event>],
     strategy: Strategy,

@@ -1,4 +1,5 @@
-//! Plays a program with one strategy: takes checkpoints, remembers what hangs on what, and has stations die.
+//! Replays a trace under one checkpoint strategy: takes checkpoints, tracks dependencies, and
+//! evaluates the rollback that each sampled failure would cause.
 
 use plurix::team::Event;
 
@@ -8,7 +9,8 @@ use crate::schedule::{self, Observer};
 use crate::script::Access;
 use crate::{Error, Estimate, Settings, Strategy};
 
-/// Spreads any number of things evenly: the golden section of a circle, again and again.
+/// Returns element `index` of the golden-ratio sequence, scaled to `0..over`. Every prefix of the
+/// sequence is evenly distributed.
 fn low_discrepancy(index: u64, over: u64) -> u64 {
     const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
     let fraction = u128::from(index.wrapping_mul(GOLDEN));
@@ -19,19 +21,19 @@ struct Simulator {
     strategy: Strategy,
     memory: AccessMap,
     graph: DependencyGraph,
-    /// Work between two checkpoints of a station.
+    /// The checkpoint interval, in picoseconds of work.
     period: u64,
-    /// When each station takes its next one.
+    /// The time of each station's next scheduled checkpoint.
     due: Vec<u64>,
-    /// The moments of deaths to come, the next one last.
+    /// The times of the remaining failures, latest first.
     failures: Vec<u64>,
     failure_count: u64,
-    /// Who had touched the same memory before.
+    /// Scratch buffer for the intervals that the current access depends on.
     conflicts: Vec<IntervalId>,
     totals: Totals,
 }
 
-/// Over all stations, and over all deaths.
+/// Sums over all stations and all failures.
 #[derive(Debug, Default)]
 struct Totals {
     checkpoints: u64,
@@ -39,7 +41,7 @@ struct Totals {
     saved_bytes: u64,
     logged_bytes: u64,
     stations_rolled_back: u64,
-    /// In picoseconds, of which 64 bits hold no more than some months.
+    /// Work lost, in picoseconds. A `u64` would overflow after a few months.
     work_lost: u128,
     checkpoints_lost: u64,
     restarts: u64,
@@ -77,7 +79,7 @@ pub(crate) fn simulate_recovery(
     Ok(simulator.estimate())
 }
 
-/// Nothing but the work itself.
+/// Ignores all accesses. Used for the first pass, which only measures the running time.
 struct NoObserver;
 
 impl Observer for NoObserver {
@@ -87,7 +89,7 @@ impl Observer for NoObserver {
 impl Observer for Simulator {
     fn on_access(&mut self, station: u32, now: u64, access: &Access) {
         while let Some(failure_time) = self.failures.pop_if(|failure_time| *failure_time <= now) {
-            // Who waits takes checkpoints, too.
+            // Blocked stations also take their scheduled checkpoints.
             (0..self.due.len() as u32).for_each(|it| self.take_due_checkpoints(it, failure_time));
             self.simulate_failure(failure_time);
         }
@@ -115,19 +117,20 @@ impl Observer for Simulator {
 }
 
 impl Simulator {
-    /// Takes those that were due before this station does something.
+    /// Takes the checkpoints that became due before `station` acts at time `now`.
     fn take_due_checkpoints(&mut self, station: u32, now: u64) {
         if self.due[station as usize] > now {
             return;
         }
-        // What all have done until now is a line that fits together.
+        // Accesses are replayed in time order, so checkpointing all stations here is consistent.
         let stations = match self.strategy {
             Strategy::Coordinated => 0..self.due.len() as u32,
             _ => station..station + 1,
         };
         for station in stations {
             let due = &mut self.due[station as usize];
-            // Since the last one of them it has done nothing that others see.
+            // The station has made no visible access since its checkpoint became due, so only the
+            // latest due time matters.
             let last = *due + (now - *due) / self.period * self.period;
             *due = last + self.period;
             let ordinal = self.graph.ordinal(self.graph.current_interval(station)) + 1;
@@ -140,7 +143,8 @@ impl Simulator {
         self.graph.checkpoint(station, now, ordinal);
     }
 
-    /// The next station dies, for a moment.
+    /// Evaluates a failure of the next station at time `now`. The replay then continues as if it
+    /// had not happened.
     fn simulate_failure(&mut self, now: u64) {
         self.failure_count += 1;
         let failed = low_discrepancy(self.failure_count, self.due.len() as u64) as u32;
@@ -223,14 +227,15 @@ mod tests {
             ];
             let workers = vec![phase.repeat(200); 100];
             let found = simulate_recovery(&workers, Strategy::Coordinated, settings);
-            found.expect("all come to their end").work_lost
+            found.expect("all workers finish").work_lost
         };
-        // A fifth of a second, and an hour.
+        // Running times of 0.2 seconds and of one hour.
         let (short, long) = (work_lost(1000), work_lost(18_000_000));
         assert!(short > 0.0 && (short - long).abs() < 0.01, "{short} {long}");
     }
 
-    /// Workers in a row that read what their neighbours have written in the phase before.
+    /// A one-dimensional stencil, in which each worker reads what its neighbors wrote in the
+    /// previous phase.
     fn stencil(workers: u64, phases: usize) -> Vec<Vec<Event>> {
         let own = |worker: u64| 6400 * (worker + 1);
         let phase = |worker: u64| {
@@ -251,7 +256,7 @@ mod tests {
     fn estimates(workers: &[Vec<Event>]) -> [Estimate; 4] {
         Strategy::ALL.map(|strategy| {
             let found = estimate(workers, strategy, SETTINGS);
-            found.expect("the workers come to their end")
+            found.expect("all workers finish")
         })
     }
 
@@ -266,7 +271,7 @@ mod tests {
             "{coordinated:?}"
         );
         assert_eq!(coordinated.checkpoints_lost, 0.0);
-        // Each checkpoint is spoilt by one of a neighbour, whose own is spoilt again.
+        // Domino effect: each rollback invalidates a neighbor's checkpoint, and so on.
         assert!(independent.restart_fraction > 0.9, "{independent:?}");
         assert!(independent.work_lost > 10.0, "{independent:?}");
         assert_eq!(induced.restart_fraction, 0.0);

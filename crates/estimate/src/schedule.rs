@@ -1,4 +1,5 @@
-//! Does what all workers did, in an order that barriers, locks and flags allow: whoever has worked least is next.
+//! Interleaves the workers' traces in an order that respects barriers, locks and flags. The
+//! runnable worker with the lowest virtual time runs next.
 
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
@@ -9,17 +10,17 @@ use rustc_hash::FxHashMap;
 use crate::Error;
 use crate::script::{Access, Action, Script, work_rates};
 
-/// Flags and counters are memory, too: words behind all that a program can have.
+/// Flags and counters are modeled as memory words, at addresses above all program memory.
 const FLAGS: u64 = 1 << 62;
 const COUNTERS: u64 = 1 << 61;
 
-/// Who follows what the workers do.
+/// Receives the accesses of all workers in time order.
 pub(crate) trait Observer {
-    /// A worker touches memory, a flag or a counter.
+    /// Called when a worker accesses memory, a flag or a counter.
     fn on_access(&mut self, worker: u32, now: u64, access: &Access);
 }
 
-/// A worker cannot go on now.
+/// The worker is blocked on a lock or a flag.
 struct Blocked;
 
 #[derive(Debug, Default)]
@@ -31,22 +32,22 @@ struct Lock {
 #[derive(Debug, Default)]
 struct Flag {
     value: u64,
-    /// Each with the least value that it waits for.
+    /// The waiting workers, as pairs of the minimum flag value and the worker.
     waiting: Vec<(u64, u32)>,
 }
 
 struct Schedule<'e> {
-    /// What each worker has yet to do.
+    /// The remaining actions of each worker.
     scripts: Vec<Script<'e>>,
-    /// Who can go on, and when.
+    /// The runnable workers, ordered by virtual time.
     ready: BinaryHeap<Reverse<(u64, u32)>>,
-    /// Who has come to the barrier.
+    /// The workers that have arrived at the current barrier.
     at_barrier: Vec<u32>,
     locks: FxHashMap<u32, Lock>,
     flags: FxHashMap<u32, Flag>,
 }
 
-/// Does what all workers did, in order of time; returns when the last one ends.
+/// Replays all workers in time order, and returns the time at which the last one finishes.
 pub(crate) fn run(workers: &[Vec<Event>], observer: &mut impl Observer) -> Result<u64, Error> {
     let rates: Vec<_> = workers.iter().map(|events| work_rates(events)).collect();
     let scripts = workers.iter().zip(&rates);
@@ -80,7 +81,8 @@ pub(crate) fn run(workers: &[Vec<Event>], observer: &mut impl Observer) -> Resul
 }
 
 impl Schedule<'_> {
-    /// Does the next thing that a worker did; returns when it goes on, unless it ends or waits for others.
+    /// Executes a worker's next action. Returns the time at which it continues, or `None` if it has
+    /// finished or is blocked.
     fn step(&mut self, now: u64, worker: u32, observer: &mut impl Observer) -> Option<u64> {
         let mut script = self.scripts[worker as usize].clone();
         let next = match script.next()? {
@@ -94,7 +96,7 @@ impl Schedule<'_> {
                 None
             }
             Action::Other(event) => {
-                // Who has to wait looks again when it is woken.
+                // A blocked worker retries the same action when it is woken.
                 let touched = self.synchronize(now, worker, event).ok()?;
                 touched
                     .iter()
@@ -106,7 +108,7 @@ impl Schedule<'_> {
         next
     }
 
-    /// Does something with others; returns which word that touches.
+    /// Executes a synchronization event, and returns the word that it accesses, if any.
     fn synchronize(
         &mut self,
         now: u64,
@@ -160,7 +162,8 @@ impl Schedule<'_> {
         self.ready.extend(woken);
     }
 
-    /// The last one to come is the latest, as all is done in order of time.
+    /// Releases the barrier when the last worker arrives. Actions run in time order, so `now` is
+    /// then the latest arrival time.
     fn arrive_at_barrier(&mut self, now: u64, worker: u32) {
         self.at_barrier.push(worker);
         if self.at_barrier.len() == self.scripts.len() {
@@ -174,7 +177,7 @@ impl Schedule<'_> {
 mod tests {
     use super::*;
 
-    /// Who touches what.
+    /// Records the worker and address of each access.
     struct Order(Vec<(u32, u64)>);
 
     impl Observer for Order {
@@ -213,13 +216,18 @@ mod tests {
             Event::EndPhase,
             Event::EndPhase,
         ];
-        let order = order(&[first, second]).expect("they come to their end");
+        let order = order(&[first, second]).expect("all workers finish");
         let flag = FLAGS + 16;
         let first: Vec<_> = order.iter().filter(|it| it.0 == 0).map(|it| it.1).collect();
         let second: Vec<_> = order.iter().filter(|it| it.0 == 1).map(|it| it.1).collect();
         assert_eq!(first, [0, 4096, 1, flag, 2]);
         assert_eq!(second, [7, 3, flag, 4]);
-        let position = |at| order.iter().position(|it| it.1 == at).expect("it is done");
+        let position = |at| {
+            order
+                .iter()
+                .position(|it| it.1 == at)
+                .expect("the access was recorded")
+        };
         assert!(position(1) < position(3), "the lock: {order:?}");
         assert!(position(flag) < position(4), "the flag: {order:?}");
         assert!(position(4) < position(2), "the barrier: {order:?}");

@@ -1,18 +1,20 @@
-//! What one worker did, cut into actions: memory is touched a page at a time, and the worker's own work is spread over that.
+//! Converts a worker's trace into a sequence of actions. Accesses are split at page boundaries, and
+//! the recorded compute time is distributed over them.
 
 use std::ops::Range;
 
 use plurix::team::Event;
 
 const CACHE_LINE_BYTES: u64 = plurix_wire::CACHE_LINE_BYTES as u64;
-/// Memory is touched by pages, so that others can do something meanwhile, and a checkpoint be taken.
+/// Accesses are split into pages, so that other workers and checkpoints can interleave with a large
+/// access.
 pub(crate) const PAGE_BYTES: u64 = plurix_wire::PAGE_BYTES as u64;
-/// Picoseconds, in which all times are.
+/// One microsecond in picoseconds, the unit of all simulated times.
 pub(crate) const MICROSECOND: u64 = 1_000_000;
-/// What a line of memory takes if nothing is known.
+/// Compute time per cache line if the trace has no timing, in picoseconds.
 const DEFAULT_CACHE_LINE_TIME: u64 = 1000;
 
-/// Memory that a worker touches, in one page.
+/// A memory access within one page.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Access {
     pub(crate) range: Range<u64>,
@@ -20,35 +22,35 @@ pub(crate) struct Access {
 }
 
 impl Access {
-    /// The aligned word with this byte.
+    /// Returns an access to the aligned 8-byte word that contains the address `at`.
     pub(crate) fn word(at: u64, is_write: bool) -> Self {
         let range = at & !7..(at & !7) + 8;
         Self { range, is_write }
     }
 }
 
-/// What a worker does next.
+/// One action of a worker.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Action {
-    /// It touches memory, and then works for so long.
+    /// Access memory, then compute for this many picoseconds.
     Access(Access, u64),
-    /// It works for so long.
+    /// Compute for this many picoseconds.
     Work(u64),
-    /// Any event but those of slices and of work.
+    /// A synchronization event: any event except reads, writes and work.
     Other(Event),
 }
 
-/// What a worker's own work takes. It is known from one thing that it did with others to the next, and spread there over the memory
-/// that it touched.
+/// The compute time of one trace segment. The trace records it between synchronization events, and
+/// it is distributed evenly over the cache lines accessed in between.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct WorkRate {
-    /// For each line of memory.
+    /// Picoseconds per accessed cache line.
     per_cache_line: u64,
-    /// For all of that part, if it touched none.
+    /// Picoseconds for the whole segment, if it accesses no memory.
     without_access: u64,
 }
 
-/// Of each part of a worker's events.
+/// Returns the work rate of each segment of a worker's trace.
 pub(crate) fn work_rates(events: &[Event]) -> Vec<WorkRate> {
     let (mut rates, mut cache_lines) = (Vec::new(), 0);
     for event in events {
@@ -79,16 +81,16 @@ pub(crate) fn work_rates(events: &[Event]) -> Vec<WorkRate> {
     rates
 }
 
-/// Lines of memory in which some bytes are.
+/// Returns the number of cache lines that a byte range overlaps.
 fn cache_lines_in(bytes: &Range<u64>) -> u64 {
     bytes.end.div_ceil(CACHE_LINE_BYTES) - bytes.start / CACHE_LINE_BYTES
 }
 
-/// The actions that a worker has yet to do. A copy is a place to go back to.
+/// An iterator over a worker's remaining actions. A clone serves as a position to retry from.
 #[derive(Debug, Clone)]
 pub(crate) struct Script<'e> {
     events: &'e [Event],
-    /// Bytes that are touched of the first of them.
+    /// Bytes of the first event that have already been accessed.
     offset: u64,
     rates: &'e [WorkRate],
 }

@@ -1,5 +1,4 @@
-//! Files past the kernel's cache: the floor of all that is written or read in one go; and files that
-//! the cache is to forget.
+//! Direct I/O (`O_DIRECT`) baselines for sequential reads and writes, and page cache eviction.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{Read as _, Write as _};
@@ -12,19 +11,19 @@ use anyhow::{Context, Result};
 use plurix_apps::bank::SplitMix64;
 use rustix::fs::{Advice, OFlags, fadvise};
 
-/// Bytes that are written or read at once.
+/// Size of one read or write call.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Where such bytes must begin in memory, and how long they must be.
+/// Alignment of buffer addresses and lengths that `O_DIRECT` requires.
 const ALIGNMENT: usize = 4096;
 
-/// Memory for one piece, where the kernel wants it.
+/// A buffer of [`CHUNK_BYTES`] that is aligned for direct I/O.
 struct AlignedBuffer {
     memory: Vec<u8>,
     aligned: Range<usize>,
 }
 
 impl AlignedBuffer {
-    /// A piece of bytes that no disk finds to be alike.
+    /// Creates a buffer of pseudo-random bytes, which a disk cannot compress.
     fn new() -> Self {
         let mut memory = vec![0; CHUNK_BYTES + ALIGNMENT];
         let mut random = SplitMix64::new(3);
@@ -47,10 +46,11 @@ fn open_direct(options: &mut OpenOptions, path: &Path) -> Result<File> {
     options
         .custom_flags(OFlags::DIRECT.bits() as i32)
         .open(path)
-        .with_context(|| format!("cannot open {} past the cache", path.display()))
+        .with_context(|| format!("cannot open {} with O_DIRECT", path.display()))
 }
 
-/// Seconds that it takes to write `bytes` bytes, whole blocks, to a new file and to bring them on disk.
+/// Returns the time in seconds to write and sync a new file of `bytes` bytes, which must be a
+/// multiple of [`ALIGNMENT`].
 pub(crate) fn time_direct_write(directory: &Path, bytes: u64) -> Result<f64> {
     let path = &directory.join("raw");
     let mut buffer = AlignedBuffer::new();
@@ -68,7 +68,7 @@ pub(crate) fn time_direct_write(directory: &Path, bytes: u64) -> Result<f64> {
     Ok(elapsed.as_secs_f64())
 }
 
-/// Reads a file; returns its length.
+/// Reads a file with direct I/O and returns its length.
 pub(crate) fn read_direct(path: &Path) -> Result<u64> {
     let mut buffer = AlignedBuffer::new();
     let mut file = open_direct(OpenOptions::new().read(true), path)?;
@@ -81,7 +81,7 @@ pub(crate) fn read_direct(path: &Path) -> Result<u64> {
     }
 }
 
-/// All files below `directory`.
+/// Lists the files in `directory`, recursively.
 pub(crate) fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -95,10 +95,10 @@ pub(crate) fn list_files(directory: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// Has the kernel's cache forget what it has of `path`.
+/// Evicts the file at `path` from the kernel's page cache.
 pub(crate) fn drop_from_page_cache(path: &Path) -> Result<()> {
     let file = File::open(path)?;
-    // Only what is on disk is forgotten.
+    // The kernel only evicts clean pages.
     file.sync_all()?;
-    fadvise(&file, 0, None, Advice::DontNeed).context("cannot drop a file from the cache")
+    fadvise(&file, 0, None, Advice::DontNeed).context("cannot evict a file from the page cache")
 }

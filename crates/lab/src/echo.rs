@@ -1,5 +1,5 @@
-//! The floor of everything that crosses a socket: a client that sends some bytes and a server that
-//! answers with others, and nothing else.
+//! Baseline for socket communication: an echo client and server that exchange fixed-size messages
+//! without processing them.
 
 use std::io::{self, Read, Write};
 use std::net::{TcpListener, TcpStream};
@@ -16,10 +16,10 @@ use crate::process::{Affinity, Process, Transport, WaitMode};
 use crate::roles::Role;
 use crate::timing::{Latencies, Plan};
 
-/// A server that was stopped goes on as before after this time.
+/// Time that a server needs to reach a steady state before it is paused and after it is resumed.
 const SETTLE_TIME: Duration = Duration::from_millis(2);
 
-/// A stream socket of either kind.
+/// A Unix or TCP stream socket.
 trait Socket: Read + Write {
     fn configure(&self, wait_mode: WaitMode) -> io::Result<()>;
 }
@@ -37,7 +37,7 @@ impl Socket for TcpStream {
     }
 }
 
-/// A connection that moves whole messages.
+/// A connection that exchanges requests and replies of fixed sizes.
 pub(crate) struct EchoConnection {
     socket: Box<dyn Socket>,
     sizes: MessageSizes,
@@ -63,18 +63,18 @@ impl EchoConnection {
         let socket: Box<dyn Socket> = match address {
             Address::Unix(path) => Box::new(UnixStream::connect(path)?),
             Address::Tcp(text) => Box::new(TcpStream::connect(text)?),
-            Address::Any(_) => bail!("one place is measured"),
+            Address::Any(_) => bail!("the echo client needs a single address, not a list"),
         };
         Ok(Self::new(socket, sizes, wait_mode)?)
     }
 
-    /// Sends one message and takes the answer.
+    /// Sends one request and receives its reply.
     pub(crate) fn round_trip(&mut self) -> io::Result<()> {
         self.send(self.sizes.request)?;
         self.receive(self.sizes.reply)
     }
 
-    /// Takes `count` answers, of which `window` are always asked for.
+    /// Receives `count` replies, with `window` requests in flight.
     pub(crate) fn stream(&mut self, count: u64, window: u64) -> io::Result<()> {
         for _ in 0..window {
             self.send(self.sizes.request)?;
@@ -105,7 +105,7 @@ impl EchoConnection {
     }
 }
 
-/// Repeats an operation until the socket is ready. A blocking socket always is.
+/// Retries `operation` while it is interrupted or would block.
 fn retry(mut operation: impl FnMut() -> io::Result<usize>) -> io::Result<usize> {
     loop {
         match operation() {
@@ -117,7 +117,7 @@ fn retry(mut operation: impl FnMut() -> io::Result<usize>) -> io::Result<usize> 
     }
 }
 
-/// The server in a process of its own, and a client of it.
+/// An echo server in a child process, with a connected client.
 pub(crate) struct EchoBaseline {
     pub(crate) process: Process,
     pub(crate) client: EchoConnection,
@@ -142,7 +142,7 @@ impl EchoBaseline {
         Ok(Self { process, client })
     }
 
-    /// As [`start`](Self::start), with a server so far away.
+    /// Like [`start`](Self::start), but connects to the server through an emulated network link.
     pub(crate) fn start_remote(sizes: MessageSizes, link: LinkConfig) -> Result<Self> {
         let wait_mode = WaitMode::Blocking;
         let role = Role::Echo {
@@ -157,8 +157,8 @@ impl EchoBaseline {
         Ok(Self { process, client })
     }
 
-    /// A round of `operation`, which asks the process `server`, and one of raw round trips. Each
-    /// server is stopped while it is not its turn.
+    /// Measures one round of `operation`, which sends requests to `server`, and then one round of
+    /// raw round trips. Each server is paused while the other is measured.
     pub(crate) fn measure_round<E>(
         &mut self,
         server: &Process,
@@ -169,8 +169,8 @@ impl EchoBaseline {
         anyhow::Error: From<E>,
     {
         let measured = Latencies::measure(plan.warm_up(), plan.round_trips, operation)?;
-        // It must sleep when it is stopped, and be asking again before somebody asks it, lest it take the pause for the
-        // loss of a processor that others need.
+        // The server must be asleep when it is paused, and polling again before the next request
+        // arrives. Otherwise it mistakes the pause for CPU contention.
         std::thread::sleep(SETTLE_TIME);
         server.pause()?;
         self.process.resume()?;
@@ -184,7 +184,7 @@ impl EchoBaseline {
     }
 }
 
-/// Serves one client until it closes.
+/// Serves one client until it disconnects.
 pub(crate) fn serve(listen: &Address, sizes: MessageSizes, wait_mode: WaitMode) -> Result<()> {
     let socket: Box<dyn Socket> = match listen {
         Address::Unix(path) => {
@@ -192,7 +192,7 @@ pub(crate) fn serve(listen: &Address, sizes: MessageSizes, wait_mode: WaitMode) 
             println!("{listen}");
             Box::new(listener.accept()?.0)
         }
-        Address::Any(_) => bail!("one place is measured"),
+        Address::Any(_) => bail!("the echo server needs a single address, not a list"),
         Address::Tcp(text) => {
             let listener = TcpListener::bind(text).context("cannot listen")?;
             println!("{}", listener.local_addr()?);

@@ -1,5 +1,4 @@
-//! A way between two processes of this machine that is like one between machines: it takes its time, or carries only so
-//! much a second.
+//! A TCP proxy that emulates a network link by adding latency and limiting bandwidth.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -12,28 +11,30 @@ use anyhow::Result;
 use rustix::net::sockopt::set_socket_recv_buffer_size;
 
 const CHUNK_BYTES: usize = 16 << 10;
-/// Chunks that may be under way. More wait where they come from, as with a network.
+/// Maximum number of queued chunks per connection and direction. A full queue applies backpressure
+/// to the sender.
 const MAX_CHUNKS_IN_FLIGHT: usize = 1024;
-/// A network takes no more than it can carry soon. The system's buffers would take megabytes.
+/// Receive buffer size on a bandwidth-limited link. The kernel's default would absorb megabytes and
+/// hide the limit from the sender.
 const BUFFER_BYTES: usize = 64 << 10;
 
-/// What was said, and when it arrives.
+/// Data in flight, with its delivery time.
 type Chunk = (Instant, Vec<u8>);
 
-/// How a way is.
+/// Latency and bandwidth of an emulated link.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct LinkConfig {
-    /// How long it takes, in one direction.
+    /// One-way latency.
     pub(crate) delay: Duration,
-    /// How much all connections together can say in one direction, if there is a bound.
+    /// Bandwidth per direction, shared by all connections. `None` means unlimited.
     pub(crate) bytes_per_second: Option<f64>,
 }
 
-/// One direction of a way.
+/// One direction of a link.
 #[derive(Debug)]
 struct Direction {
     link: LinkConfig,
-    /// When all that was said is on its way.
+    /// Time at which all data accepted so far will have been transmitted.
     busy_until: Mutex<Instant>,
 }
 
@@ -43,7 +44,7 @@ impl Direction {
         Arc::new(Self { link, busy_until })
     }
 
-    /// Waits until so many bytes have gone; returns when they arrive.
+    /// Blocks until `bytes` bytes have been transmitted, and returns their delivery time.
     fn transmit(&self, bytes: usize) -> Instant {
         let now = Instant::now();
         let Some(rate) = self.link.bytes_per_second else {
@@ -62,15 +63,15 @@ impl Direction {
     }
 }
 
-/// Listens in the place of a server at `to`, for as long as this process lives; whatever is said to that, or by it,
-/// goes this way. Returns where.
+/// Starts a proxy that forwards connections to `target` over the emulated link, and returns its
+/// address. The proxy runs until the process exits.
 pub(crate) fn start(target: SocketAddr, link: LinkConfig) -> Result<SocketAddr> {
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
     let (upstream, downstream) = (Direction::new(link), Direction::new(link));
     thread::spawn(move || {
         for client in listener.incoming().flatten() {
-            // If nobody listens there, the connection ends at once, as it would without the distance.
+            // If the target is not listening, close the client's connection immediately.
             if let Ok(server) = TcpStream::connect(target) {
                 let _ = forward(&client, &server, &upstream)
                     .and_then(|()| forward(&server, &client, &downstream));
@@ -80,7 +81,7 @@ pub(crate) fn start(target: SocketAddr, link: LinkConfig) -> Result<SocketAddr> 
     Ok(address)
 }
 
-/// Carries what `from` says to `to`.
+/// Spawns threads that forward the data from `from` to `to`.
 fn forward(from: &TcpStream, to: &TcpStream, direction: &Arc<Direction>) -> std::io::Result<()> {
     to.set_nodelay(true)?;
     if direction.link.bytes_per_second.is_some() {
@@ -110,11 +111,11 @@ fn write_chunks(mut to: TcpStream, receiver: &Receiver<Chunk>) {
             break;
         }
     }
-    // The end travels, too.
+    // Propagate the end of the stream.
     let _ = to.shutdown(Shutdown::Both);
 }
 
-/// An address at which nobody listens.
+/// Returns a loopback address with a currently unused port.
 pub(crate) fn free_address() -> Result<SocketAddr> {
     Ok(TcpListener::bind("127.0.0.1:0")?.local_addr()?)
 }

@@ -1,4 +1,4 @@
-//! The machine that is measured on: what it is, how busy it is, and which processor runs what.
+//! Hardware description, background load and CPU pinning of the benchmark machine.
 
 use std::fmt;
 use std::fs::read_to_string;
@@ -10,17 +10,17 @@ use anyhow::{Context, Result};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 use serde::Serialize;
 
-/// How long the machine is watched before anything is measured.
+/// Time over which the background CPU load is sampled before the benchmarks start.
 const LOAD_SAMPLE_TIME: Duration = Duration::from_millis(500);
 
-/// What a reader must know to judge the figures.
+/// Properties of the machine that are reported with the results.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Machine {
     processor: String,
     processors: usize,
     memory_gib: f64,
     kernel: String,
-    /// How busy the processors were before anything was measured, 0 to 1.
+    /// CPU utilization before the benchmarks started, from 0 to 1.
     busy: f64,
 }
 
@@ -35,7 +35,7 @@ impl Machine {
                 .parse::<f64>()?
                 / f64::from(1 << 20),
             kernel: kernel
-                .context("cannot ask for the kernel's version")?
+                .context("cannot read the kernel version")?
                 .trim()
                 .to_owned(),
             busy: sample_cpu_load()?,
@@ -47,7 +47,7 @@ impl fmt::Display for Machine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{} × {}, {:.0} GiB, Linux {}; {:.0} % busy before the start",
+            "{} × {}, {:.0} GiB, Linux {}; background CPU load {:.0}%",
             self.processors,
             self.processor,
             self.memory_gib,
@@ -55,13 +55,13 @@ impl fmt::Display for Machine {
             self.busy * 100.0
         )?;
         if self.busy > 0.05 {
-            write!(f, " (figures will be noisy)")?;
+            write!(f, " (results will be noisy)")?;
         }
         Ok(())
     }
 }
 
-/// The value of the first line `name: value` of a file.
+/// Returns the value of the first `name: value` line in the file at `path`.
 fn read_proc_field(path: &str, name: &str) -> Result<String> {
     let text = read_to_string(path).with_context(|| format!("cannot read {path}"))?;
     let line = text.lines().find(|line| line.starts_with(name));
@@ -72,7 +72,7 @@ fn read_proc_field(path: &str, name: &str) -> Result<String> {
     ))
 }
 
-/// The share of processor time that somebody used, over a moment in which this process sleeps.
+/// Sleeps for [`LOAD_SAMPLE_TIME`] and returns the CPU utilization during that time.
 fn sample_cpu_load() -> Result<f64> {
     let (busy_before, before) = cpu_ticks()?;
     std::thread::sleep(LOAD_SAMPLE_TIME);
@@ -80,7 +80,7 @@ fn sample_cpu_load() -> Result<f64> {
     Ok((busy - busy_before) as f64 / (total - before).max(1) as f64)
 }
 
-/// Ticks used and ticks altogether, of all processors.
+/// Returns the busy and total ticks, summed over all CPUs.
 fn cpu_ticks() -> Result<(u64, u64)> {
     let text = read_to_string("/proc/stat").context("cannot read /proc/stat")?;
     let first = text.lines().next().unwrap_or_default();
@@ -90,18 +90,18 @@ fn cpu_ticks() -> Result<(u64, u64)> {
         .filter_map(|ticks| ticks.parse().ok())
         .collect();
     let total = ticks.iter().take(8).sum();
-    // Idle, and idle while waiting for a disk.
+    // The `idle` and `iowait` columns.
     let idle: u64 = ticks.iter().skip(3).take(2).sum();
     Ok((total - idle, total))
 }
 
-/// Touches `bytes` of memory and gives them back: memory that a virtual machine never used before
-/// costs ten times as much at its first touch.
+/// Allocates, writes and frees `bytes` of memory. In a virtual machine, the first access to memory
+/// that was never used is ten times slower.
 pub(crate) fn prefault_memory(bytes: usize) {
     black_box(vec![1u8; bytes]);
 }
 
-/// The processors that this program may use.
+/// The CPUs in the initial affinity mask of this process.
 static ALLOWED_CPUS: LazyLock<Vec<usize>> = LazyLock::new(|| {
     let all = sched_getaffinity(None).unwrap_or_default();
     (0..CpuSet::MAX_CPU)
@@ -109,28 +109,29 @@ static ALLOWED_CPUS: LazyLock<Vec<usize>> = LazyLock::new(|| {
         .collect()
 });
 
-/// The system's number of processor `index` of those this program may use, counted round.
+/// Returns the system id of the allowed CPU at `index`, modulo the number of allowed CPUs.
 pub(crate) fn allowed_cpu(index: usize) -> Option<usize> {
     let allowed = &*ALLOWED_CPUS;
     allowed.get(index.checked_rem(allowed.len())?).copied()
 }
 
-/// Ties this thread, and those that it starts, to the processor with the system's number `cpu`.
+/// Pins this thread, and the threads that it spawns, to the CPU with the system id `cpu`.
 pub(crate) fn pin(cpu: usize) -> Result<()> {
     let mut cpus = CpuSet::new();
     cpus.set(cpu);
-    sched_setaffinity(None, &cpus).with_context(|| format!("cannot run on processor {cpu}"))
+    sched_setaffinity(None, &cpus).with_context(|| format!("cannot pin the thread to CPU {cpu}"))
 }
 
-/// Ties this thread, and those that it starts, to one processor until it is dropped.
+/// Pins this thread, and the threads that it spawns, to one CPU. Dropping the guard restores this
+/// thread's affinity.
 #[derive(Debug)]
 pub(crate) struct PinGuard(CpuSet);
 
 impl PinGuard {
-    /// To processor `index` of those this program may use.
+    /// Pins this thread to the allowed CPU at `index`.
     pub(crate) fn new(index: usize) -> Result<Self> {
-        let cpu = allowed_cpu(index).context("this process may use no processor")?;
-        let before = sched_getaffinity(None).context("cannot ask for the processors")?;
+        let cpu = allowed_cpu(index).context("the CPU affinity mask is empty")?;
+        let before = sched_getaffinity(None).context("cannot read the CPU affinity mask")?;
         pin(cpu)?;
         Ok(Self(before))
     }
@@ -138,7 +139,7 @@ impl PinGuard {
 
 impl Drop for PinGuard {
     fn drop(&mut self) {
-        // A thread that stays tied measures less well, and no worse than that.
+        // Ignore errors: a thread that stays pinned only makes later results less accurate.
         let _ = sched_setaffinity(None, &self.0);
     }
 }

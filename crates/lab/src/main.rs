@@ -1,16 +1,16 @@
-//! Measures Plurix against the floors that this machine sets, in the same run.
+//! Benchmarks that compare Plurix with baselines measured in the same run.
 //!
-//! A time says little without the machine it was taken on, so each benchmark also measures what no
-//! implementation could beat here, or the system that it is compared with, in rounds that alternate
-//! with its own. What counts is the ratio.
+//! Absolute times depend on the machine, so each benchmark also measures a baseline: either the
+//! limit that the hardware and kernel impose, or a competing system. Rounds of the benchmark
+//! alternate with rounds of its baseline, and the main result is their ratio.
 //!
 //! ```text
-//!   lab (the benchmark: a station, a raw client, a clock)
-//!    |-- lab play         page server        |-- lab play         the raw round trip
-//!    |-- lab play         a station          |-- redis-server, postgres, where they are installed
+//!   benchmark process (runs a station and the baseline client, takes the times)
+//!    |-- helper: page server     |-- helper: echo server for raw round trips
+//!    |-- helper: station         |-- redis-server, postgres (if installed)
 //! ```
 //!
-//! Processes that must be others are this program again, under a hidden subcommand.
+//! Helper processes are this executable, started with a hidden subcommand.
 
 mod benchmarks;
 mod disk;
@@ -34,7 +34,7 @@ use benchmarks::{BENCHMARKS, Benchmark};
 use measurement::{MARKDOWN_HEADER, Measurement};
 use timing::{Plan, Scale};
 
-/// Measures Plurix against the floors of this machine.
+/// Benchmark Plurix against baselines measured on this machine.
 #[derive(Debug, Parser)]
 #[command(name = "lab", version)]
 struct Cli {
@@ -46,35 +46,36 @@ struct Cli {
 
 #[derive(Debug, Args)]
 struct MeasureArgs {
-    /// Benchmarks to run: names from `lab list`, or `all`.
+    /// Benchmarks to run: names from the `list` subcommand, or `all`.
     names: Vec<String>,
-    /// Few and short rounds: to see that it works, not how fast.
+    /// Run a few short rounds as a smoke test. The results are not meaningful.
     #[arg(long)]
     quick: bool,
-    /// The heap whose checkpoints are measured, in MiB [default: 1024; 128 under `all`].
+    /// Heap size for checkpoint, recovery and scan benchmarks, in MiB [default: 1024, or 128 with
+    /// `all`].
     #[arg(long, value_parser = clap::value_parser!(u64).range(16..=16_384))]
     heap_mib: Option<u64>,
-    /// Pairs of rounds with checkpoints and without, or of whole programs by stations and by threads
-    /// [default: 21; 6, or 3 of whole programs, under `all`].
+    /// Number of paired rounds in checkpoint, recovery and whole-program benchmarks [default: 21;
+    /// with `all`: 6, or 3 for whole programs].
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pairs: Option<u64>,
     /// Print one JSON object instead of a table.
     #[arg(long)]
     json: bool,
-    /// Print a table in Markdown, as `docs/measurements` has them.
+    /// Print a Markdown table in the format of `docs/measurements`.
     #[arg(long, conflicts_with = "json")]
     markdown: bool,
 }
 
 #[allow(
     clippy::large_enum_variant,
-    reason = "there is one, from the command line"
+    reason = "only one value exists, parsed from the command line"
 )]
 #[derive(Debug, Subcommand)]
 enum Command {
     /// List the benchmarks.
     List,
-    /// Plays a part in a benchmark.
+    /// Run as a helper process of a benchmark.
     #[command(hide = true)]
     Play {
         role: roles::Role,
@@ -135,7 +136,8 @@ fn measure(args: &MeasureArgs) -> Result<()> {
 }
 
 impl MeasureArgs {
-    /// How much to do of a benchmark that was named, or that is one of all.
+    /// Returns the plan for one benchmark. A benchmark that is selected by name runs at full scale,
+    /// and one that is selected by `all` runs at reduced scale.
     fn plan(&self, is_named: bool) -> Plan {
         let mut plan = Plan::new(match (self.quick, is_named) {
             (true, _) => Scale::Quick,
@@ -152,10 +154,10 @@ impl MeasureArgs {
     }
 }
 
-/// The benchmarks, and whether each was named.
+/// Resolves `names` to benchmarks, each with a flag that is set if it was selected by name.
 fn select_benchmarks(names: &[String]) -> Result<Vec<(&'static Benchmark, bool)>> {
     if names.is_empty() {
-        bail!("name the benchmarks to run, or 'all'; 'lab list' shows them");
+        bail!("no benchmark selected: pass names from the 'list' subcommand, or 'all'");
     }
     let mut selected = Vec::new();
     for name in names {
@@ -165,7 +167,7 @@ fn select_benchmarks(names: &[String]) -> Result<Vec<(&'static Benchmark, bool)>
         }
         match BENCHMARKS.iter().find(|benchmark| benchmark.name == name) {
             Some(benchmark) => selected.push((benchmark, true)),
-            None => bail!("there is no benchmark '{name}'; 'lab list' shows them"),
+            None => bail!("unknown benchmark '{name}': the 'list' subcommand prints all names"),
         }
     }
     Ok(selected)
@@ -178,8 +180,8 @@ fn print_summary(measurements: &[Measurement]) {
         .map(|measurement| measurement.name.as_str())
         .collect();
     if missed.is_empty() {
-        println!("every target measured here is met");
+        println!("all measured targets were met");
     } else {
-        println!("not met: {}", missed.join(", "));
+        println!("targets missed: {}", missed.join(", "));
     }
 }

@@ -1,27 +1,24 @@
-//! One result: what was measured, the floor of the same run, their ratio, and the target.
+//! Benchmark results: the measured value, its baseline, their ratio, and the target.
 
 use std::fmt;
 
 use serde::Serialize;
 
-/// A measured quantity over several rounds.
+/// Distribution of a measured quantity over the rounds of a benchmark.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct Percentiles {
-    /// Half of the rounds lie below.
     pub(crate) median: f64,
-    /// A tenth of the rounds lies below.
     pub(crate) p10: f64,
-    /// A tenth of the rounds lies above.
     pub(crate) p90: f64,
 }
 
 impl Percentiles {
-    /// The spread of `samples`, by nearest rank.
+    /// Computes nearest-rank percentiles of `samples`.
     ///
     /// # Panics
-    /// If there are none: a benchmark without rounds has measured nothing.
+    /// If `samples` is empty.
     pub(crate) fn from_samples(mut samples: Vec<f64>) -> Self {
-        assert!(!samples.is_empty(), "a benchmark has rounds");
+        assert!(!samples.is_empty(), "percentiles need at least one sample");
         samples.sort_by(f64::total_cmp);
         Self {
             median: percentile(&samples, 50),
@@ -31,17 +28,17 @@ impl Percentiles {
     }
 }
 
-/// The median of `samples`, for a note.
+/// Formats the median of `samples` for use in a note.
 pub(crate) fn format_median(samples: impl IntoIterator<Item = f64>) -> String {
     format_number(Percentiles::from_samples(samples.into_iter().collect()).median)
 }
 
-/// The `percent`-th percentile of ascending samples, by nearest rank.
+/// Returns the nearest-rank percentile of samples that are sorted in ascending order.
 pub(crate) fn percentile(sorted: &[f64], percent: usize) -> f64 {
     sorted[(sorted.len() - 1) * percent / 100]
 }
 
-/// Where a median is, with a confidence of 95 %.
+/// A 95% confidence interval for a median.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 pub(crate) struct ConfidenceInterval {
     pub(crate) lower: f64,
@@ -49,14 +46,15 @@ pub(crate) struct ConfidenceInterval {
 }
 
 impl ConfidenceInterval {
-    /// The narrowest pair of order statistics, as far from either end, between which the median of
-    /// what was sampled lies in 95 of 100 cases: how many samples are below it is binomial (sign
-    /// test; Conover, Practical Nonparametric Statistics, 3.2). `None` for fewer than six samples,
-    /// whose extremes do not suffice.
+    /// Returns the narrowest symmetric pair of order statistics that contains the population median
+    /// with 95% confidence. The number of samples below the median is binomially distributed (sign
+    /// test; Conover, Practical Nonparametric Statistics, 3.2).
+    ///
+    /// Returns `None` for fewer than six samples, where even the extremes give less confidence.
     fn of_median(mut samples: Vec<f64>) -> Option<Self> {
         samples.sort_by(f64::total_cmp);
         let count = samples.len();
-        // The probability that fewer than `rank` + 1 samples are on one side of the median.
+        // `tail` is the probability that at most `rank` samples are below the median.
         let (mut tail, mut term) = (0.0, 0.5f64.powi(i32::try_from(count).ok()?));
         let mut from = None;
         for rank in 0..count / 2 {
@@ -77,43 +75,42 @@ impl ConfidenceInterval {
 
 impl fmt::Display for ConfidenceInterval {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "in {:.3}–{:.3}", self.lower, self.upper)
+        write!(f, "95% CI {:.3}–{:.3}", self.lower, self.upper)
     }
 }
 
-/// What a figure is to reach.
+/// Performance target for the median of a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum Target {
-    /// The value, at most.
+    /// Upper bound on the value.
     ValueAtMost(f64),
-    /// The value, at least.
+    /// Lower bound on the value.
     ValueAtLeast(f64),
-    /// The value divided by the floor, at most.
+    /// Upper bound on the value divided by the baseline.
     RatioAtMost(f64),
-    /// The value divided by the floor, at least.
+    /// Lower bound on the value divided by the baseline.
     RatioAtLeast(f64),
-    /// The value less the floor, at most.
+    /// Upper bound on the value minus the baseline.
     ExcessAtMost(f64),
-    /// Nothing: the figure explains another one.
+    /// No target: the measurement is informational.
     None,
 }
 
-/// The head of a table of figures.
+/// Header of the Markdown table of measurements.
 pub(crate) const MARKDOWN_HEADER: &str =
-    "| what | median (p10–p90) | floor | ratio | target | met |
+    "| measurement | median (p10–p90) | baseline | ratio | target | met |
 |---|---|---|---|---|---|";
 
-/// What no implementation could beat here, or what the figure is compared with.
+/// The reference for a measurement: a limit of the machine, or a competing system.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Baseline {
-    /// What it is.
     pub(crate) description: String,
-    /// In the figure's unit.
+    /// The baseline's value, in the unit of the measurement.
     pub(crate) value: Percentiles,
 }
 
-/// One result.
+/// One result of a benchmark.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct Measurement {
     pub(crate) name: String,
@@ -121,11 +118,11 @@ pub(crate) struct Measurement {
     pub(crate) unit: &'static str,
     pub(crate) value: Percentiles,
     pub(crate) baseline: Option<Baseline>,
-    /// Of value and floor, round by round.
+    /// Value divided by baseline, computed per round.
     pub(crate) ratio: Option<Percentiles>,
-    /// Value less floor, round by round.
+    /// Value minus baseline, computed per round.
     pub(crate) excess: Option<Percentiles>,
-    /// Where the median of the ratio is, with a confidence of 95 %.
+    /// 95% confidence interval for the median ratio.
     pub(crate) ratio_interval: Option<ConfidenceInterval>,
     pub(crate) target: Target,
     pub(crate) target_met: Option<bool>,
@@ -133,7 +130,7 @@ pub(crate) struct Measurement {
 }
 
 impl Measurement {
-    /// A figure without a floor or a target.
+    /// Creates a measurement without a baseline or target.
     pub(crate) fn new(
         name: impl Into<String>,
         description: impl Into<String>,
@@ -155,7 +152,7 @@ impl Measurement {
         }
     }
 
-    /// A figure from rounds of (value, floor).
+    /// Creates a measurement from one `(value, baseline)` pair per round.
     pub(crate) fn with_baseline(
         name: impl Into<String>,
         description: impl Into<String>,
@@ -182,20 +179,21 @@ impl Measurement {
         }
     }
 
-    /// Says what it is to reach.
+    /// Sets the target and evaluates it.
     pub(crate) fn target(mut self, target: Target) -> Self {
         self.target = target;
         self.target_met = self.meets_target();
         self
     }
 
-    /// Adds what a reader should know beside the numbers.
+    /// Adds a note that is printed below the numbers.
     pub(crate) fn note(mut self, note: impl Into<String>) -> Self {
         self.notes.push(note.into());
         self
     }
 
-    /// Whether the median reaches the target; `None` if there is none, or nothing to compare with.
+    /// Returns whether the median meets the target, or `None` if there is no target or if the
+    /// target needs a baseline that is missing.
     pub(crate) fn meets_target(&self) -> Option<bool> {
         let ratio = self.ratio.map(|ratio| ratio.median);
         match self.target {
@@ -208,7 +206,7 @@ impl Measurement {
         }
     }
 
-    /// The figure as a row of [`MARKDOWN_HEADER`]'s table.
+    /// Formats the measurement as a row for the table that [`MARKDOWN_HEADER`] starts.
     pub(crate) fn markdown_row(&self) -> String {
         let format_range = |percentiles: &Percentiles| {
             let Percentiles { median, p10, p90 } = *percentiles;
@@ -251,9 +249,11 @@ impl Measurement {
         match self.target {
             Target::ValueAtMost(max) => format!("≤ {} {}", format_number(max), self.unit),
             Target::ValueAtLeast(min) => format!("≥ {} {}", format_number(min), self.unit),
-            Target::RatioAtMost(max) => format!("≤ {max} × floor"),
-            Target::RatioAtLeast(min) => format!("≥ {min} × reference"),
-            Target::ExcessAtMost(max) => format!("≤ floor + {} {}", format_number(max), self.unit),
+            Target::RatioAtMost(max) => format!("≤ {max} × baseline"),
+            Target::RatioAtLeast(min) => format!("≥ {min} × baseline"),
+            Target::ExcessAtMost(max) => {
+                format!("≤ baseline + {} {}", format_number(max), self.unit)
+            }
             Target::None => "none".to_owned(),
         }
     }
@@ -277,7 +277,7 @@ impl fmt::Display for Measurement {
         };
         writeln!(f, "{}", row("value", &self.value, self.unit))?;
         if let Some(baseline) = &self.baseline {
-            let baseline_row = row("floor", &baseline.value, self.unit);
+            let baseline_row = row("baseline", &baseline.value, self.unit);
             writeln!(f, "{baseline_row}  {}", baseline.description)?;
         }
         if let Some(ratio) = &self.ratio {
@@ -298,7 +298,7 @@ impl fmt::Display for Measurement {
     }
 }
 
-/// A number with three significant digits, or all digits before the point.
+/// Formats `value` with two decimals below 10, one decimal below 100, and none from 100.
 pub(crate) fn format_number(value: f64) -> String {
     let magnitude = value.abs();
     if magnitude >= 100.0 {
@@ -310,7 +310,7 @@ pub(crate) fn format_number(value: f64) -> String {
     }
 }
 
-/// A whole number with its thousands apart.
+/// Rounds `value` to an integer and separates its thousands with spaces.
 fn group_digits(value: f64) -> String {
     let digits = format!("{value:.0}");
     let mut text = String::new();
@@ -329,7 +329,7 @@ mod tests {
 
     #[test]
     fn ratio_is_computed_per_round() {
-        // The machine was twice as slow in the second round; the ratio does not notice.
+        // The machine is twice as slow in the second round, which must not affect the ratio.
         let rounds = [(3.0, 2.0), (6.0, 4.0), (3.0, 2.0)];
         let measurement = Measurement::with_baseline("n", "w", "µs", "f", &rounds)
             .target(Target::RatioAtMost(1.5));
@@ -358,7 +358,7 @@ mod tests {
 
     #[test]
     fn confidence_interval_matches_sign_test_tables() {
-        // The ranks for 95 % that tables of the sign test have: 1 of 6, 2 of 9, 6 of 20.
+        // Sign test tables give these ranks for 95% confidence: 1 of 6, 2 of 9, 6 of 20.
         let samples = |count: u32| (1..=count).map(f64::from).collect();
         assert_eq!(ConfidenceInterval::of_median(samples(5)), None);
         for (count, rank) in [(6, 1.0), (8, 1.0), (9, 2.0), (20, 6.0)] {

@@ -1,5 +1,5 @@
-//! The sizes of the messages that a commit and a miss take, so that the raw round trip they are
-//! compared with carries the same bytes.
+//! Encoded sizes of commit and page fetch messages, so that the raw round trip used as their
+//! baseline transfers the same number of bytes.
 
 use anyhow::Result;
 use plurix_wire::frame;
@@ -13,17 +13,18 @@ use plurix_wire::{
 };
 use serde::{Deserialize, Serialize};
 
-/// Numbers are sent in as few bytes as they need; this is a station's ten-thousandth commit.
+/// Sample commit and sequence number. Integers have a variable-length encoding, so it affects the
+/// sizes.
 const TYPICAL_SEQUENCE: u64 = 10_000;
 
-/// Bytes of a request and of its answer.
+/// Sizes of a request and its reply, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct MessageSizes {
     pub(crate) request: usize,
     pub(crate) reply: usize,
 }
 
-/// One line read and another one opened, eight bytes of which change.
+/// Returns the sizes for a commit that reads one cache line and changes 8 bytes of another.
 pub(crate) fn commit(read: (PageNumber, u32), written: (PageNumber, u32)) -> Result<MessageSizes> {
     let mut builder = WriteSetBuilder::new();
     builder.push(written.0, written.1 as usize * 64, &[0xab; 8]);
@@ -47,7 +48,7 @@ pub(crate) fn commit(read: (PageNumber, u32), written: (PageNumber, u32)) -> Res
     encoded_sizes(request, item)
 }
 
-/// One page of bytes.
+/// Returns the sizes for a fetch of one page.
 pub(crate) fn miss(page: PageNumber) -> Result<MessageSizes> {
     let range = PageRange {
         first: page,

@@ -1,4 +1,4 @@
-//! Runs of whole programs through the command that users type.
+//! Runs whole programs through the `plurix` command.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -7,18 +7,19 @@ use anyhow::{Context, Result, bail};
 use plurix_wire::CheckpointStrategy;
 use serde_json::Value;
 
-/// The command `plurix`; if it was not built as this program was, says that `benchmark` needs it.
+/// Returns the path of the `plurix` executable in this executable's directory. If it is missing,
+/// prints that `benchmark` is skipped.
 pub(crate) fn find_executable(benchmark: &str) -> Result<Option<PathBuf>> {
     let path = std::env::current_exe()?.with_file_name("plurix");
     let path = path.exists().then_some(path);
     if path.is_none() {
-        println!("{benchmark}: not measured, build the command first: cargo build --release\n");
+        println!("{benchmark}: skipped, build `plurix` first: cargo build --release\n");
     }
     Ok(path)
 }
 
-/// What a program takes with each of two strategies, and without checkpoints, in turns: each comes as often
-/// first as last.
+/// Times a program with each of two checkpoint strategies and without checkpoints, rotating the
+/// order to avoid bias. Returns `(with, without)` pairs for each strategy.
 pub(crate) fn compare_strategies(
     pairs: usize,
     [one, other]: [CheckpointStrategy; 2],
@@ -36,14 +37,15 @@ pub(crate) fn compare_strategies(
     Ok(rounds)
 }
 
-/// Seconds that a program's work took with so many stations, without starting the processes.
+/// Runs a program on `stations` stations and returns its run time in seconds, excluding process
+/// startup.
 pub(crate) fn run(plurix: &Path, arguments: &[String], stations: u32) -> Result<f64> {
     run_with_summary(plurix, arguments, stations)?["work_s"]
         .as_f64()
-        .context("the summary tells how many seconds the work took")
+        .context("the run summary has no `work_s` field")
 }
 
-/// What the command says at the end of a program that has run with so many stations.
+/// Runs a program on `stations` stations and returns the JSON summary of the run.
 pub(crate) fn run_with_summary(
     plurix: &Path,
     arguments: &[String],
@@ -59,5 +61,5 @@ pub(crate) fn run_with_summary(
         bail!("plurix failed: {}", String::from_utf8_lossy(&output.stderr));
     }
     let text = String::from_utf8(output.stdout)?;
-    serde_json::from_str(text.trim()).context("the summary is JSON")
+    serde_json::from_str(text.trim()).context("the run summary is not valid JSON")
 }

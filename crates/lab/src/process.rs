@@ -1,4 +1,4 @@
-//! Other processes of a measurement: this program again, in another role, or a foreign server.
+//! Child processes of a benchmark, and the configuration of its page servers and transports.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -19,42 +19,43 @@ use crate::message_sizes::MessageSizes;
 use crate::roles::Role;
 use crate::server_events::{CheckpointEvent, ReadyEvent};
 
-/// A process that speaks lines, and is killed when this is dropped.
+/// A child process with a line-based protocol on stdin and stdout. It is killed on drop.
 #[derive(Debug)]
 pub(crate) struct Process {
     child: Child,
-    /// Closed to tell it to end.
+    /// Closed to request a clean shutdown.
     input: Option<ChildStdin>,
     output: BufReader<ChildStdout>,
 }
 
-/// Which processor a process shall run on.
+/// CPU affinity of a child process. `Cpu` holds an index into the allowed CPUs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Affinity {
     Any,
     Cpu(usize),
 }
 
-/// This program, in a role.
+/// Builds the command that runs this executable in `role`.
 pub(crate) fn role_command(role: &Role, affinity: Affinity) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.arg("play").arg(serde_json::to_string(role)?);
     if let Affinity::Cpu(index) = affinity
         && let Some(cpu) = allowed_cpu(index)
     {
-        // The system's number: the role inherits the one processor that this thread may use.
+        // Pass the system id, not the index: the child inherits this thread's affinity mask, which
+        // may contain only one CPU.
         command.arg(format!("--processor={cpu}"));
     }
     Ok(command)
 }
 
 impl Process {
-    /// Starts this program in a role.
+    /// Spawns this executable in `role`.
     pub(crate) fn spawn_role(role: &Role, affinity: Affinity) -> Result<Self> {
         Self::spawn(role_command(role, affinity)?)
     }
 
-    /// Starts any program.
+    /// Spawns `command` with piped stdin and stdout.
     pub(crate) fn spawn(mut command: Command) -> Result<Self> {
         let mut child = command
             .stdin(Stdio::piped())
@@ -62,7 +63,10 @@ impl Process {
             .spawn()
             .with_context(|| format!("cannot start {:?}", command.get_program()))?;
         let input = child.stdin.take();
-        let output = child.stdout.take().context("a piped standard output")?;
+        let output = child
+            .stdout
+            .take()
+            .context("the child process has no stdout pipe")?;
         Ok(Self {
             child,
             input,
@@ -70,79 +74,83 @@ impl Process {
         })
     }
 
-    /// The next line it says.
+    /// Reads the next line of the process's output.
     pub(crate) fn read_line(&mut self) -> Result<String> {
         let mut line = String::new();
         if self.output.read_line(&mut line)? == 0 {
-            bail!("a process of the measurement ended early; its error stands above");
+            bail!("a helper process exited early: see its error above");
         }
         Ok(line.trim_end().to_owned())
     }
 
-    /// The next thing that it tells in a line of JSON.
+    /// Reads the next line of output and parses it as JSON.
     fn read_event<T: DeserializeOwned>(&mut self) -> Result<T> {
         parse_event(&self.read_line()?)
     }
 
-    /// Sends it a line.
+    /// Writes a line to the process's stdin.
     pub(crate) fn send_line(&mut self, line: &str) -> Result<()> {
-        let input = self.input.as_mut().context("its input is open")?;
-        writeln!(input, "{line}").context("cannot speak to a process of the measurement")
+        let input = self
+            .input
+            .as_mut()
+            .context("the helper's stdin is already closed")?;
+        writeln!(input, "{line}").context("cannot write to a helper process")
     }
 
-    /// Stops it until it is resumed: a server that asks its sockets all the time would take its
-    /// processor from whoever is measured in between.
+    /// Sends `SIGSTOP`, so that a busy-polling server does not take CPU time from another
+    /// measurement.
     pub(crate) fn pause(&self) -> Result<()> {
         self.signal(Signal::STOP)
     }
 
-    /// Lets it go on.
+    /// Sends `SIGCONT`.
     pub(crate) fn resume(&self) -> Result<()> {
         self.signal(Signal::CONT)
     }
 
-    /// Kills it, as the kernel would, and returns when it is gone.
+    /// Sends `SIGKILL` and waits for the process to exit.
     pub(crate) fn kill(mut self) -> Result<()> {
         self.child.kill().context("cannot kill a process")?;
         self.child.wait().context("cannot wait for a process")?;
         Ok(())
     }
 
-    /// Closes its input, on which a server ends in order, and returns what else it says until then.
+    /// Closes stdin, which shuts a server down cleanly, and returns the remaining lines of output.
     pub(crate) fn shutdown(mut self) -> Result<Vec<String>> {
         self.input = None;
         let lines = (&mut self.output).lines().collect::<Result<_, _>>()?;
         let status = self.child.wait().context("cannot wait for a process")?;
         if !status.success() {
-            bail!("a process of the measurement failed; its error stands above");
+            bail!("a helper process failed: see its error above");
         }
         Ok(lines)
     }
 
     fn signal(&self, signal: Signal) -> Result<()> {
         let pid = Pid::from_child(&self.child);
-        kill_process(pid, signal).context("cannot signal a process of the measurement")
+        kill_process(pid, signal).context("cannot send a signal to a helper process")
     }
 }
 
 impl Drop for Process {
     fn drop(&mut self) {
-        // It may have ended by itself; then there is nothing to do.
+        // Ignore errors: the process may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
 fn parse_event<T: DeserializeOwned>(line: &str) -> Result<T> {
-    serde_json::from_str(line).with_context(|| format!("a page server said: {line}"))
+    serde_json::from_str(line)
+        .with_context(|| format!("invalid event from the page server: {line}"))
 }
 
-/// How two processes are connected.
+/// The transport between two processes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Transport {
-    /// Through a Unix socket and shared memory, as a station does by itself on one host.
+    /// Shared memory with a Unix socket, the default between processes on one host.
     Shared,
-    /// Through a Unix socket alone: for comparison, and the way if the system shares no memory.
+    /// A Unix socket only, the fallback if shared memory is unavailable.
     Unix,
     Tcp,
 }
@@ -158,16 +166,16 @@ impl Transport {
         }
     }
 
-    /// For a reader.
+    /// Returns the transport's name for reports.
     pub(crate) fn description(self) -> &'static str {
         match self {
             Self::Shared => "shared memory",
-            Self::Unix => "Unix socket alone",
+            Self::Unix => "Unix socket",
             Self::Tcp => "TCP",
         }
     }
 
-    /// The socket that the raw round trip uses.
+    /// Returns the type of socket that the baseline uses for this transport.
     fn socket_name(self) -> &'static str {
         match self {
             Self::Shared | Self::Unix => "Unix socket",
@@ -175,13 +183,13 @@ impl Transport {
         }
     }
 
-    /// A raw round trip of such messages, for a reader.
+    /// Describes the raw round trip that is the baseline for this transport.
     pub(crate) fn describe_round_trip(self, sizes: MessageSizes) -> String {
         let (socket, request, reply) = (self.socket_name(), sizes.request, sizes.reply);
-        format!("a raw round trip, {socket}, {request} + {reply} bytes")
+        format!("raw round trip, {socket}, {request} + {reply} bytes")
     }
 
-    /// `target`, for what stations choose by themselves.
+    /// Returns `target` for the transports that stations use by default, and no target otherwise.
     pub(crate) fn filter_target(self, target: Target) -> Target {
         match self {
             Self::Shared | Self::Tcp => target,
@@ -189,14 +197,14 @@ impl Transport {
         }
     }
 
-    /// How a station joins.
+    /// Returns station options that select this transport.
     pub(crate) fn station_options(self) -> Options {
         let mut options = Options::default();
         options.shm_transport = self == Self::Shared;
         options
     }
 
-    /// Where to listen, for a server whose files are in `directory`.
+    /// Returns the listen address for a server whose files are in `directory`.
     pub(crate) fn listen_address(self, directory: &Path, name: &str) -> String {
         match self {
             Self::Shared | Self::Unix => format!("unix:{}", directory.join(name).display()),
@@ -205,12 +213,12 @@ impl Transport {
     }
 }
 
-/// How both sides wait.
+/// How client and server wait for messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum WaitMode {
-    /// They ask the socket again and again.
+    /// Busy-poll the socket.
     Spinning,
-    /// They sleep until the kernel wakes them.
+    /// Sleep in the kernel until a message arrives.
     Blocking,
 }
 
@@ -224,7 +232,7 @@ impl WaitMode {
         }
     }
 
-    /// How long to ask a socket before sleeping.
+    /// Returns how long to busy-poll a socket before sleeping.
     pub(crate) fn spin_duration(self) -> Duration {
         match self {
             Self::Spinning => Duration::from_secs(10),
@@ -233,19 +241,20 @@ impl WaitMode {
     }
 }
 
-/// What a page server of a measurement is like.
+/// Configuration of a benchmark's page server.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct ServerConfig {
     pub(crate) transport: Transport,
-    /// How long it asks its sockets before it sleeps; its default if `None`.
+    /// How long the server busy-polls before sleeping. `None` uses the server's default.
     pub(crate) spin: Option<Duration>,
     pub(crate) durable: bool,
     pub(crate) affinity: Affinity,
-    /// No checkpoints if `None`.
+    /// `None` disables checkpoints.
     pub(crate) checkpoints: Option<CheckpointConfig>,
-    /// A station silent for longer is dropped; nobody, in the pauses of a measurement, if `None`.
+    /// Time after which a silent station is removed. `None` selects a timeout that is longer than
+    /// any pause in a benchmark.
     pub(crate) failure_timeout: Option<Duration>,
-    /// All pages are loaded after the start.
+    /// Whether to load all pages into memory after startup.
     pub(crate) preload: bool,
 }
 
@@ -281,20 +290,20 @@ impl From<CheckpointConfig> for ServerConfig {
     }
 }
 
-/// When the page server of a measurement takes checkpoints, and how. The last one it takes when it
-/// ends in order.
+/// Checkpoint strategy and triggers of a benchmark's page server. The server also takes a
+/// checkpoint on clean shutdown.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct CheckpointConfig {
     pub(crate) strategy: CheckpointStrategy,
-    /// From one to the next; none by time if `None`.
+    /// Time between checkpoints. `None` disables periodic checkpoints.
     pub(crate) interval: Option<Duration>,
-    /// One when so many pages have changed.
+    /// Number of changed pages that triggers a checkpoint.
     pub(crate) changed_pages: Option<u64>,
     pub(crate) compression: Compression,
 }
 
 impl CheckpointConfig {
-    /// Only one at the end.
+    /// Returns a configuration that takes a checkpoint only on shutdown.
     pub(crate) fn on_shutdown(strategy: CheckpointStrategy) -> Self {
         Self {
             strategy,
@@ -305,7 +314,7 @@ impl CheckpointConfig {
     }
 }
 
-/// A page server in a process of its own.
+/// A page server in a child process.
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) process: Process,
@@ -314,7 +323,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts one that keeps its heap in `directory`, which no other server uses.
+    /// Starts a page server that stores its heap in `directory`, which no other server may use.
     pub(crate) fn start(directory: &Path, config: impl Into<ServerConfig>) -> Result<Self> {
         let config = config.into();
         let role = Role::PageServer {
@@ -328,8 +337,8 @@ impl Server {
         };
         let mut process = Process::spawn_role(&role, config.affinity)?;
         let ready: ReadyEvent = process.read_event()?;
-        // Beside the loopback address there is a Unix socket, which stations prefer; this one leads to the
-        // same port.
+        // Given a loopback address, stations prefer the server's Unix socket. `0.0.0.0` reaches the
+        // same port and forces TCP.
         let address = ready.address.replace("127.0.0.1", "0.0.0.0").parse()?;
         Ok(Self {
             process,
@@ -338,17 +347,18 @@ impl Server {
         })
     }
 
-    /// The next checkpoint that it takes.
+    /// Waits for the server's next checkpoint to complete.
     pub(crate) fn next_checkpoint(&mut self) -> Result<CheckpointEvent> {
         self.process.read_event()
     }
 
-    /// Waits until all pages are loaded; returns when they were.
+    /// Waits until all pages are loaded, and returns the monotonic time of that event in
+    /// nanoseconds.
     pub(crate) fn wait_preloaded(&mut self) -> Result<u64> {
         self.process.read_event()
     }
 
-    /// Ends it in order; returns the checkpoints that it takes until then.
+    /// Shuts the server down cleanly and returns the checkpoints that it reports until it exits.
     pub(crate) fn shutdown(self) -> Result<Vec<CheckpointEvent>> {
         let lines = self.process.shutdown()?;
         lines.iter().map(|line| parse_event(line)).collect()

@@ -1,5 +1,5 @@
-//! Redis, for comparison: its server on a Unix socket without persistence, and the little of its
-//! protocol (RESP2) that an optimistic increment takes.
+//! Redis baseline: a server on a Unix socket without persistence, and a minimal RESP2 client for
+//! optimistic increments.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use plurix::net::Address;
 
-/// How long the server may take to listen.
+/// Maximum time for the server to start listening.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A running redis-server.
@@ -22,14 +22,14 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Starts one with its socket in `directory`; `None` if Redis is not installed.
+    /// Starts a server with its socket in `directory`. Returns `None` if Redis is not installed.
     pub(crate) fn start(directory: &Path) -> Result<Option<Self>> {
         Self::start_with(directory, "redis.sock", &["--port", "0"])
     }
 
-    /// Starts one, and another that has a replica of it.
+    /// Starts a primary and a replica. Returns `None` if Redis is not installed.
     pub(crate) fn start_replicated(directory: &Path) -> Result<Option<[Self; 2]>> {
-        // The one that the system gives is free for the moment.
+        // Let the kernel choose a port that is currently free.
         let port = TcpListener::bind("127.0.0.1:0")?.local_addr()?.port();
         let port = port.to_string();
         let primary = Self::start_with(directory, "redis-1.sock", &["--port", &port])?;
@@ -38,7 +38,7 @@ impl Server {
         };
         let replica_options = ["--port", "0", "--replicaof", "127.0.0.1", &port];
         let replica = Self::start_with(directory, "redis-2.sock", &replica_options)?;
-        Ok(Some([primary, replica.context("it was there just now")?]))
+        Ok(Some([primary, replica.context("redis-server not found")?]))
     }
 
     fn start_with(directory: &Path, socket: &str, options: &[&str]) -> Result<Option<Self>> {
@@ -68,7 +68,7 @@ impl Server {
         while UnixStream::connect(&server.socket).is_err() {
             if start.elapsed() > START_TIMEOUT {
                 bail!(
-                    "redis-server does not listen on {}",
+                    "timed out waiting for redis-server to listen on {}",
                     server.socket.display()
                 );
             }
@@ -80,13 +80,13 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // It may have ended by itself; then there is nothing to do.
+        // Ignore errors: the server may have exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// A reply of the server.
+/// A RESP2 reply.
 #[derive(Debug, PartialEq)]
 enum Reply {
     /// A simple string, or the digits of an integer.
@@ -105,9 +105,9 @@ pub(crate) struct Client {
 impl Client {
     pub(crate) fn connect(address: &Address) -> Result<Self> {
         let Address::Unix(path) = address else {
-            bail!("Redis is measured over its Unix socket, not {address}");
+            bail!("invalid Redis address {address}: expected a Unix socket");
         };
-        let stream = UnixStream::connect(path).context("cannot reach redis-server")?;
+        let stream = UnixStream::connect(path).context("cannot connect to redis-server")?;
         Ok(Self::from_stream(stream))
     }
 
@@ -118,10 +118,11 @@ impl Client {
         }
     }
 
-    /// Increments a counter as a transaction, repeated until nobody came in between: WATCH, GET,
-    /// then MULTI, SET and EXEC together, as client libraries do it. `pipelined`, WATCH and GET go
-    /// together too; fewer than two round trips are impossible, because what is written depends on
-    /// what was read.
+    /// Increments a counter in an optimistic transaction, and retries on conflict. Sends WATCH,
+    /// then GET, then MULTI, SET and EXEC in one batch, as client libraries do.
+    ///
+    /// If `pipelined` is set, WATCH and GET also share a batch. Two round trips are the minimum,
+    /// because the written value depends on the read.
     pub(crate) fn increment(&mut self, counter: u64, pipelined: bool) -> Result<()> {
         let key = format!("counter:{counter}");
         loop {
@@ -138,7 +139,7 @@ impl Client {
             let value = match self.read_reply()? {
                 Reply::Bulk(None) => 0,
                 Reply::Bulk(Some(digits)) => std::str::from_utf8(&digits)?.parse::<u64>()?,
-                other => bail!("Redis answers GET with {other:?}"),
+                other => bail!("unexpected Redis reply to GET: {other:?}"),
             };
             let next = (value + 1).to_string();
             self.queue_command(&["MULTI"]);
@@ -150,18 +151,18 @@ impl Client {
             match self.read_reply()? {
                 Reply::Array(Some(_)) => return Ok(()),
                 Reply::Array(None) | Reply::Bulk(None) => {}
-                other => bail!("Redis answers EXEC with {other:?}"),
+                other => bail!("unexpected Redis reply to EXEC: {other:?}"),
             }
         }
     }
 
-    /// Waits until a replica has all that this client has written.
+    /// Waits until a replica has acknowledged all writes of this client.
     pub(crate) fn wait_for_replica(&mut self) -> Result<()> {
         self.queue_command(&["WAIT", "1", "0"]);
         self.send()?;
         match self.read_reply()? {
             Reply::Simple(replicas) if replicas != "0" => Ok(()),
-            other => bail!("Redis answers WAIT with {other:?}"),
+            other => bail!("unexpected Redis reply to WAIT: {other:?}"),
         }
     }
 
@@ -192,7 +193,7 @@ impl Client {
             "$" => Reply::Bulk(match usize::try_from(length()?) {
                 Err(_) => None,
                 Ok(bytes) => {
-                    // Behind it stands the end of a line.
+                    // The payload is followed by CRLF.
                     let mut bulk = vec![0; bytes + 2];
                     self.stream.read_exact(&mut bulk)?;
                     bulk.truncate(bytes);
@@ -207,7 +208,7 @@ impl Client {
                         .collect::<Result<_>>()?,
                 ),
             }),
-            _ => bail!("Redis sent '{line}', which is no reply"),
+            _ => bail!("malformed Redis reply '{line}'"),
         })
     }
 

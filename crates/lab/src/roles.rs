@@ -1,4 +1,4 @@
-//! What this program plays when a benchmark starts it again as another process. It is told in JSON.
+//! Roles of the helper processes. A benchmark spawns this executable and passes it a role as JSON.
 
 use std::io::{BufRead, Write};
 use std::path::PathBuf;
@@ -25,82 +25,83 @@ use crate::redis;
 use crate::server_events::{ReadyEvent, event_line};
 use crate::timing::monotonic_ns;
 
-/// Longer than any pause of a measurement.
+/// A failure timeout that is longer than any pause in a benchmark.
 const DEFAULT_FAILURE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Longer than any measurement.
+/// An interval that is longer than any benchmark.
 const NEVER: Duration = Duration::from_secs(24 * 3600);
 
-/// The roles. Each says a line when it is ready.
+/// What a helper process runs. Helpers report to the benchmark by printing lines to stdout.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) enum Role {
-    /// A page server; says its address, and each checkpoint that it takes.
+    /// A page server. Prints its address, and then each completed checkpoint.
     PageServer {
         dir: PathBuf,
         listen: String,
         config: ServerConfig,
-        /// All page servers, if there are several.
+        /// Addresses of all page servers in a replicated cluster. Empty for a standalone server.
         #[serde(default)]
         peers: Vec<String>,
-        /// Where they reach it.
+        /// The address at which the other page servers reach this one.
         #[serde(default)]
         address: Option<String>,
     },
-    /// A server that answers fixed messages with others; says its address.
+    /// An echo server for fixed-size messages. Prints its address.
     Echo {
         listen: String,
         sizes: MessageSizes,
         wait_mode: WaitMode,
     },
-    /// A station that increments random counters for as long as it is told.
+    /// A station that increments random counters, in rounds whose duration it reads from stdin.
     CounterStation(CounterClient),
-    /// A client of Redis that does the same.
+    /// A Redis client that increments random counters.
     RedisClient(CounterClient),
-    /// A client of etcd that does the same.
+    /// An etcd client that increments random counters.
     EtcdClient(CounterClient),
-    /// A station that says when it began, when it had joined and when its commit was answered.
+    /// A station that prints when it started, joined and completed its first commit.
     FirstCommit(FirstCommit),
-    /// A station that runs activities, of which those for it never end; says its number.
+    /// A station that prints its number and then blocks forever in a task, until it is killed.
     TaskVictim {
-        /// The page server.
+        /// Address of the page server.
         join: String,
     },
-    /// A station of a team, of which the other one takes the times.
+    /// The station that responds in a team microbenchmark, while the other station measures.
     TeamResponder(team::Responder),
-    /// A station of a team that runs a whole program; says how many nanoseconds that took.
+    /// A team station that runs a whole program and prints the elapsed nanoseconds.
     ProgramMember(team_vs_threads::Member),
-    /// A station of a team that takes recovery lines.
+    /// A station of a team that takes checkpoints.
     CheckpointStation(team_checkpoint::CheckpointStation),
-    /// A process that only says when it began.
+    /// A process that only prints its start time.
     Noop,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct CounterClient {
-    /// Where a page server is, or Redis, or etcd.
+    /// Address of the page server, Redis or etcd.
     pub(crate) join: String,
     pub(crate) counters: u64,
-    /// A station: the first of them. Who holds other pages is not sent what is written here.
+    /// Stations only: index of the first counter. Clients on separate pages do not receive each
+    /// other's updates.
     pub(crate) first: u64,
     pub(crate) seed: u64,
-    /// Redis: with as few round trips as can be.
+    /// Redis only: use the minimum number of round trips.
     pub(crate) pipelined: bool,
-    /// Redis: until a replica has it, too.
+    /// Redis only: wait for a replica to acknowledge each increment.
     pub(crate) replicated: bool,
-    /// A station: without shared memory.
+    /// Stations only: disable the shared-memory transport.
     pub(crate) socket_only: bool,
-    /// A station: with many transactions in flight.
+    /// Stations only: submit transactions without waiting for each commit.
     pub(crate) submit: bool,
-    /// A station: its number.
+    /// Stations only: the station number to request.
     pub(crate) station: Option<u32>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct FirstCommit {
-    /// The page server.
+    /// Address of the page server.
     pub(crate) join: String,
-    /// Whose place it takes.
+    /// Number of the station to replace.
     pub(crate) station: Option<u32>,
-    /// Says a line, and joins when it is told.
+    /// If set, prints `ready` and waits for a line on stdin before joining.
     pub(crate) standby: bool,
 }
 
@@ -113,9 +114,9 @@ impl FromStr for Role {
 }
 
 impl Role {
-    /// Plays the role to its end.
+    /// Runs the role to completion.
     pub(crate) fn run(self) -> Result<()> {
-        // Whatever happens to the measurement, nothing of it stays behind.
+        // Do not outlive the benchmark process, even if it crashes.
         set_parent_process_death_signal(Some(Signal::KILL))?;
         match self {
             Self::PageServer {
@@ -146,7 +147,7 @@ impl Role {
     }
 }
 
-/// Is a page server until its standard input is closed.
+/// Runs a page server until stdin is closed.
 fn serve(
     dir: PathBuf,
     listen: &str,
@@ -160,7 +161,7 @@ fn serve(
         options.servers.push(peer.parse()?);
     }
     options.address = address.map(str::parse).transpose()?;
-    // A measurement may stop server or stations for a while.
+    // Benchmarks pause servers and stations, which must not count as a failure.
     options.failure_timeout = config.failure_timeout.unwrap_or(DEFAULT_FAILURE_TIMEOUT);
     options.checkpoint = config.checkpoints.map(|checkpoints| {
         let mut options = CheckpointOptions::new(checkpoints.strategy);
@@ -180,7 +181,10 @@ fn serve(
         options.durability = Durability::Durable;
     }
     let mut server = PageServer::open(options)?;
-    let address = server.addresses().pop().context("a server listens")?;
+    let address = server
+        .addresses()
+        .pop()
+        .context("the page server has no listen address")?;
     let ready = ReadyEvent::new(address.to_string(), started_at_ns, server.startup_info());
     println!("{}", serde_json::to_string(&ready)?);
     server.on_event(|event| match event_line(&event) {
@@ -194,7 +198,7 @@ fn serve(
     Ok(server.run()?)
 }
 
-/// Ends the server in order once whoever started it closes its input.
+/// Shuts the server down cleanly when the parent process closes stdin.
 fn stop_on_stdin_eof(stop: Arc<StopHandle>) {
     std::thread::spawn(move || {
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
@@ -217,7 +221,7 @@ impl CounterClient {
                 Ok(())
             };
             if self.submit {
-                // An error is told by the flush.
+                // `flush` reports any errors.
                 drop(station.submit(body));
                 Ok(())
             } else {
@@ -248,7 +252,8 @@ impl CounterClient {
         self.run_rounds(&mut client, increment, |_| Ok(()))
     }
 
-    /// For each number of milliseconds that is read, increments for so long, and says how often.
+    /// Runs one round per line on stdin: increments counters for the given number of milliseconds,
+    /// then prints the number of increments.
     fn run_rounds<C>(
         &self,
         client: &mut C,

@@ -1,5 +1,5 @@
-//! What a page server of a measurement says: one line of JSON when it is ready, one when its pages are
-//! loaded, and one for each checkpoint that it takes.
+//! Events that a benchmark's page server prints as JSON lines: ready, pages preloaded, and
+//! checkpoint completed.
 
 use anyhow::{Result, bail};
 use plurix::{Checkpoint, ServerEvent, StartupInfo};
@@ -7,19 +7,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::timing::monotonic_ns;
 
-/// A page server is ready. Times ending in `_at_ns` are those of the clock that all processes share.
+/// Reports that a page server is ready. Fields that end in `_at_ns` are values of [`monotonic_ns`].
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct ReadyEvent {
     pub(crate) address: String,
-    /// Its main function began.
+    /// When the server process started running.
     pub(crate) started_at_ns: u64,
-    /// Its directory was read, and it listened.
+    /// When the server had opened its data directory and was listening.
     pub(crate) opened_at_ns: u64,
-    /// Of this, reading where the checkpoint's pages are.
+    /// Time spent loading the checkpoint's page index.
     pub(crate) load_ns: u64,
-    /// And reading the log.
+    /// Time spent replaying the WAL.
     pub(crate) replay_ns: u64,
-    /// Records replayed.
+    /// Number of WAL records replayed.
     pub(crate) records: u64,
     pub(crate) heap_bytes: u64,
 }
@@ -38,32 +38,32 @@ impl ReadyEvent {
     }
 }
 
-/// A checkpoint is on disk.
+/// Reports that a checkpoint is durable.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub(crate) struct CheckpointEvent {
-    /// Its cut.
+    /// The commit number that the checkpoint reflects.
     pub(crate) position: u64,
     pub(crate) started_at_ns: u64,
     pub(crate) completed_at_ns: u64,
-    /// Pages of the heap.
+    /// Total number of pages in the heap.
     pub(crate) pages: u64,
     /// Pages written because they had changed.
     pub(crate) changed: u64,
-    /// Pages written because the images that held them are being emptied.
+    /// Pages copied from older checkpoint files by compaction.
     pub(crate) compacted: u64,
-    /// Length of its image.
+    /// Size of the checkpoint file.
     pub(crate) bytes: u64,
 }
 
 impl CheckpointEvent {
-    /// From the cut until it was on disk, in seconds.
+    /// Returns the time from the start of the checkpoint until it was durable, in seconds.
     pub(crate) fn seconds(&self) -> f64 {
         self.completed_at_ns.saturating_sub(self.started_at_ns) as f64 / 1e9
     }
 }
 
 impl From<&Checkpoint> for CheckpointEvent {
-    /// One that is complete just now.
+    /// Converts a checkpoint that has just completed, using the current time.
     fn from(checkpoint: &Checkpoint) -> Self {
         let now_ns = monotonic_ns();
         Self {
@@ -78,7 +78,8 @@ impl From<&Checkpoint> for CheckpointEvent {
     }
 }
 
-/// The line to say of what a page server notices just now, if there is any.
+/// Returns the line to print for an event that has just occurred, or `None` if benchmarks do not
+/// need the event.
 pub(crate) fn event_line(event: &ServerEvent) -> Result<Option<String>> {
     Ok(match event {
         ServerEvent::CheckpointCompleted(checkpoint) => Some(serde_json::to_string(

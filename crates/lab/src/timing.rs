@@ -1,4 +1,4 @@
-//! How often and how long to measure, and the clock.
+//! Round counts and problem sizes of the benchmarks, and timers.
 
 use std::time::{Duration, Instant};
 
@@ -6,72 +6,71 @@ use plurix_wire::PAGE_BYTES;
 
 use crate::measurement::percentile;
 
-/// A round of round trips ends by then, even on a machine that is busy with something else: a
-/// server that is stopped meanwhile must not be taken for dead.
+/// Time limit for one round of latency samples. Even on a loaded machine, a server that is paused
+/// during the round must not be declared failed.
 const MAX_ROUND_TIME: Duration = Duration::from_millis(500);
 
-/// How much to do.
+/// Round counts and problem sizes for a benchmark run.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     pub(crate) scale: Scale,
-    /// Rounds in which value and floor alternate.
+    /// Number of rounds. Each round measures both the value and its baseline.
     pub(crate) rounds: usize,
-    /// Round trips of one round.
+    /// Round trips per round of a latency benchmark.
     pub(crate) round_trips: usize,
-    /// Operations of one round that only compute.
+    /// Operations per round of a CPU-bound benchmark.
     pub(crate) operations: u64,
-    /// How long one round of a throughput benchmark takes.
+    /// Duration of one round of a throughput benchmark.
     pub(crate) throughput_round: Duration,
-    /// Rounds of a throughput benchmark.
+    /// Number of rounds of a throughput benchmark.
     pub(crate) throughput_rounds: usize,
-    /// Processes started to measure the start of one.
+    /// Number of processes to spawn when measuring startup time.
     pub(crate) process_starts: usize,
-    /// Commits in the log that is replayed.
+    /// Number of commits in the WAL of the replay benchmark.
     pub(crate) log_commits: u64,
-    /// Memory touched before anything is measured.
+    /// Amount of memory to prefault before the first benchmark.
     pub(crate) prefault_bytes: usize,
-    /// Pages of the heap whose checkpoints are measured.
+    /// Heap size in pages for checkpoint, recovery and scan benchmarks.
     pub(crate) heap_pages: u64,
-    /// Pairs of what is measured with checkpoints and what it is compared with.
+    /// Number of paired rounds in checkpoint and recovery benchmarks.
     pub(crate) pairs: usize,
-    /// The same, of whole programs.
+    /// Number of paired runs in whole-program benchmarks.
     pub(crate) program_pairs: usize,
-    /// How much the programs of teams have to do.
     pub(crate) programs: ProgramSizes,
 }
 
-/// See [`Plan::programs`].
+/// Problem sizes of the team programs.
 #[derive(Debug, Clone)]
 pub(crate) struct ProgramSizes {
-    /// Points along a side of a plate.
+    /// Side length of the Jacobi and SOR grids.
     pub(crate) grid: u64,
-    /// How often each point is computed.
+    /// Number of Jacobi and SOR iterations.
     pub(crate) iterations: u64,
-    /// Rows and columns of a matrix.
+    /// Dimension of the square matrices.
     pub(crate) matrix: u64,
-    /// Numbers to sort.
+    /// Number of keys to sort.
     pub(crate) keys: u64,
-    /// Numbers to transform: two to the power of this.
+    /// Base-2 logarithm of the number of FFT points.
     pub(crate) log_points: u64,
-    /// Stars and molecules to move, and how often.
+    /// Number of bodies in the Barnes-Hut simulation.
     pub(crate) bodies: u64,
     pub(crate) molecules: u64,
     pub(crate) steps: u64,
 }
 
-/// How much of what takes long.
+/// Preset for round counts and problem sizes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Scale {
-    /// To see that it works.
+    /// Minimal sizes for a smoke test.
     Quick,
-    /// As one benchmark of many.
+    /// Reduced sizes, used when all benchmarks run.
     Short,
-    /// By its name.
+    /// Full sizes, used when a benchmark is selected by name.
     Full,
 }
 
 impl Scale {
-    /// `quick` of what is quick, else `normal`.
+    /// Returns `quick` for [`Scale::Quick`], and `normal` otherwise.
     fn choose<T>(self, quick: T, normal: T) -> T {
         match self {
             Self::Quick => quick,
@@ -113,19 +112,19 @@ impl Plan {
         }
     }
 
-    /// The size of that heap, for a reader.
+    /// Formats the heap size for reports.
     pub(crate) fn heap_size_label(&self) -> String {
         format!("{} MiB", (self.heap_pages * PAGE_BYTES as u64) >> 20)
     }
 
-    /// The first operations of a round, which are not counted.
+    /// Returns the number of warm-up operations at the start of a round.
     pub(crate) fn warm_up(&self) -> usize {
         self.round_trips / 10
     }
 }
 
-/// Processor time of this thread, for what only computes: other processes on a busy machine take
-/// time from it, but are not counted.
+/// Measures the CPU time of this thread, so that other load on the machine does not affect
+/// CPU-bound benchmarks.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct CpuTimer(Duration);
 
@@ -144,14 +143,15 @@ impl CpuTimer {
     }
 }
 
-/// Nanoseconds that one of `operations`, which only compute, took.
+/// Calls `run`, which performs `operations` operations, and returns the CPU time per operation in
+/// nanoseconds.
 pub(crate) fn cpu_ns_per_op(operations: u64, run: impl FnOnce()) -> f64 {
     let started = CpuTimer::start();
     run();
     started.elapsed().as_nanos() as f64 / operations as f64
 }
 
-/// The same of operations that may fail.
+/// Like [`cpu_ns_per_op`], for fallible operations.
 pub(crate) fn try_cpu_ns_per_op<E>(
     operations: u64,
     run: impl FnOnce() -> Result<(), E>,
@@ -166,8 +166,8 @@ pub(crate) fn try_cpu_ns_per_op<E>(
 pub(crate) struct Latencies(Vec<f64>);
 
 impl Latencies {
-    /// Takes the time of each of `count` operations, after `warm_up` that are not counted; of fewer
-    /// if they take too long.
+    /// Times `count` calls of `operation` after `warm_up` discarded calls. Stops early after
+    /// [`MAX_ROUND_TIME`].
     pub(crate) fn measure<E>(
         warm_up: usize,
         count: usize,
@@ -196,13 +196,14 @@ impl Latencies {
     }
 }
 
-/// Nanoseconds of the clock that all processes of this machine share.
+/// Returns `CLOCK_MONOTONIC` in nanoseconds. Values are comparable between processes on one
+/// machine.
 pub(crate) fn monotonic_ns() -> u64 {
     let time = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic);
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Milliseconds between two times of that clock.
+/// Returns the milliseconds between two values of [`monotonic_ns`].
 pub(crate) fn ms_between(from_ns: u64, to_ns: u64) -> f64 {
     to_ns.saturating_sub(from_ns) as f64 / 1e6
 }

@@ -1,8 +1,8 @@
-//! Which bytes of a memory are lent to the program now: any number of readers or one writer of each,
-//! as of every Rust reference, but by ranges and at run time; or any number of cells, or of copies.
+//! Run-time borrow checking for byte ranges. Each byte may have one writer, or any number of
+//! readers, atomic cells or atomic copies, but not a mix of these.
 //!
-//! A handful of ranges is lent at a time, one for each array that a worker is at work on, so they
-//! stand in a list and are compared one by one.
+//! Only a few ranges are borrowed at a time, typically one per array that a worker is using, so the
+//! table is a list that is searched linearly.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -10,39 +10,39 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use crate::AccessError;
 
-/// Bytes that are lent, or that somebody wants.
+/// A byte range and the way in which it is borrowed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct BorrowedRange {
-    /// Where they begin.
+    /// Offset of the first byte.
     pub offset: u64,
-    /// How many.
+    /// Length in bytes.
     pub length: u64,
-    /// What for.
+    /// The kind of borrow.
     pub kind: BorrowKind,
 }
 
-/// What bytes are lent for.
+/// The kind of access that a borrow permits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum BorrowKind {
-    /// To be read, by any number of borrowers.
+    /// Shared read-only access.
     Read,
-    /// To be written, by one borrower.
+    /// Exclusive read-write access.
     Write,
-    /// To be loaded and stored as one number, by any number of borrowers at a time.
+    /// Shared atomic access to a single number.
     Cell,
-    /// To be copied word by word, by any number of borrowers at a time.
+    /// Shared access for copying with word-sized atomic loads and stores.
     Copy,
 }
 
 impl BorrowedRange {
-    /// Whether both can be lent at a time.
+    /// Returns whether both borrows may be live at the same time.
     fn is_compatible_with(self, other: Self) -> bool {
         let is_disjoint =
             self.offset + self.length <= other.offset || other.offset + other.length <= self.offset;
         is_disjoint
             || match (self.kind, other.kind) {
                 (BorrowKind::Read, BorrowKind::Read) | (BorrowKind::Copy, BorrowKind::Copy) => true,
-                // Atomics that overlap must be the same one.
+                // Overlapping atomics must have the same address and size.
                 (BorrowKind::Cell, BorrowKind::Cell) => self == other,
                 _ => false,
             }
@@ -52,21 +52,21 @@ impl BorrowedRange {
 impl fmt::Display for BorrowedRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mode = match self.kind {
-            BorrowKind::Read => "shared",
-            BorrowKind::Write => "exclusively",
-            BorrowKind::Cell => "as a cell",
-            BorrowKind::Copy => "to be copied",
+            BorrowKind::Read => "for reading",
+            BorrowKind::Write => "for writing",
+            BorrowKind::Cell => "as an atomic cell",
+            BorrowKind::Copy => "for an atomic copy",
         };
         write!(f, "{} bytes at {:#x} {mode}", self.length, self.offset)
     }
 }
 
-/// What is lent.
+/// The live borrows of one heap or view.
 #[derive(Default)]
 pub(super) struct BorrowTable(Mutex<Vec<BorrowedRange>>);
 
 impl BorrowTable {
-    /// Lends `requested`, unless that disagrees with what is lent. A range without bytes always agrees.
+    /// Borrows `requested` unless it conflicts with a live borrow. An empty range never conflicts.
     pub(super) fn try_borrow(
         &self,
         requested: BorrowedRange,
@@ -90,18 +90,18 @@ impl BorrowTable {
         })
     }
 
-    /// Takes back what was lent.
+    /// Removes a borrow from the table.
     fn release(&self, borrowed: BorrowedRange) {
         if borrowed.length == 0 {
             return;
         }
         let mut ranges = self.lock();
-        // Equal ranges are lent for the same, and one of them is as good as another.
+        // Equal entries are interchangeable, so any of them may be removed.
         let index = ranges.iter().rposition(|&range| range == borrowed);
-        ranges.swap_remove(index.expect("what is given back was lent"));
+        ranges.swap_remove(index.expect("a released range is in the borrow table"));
     }
 
-    /// Something lent with which `requested` disagrees.
+    /// Returns a live borrow that conflicts with `requested`, if there is one.
     pub(super) fn find_conflict(&self, requested: BorrowedRange) -> Option<BorrowedRange> {
         let ranges = self.lock();
         ranges
@@ -115,7 +115,7 @@ impl BorrowTable {
     }
 }
 
-/// Gives its range back when dropped.
+/// Releases its borrow when dropped.
 pub(super) struct BorrowGuard<'a> {
     table: &'a BorrowTable,
     pub(super) range: BorrowedRange,
@@ -127,20 +127,20 @@ impl Drop for BorrowGuard<'_> {
     }
 }
 
-/// Values lent to be read, until it is dropped.
+/// A read-only slice that stays borrowed until it is dropped.
 pub type Shared<'a, T> = Borrowed<'a, &'a [T]>;
 
-/// Values lent to be changed, until it is dropped.
+/// A mutable slice that stays exclusively borrowed until it is dropped.
 pub type Exclusive<'a, T> = Borrowed<'a, &'a mut [T]>;
 
-/// A slice that goes back to its memory when it is dropped.
+/// A slice of a heap or view. Dropping it releases the borrow.
 pub struct Borrowed<'a, S> {
     slice: S,
     guard: BorrowGuard<'a>,
 }
 
 impl<'a, S> Borrowed<'a, S> {
-    /// The slice of the range that was lent.
+    /// Wraps `slice`, which must cover the range that `guard` borrows.
     pub(super) fn new(slice: S, guard: BorrowGuard<'a>) -> Self {
         Self { slice, guard }
     }
@@ -164,6 +164,6 @@ impl<S: DerefMut> DerefMut for Borrowed<'_, S> {
 
 impl<S> fmt::Debug for Borrowed<'_, S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Lent({})", self.guard.range)
+        write!(f, "Borrowed({})", self.guard.range)
     }
 }

@@ -1,5 +1,5 @@
-//! What can go wrong, kept apart by who has to act: the caller of an access (fetch a page, reject a
-//! forged offset), or the operator (raise a limit).
+//! Error types. [`AccessError`] is handled by the caller, for example by fetching a page. [`Error`]
+//! usually needs an operator, for example to raise a resource limit.
 
 use std::io;
 
@@ -8,11 +8,11 @@ use plurix_wire::PageNumber;
 use crate::borrows::BorrowedRange;
 use crate::view::{Mechanism, PageRange};
 
-/// Why memory could not be set up or written out.
+/// Failure to reserve, map, protect or sync memory.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The kernel grants not even the smallest heap worth having.
+    /// The kernel refused to reserve address space for even the minimum heap size.
     #[error(
         "cannot reserve {bytes} bytes of address space for the heap; \
          check `ulimit -v`, `ulimit -f` and vm.overcommit_memory"
@@ -20,135 +20,135 @@ pub enum Error {
     Reserve {
         /// The last size tried, in bytes.
         bytes: u64,
-        /// The kernel's answer.
+        /// The underlying OS error.
         source: io::Error,
     },
     /// A file could not be mapped.
     #[error("cannot map {bytes} bytes of a file; check `ulimit -v` and the file's open mode")]
     MapFile {
-        /// The length asked for.
+        /// The requested length in bytes.
         bytes: u64,
-        /// The kernel's answer.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// A file is shorter than the part to be mapped; touching its end would kill the process.
-    #[error("cannot map {requested} bytes of a file of {actual} bytes; allocate its blocks first")]
+    /// The file is shorter than the requested mapping. Accessing the excess would raise `SIGBUS`.
+    #[error("cannot map {requested} bytes of a {actual}-byte file; allocate its blocks first")]
     FileTooShort {
-        /// The length asked for, in bytes.
+        /// The requested length in bytes.
         requested: u64,
         /// The file's length, in bytes.
         actual: u64,
     },
-    /// Memory cannot be shared with another process, or what it offers must not be mapped.
+    /// Shared memory could not be created, or the memory offered by a peer is unsafe to map.
     #[error("cannot share {bytes} bytes of memory with a peer on this host")]
     Share {
-        /// The length asked for.
+        /// The requested length in bytes.
         bytes: u64,
-        /// The kernel's answer.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// A view cannot be set up by this mechanism.
+    /// A view could not be created with the given protection mechanism.
     #[error(
-        "cannot reserve {bytes} bytes for a view of shared pages by {mechanism}; \
-         check `ulimit -v`, `ulimit -f`, and what the sandbox of this process allows"
+        "cannot reserve {bytes} bytes for a view of shared pages using {mechanism}; \
+         check `ulimit -v`, `ulimit -f` and the sandbox policy of this process"
     )]
     View {
-        /// The size asked for, in bytes.
+        /// The requested size in bytes.
         bytes: u64,
-        /// How pages were to be closed and opened.
+        /// The page protection mechanism that was tried.
         mechanism: Mechanism,
-        /// The kernel's answer.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// The kernel would not open pages of a view to the program, or close them.
-    #[error("cannot change the access to {range} of a view")]
+    /// The kernel refused to change the protection of pages in a view.
+    #[error("cannot change the protection of {range} in a view")]
     Access {
-        /// The pages at fault.
+        /// The affected pages.
         range: PageRange,
-        /// The kernel's answer.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// The pages of a view differ in their access from one to the next more often than the kernel
-    /// keeps account of.
+    /// Page protection in a view is so fragmented that the process exceeded the kernel's limit on
+    /// memory mappings.
     #[error(
-        "cannot change the access to {range} of a view: the process has too many mappings; \
-         raise vm.max_map_count, or allow it userfaultfd, which needs none"
+        "cannot change the protection of {range} in a view: the process has too many mappings; \
+         raise vm.max_map_count, or permit userfaultfd, which needs no extra mappings"
     )]
     TooManyMappings {
-        /// The pages at fault.
+        /// The affected pages.
         range: PageRange,
-        /// The kernel's answer.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// As many views as one process may have are served already.
+    /// The process already has the maximum number of views registered for fault handling.
     #[error("{max} views of shared pages are in use in this process; drop one first")]
     TooManyViews {
-        /// How many there may be.
+        /// The maximum number of views per process.
         max: usize,
     },
-    /// Page faults cannot be caught, or have no stack to be handled on.
-    #[error("cannot catch page faults in this process")]
+    /// The page fault signal handler or its alternate stack could not be installed.
+    #[error("cannot set up page fault handling in this process")]
     FaultSetup {
-        /// The kernel's answer.
+        /// The underlying OS error.
         source: io::Error,
     },
-    /// The process at the other end of a ring wrote what no ring of ours says.
-    #[error("the peer damaged the memory that it shares with this process")]
+    /// The peer wrote an invalid head or tail position to a shared-memory ring.
+    #[error("the peer corrupted the shared-memory ring buffer")]
     CorruptRing,
-    /// Stores to a mapped file may not have reached the disk; treat them all as lost.
-    #[error("cannot write a mapped file to disk; what was stored since the last sync may be lost")]
+    /// Syncing a mapped file failed. Treat all writes since the last sync as lost.
+    #[error("cannot sync a mapped file to disk; writes since the last sync may be lost")]
     Sync {
-        /// The kernel's answer.
+        /// The underlying OS error.
         source: io::Error,
     },
 }
 
-/// Why an access was refused. The heap is as it was before the access.
+/// The reason an access failed. A failed access leaves the heap unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AccessError {
-    /// The page is not here: fetch it, install it, and repeat the access.
-    #[error("page {page} is not present; fetch and install it, then repeat the access")]
+    /// The page is not cached locally. Fetch and install it, then retry the access.
+    #[error("page {page} is not present; fetch and install it, then retry the access")]
     Missing {
-        /// The first page of the access that is missing.
+        /// The first missing page in the accessed range.
         page: PageNumber,
     },
-    /// The access leaves the heap, so the pointer is forged or damaged.
-    #[error("{length} bytes at heap offset {offset:#x} leave the heap; the pointer is damaged")]
+    /// The access extends past the end of the heap, so the pointer is forged or corrupt.
+    #[error("invalid pointer: {length} bytes at heap offset {offset:#x} are out of bounds")]
     OutOfBounds {
         /// Heap offset of the access.
         offset: u64,
-        /// Its length in bytes, saturated.
+        /// Length of the access in bytes, saturated at `u64::MAX`.
         length: u64,
     },
-    /// The offset does not fit the type, so the pointer is forged or damaged.
-    #[error("heap offset {offset:#x} is not aligned to {align} bytes; the pointer is damaged")]
+    /// The offset is misaligned for the type, so the pointer is forged or corrupt.
+    #[error("invalid pointer: heap offset {offset:#x} is not aligned to {align} bytes")]
     Misaligned {
         /// Heap offset of the access.
         offset: u64,
-        /// The alignment that the type needs, in bytes.
+        /// The required alignment in bytes.
         align: usize,
     },
-    /// Two values that were to be opened together share bytes.
+    /// Two values that were requested for simultaneous mutable access overlap.
     #[error("values at heap offsets {first:#x} and {second:#x} overlap; open one at a time")]
     Overlap {
-        /// Heap offset of the one named first.
+        /// Heap offset of the first value.
         first: u64,
-        /// Heap offset of the one named later.
+        /// Heap offset of the second value.
         second: u64,
     },
-    /// Bytes that were to be lent are lent already, and one of both is to be written.
-    #[error("cannot lend {requested}: {existing} is lent; drop that first, or ask for other bytes")]
+    /// The requested range conflicts with a live borrow.
+    #[error("cannot borrow {requested}: already borrowed {existing}; drop that borrow first")]
     AlreadyBorrowed {
-        /// What was asked for.
+        /// The requested borrow.
         requested: BorrowedRange,
-        /// What is lent and overlaps it.
+        /// The live borrow that overlaps the requested range.
         existing: BorrowedRange,
     },
-    /// A page is not open for this access, and no page fault will say so: its view is emulated.
-    #[error("page {page} of an emulated view is not open for this access; open it, then repeat")]
+    /// The page's protection forbids the access. Emulated views return this instead of faulting.
+    #[error("page {page} of an emulated view is protected; grant access to it, then retry")]
     Protected {
-        /// The first page of the access that is closed.
+        /// The first protected page in the accessed range.
         page: PageNumber,
     },
 }

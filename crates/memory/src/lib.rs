@@ -1,88 +1,94 @@
-//! One station's copy of the heap: its pages, which lines a transaction touched, the old bytes of
-//! what it changed, and the difference between the two; and its view of pages that programs share by
-//! plain loads and stores. The only unsafe code of Plurix is here.
+//! Local memory of a station: the transactional heap with its read sets, undo log and write sets,
+//! and the page-fault-driven view that applications access with ordinary loads and stores. This
+//! crate contains the unsafe code of Plurix's core.
 //!
-//! A checked transaction ([`HeapMemory`]) works *in place*. Each access tests a bit in a page table
-//! of ours, in nanoseconds and without a page fault:
+//! A transaction on [`HeapMemory`] updates memory *in place*. Each access tests a bit in a software
+//! page table, which takes nanoseconds and causes no page fault:
 //!
 //! ```text
-//!  read(offset) ──► line marked read? ──yes──────────────────────────────► &T
-//!                        └─no─► page present? ─no─► Missing (fetch, install, try again)
-//!                                     └─yes─► mark ──────────────────────► &T
-//!  open(offset) ──► line marked read and saved? ─yes─────────────────────► &mut T
-//!                        └─no─► page present? ─► copy the old line to undo, mark ─► &mut T
-//!  end:  write_set() = heap bytes that differ from undo, and all blindly written ones
-//!        rollback()  = undo copied back          finish() = undo forgotten
+//!  read(offset) ──► cache line marked read? ──yes─────────────────────────────► &T
+//!                        └─no─► page present? ─no─► Missing (fetch, install, retry)
+//!                                     └─yes─► mark ───────────────────────────► &T
+//!  open(offset) ──► cache line marked read and saved? ─yes────────────────────► &mut T
+//!                        └─no─► page present? ─► save to the undo log, mark ──► &mut T
+//!  end:  write_set() = bytes that differ from the undo log, plus all blind writes
+//!        rollback()  = restore the undo log          finish() = discard the undo log
 //! ```
 //!
-//! # Why a plain `&T` into shared memory is sound
+//! # Soundness of references into the heap
 //!
-//! References to the heap are handed out while other parts of the program, and the protocol, keep
-//! writing to it. The following keeps every one of them valid.
+//! The heap returns plain references while the application and the protocol continue to write to
+//! it. The following rules keep those references valid.
 //!
-//! 1. **Nobody else has the memory.** The heap is a memfd, mapped once, whose descriptor is closed
-//!    before [`HeapMemory::reserve`] returns; it has no name, and `MADV_DONTFORK` keeps it out of
-//!    child processes. Only the `HeapMemory` that owns the mapping can reach it, and it is `!Sync`:
-//!    one thread at a time.
-//! 2. **Writes to a present page need `&mut self`.** [`write`](HeapMemory::write),
+//! 1. **The memory has a single owner.** The heap is an anonymous memfd that is mapped once. Its
+//!    descriptor is closed before [`HeapMemory::reserve`] returns, and `MADV_DONTFORK` hides it
+//!    from child processes. Only the owning `HeapMemory`, which is `!Sync`, can access the mapping.
+//! 2. **Writing to a present page requires `&mut self`.** [`write`](HeapMemory::write),
 //!    [`apply`](HeapMemory::apply), [`evict`](HeapMemory::evict), [`open`](HeapMemory::open),
 //!    [`overwrite`](HeapMemory::overwrite) and [`rollback`](HeapMemory::rollback) borrow the whole
-//!    heap exclusively, so no reference obtained earlier is alive when they write, and the `&mut T`
-//!    that `open` returns is the only reference into the heap while it lives.
-//! 3. **`&self` writes only where no reference can be.** [`install`](HeapMemory::install) fills a
-//!    page in the middle of a transaction, while references into other pages live. It refuses, in
-//!    release builds as well, a page that is present; references are made to present pages only.
-//! 4. **No reference covers more than was asked for.** The mapping as a whole is only ever a raw
-//!    pointer; a reference spans the bytes of one `T`, slice, line or page.
-//! 5. **Every byte is initialised, and every value is a valid `T`.** The kernel hands out zeros;
-//!    `FromBytes` accepts any bytes, `IntoBytes` (required of whatever is written) has no padding,
-//!    and `Immutable` excludes interior mutability behind `&T`.
-//! 6. **Offsets are not trusted.** They may have been forged by a program's bug or read from heap
-//!    bytes, so each access checks bounds and alignment and returns a typed [`AccessError`].
-//! 7. **Several slices at a time** are lent by a [`HeapSlices`], which borrows the heap exclusively for a while. It keeps
-//!    two that disagree apart at run time, by the same registry as a view (below).
+//!    heap exclusively. No earlier reference is live when they write, and the `&mut T` returned by
+//!    `open` is the only reference into the heap during its lifetime.
+//! 3. **`&self` methods write only to absent pages.** [`install`](HeapMemory::install) fills a page
+//!    during a transaction, while references into other pages are live. It panics on a present
+//!    page, even in release builds, and references only ever point into present pages.
+//! 4. **A reference covers only the requested bytes.** The whole mapping exists only as a raw
+//!    pointer. A reference spans one `T`, slice, cache line or page.
+//! 5. **Every byte is initialized, and every bit pattern is a valid `T`.** The kernel provides
+//!    zeroed pages. `FromBytes` accepts any bytes, `IntoBytes` (required for writes) rules out
+//!    padding, and `Immutable` rules out interior mutability.
+//! 6. **Offsets are untrusted.** An offset may come from an application bug or from heap contents,
+//!    so every access checks bounds and alignment and returns an [`AccessError`] on failure.
+//! 7. **Simultaneous slices are checked at run time.** [`HeapSlices`] borrows the heap exclusively
+//!    and rejects conflicting slices, using the same borrow table as a view (see below).
 //!
-//! The pointers are also run under Miri and AddressSanitizer: an emulated back end replaces the
-//! system's mappings by an ordinary allocation ([`HeapMemory::emulated`]). It is chosen at run time,
-//! because the simulator wants many small heaps in one process, and is the only one under Miri.
+//! The pointer code is also tested under Miri and AddressSanitizer, with an emulated backend that
+//! replaces the mappings with an ordinary allocation ([`HeapMemory::emulated`]). The backend is
+//! selected at run time because the simulator needs many small heaps in one process. Miri always
+//! uses the emulated backend.
 //!
-//! # Shared pages under a program's own loads and stores
+//! # Page-based shared memory
 //!
-//! A [`View`] is the memory of weak regions, where no transaction stands between the program and the
-//! bytes. It is mapped twice: the program works on one mapping, whose pages the protocol opens and
-//! closes, and the protocol on the other, the *alias*, which is always open. Touching what is closed
-//! raises a signal in the thread that does so, whose handler asks the protocol ([`FaultHandler`]) and has
-//! the instruction tried again:
+//! A [`View`] holds the regions that the application accesses directly, without transactions. Its
+//! memory is mapped twice. The application uses a mapping whose page protection the protocol
+//! controls. The protocol uses the *alias* mapping, which is always writable. An access that
+//! violates the protection raises a signal in the faulting thread. The signal handler calls the
+//! protocol ([`FaultHandler`]) and then retries the instruction:
 //!
 //! ```text
-//!  load ──► page open? ──yes──► the byte            store ──► page open to stores? ──yes──► done
-//!             └─no─► trap ─► Faults::fault ─► fill, set_access(Read) ──► load again
-//!                                             keep_twin, set_access(Write) ──► store again
-//!  publish:   set_access(Read), diff against the twin ──► to the page's home, which applies it
-//!  refresh:   set_access(None) ──► the next load asks again
+//!  load ──► readable? ──yes──► done                    store ──► writable? ──yes──► done
+//!             └─no─► trap ─► FaultHandler::fault ─► fill, set_access(Read) ──► retry load
+//!                                            create_twin, set_access(Write) ──► retry store
+//!  publish:     set_access(Read), diff against the twin ──► the page's home applies the diff
+//!  invalidate:  set_access(None) ──► the next load faults again
 //! ```
 //!
-//! 1. **References are lent by range.** [`ViewHandle::slice`] and [`ViewHandle::slice_mut`] are the only
-//!    way to one, and a registry of what is lent keeps two that disagree apart, across all threads of
-//!    the station.
-//! 2. **The protocol makes no reference into the program's mapping.** It reads and writes the alias by
-//!    atomic words, fills a page only while it is closed, and puts into an open one exactly the bytes
-//!    that another station changed, by byte or masked vector stores.
-//! 3. **What other stations change while bytes are lent** is excluded by the weak model, for programs
-//!    without data races that give slices back before they synchronise. That is the program's part.
-//! 4. **The handler runs at an instruction of the program**, never inside an allocator or under a lock
-//!    of ours, on a stack of its own ([`with_fault_stack`]). It saves the error number, unwinds into
-//!    nothing (a panic aborts), and passes on what is not of a view, so that a wild pointer ends the
-//!    process as it always did.
+//! 1. **References are borrowed by byte range.** [`ViewHandle::slice`] and
+//!    [`ViewHandle::slice_mut`] are the only sources of references. A borrow table rejects
+//!    conflicting borrows across all threads of the station.
+//! 2. **The protocol creates no references into the application mapping.** It accesses the alias as
+//!    atomic words and fills a page only while the page is inaccessible. In an accessible page it
+//!    writes exactly the bytes that another station changed, using byte stores or masked vector
+//!    stores.
+//! 3. **Other stations do not modify borrowed bytes.** Weak consistency guarantees this for
+//!    data-race-free programs that drop their slices before they synchronize. The application is
+//!    responsible for meeting this condition.
+//! 4. **The signal handler only interrupts application code**, never an allocator or code that
+//!    holds a Plurix lock, and it runs on an alternate stack ([`with_fault_stack`]). It preserves
+//!    `errno` and aborts on panic. It forwards faults outside any view to the previous handler, so
+//!    a wild pointer still terminates the process.
 //!
-//! Pages are closed by a userfaultfd or, where that is forbidden, by `mprotect` ([`Mechanism`]); an
-//! emulated view closes nothing and says so, for simulation and Miri.
+//! Pages are protected with userfaultfd, or with `mprotect` where userfaultfd is not permitted
+//! ([`Mechanism`]). An emulated view, used for simulation and Miri, returns errors instead of
+//! faulting.
 //!
-//! Apart from all this are [`MappedFile`], a page server's log segment written by stores, [`Rings`], by
-//! which two processes of one host exchange bytes, [`peer_uid`], which tells whose the other process is, [`enable_promiscuous_mode`], by which
-//! a socket hears a network,
-//! [`simd`], a loop for programs that compute, and two wishes: [`retain_freed_memory`] to the allocator, and
-//! [`request_time_slice`] to the scheduler.
+//! # Other low-level utilities
+//!
+//! - [`MappedFile`]: a memory-mapped segment of a page server's write-ahead log.
+//! - [`Rings`]: shared-memory ring buffers between two processes on one host.
+//! - [`peer_uid`]: the user at the other end of a Unix socket.
+//! - [`enable_promiscuous_mode`]: promiscuous mode for a packet socket.
+//! - [`simd`]: a matrix multiplication kernel.
+//! - [`retain_freed_memory`] and [`request_time_slice`]: allocator and scheduler tuning.
 
 mod borrows;
 mod error;

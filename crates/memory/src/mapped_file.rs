@@ -1,12 +1,12 @@
-//! A file of fixed length written by plain stores, for the page server's log segments: a store to a
-//! mapped segment costs a tenth of a `write()` and survives the death of the process just as well. Only
-//! long pieces are written by a call.
+//! Fixed-length memory-mapped files, used for the page server's write-ahead log segments. A store
+//! to the mapping costs a tenth of a `write()` call and survives a process crash equally well. Only
+//! large writes use a system call.
 //!
-//! **Hazard**: if somebody truncates the file, touching the lost pages raises SIGBUS, which ends
-//! the process. So does a block that the file system cannot provide. Therefore the owner allocates
-//! all blocks before it maps the file, never shortens a mapped file, and keeps other processes of
-//! its kind out by the lock on its directory. Reading copies bytes out instead of lending them, so
-//! that a stranger who writes to the file anyway can change values, but no reference.
+//! **Hazard**: accessing a page that was truncated away, or whose block the file system cannot
+//! allocate, raises `SIGBUS` and kills the process. The owner must therefore allocate all blocks
+//! before mapping, never truncate a mapped file, and exclude other Plurix processes with the
+//! directory lock. Reads copy the bytes instead of returning references, so an external write to
+//! the file can change the data but cannot invalidate a reference.
 
 #![allow(unsafe_code)]
 
@@ -18,7 +18,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use crate::Error;
 use crate::sys::Mapping;
 
-/// So many bytes are written by a call of the system, which has not to clear and to map the pages before.
+/// Writes of at least this size use `pwrite`, which avoids zeroing and mapping the pages first.
 const PWRITE_BYTES_MIN: usize = 64 << 10;
 
 /// A mapped file of fixed length.
@@ -28,8 +28,8 @@ pub struct MappedFile {
 }
 
 impl MappedFile {
-    /// Maps the first `length` bytes of `file`, which is open for reading and writing and whose
-    /// blocks are allocated.
+    /// Maps the first `length` bytes of `file`. The file must be open for reading and writing, and
+    /// its blocks must be allocated.
     pub fn new(file: File, length: u64) -> Result<Self, Error> {
         let to_error = |source| Error::MapFile {
             bytes: length,
@@ -42,7 +42,7 @@ impl MappedFile {
                 actual,
             });
         }
-        // Fits: `sys` refuses to be built for less than 64 bits.
+        // The cast is lossless: `sys` only compiles for 64-bit targets.
         let mapping = Mapping::file(&file, length as usize).map_err(to_error)?;
         Ok(Self {
             mapping,
@@ -60,64 +60,64 @@ impl MappedFile {
         self.mapping.len() as u64
     }
 
-    /// The file that is mapped, for instance to sync it from another thread.
+    /// Returns the underlying file, for example to sync it from another thread.
     #[must_use]
     pub fn file(&self) -> &Arc<File> {
         &self.file
     }
 
-    /// Stores `bytes` at `at`. They are in the file at once, on disk after [`sync`](Self::sync).
+    /// Writes `bytes` at offset `at`. They are visible in the file immediately, and durable after
+    /// [`sync`](Self::sync).
     ///
     /// # Panics
-    /// If the range leaves the file.
+    /// If the range is out of bounds.
     pub fn write(&mut self, at: u64, bytes: &[u8]) {
         let start = self.checked_offset(at, bytes.len());
-        // Where that fails, a store says why, or does it.
+        // If `pwrite` fails, fall back to the mapping, where the store either succeeds or faults.
         if bytes.len() >= PWRITE_BYTES_MIN && self.file.write_all_at(bytes, at).is_ok() {
             return;
         }
-        // SAFETY: no reference into the mapping is ever handed out, so `bytes` lies elsewhere.
+        // SAFETY: no reference into the mapping is ever returned, so `bytes` cannot overlap it.
         unsafe { self.mapping.store(start, bytes) }
     }
 
-    /// Stores `value`, little-endian, in one piece and after everything written before: whoever
-    /// reads the new value, in this process or from the file after this process was killed, reads
-    /// the earlier writes as well. (A power failure respects no order; that is what checksums are
-    /// for.)
+    /// Atomically stores `value` in little-endian order, with release ordering. A reader that sees
+    /// the new value also sees all earlier writes, even if it reads the file after this process was
+    /// killed. This ordering does not survive a power failure, which checksums must detect.
     ///
     /// # Panics
-    /// If `at` is not a multiple of 8 or the range leaves the file.
+    /// If `at` is not a multiple of 8 or the range is out of bounds.
     pub fn publish_u64(&mut self, at: u64, value: u64) {
         assert!(
             at.is_multiple_of(8),
-            "only an aligned word is stored in one piece"
+            "an atomic store requires an aligned offset"
         );
         let word = self
             .mapping
             .pointer(self.checked_offset(at, 8))
             .cast::<u64>();
-        // SAFETY: the word lies in the mapping, which is page-aligned, and is aligned to 8 bytes;
-        // the exclusive borrow keeps this process's other accesses away.
+        // SAFETY: the word is in bounds and 8-byte aligned, because the mapping is page-aligned.
+        // `&mut self` excludes other accesses from this process.
         let word = unsafe { AtomicU64::from_ptr(word) };
         word.store(value.to_le(), Ordering::Release);
     }
 
-    /// Copies the bytes at `at` into `buffer`.
+    /// Copies the bytes at offset `at` into `buffer`.
     ///
     /// # Panics
-    /// If the range leaves the file.
+    /// If the range is out of bounds.
     pub fn read(&self, at: u64, buffer: &mut [u8]) {
         let source = self.mapping.pointer(self.checked_offset(at, buffer.len()));
-        // SAFETY: the range lies in the mapping and is initialised; the buffer lies elsewhere, for
-        // no reference into the mapping is ever handed out; the shared borrow excludes writers.
+        // SAFETY: the range is in bounds and initialized. `buffer` cannot overlap it, because no
+        // reference into the mapping is ever returned. `&self` excludes writers.
         unsafe { source.copy_to_nonoverlapping(buffer.as_mut_ptr(), buffer.len()) }
     }
 
-    /// Returns when everything stored so far is on disk (`fdatasync`).
+    /// Blocks until all previous writes are on disk (`fdatasync`).
     ///
     /// # Errors
-    /// [`Error::Sync`]: the kernel may have dropped the bytes, and a second call may succeed
-    /// without writing them. Do not retry; treat them as lost.
+    /// Returns [`Error::Sync`] on failure. The kernel may have dropped the dirty pages, and a
+    /// second call may succeed without writing them. Do not retry; treat the writes as lost.
     pub fn sync(&self) -> Result<(), Error> {
         self.file
             .sync_data()
@@ -128,7 +128,7 @@ impl MappedFile {
         let inside = usize::try_from(at)
             .ok()
             .filter(|&at| self.mapping.contains(at, length));
-        inside.unwrap_or_else(|| panic!("{length} bytes at {at} leave a file of {}", self.len()))
+        inside.unwrap_or_else(|| panic!("{length} bytes at {at} exceed file size {}", self.len()))
     }
 }
 
@@ -179,7 +179,7 @@ mod tests {
     #[test]
     fn out_of_bounds_or_unaligned_write_panics() {
         let too_long = || mapped(4096).write(4090, b"0123456789");
-        assert_panics("leave a file", too_long);
+        assert_panics("exceed file size", too_long);
         assert_panics("aligned", || mapped(4096).publish_u64(4, 1));
     }
 }

@@ -1,54 +1,54 @@
-//! Runs models of concurrent code under `loom`: in every order of their steps, and with every value
-//! that a load may see by the memory model of C++20 (Norris and Demsky, *CDSChecker*, OOPSLA 2013).
-//! Public for the models of `plurix`; `cargo xtask loom` runs them all.
+//! Helpers for model checking with `loom`, which explores thread interleavings and every value that
+//! a load may observe under the C++20 memory model (Norris and Demsky, *CDSChecker*, OOPSLA 2013).
+//! The module is public so that the `plurix` crate can use it. `cargo xtask loom` runs all models.
 
 use std::io::Write;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// How often a thread that could go on is interrupted in one interleaving, at most. Few bugs need
-/// more than two (Musuvathi and Qadeer, *Iterative context bounding*, PLDI 2007).
+/// Default maximum number of preemptions per interleaving. Few bugs need more than two (Musuvathi
+/// and Qadeer, *Iterative context bounding*, PLDI 2007).
 const PREEMPTIONS_MAX: usize = 4;
 
-/// Runs `model` in all interleavings, and prints how many those were.
+/// Checks `model` with the default preemption bound and prints the number of interleavings.
 ///
 /// # Panics
-/// If it fails in one of them.
+/// If the model fails in any interleaving.
 pub fn explore(name: &str, model: impl Fn() + Send + Sync + 'static) {
     explore_bounded(PREEMPTIONS_MAX, name, model);
 }
 
-/// Runs `model` in those interleavings that have up to so many `preemptions`, and prints how many those
-/// were: for models of more steps or threads than could be explored further in reasonable time.
+/// Checks `model` with at most `preemptions` preemptions per interleaving and prints the number of
+/// interleavings. Use this for models that are too large for the default bound.
 ///
 /// # Panics
-/// If it fails in one of them.
+/// If the model fails in any interleaving.
 pub fn explore_bounded(preemptions: usize, name: &str, model: impl Fn() + Send + Sync + 'static) {
     let interleavings = Arc::new(AtomicUsize::new(0));
     let count = Arc::clone(&interleavings);
     let mut builder = loom::model::Builder::new();
-    // `LOOM_MAX_PREEMPTIONS` asks for more, or for fewer.
+    // `LOOM_MAX_PREEMPTIONS` overrides the bound.
     builder.preemption_bound.get_or_insert(preemptions);
     builder.check(move || {
         count.fetch_add(1, Ordering::Relaxed);
         model();
     });
     let interleavings = interleavings.load(Ordering::Relaxed);
-    // Past the capture of the test harness, which shows the output of failed tests alone.
+    // Write to stdout directly, because the test harness captures `println!` in passing tests.
     let _ = writeln!(
         std::io::stdout(),
         "{name}: holds in {interleavings} interleavings"
     );
 }
 
-/// What loom says against a `model` that is wrong.
+/// Checks a deliberately broken `model` and returns loom's panic message.
 ///
 /// # Panics
-/// If it finds nothing.
+/// If loom finds no failure.
 pub fn failure_message(model: impl Fn() + Send + Sync + 'static) -> String {
-    let explored = catch_unwind(AssertUnwindSafe(|| explore("a wrong model", model)));
-    let panic = explored.expect_err("what is wrong on purpose must be found");
+    let explored = catch_unwind(AssertUnwindSafe(|| explore("broken model", model)));
+    let panic = explored.expect_err("loom should detect the injected bug");
     match panic.downcast::<String>() {
         Ok(text) => *text,
         Err(panic) => panic

@@ -1,12 +1,12 @@
-//! What passes a network interface, whomever it is for.
+//! Promiscuous mode for packet sockets.
 
 #![allow(unsafe_code)]
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
-/// Has a packet socket hear all that passes the interface of this number, until it is closed: the interface is promiscuous
-/// for as long.
+/// Puts the network interface with index `interface` into promiscuous mode until the packet socket
+/// is closed, so that the socket also receives frames addressed to other hosts.
 pub fn enable_promiscuous_mode(socket: impl AsFd, interface: u32) -> io::Result<()> {
     let socket = socket.as_fd().as_raw_fd();
     let request = libc::packet_mreq {
@@ -17,7 +17,7 @@ pub fn enable_promiscuous_mode(socket: impl AsFd, interface: u32) -> io::Result<
     };
     let length = size_of_val(&request) as libc::socklen_t;
     let (level, option) = (libc::SOL_PACKET, libc::PACKET_ADD_MEMBERSHIP);
-    // SAFETY: the kernel reads `length` bytes, and `request` has as many.
+    // SAFETY: the kernel reads `length` bytes, which is the size of `request`.
     match unsafe { libc::setsockopt(socket, level, option, (&raw const request).cast(), length) } {
         0 => Ok(()),
         _ => Err(io::Error::last_os_error()),

@@ -1,5 +1,5 @@
-//! The heap and the view as the protocol asks for them: `plurix-protocol` says what a station must be
-//! able to do with pages, and everybody who drives a station does it with these.
+//! Implements the memory traits of `plurix-protocol` for [`HeapMemory`] and [`View`]. Every station
+//! driver uses these implementations.
 
 use bytes::Bytes;
 use plurix_protocol::station::{InstallPages, PageMemory};

@@ -1,20 +1,20 @@
-//! The inner loop of a product of matrices, by instructions that not every processor has. It has nothing
-//! to do with pages, and is here because to call such a function is unsafe.
+//! Matrix multiplication microkernel for CPUs with AVX2 and FMA. It is unrelated to memory
+//! management, and lives in this crate because calling a `#[target_feature]` function is unsafe.
 
 #![allow(unsafe_code)]
 
-/// Rows of the tile that [`Fma`] keeps in registers.
+/// Number of rows in the register tile of [`Fma`].
 pub const TILE_ROWS: usize = 6;
-/// Columns of that tile.
+/// Number of columns in the register tile of [`Fma`].
 pub const TILE_COLUMNS: usize = 8;
 
-/// Shows that this processor multiplies and adds vectors of four numbers by one instruction. A product is
-/// not rounded before it is added, as by [`f64::mul_add`].
+/// Proof that the CPU supports fused multiply-add on vectors of four `f64`. As with
+/// [`f64::mul_add`], the product is not rounded before the addition.
 #[derive(Debug, Clone, Copy)]
 pub struct Fma(());
 
 impl Fma {
-    /// Asks the processor. Under Miri, it has no such instruction.
+    /// Returns `Some` if the CPU supports AVX2 and FMA. Always returns `None` under Miri.
     #[must_use]
     pub fn detect() -> Option<Self> {
         #[cfg(target_arch = "x86_64")]
@@ -24,8 +24,8 @@ impl Fma {
         None
     }
 
-    /// Adds to each sum the products of its row's and its column's numbers, step by step, as far as the
-    /// shorter slice goes.
+    /// Adds `a[k][row] * b[k][column]` to `sums[row][column]` for each `k` in ascending order, up
+    /// to the length of the shorter slice.
     #[inline]
     pub fn add_products(
         self,
@@ -34,7 +34,7 @@ impl Fma {
         sums: &mut [[f64; TILE_COLUMNS]; TILE_ROWS],
     ) {
         #[cfg(target_arch = "x86_64")]
-        // SAFETY: a `Fma` is made only where the processor has AVX2 and FMA.
+        // SAFETY: an `Fma` is only constructed if the CPU supports AVX2 and FMA.
         unsafe {
             x86::add_products(a, b, sums);
         }
@@ -45,7 +45,7 @@ impl Fma {
 
 #[cfg(target_arch = "x86_64")]
 mod x86 {
-    //! By hand: compilers find these instructions, but not always the registers.
+    //! Handwritten intrinsics: compilers vectorize the loop, but may spill the tile to memory.
 
     use std::arch::x86_64::{
         __m256d, _mm256_fmadd_pd, _mm256_loadu_pd, _mm256_set1_pd, _mm256_setzero_pd,
@@ -66,12 +66,12 @@ mod x86 {
                 *vector = load(chunk);
             }
         }
-        // Nothing else looks at this copy, so that it can be registers.
+        // This copy is never borrowed, so the compiler can keep it in registers.
         let mut tile = before;
         for (a, b) in a.iter().zip(b) {
             let chunks = b.as_chunks::<4>().0;
             let (left, right) = (load(&chunks[0]), load(&chunks[1]));
-            // By index: of a loop over both, the compiler would leave the sums in memory.
+            // Index into the tile. With zipped iterators, the compiler keeps the sums in memory.
             for (row, a) in a.iter().enumerate() {
                 let a = _mm256_set1_pd(*a);
                 tile[row][0] = _mm256_fmadd_pd(a, left, tile[row][0]);
@@ -81,7 +81,7 @@ mod x86 {
         let after = tile;
         for (vectors, sums) in after.iter().zip(sums) {
             for (vector, chunk) in vectors.iter().zip(sums.as_chunks_mut::<4>().0) {
-                // SAFETY: four numbers have the 32 bytes of the vector; the store needs no alignment.
+                // SAFETY: the store is unaligned and writes exactly the 32 bytes of `chunk`.
                 unsafe { _mm256_storeu_pd(chunk.as_mut_ptr(), *vector) };
             }
         }
@@ -90,7 +90,7 @@ mod x86 {
     #[inline]
     #[target_feature(enable = "avx")]
     fn load(chunk: &[f64; 4]) -> __m256d {
-        // SAFETY: four numbers have the 32 bytes of the vector; the load needs no alignment.
+        // SAFETY: the load is unaligned and reads exactly the 32 bytes of `chunk`.
         unsafe { _mm256_loadu_pd(chunk.as_ptr()) }
     }
 }
@@ -104,7 +104,7 @@ mod tests {
         let Some(fused) = Fma::detect() else {
             return;
         };
-        // Numbers whose sums depend on the order and on what is rounded.
+        // Use inputs whose sums are sensitive to evaluation order and rounding.
         let number = |at: usize| (at * at % 101) as f64 / 3.0 - 16.0;
         let a: Vec<[f64; TILE_ROWS]> = (0..37)
             .map(|step| std::array::from_fn(|row| number(step * 7 + row)))

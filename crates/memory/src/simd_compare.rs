@@ -1,18 +1,19 @@
-//! Compares two versions of a line, byte by byte, into a 64-bit mask: with it the exact bytes that
-//! a transaction changed are found in a few instructions a line.
+//! SIMD comparison of two versions of a cache line. The result is a 64-bit mask of the changed
+//! bytes, computed in a few instructions.
 
 #![allow(unsafe_code)]
 
 use plurix_wire::CACHE_LINE_BYTES;
 
-/// The bytes of one line.
+/// The contents of one cache line.
 pub(crate) type CacheLine = [u8; CACHE_LINE_BYTES];
 
-/// A way to compare lines that this processor is known to have.
+/// A cache line comparison routine that the current CPU supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Comparer(Kind);
 
-/// Private, so that only [`Comparer::available`] makes one: the vector kinds must be present.
+/// The instruction set to use. Private, so that only [`Comparer::available`] can construct the
+/// vector variants, after detecting CPU support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Portable,
@@ -23,14 +24,14 @@ enum Kind {
 }
 
 impl Comparer {
-    /// The fastest way on this processor.
+    /// Returns the fastest implementation for this CPU.
     pub(crate) fn detect() -> Self {
         *Self::available()
             .last()
-            .expect("the portable way is always there")
+            .expect("the portable implementation is always available")
     }
 
-    /// All ways on this processor, the fastest last. Under Miri, the portable one.
+    /// Returns all supported implementations, fastest last. Miri supports only the portable one.
     fn available() -> Vec<Self> {
         let mut available = vec![Self(Kind::Portable)];
         #[cfg(target_arch = "x86_64")]
@@ -45,16 +46,16 @@ impl Comparer {
         available
     }
 
-    /// The bytes that differ, bit `i` for byte `i`.
+    /// Returns a mask in which bit `i` is set if byte `i` differs.
     #[inline]
     pub(crate) fn changed(self, old: &CacheLine, new: &CacheLine) -> u64 {
         match self.0 {
             Kind::Portable => changed_portable(old, new),
             #[cfg(target_arch = "x86_64")]
-            // SAFETY: this kind is made only where the processor has AVX2.
+            // SAFETY: this variant is only constructed if the CPU supports AVX2.
             Kind::Avx2 => unsafe { x86::changed_avx2(old, new) },
             #[cfg(target_arch = "x86_64")]
-            // SAFETY: this kind is made only where the processor has AVX-512BW.
+            // SAFETY: this variant is only constructed if the CPU supports AVX-512BW.
             Kind::Avx512 => unsafe { x86::changed_avx512(old, new) },
         }
     }
@@ -62,7 +63,7 @@ impl Comparer {
 
 fn changed_portable(old: &CacheLine, new: &CacheLine) -> u64 {
     const LOW_SEVEN: u64 = 0x7f7f_7f7f_7f7f_7f7f;
-    /// Moves bit 8·i to bit 56 + i, for each of the eight bytes.
+    /// Multiplier that moves bit 8·i to bit 56 + i, for each of the eight bytes.
     const GATHER: u64 = 0x0102_0408_1020_4080;
     let words = old
         .as_chunks::<8>()
@@ -72,7 +73,7 @@ fn changed_portable(old: &CacheLine, new: &CacheLine) -> u64 {
         .enumerate();
     words.fold(0, |mask, (word, (old, new))| {
         let differing = u64::from_le_bytes(*old) ^ u64::from_le_bytes(*new);
-        // The highest bit of each byte is set if any of its bits is: adding 0x7f carries into it.
+        // Set the high bit of each nonzero byte: adding 0x7f to its low bits carries into it.
         let high = (((differing & LOW_SEVEN) + LOW_SEVEN) | differing) & !LOW_SEVEN;
         mask | ((high >> 7).wrapping_mul(GATHER) >> 56) << (8 * word)
     })
@@ -80,7 +81,7 @@ fn changed_portable(old: &CacheLine, new: &CacheLine) -> u64 {
 
 #[cfg(target_arch = "x86_64")]
 mod x86 {
-    //! The same with vector instructions.
+    //! AVX2 and AVX-512 implementations.
 
     use std::arch::x86_64::{
         __m256i, __m512i, _mm256_cmpeq_epi8, _mm256_loadu_si256, _mm256_movemask_epi8,
@@ -92,7 +93,7 @@ mod x86 {
     #[target_feature(enable = "avx512bw")]
     pub(super) fn changed_avx512(old: &CacheLine, new: &CacheLine) -> u64 {
         let load = |line: &CacheLine| -> __m512i {
-            // SAFETY: a line has the 64 bytes of the vector; the load needs no alignment.
+            // SAFETY: the load is unaligned and reads exactly the 64 bytes of `line`.
             unsafe { _mm512_loadu_si512(line.as_ptr().cast()) }
         };
         _mm512_cmpneq_epi8_mask(load(old), load(new))
@@ -101,7 +102,7 @@ mod x86 {
     #[target_feature(enable = "avx2")]
     pub(super) fn changed_avx2(old: &CacheLine, new: &CacheLine) -> u64 {
         let load = |half: &[u8; 32]| -> __m256i {
-            // SAFETY: half a line has the 32 bytes of the vector; the load needs no alignment.
+            // SAFETY: the load is unaligned and reads exactly the 32 bytes of `half`.
             unsafe { _mm256_loadu_si256(half.as_ptr().cast()) }
         };
         let (old, new) = (old.as_chunks::<32>().0, new.as_chunks::<32>().0);

@@ -1,8 +1,8 @@
-//! For rules whose breach is a panic that names it.
+//! Test helper for checking panic messages.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-/// Asserts that `action` panics, and says what is `expected`.
+/// Asserts that `action` panics with a message that contains `expected`.
 pub(crate) fn assert_panics<R>(expected: &str, action: impl FnOnce() -> R) {
     let result = catch_unwind(AssertUnwindSafe(|| drop(action())));
     let panic = result.expect_err(expected);

@@ -1,24 +1,26 @@
-//! How long the scheduler lets a thread run while others wait for the same processor.
+//! Requests a shorter scheduler time slice for the current thread.
 
 #![allow(unsafe_code)]
 
 use std::time::Duration;
 
-/// Asks the scheduler for slices of `max_slice` for this thread, where others want its processor. It then runs more often, and
-/// no longer in all.
+/// Limits the current thread's time slice to `max_slice`. Under CPU contention, the thread then
+/// runs more often, but its CPU share does not change.
 ///
-/// Whoever waits for somebody, and offers the processor meanwhile, needs short ones: since Linux 6.18 an offer gives up
-/// what is left of a slice, some milliseconds as a rule, and who has made it comes back after others have had as much.
+/// A thread that yields while it polls needs a short slice. Since Linux 6.18, yielding forfeits the
+/// rest of the slice, typically a few milliseconds, and the thread only runs again after other
+/// threads have used that much time.
 ///
-/// Linux 6.12 and later grant it, from 0.1 ms on; elsewhere, and for threads with a real-time policy, nothing changes.
+/// Linux 6.12 and later accept slices of 0.1 ms or more. The call has no effect on other systems or
+/// on threads with a real-time policy.
 pub fn request_time_slice(max_slice: Duration) {
     #[cfg(all(target_os = "linux", not(miri)))]
     {
         let size = size_of::<libc::sched_attr>() as u32;
-        // SAFETY: it consists of numbers, which may all be zero.
+        // SAFETY: `sched_attr` consists of integers, for which zero is valid.
         let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
         let this_thread = 0;
-        // SAFETY: the kernel writes `size` bytes at most, and `attributes` has as many.
+        // SAFETY: the kernel writes at most `size` bytes, which is the size of `attributes`.
         let result = unsafe {
             libc::syscall(
                 libc::SYS_sched_getattr,
@@ -34,7 +36,7 @@ pub fn request_time_slice(max_slice: Duration) {
             return;
         }
         attributes.sched_runtime = max_slice;
-        // SAFETY: the kernel reads as many bytes as `size` in it says. A refusal changes nothing.
+        // SAFETY: the kernel reads `attributes.size` bytes. A failed call changes nothing.
         let _ = unsafe {
             libc::syscall(
                 libc::SYS_sched_setattr,

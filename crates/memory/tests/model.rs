@@ -1,5 +1,5 @@
-//! Random histories of a heap, compared step by step with a model that knows only bytes: on the
-//! system's mappings, on the emulated ones, and (small) under Miri.
+//! Property test that checks random heap histories step by step against a byte-level reference
+//! model. It covers the native and emulated backends, and runs short histories under Miri.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -52,13 +52,14 @@ enum Step {
     },
     Rollback,
     Finish,
-    /// The commit's way: own bytes aside, a foreign change beneath, own bytes back.
+    /// Simulates a commit: rolls back, applies a remote change, and reapplies the write set.
     Commit {
         remote: u8,
     },
 }
 
-/// Mostly near each other, so that accesses meet; sometimes at a page's edge, sometimes anywhere.
+/// Generates mostly clustered offsets, so that accesses overlap, and sometimes offsets at page
+/// boundaries or arbitrary ones.
 fn offset() -> impl Strategy<Value = u64> {
     prop_oneof![
         6 => 0..300u64,
@@ -100,7 +101,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What the heap must hold, page by page, and what the running transaction did.
+/// The expected contents of each page, and the accesses of the current transaction.
 #[derive(Default)]
 struct Model {
     before: BTreeMap<u32, Vec<u8>>,
@@ -305,7 +306,7 @@ impl Harness {
                 .iter()
                 .zip(values)
                 .for_each(|(&at, v)| self.opened_word(at, v)),
-            // The first was opened before the second turned out to be missing.
+            // The first value was opened before the access to the second one failed.
             (Err(error), Ok(())) if !matches!(error, AccessError::Overlap { .. }) => {
                 self.model.record_open(first, 4);
             }
@@ -341,7 +342,7 @@ impl Harness {
         self.model.now = self.model.before.clone();
         self.check_bytes();
 
-        // Somebody else changed lines that this transaction did not read.
+        // Simulate a remote commit to cache lines that this transaction did not read.
         let lines = [1, 3, 60].map(|line| line + LINE * u64::from(remote));
         let mut changed = BTreeSet::new();
         for line in lines
@@ -363,8 +364,8 @@ impl Harness {
         self.model.end(true);
     }
 
-    /// All that changed and all that was overwritten is there with its new value; what else is
-    /// there was read.
+    /// Checks that the write set has the new value of every changed or blindly written byte, and
+    /// that any other bytes in it were read.
     fn check_write_set(&self, set: &WriteSet) {
         let parsed = WriteSet::parse(set.as_bytes().clone()).expect("a write set is well formed");
         let mut sent = BTreeSet::new();

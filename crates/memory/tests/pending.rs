@@ -1,5 +1,5 @@
-//! Requests in flight, compared step by step with a model that knows only bytes: what is seen is the
-//! base, with the bytes of each request in flight over it, in order.
+//! Property test that checks in-flight commits against a byte-level reference model. The visible
+//! contents must equal the committed state with each in-flight commit applied in sequence.
 
 use std::collections::VecDeque;
 
@@ -12,7 +12,7 @@ const HEAP_BYTES: usize = PAGES as usize * PAGE_BYTES;
 
 #[derive(Debug, Clone)]
 enum Step {
-    /// A transaction that changes some bytes is submitted, or comes to nothing.
+    /// Runs a transaction that writes some bytes, then submits it or rolls it back.
     Run {
         changes: Vec<(usize, u8)>,
         blind: Vec<(usize, u8)>,
@@ -23,7 +23,7 @@ enum Step {
         value: u8,
         length: usize,
     },
-    /// The oldest request is settled, with its bytes or without.
+    /// Resolves the oldest in-flight commit, either keeping or discarding its writes.
     Settle {
         apply_to_base: bool,
     },
@@ -33,7 +33,7 @@ enum Step {
     },
 }
 
-/// Near each other, so that requests meet.
+/// Generates clustered offsets, so that commits overlap.
 fn at() -> impl Strategy<Value = usize> {
     prop_oneof![4 => 50..140usize, 1 => PAGE_BYTES..PAGE_BYTES + 70]
 }
@@ -51,11 +51,11 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A request, and its bytes as offsets and values.
+/// An in-flight commit, with its writes as pairs of offset and value.
 type InFlight = (CommitSequence, WriteSet, Vec<(usize, u8)>);
 
-/// The base, and what is in flight, the oldest first. A request loses its bytes in a page that leaves
-/// memory.
+/// The committed state and the in-flight commits, oldest first. Evicting a page removes its bytes
+/// from the in-flight commits.
 #[derive(Default)]
 struct Model {
     base: Vec<u8>,

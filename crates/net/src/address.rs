@@ -1,4 +1,4 @@
-//! Where a page server listens: a Unix socket on this machine, or a TCP address; and where one of several does.
+//! Page server addresses: a Unix socket, a TCP address, or a list of alternatives.
 
 use std::ffi::OsString;
 use std::fmt;
@@ -9,32 +9,33 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-/// The kernel takes no longer path for a Unix socket.
+/// The kernel's limit on the length of a Unix socket path, in bytes.
 pub(crate) const SOCKET_PATH_MAX: usize = 107;
 
-/// Where a page server can be reached.
+/// The address of a page server, or of a replicated group of page servers.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Address {
-    /// A Unix stream socket at this path. If that begins with `@`, the rest is the name of a socket without
-    /// a file, which leads to processes of the same user on the same machine and in the same network.
+    /// A Unix stream socket at this path. A leading `@` denotes an abstract socket, which connects
+    /// only processes of the same user in the same network namespace.
     ///
     /// In text, `%`, `,` and bytes that are not UTF-8 are percent-encoded.
     Unix(PathBuf),
     /// A TCP address, `host:port`.
     Tcp(String),
-    /// Those of several page servers, of which one leads.
+    /// The addresses of several page servers, any of which may be the leader.
     Any(Vec<Self>),
 }
 
-/// Why a text is no address.
+/// The error returned when a string is not a valid [`Address`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{text}' is no address; give HOST:PORT, or unix:PATH for a socket on this machine")]
+#[error("invalid address '{text}': expected HOST:PORT, or unix:PATH for a local socket")]
 pub struct AddressError {
     text: String,
 }
 
 impl Address {
-    /// A Unix socket in `directory`; one without a file if its path would be too long.
+    /// Returns the address of a Unix socket in `directory`, or of an abstract socket if that path
+    /// would be too long.
     #[must_use]
     pub fn in_directory(directory: &Path) -> Self {
         let path = directory.join("socket");
@@ -58,19 +59,19 @@ impl Address {
         }
     }
 
-    /// The address of this machine in the network by which `self` is reached.
+    /// Returns the local IP address that this machine uses to reach `self`.
     pub fn local_ip(&self) -> io::Result<IpAddr> {
         let text = match self {
             Self::Tcp(text) => text,
             Self::Any(addresses) => {
-                // One of another machine tells more than one of this.
+                // Prefer a remote address, because a local one only yields the loopback interface.
                 let mut remote = addresses.iter().filter(|address| !address.is_local());
                 let other = remote.next().or_else(|| addresses.first());
                 return other.map_or(Ok(IpAddr::V4(Ipv4Addr::LOCALHOST)), Self::local_ip);
             }
             Self::Unix(_) => return Ok(IpAddr::V4(Ipv4Addr::LOCALHOST)),
         };
-        // To connect a socket of datagrams sends nothing, and chooses the way.
+        // Connecting a UDP socket selects a route without sending anything.
         let socket = match text.to_socket_addrs()?.next() {
             Some(SocketAddr::V6(_)) => UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0))?,
             _ => UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?,
@@ -79,7 +80,8 @@ impl Address {
         Ok(socket.local_addr()?.ip())
     }
 
-    /// The same with `host`, if it stands for all addresses of this machine: nobody else could use that.
+    /// Replaces a wildcard IP address (`0.0.0.0` or `::`), which peers cannot connect to, with
+    /// `host`.
     #[must_use]
     pub fn with_default_host(self, host: IpAddr) -> Self {
         let Self::Tcp(text) = &self else {
@@ -93,7 +95,8 @@ impl Address {
         }
     }
 
-    /// The name or number of the host, as it was given; nothing for a Unix socket.
+    /// Returns the host name or IP address as written, or an empty string if this is not a TCP
+    /// address.
     pub fn host(&self) -> &str {
         match self {
             Self::Unix(_) | Self::Any(_) => "",
@@ -129,7 +132,7 @@ impl From<&Path> for Address {
 }
 
 impl Address {
-    /// Each of the places that it names.
+    /// Returns the individual addresses: those in [`Self::Any`], or else only `self`.
     #[must_use]
     pub fn into_vec(self) -> Vec<Self> {
         match self {

@@ -1,5 +1,5 @@
-//! What a connection is opened with: the cluster's secret, a machine's keys, or both; and the rule that
-//! nothing leaves a machine unprotected by accident.
+//! Credentials for opening connections: the cluster's shared secret, the machine's TLS keys, or
+//! both. Unencrypted traffic to other machines requires an explicit opt-in.
 
 use std::net::IpAddr;
 use std::path::Path;
@@ -7,33 +7,33 @@ use std::path::Path;
 use super::keys::{self, Keys, KeysError};
 use super::secret::{Secret, SecretError};
 
-/// What a member of a cluster shows to others, and wants to be shown.
+/// The credentials that a cluster member presents to its peers and requires from them.
 #[derive(Debug, Clone, Default)]
 #[non_exhaustive]
 pub struct Credentials {
     /// The cluster's shared secret.
     pub secret: Option<Secret>,
-    /// This machine's keys. With them, TCP is protected by TLS.
+    /// This machine's TLS keys. If set, all TCP connections use TLS.
     pub keys: Option<Keys>,
-    /// Without keys, connections to other machines are allowed all the same: everybody between them can
-    /// read and change what is said.
+    /// Allows unencrypted connections to other machines if there are no keys. An attacker on the
+    /// network path can then read and modify all traffic.
     pub insecure_plain: bool,
 }
 
-/// Why a directory of keys does not give credentials.
+/// An error while loading credentials from a key directory.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CredentialsError {
-    /// The keys cannot be used.
+    /// The TLS keys are missing or invalid.
     #[error(transparent)]
     Keys(#[from] KeysError),
-    /// The secret cannot be used.
+    /// The shared secret is unreadable or invalid.
     #[error(transparent)]
     Secret(#[from] SecretError),
 }
 
 impl Credentials {
-    /// The keys in `dir`, and the secret beside them, if there is one.
+    /// Loads the TLS keys from `dir`, and also the shared secret if `dir` contains one.
     pub fn from_dir(dir: &Path) -> Result<Self, CredentialsError> {
         let secret = dir.join(keys::SECRET_FILE);
         let secret = secret.exists().then(|| Secret::from_file(&secret));
@@ -44,10 +44,10 @@ impl Credentials {
         })
     }
 
-    /// Whether a connection to `host` may be plain.
+    /// Whether an unencrypted connection to `host` is allowed.
     pub(crate) fn allows_plaintext(&self, host: IpAddr) -> bool {
         let host = host.to_canonical();
-        // The unspecified address leads to this machine, too.
+        // Connecting to the unspecified address also reaches this machine.
         host.is_loopback() || host.is_unspecified() || self.insecure_plain
     }
 }

@@ -2,12 +2,12 @@
 //! reachable address is enough.
 //!
 //! ```text
-//!   known: a, b, c     a: no answer yet     b: "c leads"     c: accepted, and tried first next time
+//!   known: a, b, c     a: no reply yet     b: "c is leader"     c: accepts; tried first next time
 //! ```
 //!
-//! A crashed host answers nothing, and a slow link may take long to answer. To handle both, attempts
-//! overlap: the next server is tried after a short delay while the earlier attempts continue, as in
-//! Happy Eyeballs (RFC 8305).
+//! A crashed host never replies, and a slow link may reply late. To handle both, attempts overlap:
+//! the next server is tried after a short delay while the earlier attempts continue, as in Happy
+//! Eyeballs (RFC 8305).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::mpsc::{Sender, channel};
@@ -25,20 +25,21 @@ const ATTEMPT_DELAY: Duration = Duration::from_millis(25);
 
 type Outcome = (Address, Result<Connected, ConnectError>);
 
-/// What is known of a cluster's page servers. Clones share it.
+/// Tracks the known page servers of a cluster and connects to their leader. Clones share their
+/// state.
 #[derive(Debug, Clone)]
 pub struct LeaderLocator(Arc<Mutex<KnownServers>>);
 
 #[derive(Debug)]
 struct KnownServers {
-    /// All of them; the first one led the last time.
+    /// All known page servers, starting with the last known leader.
     servers: Vec<Address>,
-    /// The list that the route was created with.
+    /// The addresses that the locator was created with.
     seeds: Vec<Address>,
 }
 
 impl LeaderLocator {
-    /// One that begins with `address`.
+    /// Creates a locator that initially knows the page servers in `address`.
     #[must_use]
     pub fn new(address: &Address) -> Self {
         Self(Arc::new(Mutex::new(KnownServers {
@@ -51,7 +52,7 @@ impl LeaderLocator {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// All page servers known; the first one led the last time.
+    /// Returns all known page servers, starting with the last known leader.
     #[must_use]
     pub fn address(&self) -> Address {
         match self.known().servers.as_slice() {
@@ -60,7 +61,7 @@ impl LeaderLocator {
         }
     }
 
-    /// Whether there is more than one page server.
+    /// Whether more than one page server is known.
     #[must_use]
     pub fn is_replicated(&self) -> bool {
         self.known().servers.len() > 1
@@ -90,7 +91,8 @@ impl LeaderLocator {
         Ok((connected.connection, connected.cluster))
     }
 
-    /// Tries `queue` and all servers that they name, until one accepts or each has failed once.
+    /// Tries the servers in `queue` and all servers that they list, until one accepts or each has
+    /// failed once.
     fn search(
         &self,
         mut queue: VecDeque<Address>,
@@ -139,12 +141,12 @@ impl LeaderLocator {
         Err(failure.unwrap_or_else(|| ConnectError::TimedOut(self.address())))
     }
 
-    /// Records that `address` leads, and which servers it named.
+    /// Records `address` as the leader, and `servers` as the member list that it sent.
     fn record_leader(&self, address: Address, mut servers: Vec<Address>) {
         let mut known = self.known();
         if !servers.is_empty() {
-            // While a cluster is being founded, the leader names only those that have joined so
-            // far. The others are still needed to find its successor.
+            // While a cluster is bootstrapping, the leader lists only the servers that have joined
+            // so far. The other seeds are still needed to find its successor.
             if known.seeds.len() > 1 {
                 let unlisted = known.seeds.iter().filter(|it| !servers.contains(it));
                 servers.extend(unlisted.cloned().collect::<Vec<_>>());

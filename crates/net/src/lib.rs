@@ -1,8 +1,9 @@
-//! The way to a peer: addresses, framed connections that never block unless told to, over a socket,
-//! with TLS or without, or through shared memory; the handshake; and machines' keys.
+//! Networking for Plurix: addresses, the handshake, TLS keys, and framed connections over sockets,
+//! TLS or shared memory.
 //!
-//! A connection belongs to whoever drives it; there is no thread behind it. The driver reads what
-//! is there, decides, writes what is due, and only then waits.
+//! A connection has no background thread, and blocks only in the methods that are documented to
+//! wait. Its owner drives it: the owner reads the available input, processes it, writes pending
+//! output, and only then waits.
 
 mod address;
 mod connection;
@@ -33,5 +34,6 @@ pub use secret::{Secret, SecretError};
 pub use spinner::{SHM_POLLS_PER_SOCKET_POLL, Spinner};
 pub use tls::TlsError;
 
-/// No wait is longer: more can be asked for, but not be added to a time.
+/// Upper bound for timeouts. Longer durations are clamped to it, because adding them to an
+/// `Instant` could overflow.
 pub const MAX_TIMEOUT: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);

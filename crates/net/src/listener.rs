@@ -1,4 +1,4 @@
-//! Listening for stations: one Unix socket, one TCP port, or both.
+//! Listens for incoming connections on a Unix socket or a TCP port.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, ToSocketAddrs};
@@ -14,41 +14,43 @@ use super::credentials::Credentials;
 use super::transport::Stream;
 use super::unix;
 
-/// Why a page server cannot listen.
+/// An error while setting up a [`Listener`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ListenError {
-    /// Another process has the address.
-    #[error("{0} is in use by another process; choose another address or end that process")]
+    /// Another process is listening on the address.
+    #[error("{0} is in use by another process; choose another address or stop that process")]
     InUse(Address),
-    /// The address is another machine's.
+    /// The address is not assigned to this machine.
     #[error(
-        "{0} is no address of this machine; listen on one that 'ip address' shows, or on 0.0.0.0 for all"
+        "{0} is not an address of this machine; listen on one that 'ip address' shows, or on \
+         0.0.0.0 for all interfaces"
     )]
     NotLocal(Address),
-    /// A file that is no socket has the path. It is left as it is.
-    #[error("{0} is a file and no socket; choose another path, or move the file away")]
+    /// The path exists and is not a socket. The file is left untouched.
+    #[error("{0} exists and is not a socket; choose another path, or move the file away")]
     NotASocket(Address),
-    /// The kernel takes no such path.
+    /// The socket path exceeds the kernel's length limit.
     #[error("{0} is too long for a socket; choose a path of up to {SOCKET_PATH_MAX} bytes")]
     PathTooLong(Address),
-    /// The system refuses the address.
-    #[error("cannot listen on {address}: {source}; choose an address that this user may have")]
+    /// Binding failed for another reason.
+    #[error("cannot listen on {address}: {source}; choose an address that this user can bind")]
     Io {
-        /// The address.
+        /// The address that could not be bound.
         address: Address,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Other machines could reach the address, and there are no keys.
+    /// The address is reachable from other machines, but no TLS keys are configured.
     #[error(
-        "{0} can be reached from other machines; give this machine's keys (--keys, from plurix keys \
-         issue), listen on 127.0.0.1 or a Unix socket, or allow it without protection (--insecure-plain)"
+        "{0} is reachable from other machines; pass --keys (see plurix keys issue), listen on \
+         127.0.0.1 or a Unix socket, or allow unencrypted traffic with --insecure-plain"
     )]
     KeysNeeded(Address),
-    /// Other machines could reach the address without keys, and there is no secret.
+    /// The address is reachable from other machines without TLS, but no shared secret is
+    /// configured.
     #[error(
-        "{0} can be reached from other machines; without keys it needs a shared secret (--secret-file)"
+        "{0} is reachable from other machines; without TLS it needs a shared secret (--secret-file)"
     )]
     SecretNeeded(Address),
 }
@@ -59,7 +61,7 @@ enum Socket {
     Tcp(TcpListener),
 }
 
-/// A listening socket; its Unix path is removed with it.
+/// A listening socket. Dropping it removes its Unix socket file, if it has one.
 #[derive(Debug)]
 pub struct Listener {
     socket: Socket,
@@ -79,7 +81,7 @@ impl Listener {
             }
             Address::Any(_) => Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
-                "it names several places",
+                "expected one address, not a list",
             )),
         };
         let listener = socket.map(|socket| Self { socket });
@@ -87,8 +89,11 @@ impl Listener {
         listener.map_err(|source| ListenError::from_io(address.clone(), source))
     }
 
-    /// The Unix sockets by which stations of this machine take the place of the TCP port of this listener,
-    /// which halves the round trip. None if there is no TCP port; where one cannot be made, stations use TCP.
+    /// Binds the abstract Unix sockets that local stations use instead of this listener's TCP port,
+    /// which halves the round-trip time.
+    ///
+    /// Returns no listeners if this is not a TCP listener. If an alias cannot be bound, stations
+    /// fall back to TCP.
     pub fn bind_local_aliases(&self) -> Vec<Self> {
         let Socket::Tcp(socket) = &self.socket else {
             return Vec::new();
@@ -97,7 +102,7 @@ impl Listener {
             return Vec::new();
         };
         let mut hosts = vec![address.ip()];
-        // It has the port of all addresses of IPv4, too.
+        // A dual-stack socket also listens on all IPv4 addresses.
         if address.ip() == Ipv6Addr::UNSPECIFIED && ipv6_v6only(socket) == Ok(false) {
             hosts.push(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         }
@@ -108,7 +113,7 @@ impl Listener {
         bound.filter_map(Result::ok).collect()
     }
 
-    /// Whether these `credentials` are enough to listen on `address`.
+    /// Checks that `credentials` are sufficient to listen on `address`.
     pub fn check_credentials(
         address: &Address,
         credentials: &Credentials,
@@ -124,7 +129,7 @@ impl Listener {
         }
     }
 
-    /// Where stations can reach it.
+    /// Returns the address that the listener is bound to.
     pub fn address(&self) -> io::Result<Address> {
         match &self.socket {
             Socket::Unix(_, path) => Ok(Address::Unix(path.clone())),
@@ -132,7 +137,7 @@ impl Listener {
         }
     }
 
-    /// The next station that has connected; `None` if there is none.
+    /// Accepts a pending connection, or returns `None` if there is none. Never blocks.
     pub fn accept(&self, max_frame_bytes: usize) -> io::Result<Option<Connection>> {
         let stream = match &self.socket {
             Socket::Unix(socket, path) => unix::accept(socket, path).map(Stream::Unix),
@@ -183,7 +188,7 @@ impl Drop for Listener {
         if let Socket::Unix(_, path) = &self.socket
             && unix::abstract_name(path).is_none()
         {
-            // Whoever finds the path gone or stale takes the same way; nothing depends on this.
+            // Best effort: other processes treat a stale socket file like a missing one.
             let _ = std::fs::remove_file(path);
         }
     }
@@ -204,9 +209,9 @@ mod tests {
         let port = listener.address().unwrap().to_string();
         let _listening = Listener::bind(&Address::Unix(socket.clone())).unwrap();
         for (address, remedy) in [
-            (port, "end that process"),
-            (unix_address(&socket), "end that process"),
-            // Of a network that is kept for examples.
+            (port, "stop that process"),
+            (unix_address(&socket), "stop that process"),
+            // An address reserved for documentation (RFC 5737).
             ("192.0.2.1:0".to_owned(), "0.0.0.0"),
             (unix_address(&file), "move the file away"),
             (unix_address(&dir.path().join("x".repeat(200))), "107 bytes"),

@@ -1,4 +1,4 @@
-//! The secret that the members of a cluster share, and the proofs made with it.
+//! The cluster's shared secret, and the HMAC proofs that authenticate peers with it.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -8,57 +8,58 @@ use plurix_wire::ClusterId;
 use plurix_wire::handshake::{Nonce, Proof, transcript};
 use sha2::Sha256;
 
-/// Shorter secrets can be guessed from a recorded handshake.
+/// Minimum length of a secret. A shorter one could be brute-forced from a recorded handshake.
 const MIN_SECRET_BYTES: usize = 16;
 
-/// A shared secret; never shown.
+/// A cluster's shared secret. Its `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(Vec<u8>);
 
-/// Why a secret cannot be used.
+/// An error while loading a [`Secret`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SecretError {
-    /// The file cannot be read.
+    /// The secret file cannot be read.
     #[error("cannot read the secret file {path}: {source}")]
     Unreadable {
-        /// The file.
+        /// The path of the secret file.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
     /// The secret is too short.
     #[error(
-        "the secret has {found} bytes, {MIN_SECRET_BYTES} are needed; try: openssl rand -hex 32"
+        "the secret has {found} bytes, but at least {MIN_SECRET_BYTES} are required; \
+         generate one with: openssl rand -hex 32"
     )]
     TooShort {
-        /// Its length.
+        /// The length of the secret in bytes.
         found: usize,
     },
 }
 
-/// The side of a connection that makes a proof.
+/// The side of a connection that produces a proof.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
     Client,
     Server,
 }
 
-/// What both sides of one handshake know, and nobody has seen in another one.
+/// The values that bind a proof to one handshake, so that it cannot be replayed in another.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ProofContext<'a> {
-    /// What the client drew.
+    /// The client's nonce.
     pub(crate) client: &'a Nonce,
-    /// What the server drew.
+    /// The server's nonce.
     pub(crate) server: &'a Nonce,
-    /// The cluster served.
+    /// The server's cluster.
     pub(crate) cluster: ClusterId,
-    /// What TLS gives the two ends of a connection to know; nothing without it.
+    /// The TLS channel binding, or empty without TLS.
     pub(crate) channel_binding: &'a [u8],
 }
 
 impl Secret {
-    /// Takes the bytes as a secret.
+    /// Creates a secret from `bytes`, which must be at least 16 bytes long.
     pub fn new(bytes: impl Into<Vec<u8>>) -> Result<Self, SecretError> {
         let bytes = bytes.into();
         if bytes.len() < MIN_SECRET_BYTES {
@@ -67,7 +68,7 @@ impl Secret {
         Ok(Self(bytes))
     }
 
-    /// Reads the secret from a file; white space at both ends does not count.
+    /// Reads the secret from a file, ignoring leading and trailing whitespace.
     pub fn from_file(path: &Path) -> Result<Self, SecretError> {
         let bytes = std::fs::read(path).map_err(|source| SecretError::Unreadable {
             path: path.to_owned(),
@@ -76,12 +77,12 @@ impl Secret {
         Self::new(bytes.trim_ascii())
     }
 
-    /// What `side` shows to prove that it knows the secret.
+    /// Computes the proof that `side` sends to show that it knows the secret.
     pub(crate) fn proof(&self, side: Side, context: ProofContext<'_>) -> Proof {
         self.mac(side, context).finalize().into_bytes().into()
     }
 
-    /// Whether `proof` is that of `side`, compared in constant time.
+    /// Checks in constant time that `proof` is valid for `side`.
     pub(crate) fn verify(&self, side: Side, context: ProofContext<'_>, proof: &Proof) -> bool {
         self.mac(side, context).verify_slice(proof).is_ok()
     }

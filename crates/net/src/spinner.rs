@@ -1,33 +1,33 @@
-//! Whether to ask a socket again and again, or to sleep: asking answers sooner, but only where
-//! nobody else needs the processor.
+//! Adaptive spinning: decides whether a waiting thread busy-polls or sleeps.
 //!
-//! Who asks without sleeping takes the processor from the very process that is to answer, if there
-//! are more of them than processors. So whoever asks offers the processor to others now and then,
-//! and learns from how long it is gone who they are. One who waits, too, gives it back at once: then
-//! both go on asking, in turns after each look, for to be woken costs more than a turn. One who
-//! computes keeps it: then it is better to sleep, for this wait and for a while, which grows as long
-//! as further offers are kept too.
+//! Busy-polling has lower latency, but on an oversubscribed host it takes the CPU from the process
+//! that has to reply. A spinning thread therefore yields periodically, and infers from the duration
+//! of the yield what else is runnable. Another spinning thread returns the CPU quickly; both then
+//! keep spinning and yield after every poll, because a context switch is cheaper than a wake-up. A
+//! CPU-bound thread keeps the CPU for a whole time slice; the waiter then backs off, which means
+//! that it sleeps without spinning. The backoff grows while yields remain slow.
 //!
 //! ```text
-//!   look 32 times --> offer --not taken, < 3 µs-------> look 2, 4 ... 32 times
+//!   poll 32 times --> yield --no switch, < 3 µs-----> poll 2, 4 ... 32 times
 //!                       |
-//!                       +--given back, < 1 ms---------> look once
+//!                       +--short switch, < 1 ms-----> poll once
 //!                       |
-//!                       +--kept for a slice, and
-//!                          again, or something came---> sleep, and do not ask for 1, 2 ... 256 ms,
-//!                                                       and 8 times the slice if something came
+//!                       +--lost a time slice, twice
+//!                          or while input arrived---> sleep, back off for 1, 2 ... 256 ms,
+//!                                                     or 8 times the slice if input arrived
 //! ```
 //!
-//! The last of these bounds what offers can cost: to one who computes goes a slice of the
-//! scheduler's, some milliseconds, in which whoever asked for something waits, maybe on a processor
-//! that is idle. To wake one who sleeps takes some microseconds.
+//! The backoff bounds the cost of yielding. A yield to a CPU-bound thread delays incoming requests
+//! by several milliseconds, even if another CPU is idle, whereas waking a sleeping thread takes
+//! microseconds.
 //!
-//! An offer gives up the rest of a time slice, too, which is more than others use who wait. So whoever waits in a crowd
-//! asks the scheduler for short slices. Those of a page server are shorter, because the crowd waits for it: it has
-//! its turn several times while each of them has one.
+//! A yield also forfeits the rest of the caller's time slice, which is more than other spinning
+//! threads use. Under sustained contention, a spinner therefore requests short time slices from the
+//! scheduler. A page server requests even shorter ones: all clients wait for it, so it should run
+//! several times for each time that a client runs.
 //!
-//! What is awaited may also be far away, such as a disk. Who has asked twice to the end in vain
-//! sleeps at once for a while, too.
+//! The awaited event may also be slow, such as disk I/O. After two consecutive spins have timed
+//! out, the thread therefore backs off briefly.
 
 use std::thread;
 use std::time::{Duration, Instant};
@@ -36,63 +36,64 @@ use plurix_memory::request_time_slice;
 
 use super::MAX_TIMEOUT;
 
-/// Most looks at a socket between two offers of the processor to others, and two looks at the
-/// clock.
+/// Maximum number of socket polls between two yields, and between two clock reads.
 const MAX_POLLS_PER_YIELD: u32 = 32;
-/// Looks at shared memory, each with a pause, that take as long as one at a socket.
+/// Number of shared-memory polls, each with a spin-loop hint, that take as long as one socket poll.
 pub const SHM_POLLS_PER_SOCKET_POLL: u32 = 5;
-/// An offer that nobody takes costs well below a microsecond; one that is taken, at least the
-/// other's looks at its socket.
+/// A yield of at least this duration ran another thread. Without a context switch, a yield takes
+/// well under a microsecond.
 const CONTEXT_SWITCH_THRESHOLD: Duration = Duration::from_micros(3);
-/// Who keeps the processor for longer is computing, not waiting: the scheduler lets a computation go on
-/// for a millisecond or more, while sixteen who wait, and now and then have a transaction to run,
-/// give it back soon. (With 100 µs they took each other for computations, slept, and had 0.6 of the commits.)
+/// A yield of at least this duration ran a CPU-bound thread, to which the scheduler gives a
+/// millisecond or more. Even 16 spinning threads that occasionally run a transaction return the CPU
+/// sooner. (With 100 µs they misclassified each other and slept, and commit throughput fell by
+/// 40%.)
 const CPU_BOUND_THRESHOLD: Duration = Duration::from_millis(1);
-/// The slices that one who waits among others asks for: less than [`CPU_BOUND_THRESHOLD`], so that an offer is not taken for one to somebody
-/// who computes.
+/// Time slice that a client requests under contention. It is below [`CPU_BOUND_THRESHOLD`], so that
+/// other spinners do not classify the client as CPU-bound.
 const CLIENT_TIME_SLICE: Duration = Duration::from_micros(400);
-/// Those of one for whom they wait; the scheduler grants no shorter ones.
+/// Time slice that a server requests under contention. This is the scheduler's minimum.
 const SERVER_TIME_SLICE: Duration = Duration::from_micros(100);
-/// Offers that take at least so long are taken by a crowd: one who waits gives back the processor sooner.
+/// A yield of at least this duration ran several other threads, because a single spinning thread
+/// returns the CPU sooner.
 const CONTENDED_THRESHOLD: Duration = Duration::from_micros(20);
-/// So many more of them than others show that there is one all the time, and not only a disturbance.
+/// Net number of contended yields that indicates sustained contention rather than a short burst.
 const CONTENDED_YIELDS: u32 = 1000;
-/// A shorter one outweighs so many.
+/// Number of contended yields that one uncontended yield cancels.
 const SHORT_YIELD_WEIGHT: u32 = 4;
-/// How much longer than such a loss to sleep at once. With 64 it costs those who wait, and are
-/// taken for one who computes, more than it saves.
+/// Backoff as a multiple of the time lost in a slow yield. A factor of 64 costs more than it saves,
+/// because spinning threads are sometimes misclassified as CPU-bound.
 const BACKOFF_FACTOR: u32 = 8;
-/// How long to sleep at once after the processor was kept.
+/// Initial backoff after consecutive slow yields.
 const MIN_BACKOFF: Duration = Duration::from_millis(1);
-/// How long at most: a machine that is quiet again is noticed by then, and on one that is not, one
-/// offer in this time is all that is lost.
+/// Default maximum backoff. An idle host is noticed within this time, and a busy host costs only
+/// one slow yield per period.
 const MAX_BACKOFF: Duration = Duration::from_millis(256);
 
-/// Decides for one thread that waits.
+/// The spin-or-sleep policy of one waiting thread.
 #[derive(Debug)]
 pub struct Spinner {
-    /// How long to ask in one wait, at most.
+    /// Maximum time to spin in one wait.
     max_spin: Duration,
     polls_per_yield: u32,
-    /// The last offer was taken by somebody who kept the processor.
+    /// Whether the last yield ran a CPU-bound thread.
     last_yield_slow: bool,
-    /// The last wait was asked through to the end, for nothing.
+    /// Whether the last spin reached its deadline without input.
     last_spin_timed_out: bool,
-    /// The last offer cost a slice.
+    /// The duration of the last yield, if it was slow and the previous one was not.
     lost_time: Option<Duration>,
-    /// Nothing is asked before this.
+    /// The thread does not spin before this time.
     backoff_until: Instant,
     backoff: Duration,
-    /// How long at most.
     max_backoff: Duration,
-    /// The time slices that it asks for in a crowd.
+    /// The time slice to request from the scheduler under sustained contention.
     time_slice: Duration,
-    /// Offers that a crowd has taken, less those that nobody has or one; enough of them count once.
+    /// Contended yields, minus a weighted count of the others. Stays at [`CONTENDED_YIELDS`] once
+    /// it gets there.
     contention: u32,
 }
 
 impl Spinner {
-    /// One that asks for up to `max_spin` in each wait.
+    /// Creates a spinner that spins for up to `max_spin` in each wait.
     pub fn new(max_spin: Duration, now: Instant) -> Self {
         Self {
             max_spin: max_spin.min(MAX_TIMEOUT),
@@ -108,7 +109,7 @@ impl Spinner {
         }
     }
 
-    /// One that waits for questions, where others wait for the answers.
+    /// Configures the spinner for a server, which requests shorter time slices than its clients.
     pub fn for_server(self) -> Self {
         Self {
             time_slice: SERVER_TIME_SLICE,
@@ -116,8 +117,8 @@ impl Spinner {
         }
     }
 
-    /// One that never sleeps at once for longer than `max`: for waits that many answers come to, of
-    /// which each would be late.
+    /// Limits the backoff to `max`. Useful for waits that receive many replies, each of which a
+    /// wake-up would delay.
     pub fn with_max_backoff(self, max: Duration) -> Self {
         Self {
             max_backoff: max,
@@ -125,7 +126,8 @@ impl Spinner {
         }
     }
 
-    /// Until when to ask in a wait that begins now; `begin` if not at all.
+    /// Returns the time until which to spin in a wait that starts at `begin`, or `begin` itself
+    /// while backing off.
     pub fn spin_deadline(&self, begin: Instant) -> Instant {
         if self.is_backing_off(begin) {
             begin
@@ -134,42 +136,43 @@ impl Spinner {
         }
     }
 
-    /// Whether a wait at `now` sleeps at once, because others need the processor, or because the
-    /// answer takes longer than one asks.
+    /// Whether a wait at `now` should sleep without spinning, because the CPU is busy or recent
+    /// spins have timed out.
     pub fn is_backing_off(&self, now: Instant) -> bool {
         now < self.backoff_until
     }
 
-    /// The time for asking was over at `now`, and nothing had come.
+    /// Records that a spin reached its deadline at `now` without input.
     pub fn on_spin_timeout(&mut self, now: Instant) {
         self.lost_time = None;
         if std::mem::replace(&mut self.last_spin_timed_out, true) {
-            // Never for longer: the next thing that is waited for may be quick.
+            // This backoff never grows, because the next wait may be short.
             self.backoff_until = now + MIN_BACKOFF;
         }
     }
 
-    /// Something came while it was asked for.
+    /// Records that input arrived while spinning.
     pub fn on_input(&mut self) {
         self.last_spin_timed_out = false;
         if let Some(lost_time) = self.lost_time.take() {
-            // It had to wait for that slice.
+            // The slow yield delayed this input.
             self.back_off(Instant::now(), lost_time * BACKOFF_FACTOR);
         }
     }
 
-    /// From `now` on sleeps at once, for `min` or longer.
+    /// Starts a backoff at `now`: twice the previous one and at least `min`, up to the maximum.
     fn back_off(&mut self, now: Instant, min: Duration) {
         self.backoff = (self.backoff * 2).max(min).min(self.max_backoff);
         self.backoff_until = now + self.backoff;
     }
 
-    /// How often to look at the socket before the next offer.
+    /// Returns the number of socket polls before the next yield.
     pub fn polls_per_yield(&self) -> u32 {
         self.polls_per_yield
     }
 
-    /// Offers the processor to others; returns when it came back, or `None` if it is better to sleep now.
+    /// Yields the CPU. Returns the time at which the thread resumed, or `None` if it should stop
+    /// spinning and sleep.
     pub fn yield_cpu(&mut self) -> Option<Instant> {
         let begin = Instant::now();
         thread::yield_now();
@@ -195,13 +198,13 @@ impl Spinner {
         self.lost_time = (self.last_yield_slow && !previous_slow).then_some(elapsed);
         if self.last_yield_slow {
             self.polls_per_yield = 1;
-            // One who waits, too, may be slow for once; one who computes keeps it each time.
+            // A spinning thread may be slow once, but a CPU-bound thread is slow every time.
             if previous_slow {
                 self.back_off(end, MIN_BACKOFF);
             }
             return !previous_slow;
         }
-        // By halves, because a crowd is not on this processor all the time.
+        // Decay gradually, because the competing threads are not always on this CPU.
         self.backoff /= 2;
         self.polls_per_yield = if elapsed >= CONTEXT_SWITCH_THRESHOLD {
             1

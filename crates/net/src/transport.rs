@@ -1,15 +1,15 @@
-//! How bytes get to the peer: through a stream socket, or through memory shared with a peer on this
-//! host.
+//! Byte transport of a connection: a stream socket, or shared-memory rings if the peer is on the
+//! same host.
 //!
-//! With shared memory no byte of a message passes the socket, and no system call is made while both
-//! sides are awake. The socket is still there for two things: its end is the end of the peer, and a
-//! byte on it wakes a side that sleeps on it.
+//! With shared memory, messages bypass the socket, and no system call is made while both sides are
+//! awake. The socket still has two purposes: EOF signals that the peer is gone, and a byte on it
+//! wakes a sleeping peer.
 //!
-//! Between machines the socket carries TLS, if there are keys.
+//! Between machines, the socket carries TLS if keys are configured.
 //!
-//! The socket itself is a blocking one; each call says whether it may wait. So a reader that has
-//! nothing else to do sleeps in the read that will bring the answer, which saves it a second system
-//! call just when it is in a hurry.
+//! The socket is in blocking mode, and each call that must not block passes `MSG_DONTWAIT`. An
+//! otherwise idle reader can therefore sleep in `recv` itself, which saves a system call on the
+//! latency-critical path.
 
 use std::io::{self, IoSlice};
 use std::mem::MaybeUninit;
@@ -33,19 +33,19 @@ use super::tls::Session;
 
 const SEND_FLAGS: SendFlags = SendFlags::NOSIGNAL.union(SendFlags::DONTWAIT);
 
-/// A read that waits answers without anything after so long, for whoever has other duties, too.
-/// Set once: the kernel keeps it with the socket.
+/// Timeout of a blocking read, so that the caller can attend to other work. It is set once, as a
+/// socket option.
 const READ_TIMEOUT: Duration = Duration::from_millis(20);
 
-/// The system takes no more than this beyond what the network carries. What waits here can still change its way: a page
-/// server leaves pages to others while its own network is busy.
+/// Limit on unsent data in the kernel (`TCP_NOTSENT_LOWAT`). Data that stays in user space can
+/// still be rerouted: a page server with a saturated link lets other nodes send the pages.
 const MAX_UNSENT_BYTES: u32 = 128 << 10;
 /// An idle TCP connection ends about two minutes after its peer's host has vanished.
 const KEEPALIVE: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(30))
     .with_interval(Duration::from_secs(10));
 
-/// The two kinds of stream socket.
+/// A connected Unix or TCP stream socket.
 #[derive(Debug)]
 pub(crate) enum Stream {
     Unix(UnixStream),
@@ -57,13 +57,13 @@ impl Stream {
         match self {
             Self::Unix(stream) => stream.set_nonblocking(false)?,
             Self::Tcp(stream) => {
-                // Frames are written whole; waiting for more would only delay them.
+                // Frames are written whole, so Nagle's algorithm would only delay them.
                 stream.set_nodelay(true)?;
                 stream.set_nonblocking(false)?;
                 // Releases idle connections of crashed hosts. The peer's kernel answers the probes,
                 // so a busy or suspended process is not affected.
                 SockRef::from(stream).set_tcp_keepalive(&KEEPALIVE)?;
-                // Systems that do not know it, as some sandboxes, send as well without.
+                // Optional: some sandboxes do not support this socket option.
                 let _ = SockRef::from(stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
             }
         }
@@ -80,11 +80,11 @@ impl AsFd for Stream {
     }
 }
 
-/// Whether a read may sleep.
+/// Whether a read may block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
     Never,
-    /// Until there is something, but not for long.
+    /// Block until data arrives, for at most [`READ_TIMEOUT`].
     Short,
 }
 
@@ -97,15 +97,15 @@ impl Wait {
     }
 }
 
-/// A stream of bytes in both directions.
+/// A bidirectional byte stream.
 #[derive(Debug)]
 pub(super) struct Transport {
     stream: Stream,
-    /// The memory through which all bytes go, once both sides have it.
+    /// The shared-memory rings that carry all data once both sides have mapped them.
     rings: Option<Rings>,
-    /// What enciphers all bytes that go through the socket, between machines that have keys.
+    /// The TLS session that encrypts the socket's traffic, if there is one.
     tls: Option<Box<Session>>,
-    /// The peer has closed the socket; what it said before may still be in the rings.
+    /// Set when the peer has closed the socket. The rings may still hold unread data.
     peer_closed: bool,
 }
 
@@ -125,7 +125,7 @@ impl Transport {
         matches!(self.stream, Stream::Unix(_))
     }
 
-    /// What carries the bytes, in a word.
+    /// Returns the name of the transport: `ring`, `unix`, `tls` or `tcp`.
     pub(super) fn kind(&self) -> &'static str {
         match (&self.rings, &self.stream) {
             (Some(_), _) => "ring",
@@ -139,23 +139,22 @@ impl Transport {
         self.rings.is_some()
     }
 
-    /// From here on all bytes go through `rings`.
+    /// Switches all further traffic to `rings`.
     pub(super) fn attach_rings(&mut self, rings: Rings) {
         self.rings = Some(rings);
     }
 
-    /// From here on all bytes pass through `session`.
+    /// Encrypts all further traffic with `session`.
     pub(super) fn start_tls(&mut self, session: Session) {
         self.tls = Some(Box::new(session));
     }
 
-    /// What protects the bytes on their way.
+    /// Returns the TLS session, if there is one.
     pub(super) fn tls(&mut self) -> Option<&mut Session> {
         self.tls.as_deref_mut()
     }
 
-    /// Whether it is known without a system call that a read or, if something `is_sending`, a send
-    /// would find something to do.
+    /// Whether a read, or a send if `is_sending`, is known to make progress. Makes no system call.
     #[inline]
     pub(super) fn is_ready(&self, is_sending: bool) -> bool {
         self.peer_closed
@@ -165,8 +164,8 @@ impl Transport {
                 .is_some_and(|rings| rings.has_input() || is_sending && rings.has_space())
     }
 
-    /// Takes what is there; zero if that is nothing. Asks the memory alone, if there is some: that
-    /// does not tell that the peer has closed.
+    /// Reads without blocking, and returns the number of bytes read. With shared memory, it checks
+    /// only the ring and does not detect that the peer has closed the socket.
     pub(super) fn poll_input(&mut self, into: &mut [u8]) -> Result<usize, NetError> {
         match self.rings {
             Some(_) => self.read_ring(into),
@@ -174,14 +173,14 @@ impl Transport {
         }
     }
 
-    /// Takes what is there; zero if that is nothing.
+    /// Reads the available bytes and returns their number, which is zero if there are none.
     pub(super) fn receive(&mut self, into: &mut [u8], wait: Wait) -> Result<usize, NetError> {
         let Some(rings) = &self.rings else {
             if let Some(tls) = &mut self.tls {
                 return tls.receive(self.stream.as_fd(), into, wait);
             }
-            // The bare system call: that of the C library is a point of cancellation, which costs
-            // a fifth of a look at an empty socket.
+            // Use the raw system call. The libc wrapper is a cancellation point, which accounts for
+            // a fifth of the cost of polling an empty socket.
             return map_recv_result(recv(&self.stream, into, wait.flags()).map(|(count, _)| count));
         };
         match wait {
@@ -196,7 +195,7 @@ impl Transport {
         self.read_ring(into)
     }
 
-    /// Learns from the socket whether the peer has closed, if a look does not tell.
+    /// Checks the socket for EOF, which [`Self::poll_input`] does not do with shared memory.
     pub(super) fn check_closed(&mut self) -> Result<(), NetError> {
         match self.rings {
             Some(_) => self.drain_wakeups(Wait::Never),
@@ -204,7 +203,7 @@ impl Transport {
         }
     }
 
-    /// Takes from the socket what was sent to wake this side.
+    /// Discards wake-up bytes from the socket, and records EOF.
     fn drain_wakeups(&mut self, wait: Wait) -> Result<(), NetError> {
         match map_recv_result(
             recv(&self.stream, &mut [0; 64], wait.flags()).map(|(count, _)| count),
@@ -219,10 +218,13 @@ impl Transport {
     }
 
     fn read_ring(&mut self, into: &mut [u8]) -> Result<usize, NetError> {
-        let rings = self.rings.as_mut().expect("only called with memory");
+        let rings = self
+            .rings
+            .as_mut()
+            .expect("read_ring requires the shm transport");
         let count = rings.pull(into)?;
         if count == 0 {
-            // What the peer said before it closed was in the rings before it closed.
+            // The peer wrote all its data to the ring before closing, so none is lost.
             return if self.peer_closed {
                 Err(NetError::Closed)
             } else {
@@ -233,8 +235,11 @@ impl Transport {
         Ok(count)
     }
 
-    /// Sends `slices` as far as there is room; `None` if there is none. Through shared memory, what `deferrable`
-    /// wakes nobody who [dozes deeply](Self::doze), unless there was too little room.
+    /// Sends as much of `slices` as fits. Returns the number of bytes sent, or `None` if there is
+    /// no space.
+    ///
+    /// With shared memory, a `deferrable` send does not wake a peer that [waits only for urgent
+    /// input](Self::prepare_sleep), unless the data did not all fit.
     pub(super) fn send(
         &mut self,
         slices: &[IoSlice<'_>],
@@ -261,7 +266,7 @@ impl Transport {
         })
     }
 
-    /// Sends what was taken before and waits here; returns whether that was all.
+    /// Sends buffered TLS records. Returns `true` if none remain.
     pub(super) fn flush(&mut self) -> Result<bool, NetError> {
         match &mut self.tls {
             Some(tls) => tls.flush(self.stream.as_fd()),
@@ -269,12 +274,12 @@ impl Transport {
         }
     }
 
-    /// Whether something that was taken waits here.
+    /// Whether TLS records are waiting to be sent.
     pub(super) fn is_sending(&self) -> bool {
         self.tls.as_ref().is_some_and(|tls| tls.is_sending())
     }
 
-    /// Says that nothing follows, and sends no more.
+    /// Closes the sending direction, after sending `close_notify` if TLS is in use.
     pub(super) fn shutdown_write(&mut self) -> io::Result<()> {
         if let Some(tls) = &mut self.tls {
             tls.send_close_notify(self.stream.as_fd());
@@ -282,8 +287,8 @@ impl Transport {
         Ok(shutdown(&self.stream, Shutdown::Write)?)
     }
 
-    /// Wakes the peer if it sleeps and wants to be woken for what was `event`. A peer that has
-    /// closed is noticed by the next read, and one whose socket is full of wake-ups is awake.
+    /// Wakes the peer if it is sleeping and waits for `event`. Errors are ignored: the next read
+    /// detects a closed peer, and a full socket already holds a wake-up.
     fn wake_peer(&self, event: WakeOn) {
         if let Some(rings) = &self.rings
             && rings.should_wake(event)
@@ -292,7 +297,7 @@ impl Transport {
         }
     }
 
-    /// Sends `bytes` through the socket, and a descriptor with them.
+    /// Sends `bytes` on the socket, with a file descriptor attached (`SCM_RIGHTS`).
     pub(super) fn send_with_fd(&self, bytes: &[u8], descriptor: &OwnedFd) -> Result<(), NetError> {
         let descriptors = [descriptor.as_fd()];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
@@ -301,18 +306,19 @@ impl Transport {
         let slices = [IoSlice::new(bytes)];
         match map_send_result(sendmsg(&self.stream, &slices, &mut control, SEND_FLAGS))? {
             Some(count) if count == bytes.len() => Ok(()),
-            // Never with the few bytes of a handshake, unless the peer has stopped reading.
+            // A handshake frame is small, so a short write means that the peer has stopped reading.
             _ => Err(NetError::Closed),
         }
     }
 
-    /// Takes from the socket what is there, and a descriptor that came with it.
+    /// Reads from the socket without blocking. Returns the number of bytes and any attached file
+    /// descriptor.
     pub(super) fn receive_with_fd(
         &mut self,
         into: &mut [u8],
     ) -> Result<(usize, Option<OwnedFd>), NetError> {
         if let Some(tls) = &mut self.tls {
-            // A descriptor cannot leave a machine.
+            // File descriptors cannot be passed over TCP.
             let count = tls.receive(self.stream.as_fd(), into, Wait::Never)?;
             return Ok((count, None));
         }
@@ -329,8 +335,8 @@ impl Transport {
         Ok((count, fd))
     }
 
-    /// Says that this side is about to sleep on its socket; returns whether it may. Whoever does so `urgent_only` is not woken
-    /// for what can wait.
+    /// Announces that this side is about to sleep on its socket. Returns `false` if it must not
+    /// sleep because work is pending. With `urgent_only`, deferrable sends do not wake it.
     pub(super) fn prepare_sleep(&self, is_sending: bool, urgent_only: bool) -> bool {
         let wake_on = match (is_sending, urgent_only) {
             (true, _) => WakeOn::InputOrSpace,
@@ -344,20 +350,21 @@ impl Transport {
                 .is_none_or(|rings| rings.prepare_to_sleep(wake_on))
     }
 
-    /// Says that this side is awake again.
+    /// Announces that this side has woken up.
     pub(super) fn mark_awake(&self) {
         self.rings.iter().for_each(Rings::mark_awake);
     }
 
-    /// See [`Rings::peer_shares_cpu`].
+    /// Whether the peer last sent from this thread's CPU. Known only with shared memory.
     pub(super) fn peer_on_same_cpu(&self) -> Option<bool> {
         self.rings.as_ref()?.peer_shares_cpu()
     }
 
-    /// What a side that sleeps on the socket has to wait for.
+    /// Returns the poll events to wait for on the socket.
     pub(super) fn interest(&self, is_sending: bool) -> PollFlags {
         let mut flags = PollFlags::IN;
-        // What TLS does not take, it takes after the peer's answer, which is no reason to ask for room.
+        // If TLS refuses data during its handshake, it is waiting for the peer's reply, not for a
+        // writable socket.
         let needs_room = match &self.tls {
             Some(tls) => tls.is_sending(),
             None => is_sending && self.rings.is_none(),
@@ -366,8 +373,7 @@ impl Transport {
         flags
     }
 
-    /// Sleeps until there is something to read, or to send if something `is_sending`, or for
-    /// `timeout`.
+    /// Blocks until the transport is readable, or writable if `is_sending`, for at most `timeout`.
     pub(super) fn wait(&mut self, is_sending: bool, timeout: Duration) -> Result<(), NetError> {
         if !self.prepare_sleep(is_sending, false) {
             return Ok(());
@@ -392,18 +398,18 @@ impl AsFd for Transport {
     }
 }
 
-/// How much a read brought.
+/// Converts the result of `recv` to a byte count, which is zero if no data is available.
 pub(super) fn map_recv_result(count: Result<usize, Errno>) -> Result<usize, NetError> {
     match count {
         Ok(0) | Err(Errno::CONNRESET) => Err(NetError::Closed),
         Ok(count) => Ok(count),
-        // Who was interrupted by a signal may have a reason not to wait any more.
+        // Return on `EINTR`, because the signal may be a reason for the caller to stop waiting.
         Err(Errno::AGAIN | Errno::INTR) => Ok(0),
         Err(error) => Err(NetError::Io(error.into())),
     }
 }
 
-/// How much the socket took; `None` if it takes nothing now.
+/// Converts the result of `send` to a byte count, or `None` if the socket is full.
 fn map_send_result(sent: Result<usize, Errno>) -> Result<Option<usize>, NetError> {
     match sent {
         Ok(0) | Err(Errno::PIPE | Errno::CONNRESET) => Err(NetError::Closed),

@@ -1,9 +1,10 @@
-//! Unix sockets: those with a file, and those whose name begins with `@`, which have none.
+//! Unix domain sockets, with a path or in the abstract namespace (written with a leading `@`).
 //!
-//! A socket without a file is known in one network namespace alone, as a TCP port is, and ends with its
-//! process. So one that is named after a TCP address leads to the process that listens there, and to nobody
-//! else: not to a server of another address with the same port, nor to one in another container, and not to
-//! one that is dead. As there are no permissions on such a name, both sides look whose process the other is.
+//! Like a TCP port, an abstract socket is scoped to one network namespace and disappears with its
+//! process. An abstract socket that is named after a TCP address can therefore serve as a local
+//! alias for it. The alias never reaches a server on another address with the same port, a server
+//! in another container, or a server that has exited. Abstract sockets have no file permissions, so
+//! both sides check the peer's user id.
 
 use std::ffi::OsStr;
 use std::fs::File;
@@ -22,22 +23,24 @@ use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::address::SOCKET_PATH_MAX;
 
-/// Whoever is unknown in a container has this number there.
+/// The id that all unmapped users have inside a user namespace.
 const OVERFLOW_UID: u32 = 65534;
 
-/// The name of the socket beside a TCP port.
+/// Returns the name of the abstract socket that is the local alias of a TCP address.
 pub(crate) fn alias_path(host: IpAddr, port: u16) -> PathBuf {
     format!("@plurix-{}", SocketAddr::new(host, port)).into()
 }
 
-/// Connects to the socket beside the TCP port at `address`, if that is one of this machine and user.
+/// Connects to the local alias of `address`, if that is a loopback address and its server runs as
+/// the same user.
 pub(crate) fn connect_alias(address: SocketAddr, timeout: Duration) -> Option<UnixStream> {
     let wildcard = match address.ip() {
         host if !host.is_loopback() => return None,
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::UNSPECIFIED),
         IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::UNSPECIFIED),
     };
-    // Nobody else can have the port of one address while a server has that of all.
+    // While a server listens on the wildcard address, no other server can bind a specific address
+    // with the same port.
     let mut hosts = [address.ip(), wildcard].into_iter();
     hosts.find_map(|host| connect(&alias_path(host, address.port()), timeout).ok())
 }
@@ -50,7 +53,7 @@ fn connect_timeout(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
         None => SockAddr::unix(address.as_pathname().ok_or(io::ErrorKind::NotFound)?)?,
     };
     let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    // The kernel takes zero for no timeout.
+    // A zero timeout would mean no timeout.
     socket.set_write_timeout(Some(timeout.max(Duration::from_millis(1))))?;
     loop {
         match socket.connect(&address) {
@@ -69,13 +72,13 @@ fn connect_timeout(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
 pub(crate) fn connect(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
     let stream = connect_timeout(path, timeout)?;
     if !is_trusted(path, &stream) {
-        let reason = "it belongs to a process of another user";
+        let reason = "the socket belongs to a process of another user";
         return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
     }
     Ok(stream)
 }
 
-/// Listens; a file left behind by a process that died is taken over.
+/// Binds a listener, replacing a stale socket file that a crashed process has left.
 pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
     let (address, _directory) = socket_address(path)?;
     match UnixListener::bind_addr(&address) {
@@ -92,13 +95,14 @@ pub(crate) fn bind(path: &Path) -> io::Result<UnixListener> {
     }
 }
 
-/// Whether there is a socket at `path`. To connect to another file fails as to the socket of a dead process.
+/// Whether `path` is a socket file. `connect` cannot tell, because it fails in the same way for a
+/// regular file and for a stale socket.
 pub(crate) fn is_socket_file(path: &Path) -> bool {
     let file = std::fs::metadata(path);
     abstract_name(path).is_none() && file.is_ok_and(|file| file.file_type().is_socket())
 }
 
-/// The next that has connected and may.
+/// Accepts the next connection from a trusted peer, and drops the others.
 pub(crate) fn accept(listener: &UnixListener, path: &Path) -> io::Result<UnixStream> {
     loop {
         let (stream, _) = listener.accept()?;
@@ -108,7 +112,7 @@ pub(crate) fn accept(listener: &UnixListener, path: &Path) -> io::Result<UnixStr
     }
 }
 
-/// The name of a socket that has no file.
+/// Returns the name of the abstract socket that `path` denotes, or `None` for a file system path.
 pub(crate) fn abstract_name(path: &Path) -> Option<&OsStr> {
     let name = path.as_os_str().as_bytes().strip_prefix(b"@");
     name.map(OsStr::from_bytes)
@@ -131,7 +135,8 @@ fn socket_address(path: &Path) -> io::Result<(net::SocketAddr, Option<File>)> {
     }
 }
 
-/// Whether the process at the other end is of this user. A file's permissions have decided that already.
+/// Whether the peer is trusted. On an abstract socket, it must run as the same user. A socket file
+/// is already protected by its permissions.
 fn is_trusted(path: &Path, stream: &UnixStream) -> bool {
     let own_uid = rustix::process::geteuid().as_raw();
     let is_own = |user| user == own_uid && user != OVERFLOW_UID;
@@ -145,7 +150,7 @@ mod tests {
     use super::*;
     use crate::{Address, Listener};
 
-    /// A listener at this host, its port, and the sockets beside that.
+    /// Binds a TCP listener on `host`, and returns it with its port.
     fn listen(host: &str) -> io::Result<(Listener, u16)> {
         let address = Address::Tcp(format!("{host}:0"));
         let listener = Listener::bind(&address).map_err(io::Error::other)?;
@@ -165,14 +170,17 @@ mod tests {
     #[test]
     fn alias_reaches_only_the_server_on_that_address() {
         let (listener, port) = listen("127.0.0.1").unwrap();
-        assert!(!has_alias("127.0.0.1", port), "there is none yet");
+        assert!(!has_alias("127.0.0.1", port), "the alias is not bound yet");
         let aliases = listener.bind_local_aliases();
         assert!(has_alias("127.0.0.1", port));
-        // Another server, or a tunnel, can have the same port there.
+        // Another server or a tunnel can use the same port on another loopback address.
         drop(TcpListener::bind(("127.0.0.2", port)).unwrap());
         assert!(!has_alias("127.0.0.2", port));
         drop(aliases);
-        assert!(!has_alias("127.0.0.1", port), "it ends with the server");
+        assert!(
+            !has_alias("127.0.0.1", port),
+            "the alias disappears with its listener"
+        );
     }
 
     #[test]
@@ -200,7 +208,7 @@ mod tests {
             };
             let _aliases = listener.bind_local_aliases();
             for host in hosts {
-                assert!(has_alias(host, port), "{wildcard} by {host}");
+                assert!(has_alias(host, port), "{wildcard} via {host}");
             }
         }
     }

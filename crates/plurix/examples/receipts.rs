@@ -1,14 +1,14 @@
-//! Pays between two accounts and writes a receipt for each payment, exactly once, while the program
-//! that pays and the page server are killed again and again.
+//! Transactional outbox example: transfers money between two accounts and writes exactly one
+//! receipt per payment, although the worker and the page server are killed repeatedly.
 //!
 //! `cargo run -p plurix --example receipts -- [SECONDS]`
 //!
-//! It starts itself as a page server and as a worker, kills one of them or both with SIGKILL every
-//! while, and in the end compares the receipts with the accounts.
+//! The program spawns itself as a page server and as a worker, periodically kills one or both with
+//! SIGKILL, and finally checks the receipts against the account balances.
 
 #![allow(
     clippy::disallowed_methods,
-    reason = "this program kills processes when it likes, as the world does"
+    reason = "this example kills real processes at arbitrary wall-clock times"
 )]
 
 use std::env;
@@ -27,11 +27,9 @@ type Result<T, E = Box<dyn Error>> = std::result::Result<T, E>;
 
 const OUTBOX: &str = "receipts";
 const ACCOUNTS: &str = "accounts";
-/// What is in the first account at the beginning.
+/// Initial balance of the first account.
 const INITIAL_BALANCE: u64 = 1 << 40;
-/// Payments between two deliveries.
 const PAYMENTS_PER_DELIVERY: u64 = 10;
-/// Time from one kill to the next, at least.
 const MIN_KILL_INTERVAL: Duration = Duration::from_millis(150);
 
 fn main() -> Result<()> {
@@ -46,7 +44,7 @@ fn main() -> Result<()> {
     }
 }
 
-/// Where everything is.
+/// Paths of the files in the working directory.
 struct Paths(PathBuf);
 
 impl Paths {
@@ -58,7 +56,7 @@ impl Paths {
         self.0.join("receipts.txt")
     }
 
-    /// Once this exists, nothing more is paid.
+    /// The worker stops making payments once this file exists.
     fn stop_file(&self) -> PathBuf {
         self.0.join("stop")
     }
@@ -69,7 +67,7 @@ fn serve(paths: &Paths) -> Result<()> {
     Ok(PageServer::open(options)?.run()?)
 }
 
-/// Joins as soon as there is a page server.
+/// Joins the cluster, retrying until the page server is reachable.
 fn join(paths: &Paths) -> Result<Station> {
     loop {
         match Station::join(&paths.address()?, Options::default()) {
@@ -81,10 +79,10 @@ fn join(paths: &Paths) -> Result<Station> {
     }
 }
 
-/// Pays and delivers receipts, until it is stopped, or killed.
+/// Makes payments and delivers their receipts until the worker is stopped or killed.
 fn work(paths: &Paths) -> Result<()> {
     let mut station = join(paths)?;
-    // Whoever had it open is dead.
+    // The previous worker, which had the journal open, has been killed.
     let mut journal = Journal::open(paths.receipts())?;
     loop {
         let is_last = paths.stop_file().exists();
@@ -92,9 +90,9 @@ fn work(paths: &Paths) -> Result<()> {
             .and_then(|()| station.deliver_to(OUTBOX, &mut journal));
         match result {
             Ok(Delivery::Done(_)) if is_last => return Ok(()),
-            // The one that was killed just now has it, as far as the page server knows.
+            // The page server has not yet noticed that the killed worker's claim is stale.
             Ok(Delivery::Done(_) | Delivery::Claimed) => {}
-            // Whether it has happened is in the heap, and the next payment begins there.
+            // The heap reflects the outcome either way, and the next payment starts from it.
             Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => {}
             Err(error) => return Err(error.into()),
         }
@@ -109,7 +107,7 @@ fn pay_batch(station: &mut Station, is_last: bool) -> plurix::Result<()> {
     Ok(())
 }
 
-/// One payment, its count and its receipt: all of it, or nothing.
+/// Transfers `amount`, increments the payment count and queues the receipt, all atomically.
 fn pay(station: &mut Station, amount: u64) -> plurix::Result<u64> {
     station.transaction(|tx| {
         let accounts = match tx.find_root::<[u64]>(ACCOUNTS)? {
@@ -121,7 +119,7 @@ fn pay(station: &mut Station, amount: u64) -> plurix::Result<u64> {
             }
         };
         let [from, to, count] = tx.get_mut(accounts)? else {
-            return Err(tx.abort("there are two accounts and a count of payments"));
+            return Err(tx.abort("expected two accounts and a payment count"));
         };
         *from -= amount;
         *to += amount;
@@ -131,7 +129,8 @@ fn pay(station: &mut Station, amount: u64) -> plurix::Result<u64> {
     })
 }
 
-/// Lets them work for a while, killing one after the other, and looks at what came of it.
+/// Runs the page server and the worker for `seconds`, killing them periodically, and verifies the
+/// result.
 fn supervise(seconds: u64) -> Result<()> {
     let dir = tempfile::tempdir()?;
     let paths = Paths(dir.path().into());
@@ -176,7 +175,7 @@ fn start(role: &str, dir: &Path) -> Result<Child> {
         .spawn()?)
 }
 
-/// How many payments there were, if there is one receipt for each.
+/// Checks that every payment has exactly one receipt, and returns the number of payments.
 fn verify_receipts(paths: &Paths) -> Result<u64> {
     let mut station = join(paths)?;
     let accounts = station.transaction(|tx| {
@@ -189,16 +188,21 @@ fn verify_receipts(paths: &Paths) -> Result<u64> {
         count += 1;
         balance = match line.split_once(", balance ") {
             Some((_, balance)) => balance.parse()?,
-            None => return Err(format!("line {count} is no receipt: {line}").into()),
+            None => return Err(format!("line {count} is not a receipt: {line}").into()),
         };
         let number = line.split(' ').next();
         let is_next = number == Some(&count.to_string());
         if !is_next || !line.contains(&format!(" payment {count}: ")) {
-            return Err(format!("line {count} is not that of payment {count}: {line}").into());
+            return Err(
+                format!("line {count} is not the receipt for payment {count}: {line}").into(),
+            );
         }
     }
     if accounts != [INITIAL_BALANCE - balance, balance, count] {
-        return Err(format!("{count} receipts over {balance}, accounts {accounts:?}").into());
+        return Err(format!(
+            "{count} receipts for a total of {balance} do not match the accounts {accounts:?}"
+        )
+        .into());
     }
     Ok(count)
 }

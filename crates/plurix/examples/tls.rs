@@ -1,5 +1,5 @@
-//! What TLS costs: commits, misses, the transfer of many pages and the beginning of connections, over
-//! TCP as it is and with keys, one beside the other.
+//! Measures the overhead of TLS compared with plain TCP: commit latency, miss latency, bulk page
+//! transfer and connection setup.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,8 @@ use plurix::net::keys::{Authority, Machine};
 use plurix::net::{Address, Credentials};
 use plurix::{Options, PageServer, Result, ServerOptions, Station};
 
-/// An address that leads to this machine, and not to the Unix socket beside it.
+/// A local address that is not the loopback address, for which the client would use the Unix socket
+/// instead of TCP.
 const HOST: &str = "0.0.0.0";
 const COMMITS: usize = 20_000;
 const CONNECTIONS: usize = 300;
@@ -80,7 +81,7 @@ fn measure(address: &Address, credentials: &Credentials) -> Result<[f64; 4]> {
     }
     let mut reader = join(address, credentials, 0)?;
     let miss = median(MISSES, |index| {
-        // Never the next one, so that nothing is fetched ahead.
+        // Access pages out of order to avoid prefetching.
         let page = single_pages[index * 1009 % MISSES];
         reader.transaction(|tx| Ok(tx.get(page)?[0])).map(drop)
     })?;
@@ -104,7 +105,7 @@ fn measure(address: &Address, credentials: &Credentials) -> Result<[f64; 4]> {
     Ok([commit, miss, bulk, connection])
 }
 
-/// The median time of so many calls, in microseconds.
+/// Returns the median duration of `count` calls, in microseconds.
 fn median(count: usize, mut call: impl FnMut(usize) -> Result<()>) -> Result<f64> {
     let mut times = Vec::with_capacity(count);
     for index in 0..count {

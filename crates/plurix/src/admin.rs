@@ -1,5 +1,5 @@
-//! Questions and orders to a page server that need no membership: how it stands, to take a
-//! checkpoint, and to end.
+//! Administrative requests to a page server, such as status, checkpoint and shutdown. They do not
+//! require joining the cluster.
 
 use std::time::{Duration, Instant};
 
@@ -16,10 +16,11 @@ use plurix_wire::message::{ToLeader, ToStation};
 
 use crate::error::{ErrorKind, Result};
 
-/// A page server that takes longer to answer is not there. Marking a log clean waits for the disk.
+/// Time after which a page server counts as unresponsive. It allows for the disk write that marks
+/// the write-ahead log as clean at shutdown.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Asks the page server at `address` how it stands.
+/// Returns the status of the page server at `address`.
 pub fn status(address: &Address, credentials: impl Into<Credentials>) -> Result<Status> {
     match send_request(address, credentials, &ToLeader::Status, RESPONSE_TIMEOUT)? {
         ToStation::Status(status) => Ok(*status),
@@ -27,8 +28,8 @@ pub fn status(address: &Address, credentials: impl Into<Credentials>) -> Result<
     }
 }
 
-/// Has a page server at the address `server` join the others of the cluster, or leave them. That takes some time;
-/// [`status`] tells how far it is.
+/// Adds the page server at `server` to the cluster if `joins` is true, and removes it otherwise.
+/// The membership change completes asynchronously; [`status`] shows its progress.
 pub fn change_servers(
     address: &Address,
     credentials: impl Into<Credentials>,
@@ -45,8 +46,8 @@ pub fn change_servers(
     }
 }
 
-/// Asks the page server at `address` to end in order; it has marked its log clean when this
-/// answers. Its stations end too.
+/// Shuts down the page server at `address` gracefully, which also stops its stations. Returns after
+/// the server has marked its write-ahead log as clean.
 pub fn shutdown(address: &Address, credentials: impl Into<Credentials>) -> Result<()> {
     match send_request(address, credentials, &ToLeader::Shutdown, RESPONSE_TIMEOUT)? {
         ToStation::Stopping => Ok(()),
@@ -54,13 +55,13 @@ pub fn shutdown(address: &Address, credentials: impl Into<Credentials>) -> Resul
     }
 }
 
-/// Has the page server at `address` take a checkpoint of everything committed before, and returns when
-/// it is on disk, which may take up to `timeout`. If nothing was committed since the newest one, that
-/// is the answer.
+/// Takes a checkpoint of all earlier commits on the page server at `address`, and waits up to
+/// `timeout` for it to reach the disk. Returns the latest existing checkpoint if nothing has been
+/// committed since.
 ///
 /// # Errors
-/// [`ErrorKind::CheckpointFailed`] if it could not be taken, [`ErrorKind::Refused`] if the page server
-/// ends; and as [`status`].
+/// [`ErrorKind::CheckpointFailed`] if the server could not take the checkpoint,
+/// [`ErrorKind::Refused`] if it is shutting down, and the errors of [`status`].
 pub fn checkpoint(
     address: &Address,
     credentials: impl Into<Credentials>,
@@ -74,8 +75,8 @@ pub fn checkpoint(
     }
 }
 
-/// Asks the page server at `address` for up to `limit` lines that transactions conflict about, those
-/// with most conflicts first; with `reset` it begins to count anew.
+/// Returns up to `limit` cache lines that caused transaction conflicts, the most contended first.
+/// If `reset` is set, the page server at `address` also resets its conflict counters.
 pub fn conflicts(
     address: &Address,
     credentials: impl Into<Credentials>,
@@ -92,8 +93,9 @@ pub fn conflicts(
     }
 }
 
-/// Asks the page server at `address` who holds pages and which commit wrote them last. Each run is its
-/// first page and how many there are; a million pages may be asked for at once, in 4096 runs.
+/// Returns the stations that cache the given pages, and the commit that last wrote them. Each range
+/// is a pair of first page and page count. One request may cover up to 4096 ranges and a million
+/// pages.
 pub fn page_holders(
     address: &Address,
     credentials: impl Into<Credentials>,
@@ -112,7 +114,7 @@ pub fn page_holders(
     }
 }
 
-/// Sends one message over a connection of its own and waits for the answer.
+/// Sends one request on a new connection and waits for the response.
 fn send_request(
     address: &Address,
     credentials: impl Into<Credentials>,
@@ -122,13 +124,13 @@ fn send_request(
     let client = Client {
         credentials: &credentials.into(),
         cluster: None,
-        // Not for a single answer.
+        // A shared-memory transport is not worth setting up for a single response.
         shm_transport: false,
         timeout: RESPONSE_TIMEOUT,
         read_only: false,
     };
     let (mut connection, _) = connect(address, &client)?;
-    // Finding the leader may have taken a while, which must not count against the answer.
+    // The timeout starts now, so that the time spent finding the leader does not count.
     let deadline = Instant::now() + timeout.min(MAX_TIMEOUT);
     let keepalive = connection
         .detect_host_failure(RESPONSE_TIMEOUT)
@@ -141,7 +143,7 @@ fn send_request(
     Ok(response.ok_or_else(|| ConnectError::TimedOut(address.clone()))?)
 }
 
-/// The answer, or `None` if none came before the deadline.
+/// Sends `message` and returns the response, or `None` if none arrives before the deadline.
 pub(crate) fn exchange(
     connection: &mut Connection,
     message: &ToLeader,
@@ -151,14 +153,14 @@ pub(crate) fn exchange(
     wait_until(connection, deadline, Connection::next)
 }
 
-/// Sends what is queued and waits until `ask` returns something, or the deadline.
+/// Drives the connection until `poll` returns a value or the deadline passes.
 pub(crate) fn wait_until<T>(
     connection: &mut Connection,
     deadline: Instant,
     mut poll: impl FnMut(&mut Connection) -> Result<Option<T>, NetError>,
 ) -> Result<Option<T>, NetError> {
     loop {
-        // What arrived before the peer closed the connection still counts.
+        // Process data that arrived before the peer closed the connection, then report the error.
         let received = connection.receive();
         if let Some(response) = poll(connection)? {
             return Ok(Some(response));
@@ -174,7 +176,9 @@ pub(crate) fn wait_until<T>(
 }
 
 fn unexpected_response(address: &Address) -> crate::Error {
-    let source = NetError::Wire(plurix_wire::Error::Invalid("not an answer to the question"));
+    let source = NetError::Wire(plurix_wire::Error::Invalid(
+        "unexpected response to the request",
+    ));
     let address = address.clone();
     ConnectError::HandshakeFailed { address, source }.into()
 }
@@ -215,7 +219,7 @@ mod tests {
             let [station] = status.stations.try_into().unwrap();
             match station.stats.clone() {
                 Some(numbers) if numbers.commits > 1 => break (station, numbers),
-                _ => assert!(Instant::now() < deadline, "it tells nothing"),
+                _ => assert!(Instant::now() < deadline, "no station statistics reported"),
             }
             std::thread::sleep(Duration::from_millis(20));
         };
@@ -314,7 +318,7 @@ mod tests {
                 checkpoint_status.pages >= checkpoint_status.changed
                     && checkpoint_status.changed > 0
             );
-            // Nothing was committed since.
+            // Without new commits, the same checkpoint is returned.
             assert_eq!(
                 checkpoint(&address, None, RESPONSE_TIMEOUT).unwrap(),
                 checkpoint_status

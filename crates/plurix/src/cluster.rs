@@ -1,5 +1,5 @@
-//! A whole cluster inside one process: a page server's thread and stations that threads of the
-//! program use. The same code as over the network, on a Unix socket.
+//! An embedded cluster: a page server thread and stations in one process. It runs the same code as
+//! a networked cluster, over a Unix socket.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::error::{ErrorKind, Result};
 use crate::session::Options;
 use crate::station::Station;
 
-/// A page server in a thread of this process, and stations that belong to it.
+/// A page server that runs on a thread of this process, together with its stations.
 ///
 /// ```
 /// # fn main() -> plurix::Result<()> {
@@ -28,14 +28,14 @@ use crate::station::Station;
 /// ```
 #[derive(Debug)]
 pub struct Cluster {
-    /// Dropped first: they leave while there is still a page server.
+    /// Declared first, so that the stations leave while the page server is still running.
     stations: Vec<Station>,
     address: Address,
     started: StartupInfo,
     options: Options,
     stop: Arc<StopHandle>,
     server: Option<JoinHandle<Result<(), ServerError>>>,
-    /// Removed at the end, unless the caller named a directory.
+    /// Temporary data directory, removed on drop. `None` if the caller chose a directory.
     _temporary: Option<TemporaryDir>,
 }
 
@@ -43,16 +43,17 @@ pub struct Cluster {
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ClusterOptions {
-    /// How many stations join at once.
+    /// Number of stations that join at startup.
     pub stations: usize,
-    /// How they join.
+    /// Options for each station.
     pub station: Options,
-    /// The page server. Its `dir` and `listen` are replaced by temporary ones if `dir` is empty.
+    /// Options for the page server. If `dir` is empty, `dir` and `listen` are replaced by temporary
+    /// paths.
     pub server: ServerOptions,
 }
 
 impl ClusterOptions {
-    /// `stations` stations, and a log that is removed at the end.
+    /// Options for `stations` stations and a temporary heap that is deleted with the cluster.
     #[must_use]
     pub fn new(stations: usize) -> Self {
         let placeholder = Address::Unix(PathBuf::new());
@@ -63,7 +64,7 @@ impl ClusterOptions {
         }
     }
 
-    /// Keeps the heap in `dir`, to be found there again.
+    /// Stores the heap in `dir`, so that a later cluster can reopen it.
     #[must_use]
     pub fn in_dir(mut self, dir: impl Into<PathBuf>) -> Self {
         self.server.dir = dir.into();
@@ -73,12 +74,13 @@ impl ClusterOptions {
 }
 
 impl Cluster {
-    /// A page server and `stations` stations, with a log that is removed at the end.
+    /// Starts a page server and `stations` stations on a temporary heap that is deleted with the
+    /// cluster.
     pub fn local(stations: usize) -> Result<Self> {
         Self::start(ClusterOptions::new(stations))
     }
 
-    /// Starts the page server's thread and lets the stations join.
+    /// Starts the page server thread and joins the stations.
     pub fn start(options: ClusterOptions) -> Result<Self> {
         let ClusterOptions {
             stations,
@@ -115,29 +117,29 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The stations that joined at the start; each can be lent to a thread of its own.
+    /// The stations that joined at startup. Each can be borrowed by a different thread.
     pub fn stations(&mut self) -> &mut [Station] {
         &mut self.stations
     }
 
-    /// Lets one more station join; it is the caller's.
+    /// Joins an additional station, which the caller owns.
     pub fn join(&self) -> Result<Station> {
         Station::join(&self.address, self.options.clone())
     }
 
-    /// Where other processes of this machine can join.
+    /// The address at which other processes on this host can join.
     #[must_use]
     pub fn address(&self) -> &Address {
         &self.address
     }
 
-    /// What the page server found at the start.
+    /// The state that the page server recovered at startup.
     #[must_use]
     pub fn started(&self) -> &StartupInfo {
         &self.started
     }
 
-    /// Ends the cluster in order.
+    /// Shuts the cluster down gracefully.
     pub fn stop(mut self) -> Result<()> {
         self.shut_down()
     }
@@ -156,7 +158,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            // Who wants to know how it ended calls `stop`.
+            // Callers that need the result use `stop`.
             let _ = self.shut_down();
         }
     }

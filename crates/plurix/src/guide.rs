@@ -1,5 +1,5 @@
-//! The chapters of `docs/guide`, so that their programs are documentation tests: compiled, and run unless
-//! they join a cluster that is not there.
+//! Includes the chapters of `docs/guide` so that their examples are documentation tests. Examples
+//! that join an external cluster are compiled but not run.
 
 macro_rules! chapters {
     ($($name:ident: $file:literal,)*) => {

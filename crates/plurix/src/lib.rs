@@ -1,10 +1,10 @@
-//! Fault-tolerant distributed shared memory: restartable transactions on one heap that survives any
-//! machine.
+//! Fault-tolerant distributed shared memory with restartable transactions on a persistent heap.
 //!
-//! A program's whole state lives in a heap that all its stations share. A [`Station`] runs
-//! [transactions](Station::transaction) on it: closures that see one snapshot and happen as a whole
-//! or not at all. What must be done once, whoever dies, is an [`task`]. Kill a station
-//! and nothing is lost; kill the page server and it comes back from its log.
+//! A program keeps all of its state in a heap that its stations (compute processes) share. A
+//! [`Station`] accesses the heap through [transactions](Station::transaction): closures that read
+//! one consistent snapshot and commit atomically. Work that must take effect exactly once despite
+//! failures is written as a [`task`]. Killing a station loses no committed data, and a killed page
+//! server recovers from its write-ahead log.
 //!
 //! ```
 //! use plurix::{Cluster, Result};
@@ -37,18 +37,19 @@
 //! }
 //! ```
 //!
-//! - [`Cluster`]: a page server and stations inside one process, the embedded default.
-//! - [`Station`]: a member; [`Transaction`]: what a closure works with; [`Ptr`]: a pointer into the
-//!   heap; [`plain`](macro@plain): what may live there.
-//! - [`task`]: tasks in the heap, run exactly once.
-//! - [`collections`]: maps, strings, counters and more, in the heap.
-//! - [`team`]: SPMD programs, which compute on weakly consistent memory by plain loads and stores.
-//! - [`outbox`]: what is told to the world outside, in order, and only when it is durable.
-//! - [`PageServer`]: orders commits and keeps them.
+//! - [`Cluster`]: an embedded cluster, with a page server and stations in one process.
+//! - [`Station`]: a cluster member that runs transactions.
+//! - [`Transaction`], [`Ptr`] and [`plain`](macro@plain): heap access, heap pointers, and the types
+//!   that can be stored in the heap.
+//! - [`task`]: a distributed task queue with exactly-once completion.
+//! - [`collections`]: transactional maps, vectors, queues, strings and counters.
+//! - [`team`]: SPMD programs that access weakly consistent memory with ordinary loads and stores.
+//! - [`outbox`]: a transactional outbox that delivers external output in order, once it is durable.
+//! - [`PageServer`]: the server that orders and stores commits.
 //!
-//! Safe code that uses this crate cannot cause undefined behaviour, whatever other stations do; the
-//! argument is in `docs/safety.md`, with one exception: programs of [`team`]s that have data races between
-//! stations.
+//! Safe code that uses this crate cannot cause undefined behavior, regardless of what other
+//! stations do. The one exception is a [`team`] program with a data race between stations.
+//! `docs/safety.md` contains the safety argument.
 
 extern crate self as plurix;
 
@@ -99,7 +100,7 @@ pub use station::{Commit, Station, Statistics};
 pub use transaction::Transaction;
 pub use zerocopy;
 
-/// Where members of a cluster are, and what protects the connections between them.
+/// Network addresses of cluster members, and the credentials that secure their connections.
 pub mod net {
     pub use plurix_net::{
         Address, AddressError, ConnectError, Credentials, CredentialsError, Keys, ListenError,

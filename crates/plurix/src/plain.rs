@@ -1,19 +1,20 @@
-//! Plain old data: types whose every bit pattern is a value, so that heap bytes can be lent as
-//! references, whatever any station wrote there.
+//! Plain old data: types for which every bit pattern is valid. Heap bytes can be borrowed as
+//! references to such types, regardless of what any station wrote there.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
-/// A type that may live in the heap. Use [`plurix::plain`](macro@crate::plain) on a struct; the
-/// integers, floats, arrays and [`Ptr`](crate::Ptr) have it already.
+/// A type that can be stored in the heap. Implemented for integers, floats, arrays and
+/// [`Ptr`](crate::Ptr). Use [`plurix::plain`](macro@crate::plain) to implement it for a struct.
 pub trait Plain:
     FromBytes + IntoBytes + Immutable + KnownLayout + Copy + Send + Sync + 'static
 {
-    /// Tells this type's layout from others.
+    /// Fingerprint of this type's layout.
     const LAYOUT: Layout;
 }
 
-/// A fingerprint of a type's layout: names, offsets and layouts of its fields. Roots and activities
-/// carry it, so that a program rebuilt with other types is told so and never misreads the heap.
+/// A fingerprint of a type's layout, computed from the names, offsets and layouts of its fields.
+/// Roots and tasks store it, so that a program rebuilt with different types gets an error instead
+/// of misreading the heap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Layout(pub u64);
 
@@ -30,7 +31,7 @@ impl Layout {
         Self::of_primitive(name, size).hash_u64(align as u64)
     }
 
-    /// The layout with one more field.
+    /// Returns this layout extended by one field.
     #[must_use]
     pub const fn field(self, name: &str, offset: usize, layout: Self) -> Self {
         self.hash_str(name)
@@ -51,11 +52,12 @@ impl Layout {
     }
 }
 
-/// What the hash of no bytes is.
+/// FNV offset basis, which is the hash of the empty input.
 pub(crate) const FNV_OFFSET: u64 = 0xcbf2_9ce4_8422_2325;
 const FNV_PRIME: u64 = 0x0000_0100_0000_01b3;
 
-/// FNV-1a (Fowler, Noll, Vo): the hash of more `bytes`, the same in every program that opens the heap.
+/// Extends `hash` with `bytes` using FNV-1a (Fowler, Noll, Vo). The result is the same in every
+/// program that opens the heap.
 pub(crate) const fn fnv(mut hash: u64, bytes: &[u8]) -> u64 {
     let mut at = 0;
     while at < bytes.len() {
@@ -128,7 +130,7 @@ mod tests {
     }
 
     mod elsewhere {
-        //! The library under another path.
+        //! Re-exports the library under another path.
         pub(crate) use crate::{Layout, Plain, zerocopy};
     }
 
@@ -171,6 +173,6 @@ mod tests {
         assert_eq!(node.key, u32::from_ne_bytes([0, 1, 2, 3]));
         assert_eq!(node.r#type, u16::from_ne_bytes([4, 5]));
         assert_eq!(node.flags, [6, 7]);
-        assert_eq!(Pair::default(), Pair(0, 0.0), "other derives stay");
+        assert_eq!(Pair::default(), Pair(0, 0.0), "other derives are preserved");
     }
 }

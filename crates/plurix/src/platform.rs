@@ -1,19 +1,19 @@
-//! What a station needs of the machine that it runs on: a clock, connections to its page server, and
-//! somebody who looks after the session while the program computes.
+//! The platform abstraction of a station: a clock, connections to the page server, and a background
+//! service that keeps the session alive while the program computes.
 //!
 //! ```text
-//!   Station, Transaction, activities
+//!   Station, Transaction, tasks
 //!      |
 //!   driver: retries, waits, reconnects
-//!      |  asks
-//!   Host -- connect --> Link
-//!      \__ the system: sockets, shared memory, a thread      (Station::join)
-//!      \__ the simulator: virtual time, links that break     (Station::join_on)
+//!      |  calls
+//!   Platform -- connect --> Link
+//!      \__ operating system: sockets, shared memory, a thread    (Station::join)
+//!      \__ simulator: virtual time, faulty links                 (Station::join_on)
 //! ```
 //!
-//! Programs use [`Station::join`](crate::Station::join) and need nothing of this. The deterministic
-//! simulator brings a host of its own, so that the driver, the allocator and the activities run
-//! under its faults as they are.
+//! Applications use [`Station::join`](crate::Station::join) and do not need this module. The
+//! deterministic simulator implements its own platform, so that it can inject faults into the
+//! unmodified driver, allocator and task queue.
 
 use std::fmt;
 use std::sync::Weak;
@@ -25,27 +25,27 @@ use plurix_net::{ConnectError, Connection, NetError, SHM_POLLS_PER_SOCKET_POLL};
 use plurix_wire::ClusterId;
 use plurix_wire::message::{ToLeader, ToStation};
 
-/// The service looks after the session this often while the program computes.
+/// Interval at which the background service polls the session while the program computes.
 pub const SERVICE_PERIOD: Duration = Duration::from_millis(20);
-/// And this often if others may wait for what it has.
+/// Polling interval while the station has dirty pages, which other stations may be waiting for.
 const RECALL_PERIOD: Duration = Duration::from_millis(1);
 
-/// The machine beneath one station.
+/// The operating-system services that one station needs.
 pub trait Platform: fmt::Debug + Send {
-    /// What time it is; never earlier than before.
+    /// Returns the current time, which never decreases.
     fn now(&self) -> Instant;
 
-    /// Makes a connection to the page server, which must be of `cluster` if one is given. Returns
-    /// after the handshake, with the cluster found.
+    /// Connects to the page server and completes the handshake. If `cluster` is given, the server
+    /// must belong to that cluster. Returns the connection and the server's cluster id.
     ///
     /// # Errors
-    /// [`ConnectError`], which says whether to try again.
+    /// A [`ConnectError`], which indicates whether a retry can succeed.
     fn connect(
         &mut self,
         cluster: Option<ClusterId>,
     ) -> Result<(Box<dyn Link>, ClusterId), ConnectError>;
 
-    /// A connection to a page server of `cluster` that does not lead, as soon as there is one. Never waits for it.
+    /// Returns a connection to a follower of `cluster` once one is available. Never blocks.
     fn connect_follower(&mut self, cluster: ClusterId) -> Option<Box<dyn Link>> {
         let _ = cluster;
         None
@@ -59,76 +59,81 @@ pub trait Platform: fmt::Debug + Send {
         None
     }
 
-    /// A number that only the stations of this process have, or zero if it never has several.
+    /// An id shared by exactly the stations of this process, or zero if a process never has more
+    /// than one station.
     fn process_id(&self) -> u64 {
         0
     }
 
-    /// Sleeps, for want of a connection to sleep on.
+    /// Sleeps for `duration`. Used when there is no connection to wait on.
     fn sleep(&mut self, duration: Duration);
 
-    /// Sees to it that `service` is asked each [`SERVICE_PERIOD`], from a thread of its own if need
-    /// be: until it returns false, or the handle's thread is unparked.
+    /// Arranges for `service` to be polled every [`SERVICE_PERIOD`], on a new thread if necessary,
+    /// until polling returns false. Unparking the returned thread triggers an immediate poll.
     fn start_service(&mut self, service: Service) -> std::io::Result<Option<JoinHandle<()>>>;
 }
 
-/// One connection to a page server: messages in both directions, in order, until it breaks.
+/// An ordered, bidirectional message connection to a page server.
 pub trait Link: fmt::Debug + Send {
-    /// Puts a message behind those to be sent.
+    /// Appends a message to the send queue.
     fn queue(&mut self, message: &ToLeader) -> Result<(), NetError>;
 
-    /// Sends what is queued as far as that can be done now; returns whether that was all.
+    /// Sends as much of the send queue as possible without blocking. Returns whether the queue is
+    /// now empty.
     fn flush(&mut self) -> Result<bool, NetError>;
 
-    /// Whether something waits to be sent.
+    /// Whether the send queue is non-empty.
     fn is_sending(&self) -> bool;
 
-    /// Takes what has arrived, without waiting; returns whether there was anything. It need not
-    /// notice the end before [`check_closed`](Self::check_closed) was called.
+    /// Receives available data without blocking, and returns whether there was any. It may not
+    /// report a closed connection until [`check_closed`](Self::check_closed) has been called.
     fn poll_input(&mut self) -> Result<bool, NetError>;
 
-    /// Looks so many times, until something has arrived.
+    /// Busy-polls for up to `times` rounds. Returns whether data arrived.
     fn spin_poll_input(&mut self, times: u32) -> bool;
 
-    /// The next message that has arrived.
+    /// Returns the next received message, if any.
     fn next(&mut self) -> Result<Option<ToStation>, NetError>;
 
-    /// Sees to it that [`poll_input`](Self::poll_input) tells, from here on, that the peer has closed.
+    /// Checks whether the peer has closed the connection, so that [`poll_input`](Self::poll_input)
+    /// reports it from now on.
     fn check_closed(&mut self) -> Result<(), NetError>;
 
-    /// Sleeps until something arrives, what is queued can be sent, or `timeout` is over.
+    /// Blocks until data arrives, queued data can be sent, or `timeout` expires.
     fn wait(&mut self, timeout: Duration) -> Result<(), NetError>;
 
-    /// Sleeps until something arrives, but not for long, and takes it; returns whether there was
-    /// anything.
+    /// Receives data, blocking for a short bounded time. Returns whether there was any.
     fn receive_blocking(&mut self) -> Result<bool, NetError>;
 
-    /// Whether its end proves the end of the peer's process, as on one host.
+    /// Whether a closed connection proves that the peer's process has exited, as it does within one
+    /// host.
     fn close_proves_failure(&self) -> bool;
 }
 
-/// Looks after a station's session while its program computes: answers heartbeats and queues what
-/// arrives. It touches no page.
+/// Keeps a station's session alive while its program computes: it answers heartbeats and queues
+/// incoming messages. It never touches heap pages.
 #[derive(Debug)]
 pub struct Service(pub(crate) Weak<dyn ServiceTarget>);
 
-/// What a [`Service`] looks after.
+/// The session that a [`Service`] polls.
 pub(crate) trait ServiceTarget: fmt::Debug + Send + Sync {
-    /// Does what is due, unless the program itself is at it; returns whether to ask again.
+    /// Performs pending session work unless the program's thread is already doing so. Returns
+    /// whether to keep polling.
     fn poll(&self) -> bool;
 
-    /// Whether others may wait for pages that are here alone.
+    /// Whether this station has dirty pages, which other stations may be waiting for.
     fn has_dirty_pages(&self) -> bool;
 }
 
 impl Service {
-    /// Does what is due, unless the program itself is at it; returns whether to ask again.
+    /// Performs pending session work unless the program's thread is already doing so. Returns
+    /// whether to keep polling.
     #[must_use]
     pub fn poll(&self) -> bool {
         self.0.upgrade().is_some_and(|session| session.poll())
     }
 
-    /// When to ask next.
+    /// Time until the next poll.
     pub(crate) fn period(&self) -> Duration {
         let has_dirty_pages = self
             .0
@@ -165,7 +170,7 @@ impl Link for Connection {
         } else {
             1
         };
-        // A failing read shows itself in the next one.
+        // The next read reports any error.
         (0..times * polls).any(|_| Self::poll_input(self).unwrap_or(false))
     }
 

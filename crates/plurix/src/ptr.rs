@@ -1,5 +1,5 @@
-//! Pointers into the heap: offsets, checked at each use, because they may have come from heap bytes
-//! that anybody wrote.
+//! Heap pointers. A pointer is an offset that is checked on every use, because it may have been
+//! read from heap bytes that any station can write.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -14,26 +14,26 @@ pub trait Pointee: sealed::Pointee {}
 
 impl<T: sealed::Pointee + ?Sized> Pointee for T {}
 
-/// A pointer to a value (`Ptr<T>`, 8 bytes) or to a slice (`Ptr<[T]>`, 16 bytes) in the heap. It is
-/// plain data itself, so structures in the heap can be linked with it.
+/// A pointer to a value (`Ptr<T>`, 8 bytes) or a slice (`Ptr<[T]>`, 16 bytes) in the heap. Pointers
+/// are plain data, so they can be stored in the heap to build linked structures.
 #[derive(FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(transparent)]
 pub struct Ptr<T: Pointee + ?Sized>(T::Repr, PhantomData<fn() -> T>);
 
 impl<T: Pointee + ?Sized> Ptr<T> {
-    /// The pointer that points nowhere; the same as [`Ptr::default`].
+    /// Returns the null pointer, which equals [`Ptr::default`].
     #[must_use]
     pub fn null() -> Self {
         Self(T::Repr::new_zeroed(), PhantomData)
     }
 
-    /// Whether it points nowhere.
+    /// Whether the pointer is null.
     #[must_use]
     pub fn is_null(self) -> bool {
         self.offset() == 0
     }
 
-    /// Where it points: bytes from the start of the heap.
+    /// The target's offset from the start of the heap, in bytes.
     #[must_use]
     pub fn offset(self) -> u64 {
         T::offset(self.0)
@@ -45,7 +45,7 @@ impl<T: Pointee + ?Sized> Ptr<T> {
 }
 
 impl<T: Plain> Ptr<T> {
-    /// Points to the value at `offset`.
+    /// Creates a pointer to the value at `offset`.
     #[must_use]
     pub const fn at(offset: u64) -> Self {
         Self(offset, PhantomData)
@@ -53,32 +53,32 @@ impl<T: Plain> Ptr<T> {
 }
 
 impl<T: Plain> Ptr<[T]> {
-    /// Points to `count` values from `offset` on.
+    /// Creates a pointer to `count` values starting at `offset`.
     #[must_use]
     pub const fn slice_at(offset: u64, count: u64) -> Self {
         Self([offset, count], PhantomData)
     }
 
-    /// How many values it points to.
+    /// Number of elements in the slice.
     #[must_use]
     pub fn len(self) -> usize {
         self.0[1] as usize
     }
 
-    /// Whether it points to no values.
+    /// Whether the slice has no elements.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.0[1] == 0
     }
 
-    /// Points to value `index` of the slice; `None` beyond its end.
+    /// Returns a pointer to element `index`, or `None` if it is out of bounds.
     #[must_use]
     pub fn get(self, index: usize) -> Option<Ptr<T>> {
         let at = (index < self.len()).then_some(index as u64 * size_of::<T>() as u64)?;
         Some(Ptr::at(self.0[0].checked_add(at)?))
     }
 
-    /// Points to a part of the slice; `None` if the range leaves it.
+    /// Returns a pointer to a subslice, or `None` if `range` is out of bounds.
     #[must_use]
     pub fn range(self, range: std::ops::Range<usize>) -> Option<Self> {
         if range.start > range.end || range.end > self.len() {
@@ -120,7 +120,7 @@ impl<T: Pointee + ?Sized> fmt::Debug for Ptr<T> {
     }
 }
 
-// The layout of a pointer does not depend on that of its target: lists point to themselves.
+// A pointer's fingerprint ignores its target type, so that recursive types such as lists work.
 impl<T: Plain> Plain for Ptr<T> {
     const LAYOUT: Layout = Layout::of_primitive("Ptr", 8);
 }
@@ -130,27 +130,27 @@ impl<T: Plain> Plain for Ptr<[T]> {
 }
 
 pub(crate) mod sealed {
-    //! How values and slices are reached; not for implementing elsewhere, because the library
-    //! relies on `access` and `open` naming the same bytes.
+    //! Uniform access to values and slices. The trait is sealed because the library relies on
+    //! `read` and `read_mut` returning the same bytes.
 
     use super::{AccessError, HeapMemory, Layout, Plain};
 
     /// A value or a slice of values.
     pub trait Pointee: 'static {
-        /// The pointer's own bytes.
+        /// In-memory representation of the pointer.
         type Repr: Plain;
-        /// Tells the pointee's layout, and a value from a slice.
+        /// Fingerprint of the pointee's layout. It also distinguishes a value from a slice.
         const FINGERPRINT: Layout;
         /// The pointee's alignment, in bytes.
         const ALIGN: usize;
 
-        /// Where the pointee begins.
+        /// Heap offset of the pointee.
         fn offset(repr: Self::Repr) -> u64;
-        /// Bytes that the pointee takes; `None` if no heap can hold them.
+        /// Size of the pointee in bytes, or `None` on overflow.
         fn bytes(repr: Self::Repr) -> Option<u64>;
-        /// The pointee, to read.
+        /// Borrows the pointee for reading.
         fn read(memory: &HeapMemory, repr: Self::Repr) -> Result<&Self, AccessError>;
-        /// The pointee, to change.
+        /// Borrows the pointee for writing.
         fn read_mut(memory: &mut HeapMemory, repr: Self::Repr) -> Result<&mut Self, AccessError>;
     }
 

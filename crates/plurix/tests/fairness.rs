@@ -1,4 +1,4 @@
-//! A transaction that takes long, among many that are quick.
+//! Starvation tests: a long transaction that competes with many short ones.
 
 #![allow(clippy::unwrap_used)]
 
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use plurix::{Cluster, ClusterOptions, Error, ErrorKind, Ptr, Station};
 
-/// A page that no structure of the heap uses in these tests, which do not allocate.
+/// Offset of a heap page that is unused, because these tests do not allocate.
 const BASE: u64 = 1 << 34;
 const CACHE_LINES: u64 = 256;
 
@@ -15,7 +15,7 @@ fn word(line: u64) -> Ptr<u64> {
     Ptr::at(BASE + line * 64)
 }
 
-/// Changes all lines, which takes some milliseconds.
+/// Increments a word in every cache line, in one transaction that takes a few milliseconds.
 fn increment_all(station: &mut Station) -> Result<u64, Error> {
     station.transaction(|tx| {
         for line in 0..CACHE_LINES {
@@ -28,7 +28,8 @@ fn increment_all(station: &mut Station) -> Result<u64, Error> {
     })
 }
 
-/// Lets all but the first station change lines all the time, while that does `work`.
+/// Runs `work` on the first station while all others commit short conflicting transactions. Returns
+/// the result and the number of short commits.
 fn with_short_writers<R: Send>(
     cluster: &mut Cluster,
     work: impl FnOnce(&mut Station) -> R + Send,
@@ -85,7 +86,11 @@ fn long_writer_is_not_starved_by_short_writers() {
         }
         Ok(sum)
     });
-    assert_eq!(sum.unwrap(), 5 * CACHE_LINES + quick, "nothing was lost");
+    assert_eq!(
+        sum.unwrap(),
+        5 * CACHE_LINES + quick,
+        "an increment was lost"
+    );
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! A transaction that reads a large heap from end to end while others write all over it: the page
-//! server's history lets it finish at its snapshot.
+//! A read-only transaction scans a large heap during concurrent writes. The page server's version
+//! store lets it finish at its original snapshot.
 
 #![allow(clippy::unwrap_used)]
 
@@ -72,7 +72,7 @@ fn long_reader_does_not_restart_under_concurrent_writes() {
         done.store(true, Ordering::Relaxed);
         sum
     });
-    assert_eq!(sum.unwrap(), HEAP_BYTES / 8, "one snapshot");
+    assert_eq!(sum.unwrap(), HEAP_BYTES / 8, "inconsistent snapshot");
     assert_eq!(reader.statistics().restarts, before);
-    eprintln!("{} commits meanwhile", commits.into_inner());
+    eprintln!("{} concurrent commits", commits.into_inner());
 }

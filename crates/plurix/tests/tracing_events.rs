@@ -1,4 +1,4 @@
-//! What the library traces, as a subscriber of a program sees it.
+//! Tests the `tracing` spans and events that the library emits.
 
 #![allow(clippy::unwrap_used)]
 
@@ -10,15 +10,15 @@ use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::FmtSpan;
 
-/// A line that no structure of the heap uses in these tests, which do not allocate.
+/// Offset of a cache line that is unused, because these tests do not allocate.
 const WORD: u64 = 1 << 34;
 
-/// What was traced.
+/// In-memory buffer for the subscriber's output.
 #[derive(Debug, Clone, Default)]
 struct Captured(Arc<Mutex<Vec<u8>>>);
 
 impl Captured {
-    /// The lines with this text in them.
+    /// Returns the output lines that contain `needle`.
     fn lines(&self, needle: &str) -> Vec<String> {
         let bytes = self.0.lock().unwrap().clone();
         let text = String::from_utf8(bytes).unwrap();
@@ -47,7 +47,7 @@ impl<'a> MakeWriter<'a> for Captured {
     }
 }
 
-/// Runs `body` and returns what this thread traced meanwhile.
+/// Runs `body` and returns the tracing output of the current thread.
 fn capture(body: impl FnOnce()) -> Captured {
     let traced = Captured::default();
     let subscriber = tracing_subscriber::fmt()
@@ -64,7 +64,7 @@ fn capture(body: impl FnOnce()) -> Captured {
 fn each_attempt_is_a_span_with_its_outcome() {
     let mut cluster = Cluster::local(2).unwrap();
     let [first, second] = cluster.stations() else {
-        panic!("there are two stations")
+        panic!("expected two stations")
     };
     let word = Ptr::<u64>::at(WORD);
     let traced = capture(|| {
@@ -80,7 +80,7 @@ fn each_attempt_is_a_span_with_its_outcome() {
         assert_eq!(counted.unwrap(), 6);
     });
     let attempts = traced.lines("plurix::transaction: close");
-    // The other station's transaction was inside the first attempt, and ended first.
+    // The other station's transaction is nested in the first attempt, so its span closes first.
     let outcomes = ["done", "conflict", "done"];
     assert_eq!(attempts.len(), outcomes.len(), "{attempts:?}");
     for (attempt, outcome) in attempts.iter().zip(outcomes) {
@@ -110,6 +110,10 @@ fn pipeline_retry_emits_an_event() {
         });
         assert_eq!(commit.wait(station).unwrap(), 6);
     });
-    assert_eq!(traced.lines("settled").len(), 2, "refused, then committed");
+    assert_eq!(
+        traced.lines("settled").len(),
+        2,
+        "one conflict, then one commit"
+    );
     assert_eq!(traced.lines("run again").len(), 1);
 }

@@ -13,8 +13,8 @@ use crate::{Job, JobError, slots};
 const RETRY_PERIOD: Duration = Duration::from_millis(100);
 
 impl Job {
-    /// Returns the job's memory, which starts as zeros, for the worker in slot `slot_index`. Waits while
-    /// other jobs occupy the address space, and reports that in [`Job::waiting`]. Returns
+    /// Returns the job's memory, which starts as zeros, for the worker in slot `slot_index`. Waits
+    /// while other jobs occupy the address space, and reports that in [`Job::waiting`]. Returns
     /// `None` if the job has ended, or has restarted with more workers.
     ///
     /// # Errors

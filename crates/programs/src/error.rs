@@ -1,67 +1,69 @@
-//! Why a program cannot be run, and what to do.
+//! Errors of job submission, lookup and startup.
 
 use std::path::PathBuf;
 
-/// Why a program cannot be run.
+/// An error while submitting, looking up or starting a job.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum JobError {
-    /// The heap or the cluster.
+    /// An operation on the heap or the cluster failed.
     #[error(transparent)]
     Heap(#[from] plurix::Error),
     /// A file cannot be read.
     #[error("{path}: {source}")]
     File {
-        /// Which.
+        /// Path of the file.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// It is a script, or no program at all.
-    #[error("{0} is no program for Linux; give an executable that a compiler has made")]
+    /// The file is not an ELF executable. It may be a script.
+    #[error("{0} is not an ELF executable; pass a compiled Linux program")]
     NotExecutable(PathBuf),
-    /// It is for another processor.
-    #[error("{path} is for {found}, and this machine is {expected}; compile it here")]
+    /// The executable was built for another CPU architecture.
+    #[error("{path} was built for {found}, but this machine is {expected}; recompile it here")]
     WrongArchitecture {
-        /// The program.
+        /// Path of the executable.
         path: PathBuf,
-        /// What it is for.
+        /// The executable's architecture.
         found: String,
-        /// What this is.
+        /// This machine's architecture.
         expected: &'static str,
     },
-    /// Its variables would have other addresses in each process.
+    /// The C executable is position-independent, so its global variables would have different
+    /// addresses in each process.
     #[error(
-        "{0} is position-independent, so that its variables have other addresses in each process; compile and link \
-         it with -no-pie, as `pkg-config --cflags --libs plurix` says"
+        "{0} is position-independent, so its global variables have no fixed addresses; compile and \
+         link it with -no-pie, which `pkg-config --cflags --libs plurix` includes"
     )]
     PositionIndependent(PathBuf),
-    /// It does not know Plurix.
+    /// The executable is not linked with a Plurix job runtime.
     #[error(
-        "{0} is not linked with Plurix as a job: a Rust program must call plurix::team::launch, and \
-         a C program must be built with `$(pkg-config --cflags --libs plurix)`"
+        "{0} is not linked with Plurix as a job: a Rust program must call plurix::team::launch, \
+         and a C program must be built with `$(pkg-config --cflags --libs plurix)`"
     )]
     NotLinked(PathBuf),
-    /// It was linked with another version.
-    #[error("{path} was linked with a Plurix that speaks protocol {found}, and this one speaks {own}; link it again", own = crate::INTERFACE)]
+    /// The executable is linked with an incompatible version of Plurix.
+    #[error("{path} was linked for Plurix protocol {found}, but this is protocol {own}; \
+             relink it", own = crate::INTERFACE)]
     WrongInterfaceVersion {
-        /// The program.
+        /// Path of the executable.
         path: PathBuf,
-        /// Which interface it has.
+        /// The executable's interface version.
         found: String,
     },
-    /// It does something that cannot be done on several machines.
+    /// The executable uses a feature that cannot work across machines.
     #[error("{path} {reason}")]
     Unsupported {
-        /// The program.
+        /// Path of the executable.
         path: PathBuf,
-        /// What it does, and what to change.
+        /// The unsupported feature and how to avoid it, phrased to follow the path.
         reason: String,
     },
-    /// There is none of this number.
-    #[error("there is no program {0}; 'plurix programs' lists them")]
+    /// No job has this number.
+    #[error("job {0} does not exist; run 'plurix jobs' to list the jobs")]
     Unknown(u64),
-    /// The job has finished, and its record and output were removed to make room for later ones.
+    /// The job has finished, and its record and output were removed to free space for later jobs.
     #[error(
         "job {0} has expired: only the last {jobs} finished jobs, and at most {gibibytes} GiB of \
          their output, are retained",
@@ -81,18 +83,16 @@ pub enum JobError {
         /// The size of the range.
         bytes: u64,
     },
-    /// It can have no more workers.
-    #[error("a program has 1 to {most} workers, not {found}", most = crate::SLOTS_MAX)]
+    /// The number of workers is out of range.
+    #[error("invalid number of workers {found}: expected 1 to {most}", most = crate::SLOTS_MAX)]
     WorkerCount {
-        /// How many were asked for.
+        /// The requested number of workers.
         found: u64,
     },
-    /// Its memory would have no room among the addresses.
-    #[error(
-        "a program has 64 KiB to 12 GiB of memory of each kind, not {found} bytes; change --memory"
-    )]
+    /// The memory size is out of range.
+    #[error("invalid --memory of {found} bytes: expected 64 KiB to 12 GiB")]
     MemorySize {
-        /// How much was asked for.
+        /// The requested size, in bytes.
         found: u64,
     },
 }

@@ -1,30 +1,31 @@
-//! What can be said of an executable before it runs: whether it can run here, and as several processes.
+//! Checks at submission whether an executable can run on this machine as a job.
 //!
-//! The C library leaves texts in each program that is linked with it, and more of them where a program uses what cannot
-//! work: such an object is taken from the library only if the program names its functions.
+//! The C library embeds a marker string in every program that links it. It embeds further markers
+//! if the program uses an unsupported feature: the linker pulls in the object file with such a
+//! marker only if the program references one of its functions.
 
 use std::path::Path;
 
 use crate::JobError;
 
-/// Which interface programs and stations share: the version of the protocol. Whoever changes the layout of a program's memory or of its record
-/// raises that, too.
+/// Version of the interface between executables and stations, which equals the protocol version. It
+/// must also be raised when the layout of a job's memory or record changes.
 pub const INTERFACE: &str = "22";
 
-/// What the C library leaves in a program, with the interface behind it.
+/// Marker that the C library embeds, followed by the interface version.
 const C_MARKER: &[u8] = b"plurix-interface=";
-/// The same in a Rust program that calls `plurix::team::launch`.
+/// Marker in a Rust program that calls `plurix::team::launch`, followed by the interface version.
 const RUST_MARKER: &[u8] = b"plurix-rust-interface=";
-/// And where it uses what cannot work, with what to change behind it.
+/// Marker for the use of an unsupported feature, followed by a message.
 const UNSUPPORTED_MARKER: &[u8] = b"plurix-refuses=";
-/// No text of a mark is longer.
+/// Maximum length of the text after a marker.
 const TEXT_BYTES_MAX: usize = 400;
 
-/// Where the ELF header says what the file is.
+/// Offset of `e_type` in the ELF header.
 const TYPE_OFFSET: usize = 16;
 const MACHINE_OFFSET: usize = 18;
 const POSITION_INDEPENDENT: u16 = 3;
-/// Names of processors that are likely to be met.
+/// The `e_machine` values and names of common architectures.
 const MACHINES: [(u16, &str); 5] = [
     (62, "x86_64"),
     (183, "aarch64"),
@@ -42,10 +43,10 @@ pub enum Language {
     Rust,
 }
 
-/// Checks the bytes of an executable.
+/// Checks that `bytes` is an executable that can run as a job, and returns its language.
 ///
 /// # Errors
-/// Each says what to change.
+/// Returns a [`JobError`] that explains how to fix the executable.
 pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
     let path = || path.to_owned();
     let word = |at: usize| Some(u16::from_le_bytes(*bytes.get(at..at + 2)?.first_chunk()?));
@@ -57,7 +58,7 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
     }
     let name = MACHINES.iter().find(|known| known.0 == machine);
     let found = name.map_or_else(
-        || format!("processor {machine}"),
+        || format!("ELF machine {machine}"),
         |known| known.1.to_owned(),
     );
     let expected = std::env::consts::ARCH;
@@ -85,8 +86,8 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
         return Ok(language);
     }
     if !has_interpreter(bytes) {
-        let reason = "is linked with -static, so that the C library's memory cannot be told from its own; link it without \
-                    that";
+        let reason = "is linked with -static, so the C library's variables cannot be separated \
+                      from its own; link it dynamically";
         let reason = reason.to_owned();
         return Err(JobError::Unsupported {
             path: path(),
@@ -102,7 +103,7 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
     }
 }
 
-/// Whether the system's loader has a part in it, as in all programs with shared libraries.
+/// Returns whether the executable has a `PT_INTERP` header, as dynamically linked ones do.
 fn has_interpreter(bytes: &[u8]) -> bool {
     const HEADERS_OFFSET: usize = 32;
     const HEADER_BYTES: usize = 56;
@@ -121,7 +122,7 @@ fn has_interpreter(bytes: &[u8]) -> bool {
         .any(|header| header.starts_with(&INTERPRETER))
 }
 
-/// The text behind a mark, up to its zero.
+/// Returns the NUL-terminated text that follows `marker`.
 fn text_after(bytes: &[u8], marker: &[u8]) -> Option<String> {
     let at = memchr::memmem::find(bytes, marker)?;
     let text = &bytes[at + marker.len()..];
@@ -136,7 +137,7 @@ mod tests {
 
     fn elf_file(kind: u16, machine: u16, markers: &str) -> Vec<u8> {
         let mut bytes = vec![0; 64 + 56];
-        // One program header, which names an interpreter.
+        // One program header, of type `PT_INTERP`.
         (bytes[32], bytes[56], bytes[64]) = (64, 1, 3);
         bytes[..4].copy_from_slice(b"\x7fELF");
         bytes[TYPE_OFFSET..TYPE_OFFSET + 2].copy_from_slice(&kind.to_le_bytes());

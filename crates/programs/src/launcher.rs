@@ -1,13 +1,13 @@
-//! A station as the host of programs: it claims seats that nobody has, and keeps a process running for each.
+//! The job launcher of a station. It claims free worker slots and keeps a process running for each.
 //!
 //! ```text
-//!   look ──► a slot is free ──► claimed ──► supervisor: runs and restarts the worker process
+//!   poll ──► a slot is free ──► claimed ──► supervisor: runs and restarts the worker process
 //!     ▲                                        │
 //!     └── the job has ended: kill the worker ◄─┴──► it cannot be restarted: the job fails
 //! ```
 //!
 //! Stations claim free slots without coordination. Each one raises its [quota] the longer a slot
-//! stays free, which spreads the workers evenly and moves a lost station's workers within 0.3 s.
+//! stays free, which spreads the workers evenly and moves a failed station's workers within 0.3 s.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
@@ -35,35 +35,35 @@ use crate::submit::Invocation;
 use crate::supervisor::{Channel, Exit, Supervisor};
 use crate::{EXIT_EXCLUDED, JobExit, catalog, finish, slots};
 
-/// Time from the loss of a station until the others claim their share of its slots rounded down,
-/// rounded up, and all of them. The first delay lets a restarted station take its slots back.
+/// Times after a station failure at which the other stations claim their share of its slots rounded
+/// down, rounded up, and all of them. The first delay lets a restarted station reclaim its slots.
 const TAKEOVER_DELAYS_MS: [u128; 3] = [150, 200, 300];
-/// The same for a new job, whose stations may still be starting.
+/// Like [`TAKEOVER_DELAYS_MS`], for a new job whose stations may still be starting.
 const START_DELAYS_MS: [u128; 3] = [50, 100, 500];
 /// A station that was excluded from a job claims one of its slots again only if the slot has been
 /// free for this long, which means that no other station is left.
 const EXCLUDED_DELAY: Duration = Duration::from_secs(5);
-/// Interval between two calls of [`Launcher::poll`] while a deadline is running, and otherwise.
+/// Interval between calls of [`Launcher::poll`] while a deadline is pending.
 const BUSY_PERIOD: Duration = Duration::from_millis(10);
 const IDLE_PERIOD: Duration = Duration::from_millis(100);
 
-/// What the processes of programs need to know.
+/// How a launcher and its worker processes connect to the cluster.
 #[derive(Debug, Clone)]
 pub struct LauncherOptions {
-    /// Where the page server is.
+    /// Address of the page server.
     pub address: Address,
-    /// What protects their connections, as [`environment`] names it.
+    /// The [`environment`] variables that pass the credentials to worker processes.
     pub security_env: Vec<(&'static str, OsString)>,
-    /// The same for the station's own additional sessions.
+    /// Credentials for the launcher's own additional sessions.
     pub credentials: Credentials,
 }
 
-/// See the module's text. When it is dropped its processes end.
+/// Runs the worker processes of jobs on one station. Dropping it kills them.
 #[derive(Debug)]
 pub struct Launcher {
     options: LauncherOptions,
     running: BTreeMap<(u64, usize), Arc<Supervisor>>,
-    /// Since when this station has seen a program lack somebody.
+    /// For each job with a free slot, the time at which this station first saw one.
     understaffed_since: BTreeMap<u64, Instant>,
     /// Jobs from which this host was excluded because it cannot reach another of their hosts.
     excluded: BTreeSet<u64>,
@@ -82,7 +82,7 @@ struct WorkerExit {
     exit: Exit,
 }
 
-/// A program's file and its texts, on this machine.
+/// A job's executable, invocation and input, as available on this machine.
 #[derive(Debug)]
 struct Executable {
     invocation: Invocation,
@@ -95,7 +95,7 @@ struct Executable {
 }
 
 impl Launcher {
-    /// That of a station that has no programs yet.
+    /// Creates a launcher that has not claimed any slots.
     #[must_use]
     pub fn new(mut options: LauncherOptions) -> Self {
         // Workers run in the job's directory, not in the station's.
@@ -113,8 +113,9 @@ impl Launcher {
         }
     }
 
-    /// Looks what programs need; to be called now and then, by a station that hears of changes meanwhile.
-    /// Returns a warning for the operator, if there is one.
+    /// Handles worker exits, claims free slots, and starts the collector if needed. Call this at
+    /// least once per [`poll_interval`](Self::poll_interval), with a station that receives updates
+    /// in between. Returns a warning for the operator, if there is one.
     pub fn poll(&mut self, station: &mut Station) -> Result<Option<String>> {
         while let Ok(event) = self.exits.try_recv() {
             self.handle_exit(station, event)?;
@@ -173,7 +174,7 @@ impl Launcher {
         }
     }
 
-    /// The longest time until the next call of [`poll`](Self::poll).
+    /// Returns the maximum time until the next call of [`poll`](Self::poll).
     #[must_use]
     pub fn poll_interval(&self) -> Duration {
         let is_failing = self.running.values().any(|worker| worker.is_failing());
@@ -220,7 +221,7 @@ impl Launcher {
         Ok(())
     }
 
-    /// Ends processes of programs that have ended, and those whose seats others have.
+    /// Kills the workers of jobs that have ended, and of slots that this station no longer holds.
     fn stop_stale_workers(&mut self, station: &Station, running: &[Record]) {
         let incarnation = station.incarnation().0;
         self.running.retain(|(number, slot_index), supervisor| {
@@ -284,7 +285,7 @@ impl Launcher {
         Ok(())
     }
 
-    /// Keeps a process running for a seat, by a thread of its own.
+    /// Starts a supervisor thread that keeps a worker process running for a slot.
     fn spawn_worker(
         &mut self,
         station: &mut Station,
@@ -326,7 +327,7 @@ impl Launcher {
                 exit.failure = exit
                     .failure
                     .map(|text| format!("worker {slot_index}: {text}"));
-                // Without a host there is nobody to tell.
+                // The send only fails if the launcher has been dropped.
                 let _ = events.send(WorkerExit {
                     owner,
                     number,
@@ -355,8 +356,8 @@ impl Drop for Launcher {
     }
 }
 
-/// Maximum number of a job's `seats` that one of `stations` holds after a slot was `free_for` so
-/// long. The last stage covers stations that are busy or run no jobs.
+/// Returns how many of a job's `slots` one of `stations` may hold after a slot has been free for
+/// `free_for`. The last stage covers stations that are busy or run no jobs.
 fn quota(slots: usize, stations: usize, free_for: Duration, delays_ms: [u128; 3]) -> usize {
     let stations = stations.max(1);
     let stages = [
@@ -370,7 +371,8 @@ fn quota(slots: usize, stations: usize, free_for: Duration, delays_ms: [u128; 3]
 }
 
 impl Executable {
-    /// Finds the file where it was when it was submitted, or else brings it from the heap.
+    /// Opens the executable at its submitted path if its checksum matches, and otherwise downloads
+    /// it from the heap.
     fn load(station: &mut Station, record: &Record) -> Result<Self> {
         let mut read = |from| -> Result<Vec<u8>> {
             Ok(station
@@ -415,7 +417,7 @@ impl Executable {
     ) -> io::Result<(Child, Channel)> {
         use environment::{JOB, JOIN, PARENT, SLOT};
         let input = match &self.input {
-            // Opened anew, so that each process reads it from the beginning.
+            // Reopen the file, so that each process reads it from the beginning.
             Some(input) => File::open(path_of(input))?.into(),
             None => Stdio::null(),
         };
@@ -467,14 +469,14 @@ impl Executable {
     }
 }
 
-/// A file of these bytes that is nowhere but in memory.
+/// Creates an anonymous in-memory file that contains `bytes`.
 fn memory_file(name: &str, bytes: &[u8]) -> io::Result<OwnedFd> {
     let file = memfd_create(name, MemfdFlags::CLOEXEC)?;
     File::from(file.try_clone()?).write_all(bytes)?;
     Ok(file)
 }
 
-/// Where others of this machine, too, find an open file.
+/// Returns a `/proc` path through which other local processes can open `file`.
 pub(crate) fn path_of(file: &impl AsRawFd) -> PathBuf {
     format!("/proc/{}/fd/{}", std::process::id(), file.as_raw_fd()).into()
 }

@@ -1,86 +1,89 @@
-//! Where a program finds its memory: at the same addresses in each of its processes, and in the heap in the same order.
+//! The address space layout of a C job. It is the same in every worker process, and maps linearly
+//! onto the job's range in the heap.
 //!
 //! ```text
-//!   address    GLOBALS                  MEMORY = 4 GiB
-//!                 │ its variables │  …  │ control │ seat 0 │ seat 1 │ … │ allocated │ shared │
-//!                                  └─ the C library's own memory is somewhere here
+//!   GLOBALS_BASE             MEMORY_BASE = 4 GiB
+//!   │ global variables │  …  │ control │ slot 0 │ slot 1 │ … │ malloc arena │ shared arena │
+//!                         └─ the C library's private memory is in this gap
 //! ```
 //!
-//! A *seat* has what belongs to one worker: a page of what must be known to go on, an image of its stack, and what it
-//! has printed. *Allocated* is what `malloc` gives, *shared* what `G_MALLOC` and `plurix_alloc` do.
+//! A *slot* holds one worker's resume state, its saved stack and its output. `malloc` allocates
+//! from the malloc arena, and `G_MALLOC` and `plurix_alloc` from the shared arena.
 
 use std::ops::Range;
 
-/// Where the program's variables begin; the linker puts them there (`plurix.ld`).
+/// Start address of the program's global variables, as set by the linker script (`plurix.ld`).
 pub const GLOBALS_BASE: usize = 0x1000_0000;
-/// Where all else begins.
+/// Start address of the control area, the worker slots and the arenas.
 pub const MEMORY_BASE: usize = 1 << 32;
-/// Memory is given out in units of this size.
+/// Size of the chunks into which the arenas are divided.
 pub const CHUNK_BYTES: usize = 64 << 10;
-/// The most that a worker's stack can have.
+/// Maximum size of a worker's stack.
 pub const STACK_BYTES: usize = 64 << 20;
-/// The most that a worker can print.
+/// Maximum size of a worker's output.
 pub const OUTPUT_BYTES: usize = 256 << 20;
-/// What the program as a whole has to know, and tables of what was allocated.
+/// Size of the control area, which holds the job-wide runtime state and the allocator's tables.
 const CONTROL_BYTES: usize = 8 << 20;
-/// What a worker has to know.
+/// Size of a worker's resume state.
 const SLOT_STATE_BYTES: usize = 64 << 10;
 const SLOT_BYTES: usize = SLOT_STATE_BYTES + STACK_BYTES + OUTPUT_BYTES;
 
-/// How much there is of what.
+/// The sizes that determine the address ranges of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
-    /// Workers.
+    /// Number of worker slots.
     pub workers: usize,
-    /// Bytes for `malloc`,
+    /// Size of the `malloc` arena, in bytes.
     pub malloc_bytes: usize,
-    /// and for what is shared by its nature.
+    /// Size of the arena for explicitly shared allocations, in bytes.
     pub shared_bytes: usize,
 }
 
 impl Layout {
-    /// What the program as a whole has to know.
+    /// Returns the range of the job-wide runtime state.
     #[must_use]
     pub fn control(self) -> Range<usize> {
         MEMORY_BASE..MEMORY_BASE + CONTROL_BYTES
     }
 
-    /// What a worker has to know; its first eight bytes say how much it has printed.
+    /// Returns the range of a worker's resume state. Its first eight bytes hold the length of the
+    /// worker's output.
     #[must_use]
     pub fn slot(self, slot: usize) -> Range<usize> {
         let begin = self.control().end + slot * SLOT_BYTES;
         begin..begin + SLOT_STATE_BYTES
     }
 
-    /// The image of a worker's stack, as far as it is in use, with the same end.
+    /// Returns the range of a worker's saved stack. The used part of the stack is stored at its
+    /// end.
     #[must_use]
     pub fn stack(self, slot: usize) -> Range<usize> {
         let begin = self.slot(slot).end;
         begin..begin + STACK_BYTES
     }
 
-    /// What a worker has printed.
+    /// Returns the range of a worker's output.
     #[must_use]
     pub fn output(self, slot: usize) -> Range<usize> {
         let begin = self.stack(slot).end;
         begin..begin + OUTPUT_BYTES
     }
 
-    /// What `malloc` gives out.
+    /// Returns the range that `malloc` allocates from.
     #[must_use]
     pub fn malloc_arena(self) -> Range<usize> {
         let begin = self.slot(self.workers).start;
         begin..begin + self.malloc_bytes
     }
 
-    /// What is shared by its nature.
+    /// Returns the range for explicitly shared allocations.
     #[must_use]
     pub fn shared_arena(self) -> Range<usize> {
         let begin = self.malloc_arena().end;
         begin..begin + self.shared_bytes
     }
 
-    /// All of it, from the program's variables on.
+    /// Returns the range of all job memory, starting with the global variables.
     #[must_use]
     pub fn full_range(self) -> Range<usize> {
         GLOBALS_BASE..self.shared_arena().end

@@ -1,16 +1,20 @@
-//! Programs that the heap holds: an executable with its arguments, environment and input, the stations that run it, and
-//! what it prints. So a program outlives every process that ever ran it, also the one that has brought it.
+//! Jobs: programs that are stored in the heap and run by the cluster's stations.
+//!
+//! A job consists of an executable with its arguments, environment and input, the assignment of its
+//! workers to stations, and its output. It therefore outlives every process that runs it, and the
+//! client that submitted it.
 //!
 //! ```text
-//!   submit ──► record in the heap ◄── a station claims a seat, and starts the executable as a process of its own
-//!                  │    ▲                      │ killed, or another one of the program is: it starts it again
-//!                  │    └── finish: exit code, rest of the output ◄── the program
-//!                  └──► output, as far as no death can take it back
+//!   submit ──► job record in the heap ◄── a station claims a slot and starts a worker process,
+//!                  │    ▲                 and restarts it when it or another worker fails
+//!                  │    │                                                    │
+//!                  │    └── finish: exit code, remaining output ◄────────────┘
+//!                  └──► output, once no rollback can undo it
 //! ```
 //!
-//! A program runs as several processes, one for each of its *seats*. What they are to each other is theirs: the C
-//! library (`crates/capi`) makes them a team on the memory that [`Layout`] describes. A Rust program forms its
-//! team by calling [`plurix::team::launch`].
+//! A job runs as one process per *worker slot*. The runtime linked into the executable decides how
+//! the processes cooperate. The C library (`crates/capi`) forms a team on the memory that
+//! [`Layout`] describes. A Rust program forms its team by calling [`plurix::team::launch`].
 
 mod address_space;
 mod catalog;

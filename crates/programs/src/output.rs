@@ -1,12 +1,14 @@
-//! What a program has printed, as far as no death can take it back: what its newest recovery line has, and all of it once
-//! the program has ended.
+//! Reads a job's output once no rollback can undo it: up to the latest checkpoint while the job
+//! runs, and all of it after the job has ended.
 //!
-//! Each worker writes *entries* into memory of its own, which becomes part of the next line like all other memory. A
-//! number says where in the program's output an entry belongs: it was drawn before whoever came later could go on.
+//! Each worker appends *entries* to its own output area, which is checkpointed like all other
+//! memory. An entry's sequence number orders it among those of all workers, and is taken before the
+//! worker lets others proceed. The output after the last checkpoint is stored as the *tail* when
+//! the job ends.
 //!
 //! ```text
-//!   entry   order u64 │ length u32 │ stream u32 │ bytes, with zeros up to a multiple of 8
-//!   rest    seat u64 │ begin u64 │ length u64 │ entries of that seat, from `begin` on │ next seat …
+//!   entry   sequence u64 │ length u32 │ stream u32 │ bytes, zero-padded to a multiple of 8
+//!   tail    slot u64 │ offset u64 │ length u64 │ that slot's entries from `offset` │ next slot …
 //! ```
 
 use plurix::team::Consistency;
@@ -19,37 +21,37 @@ use crate::{GLOBALS_BASE, Layout, OUTPUT_BYTES};
 const HEADER_BYTES: usize = 16;
 const TAIL_HEADER_BYTES: usize = 24;
 const PAGE_BYTES: usize = size_of::<Page>();
-/// Pages that are read at once.
+/// Maximum number of pages read in one transaction.
 const PAGES_PER_READ: usize = 256;
 
-/// Where something was printed.
+/// The stream that an entry was printed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Stream {
-    /// The standard output.
+    /// Standard output.
     Stdout,
-    /// The standard error.
+    /// Standard error.
     Stderr,
 }
 
-/// Something that was printed in one go.
+/// A contiguous piece of one worker's output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Its place among all others.
+    /// Position of the entry in the job's output.
     pub sequence: u64,
-    /// Where to.
+    /// The stream that it was printed to.
     pub stream: Stream,
-    /// What.
+    /// The printed bytes.
     pub bytes: Vec<u8>,
 }
 
 impl Entry {
-    /// Bytes that an entry of so much text takes.
+    /// Returns the encoded size of an entry with `length` bytes of text.
     #[must_use]
     pub fn encoded_bytes(length: usize) -> usize {
         HEADER_BYTES + length.next_multiple_of(8)
     }
 
-    /// What stands before the text.
+    /// Encodes the header that precedes an entry's text.
     #[must_use]
     pub fn header(sequence: u64, stream: Stream, length: usize) -> [u8; HEADER_BYTES] {
         let mut header = [0; HEADER_BYTES];
@@ -59,7 +61,7 @@ impl Entry {
         header
     }
 
-    /// Entries one after the other; what is damaged ends them.
+    /// Decodes consecutive entries, and stops at the first malformed one.
     fn decode_all(mut bytes: &[u8], into: &mut Vec<Self>) {
         while let Some((sequence, rest)) = bytes.split_first_chunk() {
             let (Some(length), Some(stream)) = (word(rest), word(&rest[4.min(rest.len())..]))
@@ -87,31 +89,31 @@ fn word(bytes: &[u8]) -> Option<u32> {
     bytes.first_chunk().map(|word| u32::from_le_bytes(*word))
 }
 
-/// Reads a program's output from its beginning, as it becomes certain.
+/// Reads a job's output incrementally from the beginning, as it is checkpointed.
 #[derive(Debug, Clone)]
 pub struct OutputReader {
     number: u64,
     epoch: u64,
-    /// How much of each seat's entries was read.
+    /// Number of bytes already read from each slot's output area.
     consumed: Vec<usize>,
     /// Number of chunks of a Rust job's published output that were read.
     chunks: u64,
     is_finished: bool,
 }
 
-/// What is known of the entries in one moment.
+/// The location and extent of a job's output at one snapshot.
 struct Snapshot {
     epoch: u64,
     layout: Layout,
     memory: Ptr<[Page]>,
-    /// By seat.
+    /// The length of each slot's checkpointed output.
     ends: Vec<usize>,
     is_finished: bool,
     tail: Ptr<[u8]>,
 }
 
 impl OutputReader {
-    /// That of this program.
+    /// Creates a reader for the output of job `number`.
     #[must_use]
     pub fn new(number: u64) -> Self {
         Self {
@@ -123,20 +125,20 @@ impl OutputReader {
         }
     }
 
-    /// Whose it is.
+    /// Returns the job's number.
     #[must_use]
     pub fn number(&self) -> u64 {
         self.number
     }
 
-    /// Whether there will be no more.
+    /// Returns whether the job has ended and all of its output has been read.
     #[must_use]
     pub fn is_finished(&self) -> bool {
         self.is_finished
     }
 
-    /// What has become certain since this was last asked, in order. After an error nothing is
-    /// consumed, so the call can be repeated, also with another station.
+    /// Returns the entries that have become final since the last call, in sequence order. After an
+    /// error nothing is consumed, so the call can be repeated, also with another station.
     pub fn read(&mut self, station: &mut Station) -> Result<Vec<Entry>> {
         while !self.is_finished {
             let Some(snapshot) = station.transaction(|tx| self.snapshot(tx))? else {
@@ -183,7 +185,7 @@ impl OutputReader {
         Ok(entries)
     }
 
-    /// Copies all output of a finished job into one block, in the format of the rest. Returns
+    /// Copies all output of a finished job into one block, in the format of the tail. Returns
     /// `None` if the job's memory holds no output.
     pub(crate) fn copy(station: &mut Station, number: u64) -> Result<Option<Block>> {
         let snapshot = station.transaction(|tx| Self::new(number).snapshot(tx))?;
@@ -215,7 +217,7 @@ impl OutputReader {
             let piece = snapshot
                 .tail
                 .range(start..snapshot.tail.len().min(start + PIECE_BYTES));
-            let piece = piece.expect("it ends where the rest does");
+            let piece = piece.expect("the piece lies within the tail");
             let bytes = station.transaction(|tx| Ok(tx.get(piece)?.to_vec()))?;
             append(station, &bytes)?;
         }
@@ -255,7 +257,7 @@ impl OutputReader {
             let number = |at: usize| {
                 let number = header[at..]
                     .first_chunk()
-                    .expect("the head has three numbers");
+                    .expect("the header has three fields");
                 u64::from_le_bytes(*number) as usize
             };
             let (slot, begin, length) = (number(0), number(8), number(16));
@@ -263,7 +265,7 @@ impl OutputReader {
             let Some(consumed) = self.consumed.get_mut(slot) else {
                 return;
             };
-            // Parts of one worker may overlap.
+            // Sections of the same worker may overlap, so skip what was already read.
             let new = entries.get(consumed.saturating_sub(begin)..);
             Entry::decode_all(new.unwrap_or_default(), into);
             *consumed = begin.saturating_add(length).max(*consumed);
@@ -271,14 +273,14 @@ impl OutputReader {
         }
     }
 
-    /// How much of each seat's entries is certain, for whoever brings the rest of them.
+    /// Returns the length of each slot's checkpointed output, which is where its tail starts.
     pub fn checkpointed_lengths(station: &mut Station, number: u64) -> Result<Vec<usize>> {
         station.latest()?;
         let ends = station.transaction(|tx| Self::new(number).snapshot(tx))?;
         Ok(ends.map_or_else(Vec::new, |ends| ends.ends))
     }
 
-    /// What stands before a seat's entries in the rest.
+    /// Encodes the header that precedes one slot's entries in the tail.
     #[must_use]
     pub fn tail_header(slot: usize, begin: usize, length: usize) -> [u8; TAIL_HEADER_BYTES] {
         let mut header = [0; TAIL_HEADER_BYTES];
@@ -289,7 +291,7 @@ impl OutputReader {
     }
 }
 
-/// Bytes of the program's memory, as its newest recovery line has them.
+/// Reads a byte range of the job's memory as of its latest checkpoint.
 fn read_pages(
     station: &mut Station,
     memory: Ptr<[Page]>,
@@ -309,8 +311,8 @@ fn read_pages(
     Ok(found)
 }
 
-/// What is usual for what programs allocate and for what they share by its nature: the second one suits programs that
-/// wait for each other's stores without a lock or a barrier, as threads on x86 can.
+/// The default consistency models of the `malloc` arena and the shared arena. TSO suits programs
+/// that spin on each other's stores without a lock or barrier, as threads on x86 can.
 pub const DEFAULT_MODELS: [Consistency; 2] = [Consistency::Weak, Consistency::TotalStoreOrder];
 
 #[cfg(test)]

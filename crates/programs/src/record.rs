@@ -1,11 +1,13 @@
-//! A program as the heap has it, and what its stations and its user change there.
+//! The record of a job in the heap, and the operations that stations and clients perform on it.
 //!
 //! ```text
-//!  root "programs" ─► Directory      how many there were
-//!  root "program/7" ─► Record ─┬─► executable, texts, input     written before the record exists
-//!                              ├─► memory                       of the program's processes, recovery lines in it
-//!                              ├─  claims                       which station runs which seat
-//!                              └─► rest, failure                written with the end
+//!  root "programs" ─► Directory                       the last job number
+//!  root "program/7" ─► Record ─┬─► executable, input, uploaded before the record exists
+//!                              │   invocation
+//!                              ├─► memory             the checkpointed job memory
+//!                              ├─  claims             the station that runs each slot
+//!                              └─► output_tail,       written when the job ends
+//!                                  failure
 //! ```
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -16,82 +18,82 @@ use plurix::{CheckpointStrategy, Incarnation, Ptr, Result, Station, Transaction,
 use crate::catalog::{self, Block};
 use crate::{JobError, Language, Layout};
 
-/// Most workers of a program: as many as a team has stations.
+/// Maximum number of workers in a job, which is the maximum number of stations in a team.
 pub const SLOTS_MAX: usize = 64;
 
 const DIRECTORY: &str = "programs";
 
-/// A page of memory.
 pub(crate) type Page = [u8; 4096];
 
-/// How far programs are.
+/// The counter from which job numbers are allocated.
 #[plain]
 #[derive(Default)]
 pub(crate) struct Directory {
-    /// The newest one's number; zero if there never was one.
+    /// The number of the most recently submitted job, or zero if there is none.
     pub(crate) last: u64,
     /// Unused; the [catalog](crate::catalog) lists the active jobs.
     pub(crate) first: u64,
 }
 
-/// See the module's text.
+/// The persistent state of one job.
 #[plain]
 pub(crate) struct Record {
     pub(crate) number: u64,
-    /// Which of [`State::ALL`].
+    /// Index into [`State::ALL`].
     pub(crate) state: u64,
     pub(crate) exit_code: i64,
     pub(crate) workers: u64,
-    /// How often it has begun anew with more seats.
+    /// Number of times that the job has restarted with more workers.
     pub(crate) epoch: u64,
     pub(crate) executable: Ptr<[u8]>,
     pub(crate) executable_crc: u64,
-    /// See [`submit`](crate::submit()).
+    /// The encoded path, arguments and environment; see [`submit`](crate::submit()).
     pub(crate) invocation: Ptr<[u8]>,
     pub(crate) input: Ptr<[u8]>,
-    /// From [`GLOBALS_BASE`](crate::GLOBALS_BASE) on; null until a process needs it.
+    /// The job's memory, mapped at [`GLOBALS_BASE`](crate::GLOBALS_BASE). Null until a worker
+    /// allocates it.
     pub(crate) memory: Ptr<[Page]>,
     pub(crate) malloc_bytes: u64,
     pub(crate) shared_bytes: u64,
-    /// Of what is allocated, and of what is shared: which of [`Consistency::ALL`].
+    /// The models of the `malloc` arena and the shared arena, as indices into [`Consistency::ALL`].
     pub(crate) models: [u64; 2],
-    /// 1 if stations of one host have memory of their own each.
+    /// 1 if stations on the same host must not use host-shared memory.
     pub(crate) no_shared_memory: u64,
-    /// From one recovery line to the next; zero for none.
+    /// The checkpoint interval, or zero for no checkpoints.
     pub(crate) checkpoint_interval_ns: u64,
-    /// 1 if workers wait for them.
+    /// 1 if checkpoints are blocking.
     pub(crate) checkpoint_blocking: u64,
-    /// Barriers and lines, as far as the program says.
+    /// The progress counter that the job's team updates.
     pub(crate) progress: Ptr<u64>,
-    /// What was printed behind the last recovery line.
+    /// The output printed after the last checkpoint.
     pub(crate) output_tail: Ptr<[u8]>,
-    /// Why it was given up.
+    /// The failure message, or null.
     pub(crate) failure: Ptr<[u8]>,
-    /// Since 1970.
+    /// Submission time, in nanoseconds since the Unix epoch.
     pub(crate) submitted_ns: u64,
     pub(crate) ended_ns: u64,
-    /// The lives of the stations that run each seat; zero for none.
+    /// For each slot, the incarnation of the station that has claimed it, or zero.
     pub(crate) claims: [u64; SLOTS_MAX],
 }
 
-/// What has become of a program.
+/// The lifecycle state of a job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
-    /// It runs, or waits for stations.
+    /// The job is running, or waiting for stations.
     Running,
-    /// It has come to its end.
+    /// The program has exited, with any exit code.
     Ended,
-    /// It has made a mistake that ends programs, or cannot run at all.
+    /// The program crashed or could not be run.
     Failed,
-    /// Somebody wanted no more of it.
+    /// A user canceled the job.
     Cancelled,
 }
 
 impl State {
-    /// As numbers in the heap.
+    /// All states, in the order of their encoding in the heap.
     const ALL: [Self; 4] = [Self::Running, Self::Ended, Self::Failed, Self::Cancelled];
 
-    /// Its name.
+    /// Returns the lowercase name of the state.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -103,61 +105,62 @@ impl State {
     }
 }
 
-/// How a program ends.
+/// The result with which a job ends.
 #[derive(Debug, Clone, Copy)]
 pub struct JobExit<'a> {
-    /// The incarnation that observed the end. If the cluster has declared it failed since, the job
-    /// has continued without it, and the ending is rejected.
+    /// The incarnation that observed the exit. If the cluster has declared it failed since, the job
+    /// has continued without it, and the exit is rejected.
     pub observer: Incarnation,
-    /// Its exit code: 128 and the signal, if one has ended it.
+    /// The exit code, or 128 plus the signal number if a signal terminated the program.
     pub exit_code: i32,
-    /// What was wrong, if something was.
+    /// The failure message, if the job failed.
     pub failure: Option<&'a str>,
-    /// What was printed behind the last recovery line, as [`Output`](crate::Output) reads it.
+    /// The output printed after the last checkpoint, in the format that
+    /// [`OutputReader`](crate::OutputReader) reads.
     pub output_tail: &'a [u8],
 }
 
-/// A program, as of one moment.
+/// A snapshot of a job's settings and status.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Job {
-    /// Names it.
+    /// The number that identifies the job.
     pub number: u64,
-    /// What has become of it.
+    /// The job's lifecycle state.
     pub state: State,
     /// The language of its executable.
     pub language: Language,
-    /// Its exit code, once it has ended.
+    /// The exit code, once the job has ended.
     pub exit_code: i32,
-    /// Why it failed.
+    /// The failure message, if the job failed.
     pub failure: Option<String>,
     /// What a running job is waiting for, if anything. Completes "the job is waiting for".
     pub waiting: Option<String>,
-    /// How many workers it has.
+    /// Number of worker slots.
     pub workers: usize,
-    /// How many of them run on stations that live.
+    /// Number of slots that live stations have claimed.
     pub live_workers: usize,
-    /// Its progress: the checkpoints of a C job, or the phases of a Rust job.
+    /// The job's progress: the number of checkpoints of a C job, or of phases of a Rust job.
     pub progress_count: u64,
-    /// What was called, with its arguments.
+    /// The executable's file name, followed by its arguments.
     pub command: Vec<String>,
-    /// When it was brought.
+    /// The time of submission.
     pub submitted: SystemTime,
-    /// How long it has run, or did.
+    /// Time from submission until the job ended, or until now if it is running.
     pub elapsed: Duration,
-    /// Where its processes find what.
+    /// The address space layout of the worker processes.
     pub layout: Layout,
-    /// Its memory, once it has some.
+    /// The job's memory in the heap, once it is allocated.
     pub memory: Option<Ptr<[[u8; 4096]]>>,
-    /// The models of what is allocated, and of what is shared.
+    /// The consistency models of the `malloc` arena and the shared arena.
     pub models: [Consistency; 2],
-    /// Stations of one host have memory of their own each.
+    /// Whether host-shared memory is disabled.
     pub no_shared_memory: bool,
-    /// From one recovery line to the next, and whether workers wait for them.
+    /// The checkpoint interval and whether checkpoints are blocking, or `None` for no checkpoints.
     pub checkpoint_policy: Option<(Duration, bool)>,
-    /// Tells one beginning with other seats from the next.
+    /// Number of times that the job has restarted with more workers.
     pub epoch: u64,
-    /// Where the team says how far it is.
+    /// The counter in the heap through which the team reports its progress.
     pub progress: Ptr<u64>,
 }
 
@@ -218,13 +221,13 @@ pub(crate) fn bytes_of(memory: Ptr<[Page]>) -> Ptr<[u8]> {
     Ptr::slice_at(memory.offset(), (memory.len() * size_of::<Page>()) as u64)
 }
 
-/// The directory, once there was a program.
+/// Returns the directory, or `None` if no job was ever submitted.
 pub(crate) fn directory(tx: &Transaction<'_>) -> Result<Option<Directory>> {
     let found = tx.find_root::<Directory>(DIRECTORY)?;
     found.map(|directory| Ok(*tx.get(directory)?)).transpose()
 }
 
-/// The directory, to be changed.
+/// Returns the directory for writing, and creates it if necessary.
 pub(crate) fn directory_mut<'t>(tx: &'t mut Transaction<'_>) -> Result<&'t mut Directory> {
     let found = tx.find_root::<Directory>(DIRECTORY)?;
     let directory = match found {
@@ -238,12 +241,12 @@ pub(crate) fn directory_mut<'t>(tx: &'t mut Transaction<'_>) -> Result<&'t mut D
     tx.get_mut(directory)
 }
 
-/// Where the record of a program is.
+/// Returns a pointer to the record of job `number`, if it exists.
 pub(crate) fn record(tx: &Transaction<'_>, number: u64) -> Result<Option<Ptr<Record>>> {
     tx.find_root(&root(number))
 }
 
-/// A program by its number.
+/// Looks up job `number` in the latest state of the heap.
 pub fn find(station: &mut Station, number: u64) -> std::result::Result<Job, JobError> {
     station.latest()?;
     poll(station, number)
@@ -363,7 +366,7 @@ pub fn finish(station: &mut Station, number: u64, exit: &JobExit<'_>) -> Result<
     ended
 }
 
-/// Ends a program from outside; returns whether it ran.
+/// Cancels a job. Returns `false` if it was not running.
 pub fn cancel(station: &mut Station, number: u64) -> Result<bool> {
     station.latest()?;
     end(station, number, State::Cancelled, |_, _| Ok(()))
@@ -395,7 +398,8 @@ fn end(
     })
 }
 
-/// Has a program begin anew with so many seats, in memory of its own.
+/// Restarts a running job from the beginning, with `workers` slots and fresh memory. Does nothing
+/// unless that is more slots than it has.
 pub fn restart_with_workers(station: &mut Station, number: u64, workers: usize) -> Result<()> {
     station.transaction(|tx| {
         let Some(at) = record(tx, number)? else {
@@ -413,7 +417,7 @@ pub fn restart_with_workers(station: &mut Station, number: u64, workers: usize) 
 }
 
 impl Job {
-    /// What tells its team from that of any other program, and from those that it had with fewer seats.
+    /// Returns the name of the job's team, which is unique to the job and its epoch.
     #[must_use]
     pub fn team_name(&self) -> String {
         team_name(self.number, self.epoch)

@@ -1,42 +1,44 @@
-//! How workers meet: in *rounds*, which all of them come to. Who is at a barrier waits for others there; who has ended,
-//! or waits for the ends of others, has nothing else to do. A round decides who goes on, and it can be a recovery line.
+//! The rendezvous of a C job's workers.
 //!
-//! | a worker | goes on when |
+//! A *rendezvous* is an all-gather in which every worker reports why it has stopped running the
+//! program. It determines which workers proceed, and it can take a checkpoint.
+//!
+//! | a worker that | proceeds when |
 //! |---|---|
-//! | is at a barrier for *n* workers | *n* are there |
-//! | waits for all others | they have ended |
-//! | has ended | it was waited for, and can begin again |
-//! | was never begun | at once: it was only asked to come |
+//! | is at a barrier for *n* workers | *n* workers are at that barrier |
+//! | waits for all others | all others have finished or are idle |
+//! | has finished | it has been joined; it then becomes idle |
+//! | is idle | always; it was only woken to attend |
 //!
-//! All see the same votes, and so decide the same.
+//! All workers see the same arrivals, so they reach the same decision.
 
 use plurix::plain;
 
-/// What a worker comes with.
+/// One worker's contribution to a rendezvous.
 #[plain]
 #[derive(Debug, PartialEq, Eq)]
 pub struct Arrival {
-    /// Which of the four.
+    /// One of [`AT_BARRIER`], [`WAITS_FOR_ALL`], [`HAS_FINISHED`] and [`IS_IDLE`].
     pub kind: u64,
-    /// Of a barrier: which,
+    /// For [`AT_BARRIER`], the address that identifies the barrier.
     pub barrier: u64,
-    /// and for how many.
+    /// For [`AT_BARRIER`], the number of workers that the barrier waits for.
     pub count: u64,
-    /// The first worker wants this round to be a recovery line.
+    /// Non-zero to take a checkpoint at this rendezvous. Only worker 0's value is used.
     pub wants_checkpoint: u64,
 }
 
-/// It is at a barrier.
+/// The worker is waiting at a barrier.
 pub const AT_BARRIER: u64 = 1;
-/// It waits until all others have ended.
+/// The worker is waiting for all other workers to finish.
 pub const WAITS_FOR_ALL: u64 = 2;
-/// It has ended.
+/// The worker's function has returned.
 pub const HAS_FINISHED: u64 = 3;
-/// It was never begun, or was waited for since.
+/// The worker was never started, or has finished and been joined.
 pub const IS_IDLE: u64 = 4;
 
 impl Arrival {
-    /// Whether this worker goes on, among all votes.
+    /// Returns whether this worker can proceed, given the `arrivals` of all workers.
     #[must_use]
     pub fn can_proceed(&self, arrivals: &[Self]) -> bool {
         match self.kind {
@@ -58,7 +60,7 @@ impl Arrival {
     }
 }
 
-/// Whether nobody will ever go on: each waits for somebody who does not come.
+/// Returns whether the workers are deadlocked: only idle workers can proceed.
 #[must_use]
 pub fn is_deadlocked(arrivals: &[Arrival]) -> bool {
     arrivals

@@ -45,14 +45,14 @@ impl Capture {
         Ok(capture)
     }
 
-    /// Why the process asked for a restart. Empty if the program itself ended it.
+    /// Returns why the process requested a restart. Empty if the program exited on its own.
     pub(crate) fn reason(&self) -> io::Result<Vec<u8>> {
         contents(&self.reason)
     }
 
-    /// The output that the process has not published, in the format of [`Ending::output_tail`].
+    /// The output that the process has not published, in the format of [`JobExit::output_tail`].
     ///
-    /// [`Ending::output_tail`]: crate::Ending::rest
+    /// [`JobExit::output_tail`]: crate::JobExit::output_tail
     pub(crate) fn output_tail(&self) -> io::Result<Vec<u8>> {
         let mut entries = Vec::new();
         for (stream, file) in [

@@ -49,7 +49,7 @@ pub(crate) fn slots<'t>(tx: &'t Transaction<'_>, number: u64) -> Result<&'t [Slo
     found.map_or(Ok(&[]), |slots| tx.get(slots))
 }
 
-/// Where a slot is, or `None` unless the job is running.
+/// Returns a pointer to a slot, or `None` if the job is not running.
 pub(crate) fn slot(
     tx: &mut Transaction<'_>,
     number: u64,
@@ -84,7 +84,8 @@ impl Slot {
     }
 }
 
-/// The session of the newest worker process in slot `slot_index`, whichever language it is written in.
+/// The session of the newest worker process in slot `slot_index`, whichever language it is written
+/// in.
 pub(crate) fn session(tx: &Transaction<'_>, number: u64, slot_index: usize) -> Result<Session> {
     if let Some(session) = job::State::session(tx, number, slot_index)? {
         return Ok(Session {
@@ -110,8 +111,9 @@ pub(crate) fn set_note(tx: &mut Transaction<'_>, slot: Ptr<Slot>, note: &str) ->
     tx.free(old)
 }
 
-/// Registers the session of `station` as the worker in slot `slot_index` of job `number`. Every worker
-/// process calls this first. When the session ends, the process's station kills and restarts it.
+/// Registers the session of `station` as the worker in slot `slot_index` of job `number`. Every
+/// worker process calls this first. When the session ends, the process's station kills and restarts
+/// it.
 ///
 /// Returns `false` if the job is not running; the process must then exit with code 0.
 pub fn register(station: &mut Station, number: u64, slot_index: usize) -> Result<bool> {
@@ -128,8 +130,9 @@ pub fn register(station: &mut Station, number: u64, slot_index: usize) -> Result
     })
 }
 
-/// Whether job `number` is running, and the transaction's session is the worker in slot `slot_index`.
-/// A worker that was declared failed must not touch the job's memory, which may have been reused.
+/// Whether job `number` is running, and the transaction's session is the worker in slot
+/// `slot_index`. A worker that was declared failed must not touch the job's memory, which may have
+/// been reused.
 pub fn is_registered(tx: &Transaction<'_>, number: u64, slot_index: usize) -> Result<bool> {
     let Some((at, slot)) = record(tx, number)?.zip(slots(tx, number)?.get(slot_index)) else {
         return Ok(false);
@@ -185,7 +188,7 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
             notes.push(format!("worker {slot_index}, which {note}"));
         }
     }
-    // Workers that restart because a peer does have the least informative notes, so show several.
+    // A worker that restarts only because a peer did has an uninformative note, so show several.
     notes.truncate(4);
     Ok((!notes.is_empty()).then(|| notes.join("; and for ")))
 }
@@ -198,8 +201,8 @@ pub struct WaitReporter {
 }
 
 impl WaitReporter {
-    /// Takes [`Program::waiting`](crate::Program::waiting) of job `number`. Returns a message when
-    /// the job has waited for 3 s, when the reason changes, and once a minute.
+    /// Takes [`Job::waiting`](crate::Job::waiting) of job `number`. Returns a message when the job
+    /// has waited for 3 s, when the reason changes, and once a minute.
     pub fn report(&mut self, number: u64, waiting: Option<&str>) -> Option<String> {
         self.report_at(Instant::now(), number, waiting)
     }

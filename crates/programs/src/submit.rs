@@ -1,4 +1,4 @@
-//! Bringing a program into the heap.
+//! Job submission: validates an executable and uploads it to the heap.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
@@ -16,46 +16,49 @@ use crate::{CHUNK_BYTES, JobError, Language, SLOTS_MAX, executable};
 
 /// Maximum number of sessions in which a submission is attempted.
 const ATTEMPTS_MAX: u32 = 5;
-/// The most memory of one kind: locks are named by addresses, of which there are so many.
+/// Maximum size of each arena. Lock ids are derived from addresses, and must fit into 32 bits.
 const MEMORY_BYTES_MAX: u64 = 12 << 30;
 
-/// What a program is started with.
+/// The parameters of a job to submit.
 #[derive(Debug, Clone)]
 pub struct Submission {
-    /// The executable.
+    /// Path of the executable.
     pub path: PathBuf,
-    /// Its arguments.
+    /// The program's arguments.
     pub arguments: Vec<OsString>,
-    /// Names and values.
+    /// The environment variables, as names and values.
     pub environment: Vec<(OsString, OsString)>,
-    /// Where it runs, on machines that have such a directory.
+    /// The working directory, which is used on every machine where it exists.
     pub directory: PathBuf,
-    /// Its standard input.
+    /// The contents of standard input.
     pub input: Vec<u8>,
-    /// Its workers, as far as they are known; if it creates more, it begins anew with as many.
+    /// The initial number of workers. If a C program creates more, the job restarts with that
+    /// number.
     pub workers: u16,
-    /// The most that it can allocate, and as much again that is shared by its nature.
+    /// Size of the `malloc` arena, and also of the shared arena, in bytes.
     pub memory_bytes: u64,
-    /// What workers see of each other's stores to what is allocated and to variables, and to what is shared.
+    /// The consistency models of the `malloc` arena (and global variables), and of the shared
+    /// arena.
     pub models: [Consistency; 2],
     /// For a Rust program, which ignores `models` and `memory_bytes`: the consistency model of all
     /// regions, or `None` for those that the program chooses.
     pub rust_model: Option<Consistency>,
-    /// Stations of one host have memory of their own each, as if each were on another one.
+    /// Disables host-shared memory, so that stations on one host behave as if they were on separate
+    /// hosts.
     pub no_shared_memory: bool,
-    /// When it takes recovery lines.
+    /// The checkpoint policy, or `None` for no checkpoints.
     pub checkpoints: Option<CheckpointPolicy>,
 }
 
-/// What the heap has of that as texts: each ends with a zero, and none has one.
+/// A job's command line and environment. It is stored in the heap as NUL-terminated strings.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Invocation {
     pub(crate) path: OsString,
-    /// As it was called.
+    /// The path as the user gave it, which becomes `argv[0]`.
     pub(crate) name: OsString,
     pub(crate) directory: OsString,
     pub(crate) arguments: Vec<OsString>,
-    /// As `NAME=value`.
+    /// The environment variables, as `NAME=value`.
     pub(crate) environment: Vec<OsString>,
 }
 
@@ -97,14 +100,14 @@ impl Invocation {
         }
     }
 
-    /// Removes the environment from encoded texts. A finished job retains only its command.
+    /// Removes the environment from an encoded invocation. A finished job retains only its command.
     pub(crate) fn without_environment(bytes: &[u8]) -> Vec<u8> {
         let count = 4 + Self::decode(bytes).arguments.len();
         let texts = bytes.split_inclusive(|byte| *byte == 0);
         texts.take(count).flatten().copied().collect()
     }
 
-    /// For people.
+    /// Returns the executable's file name and its arguments, for display.
     pub(crate) fn command(&self) -> Vec<String> {
         let name = Path::new(&self.path).file_name().unwrap_or(&self.path);
         let words = std::iter::once(name).chain(self.arguments.iter().map(OsString::as_os_str));
@@ -114,8 +117,8 @@ impl Invocation {
     }
 }
 
-/// Brings a program into the heap, where stations will find it; returns its number. Once this has returned, the program
-/// needs nothing of whoever has brought it.
+/// Uploads a job to the heap, where stations will find it, and returns its number. After this
+/// returns, the job no longer depends on the submitting process.
 pub fn submit(
     station: &mut Station,
     submission: &Submission,
@@ -123,8 +126,8 @@ pub fn submit(
     submit_with(station, submission, |_, _| Ok(()))
 }
 
-/// As [`submit`], and does what `on_create` does with the program's number in the same transaction: so whoever finds its note
-/// finds the program, and whoever has lost one has lost both.
+/// Like [`submit`], but also calls `on_create` with the job's number in the transaction that
+/// creates the job. Its writes therefore exist if and only if the job does.
 pub fn submit_with(
     station: &mut Station,
     submission: &Submission,
@@ -214,7 +217,8 @@ pub(crate) fn create(
     try_create(station, record, files, on_create)
 }
 
-/// Uploads a job's executable, texts and input, then publishes its record under the next number.
+/// Uploads a job's executable, invocation and input, then publishes its record under the next
+/// number.
 fn try_create(
     station: &mut Station,
     record: Record,

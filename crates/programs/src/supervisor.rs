@@ -27,11 +27,11 @@ use crate::rust_job::Capture;
 use crate::slots::Session;
 use crate::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY};
 
-/// Bytes that are kept of the end of a process's messages.
+/// Number of trailing bytes of a process's messages that are retained.
 const MESSAGES_BYTES_MAX: usize = 16 << 10;
-/// Exit codes of processes that a signal has ended begin here.
+/// A process that a signal terminated is reported with this exit code plus the signal number.
 const SIGNAL_EXIT_BASE: i32 = 128;
-/// Time for a process to exit by itself after it has left the cluster.
+/// Time allowed for a process to exit on its own after it has left the cluster.
 const EXIT_GRACE: Duration = Duration::from_millis(100);
 /// A process that has not joined the cluster after this time is reported.
 const SLOW_START: Duration = Duration::from_secs(2);
@@ -53,7 +53,7 @@ pub(crate) struct Exit {
     pub(crate) code: i32,
     /// Why the job has failed, unless the program chose the exit code.
     pub(crate) failure: Option<String>,
-    /// See [`Ending::output_tail`](crate::Ending::output_tail).
+    /// See [`JobExit::output_tail`](crate::JobExit::output_tail).
     pub(crate) output_tail: Vec<u8>,
 }
 
@@ -202,7 +202,7 @@ impl Supervisor {
         }
     }
 
-    /// Starts a process and waits for its exit, unless the slot has ended.
+    /// Starts a process and waits for its exit, unless the supervisor has been stopped.
     fn run_once(
         &self,
         start: impl Fn() -> io::Result<(Child, Channel)>,

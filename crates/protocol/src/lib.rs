@@ -1,12 +1,12 @@
-//! The protocol of Plurix, as state machines that know no socket, file, clock, thread or
+//! The Plurix protocols as sans-I/O state machines, which use no sockets, files, clocks, threads or
 //! randomness.
 //!
 //! ```text
 //!   station process                                page server process
 //!  +----------------------------+   ToLeader      +------------------------------+
 //!  | transaction                | --------------> | leader::Leader               |
-//!  |    | begin, settle         |                 |   sequencer   members        |
-//!  | station::Station           |   ToStation     |   pages       history        |
+//!  |    | begin, commit         |                 |   sequencer   members        |
+//!  | station::Station           |   ToStation     |   pages       version store  |
 //!  |   session   cache          | <-------------- |   streams     outcomes       |
 //!  +----------------------------+                 +------------------------------+
 //!        | Pages                                          | Command::Append
@@ -14,14 +14,16 @@
 //!     memory                                            store
 //! ```
 //!
-//! The stations of a [`team`] speak with each other as well, each by a `team::Peer`, about barriers and the pages
-//! that they share; by a `team::Keeper` each hands its part of a recovery line to the page server.
+//! The stations of a [`team`] also communicate directly. Each runs a `team::Peer` for barriers and
+//! shared pages, and a `team::CheckpointClient` that uploads its shard of a team checkpoint to the
+//! page server.
 //!
-//! Where there are several page servers, a [`replication::Replica`] of each sees to it that they have one log.
+//! In a replicated cluster, each page server runs a [`replication::Replica`], which replicates the
+//! log with Raft.
 //!
-//! A driver feeds events in and carries commands out; time is an argument. The same code runs in
-//! the library, in the page server, in the deterministic simulator and in the model checker, and
-//! nothing in it may tell them apart.
+//! A driver feeds events to a state machine, passes the current time as an argument, and executes
+//! the resulting commands. The same code runs in the library, the page server, the deterministic
+//! simulator and the model checker, and must not depend on which of them drives it.
 
 pub mod leader;
 mod page_set;
@@ -34,28 +36,29 @@ use std::ops::Add;
 
 pub use plurix_wire as wire;
 
-/// Nanoseconds since an origin that the driver chooses; only differences mean anything.
+/// A point in time, in nanoseconds since an origin chosen by the driver. Only differences are
+/// meaningful.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Time(pub u64);
 
-/// A span of [`Time`], in nanoseconds.
+/// A duration in nanoseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Span(pub u64);
 
 impl Span {
-    /// A span of `ms` milliseconds.
+    /// Creates a span of `ms` milliseconds.
     #[must_use]
     pub const fn from_millis(ms: u64) -> Self {
         Self(ms * 1_000_000)
     }
 
-    /// A span of `us` microseconds.
+    /// Creates a span of `us` microseconds.
     #[must_use]
     pub const fn from_micros(us: u64) -> Self {
         Self(us * 1_000)
     }
 
-    /// Whole milliseconds.
+    /// Returns the number of whole milliseconds in this span.
     #[must_use]
     pub const fn as_millis(self) -> u64 {
         self.0 / 1_000_000
@@ -63,7 +66,7 @@ impl Span {
 }
 
 impl Time {
-    /// The span from `earlier` to here; nothing if `earlier` is later.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is later than `self`.
     #[must_use]
     pub fn since(self, earlier: Self) -> Span {
         Span(self.0.saturating_sub(earlier.0))
@@ -78,6 +81,6 @@ impl Add<Span> for Time {
     }
 }
 
-/// Names a connection for as long as the driver lives; never reused.
+/// Identifies a connection. A driver never reuses an id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ConnectionId(pub u64);

@@ -1,4 +1,4 @@
-//! A set of pages as bits, ordered, that costs little to be asked at each commit.
+//! An ordered set of page numbers, stored as a bitmap so that lookups on the commit path are cheap.
 
 use std::hash::{Hash, Hasher};
 
@@ -7,7 +7,7 @@ use plurix_wire::PageNumber;
 const CHUNK_PAGES: usize = 512;
 const WORDS: usize = CHUNK_PAGES / 64;
 
-/// Pages, found in two steps; chunks exist where there is one.
+/// A two-level bitmap of page numbers. Chunks are allocated on demand.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct PageSet {
     chunks: Vec<Option<Box<[u64; WORDS]>>>,
@@ -15,7 +15,6 @@ pub(crate) struct PageSet {
 }
 
 impl PageSet {
-    /// How many pages there are.
     pub(crate) fn len(&self) -> u64 {
         self.len
     }
@@ -30,7 +29,7 @@ impl PageSet {
         chunk.is_some_and(|words| words[word] & bit != 0)
     }
 
-    /// Adds `page`; returns whether it was not there.
+    /// Adds `page`. Returns `true` if it was not already present.
     pub(crate) fn insert(&mut self, page: PageNumber) -> bool {
         let (chunk, word, bit) = position(page);
         if chunk >= self.chunks.len() {
@@ -43,7 +42,7 @@ impl PageSet {
         is_new
     }
 
-    /// Takes `page` out; returns whether it was there.
+    /// Removes `page`. Returns `true` if it was present.
     pub(crate) fn remove(&mut self, page: PageNumber) -> bool {
         let (chunk, word, bit) = position(page);
         let Some(words) = self.chunks.get_mut(chunk).and_then(Option::as_mut) else {
@@ -62,12 +61,12 @@ impl PageSet {
         });
     }
 
-    /// The pages, ascending.
+    /// Iterates over the pages in ascending order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = PageNumber> {
         self.iter_from(PageNumber(0))
     }
 
-    /// The pages from `first` on, ascending.
+    /// Iterates in ascending order over the pages that are at least `first`.
     pub(crate) fn iter_from(&self, first: PageNumber) -> impl Iterator<Item = PageNumber> {
         let (chunk, word, bit) = position(first);
         let skipped = chunk * WORDS + word;
@@ -102,7 +101,7 @@ impl FromIterator<PageNumber> for PageSet {
     }
 }
 
-/// The bits of a word that are set, ascending.
+/// Iterator over the indices of the set bits of a word, in ascending order.
 struct Bits(u64);
 
 impl Iterator for Bits {

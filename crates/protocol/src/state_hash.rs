@@ -1,14 +1,15 @@
-//! What tells two states of a machine apart that can behave differently: the model checker visits one of those
-//! that have the same hash.
+//! Wrappers that control how protocol state is hashed. The model checker visits one state per hash,
+//! so the hash should cover exactly the fields that affect behavior.
 //!
-//! [`Unhashed`] are settings, counters, buffers kept for their memory, and every time: a checker freezes the clock, and
-//! lets silence, expiry and the end of a delay be steps of its own. Of a time that may be unset, whether it is set
-//! counts.
+//! Settings, statistics, reusable buffers and all timestamps are [`Unhashed`]. The checker freezes
+//! the clock and models each timeout as an explicit transition. For an optional timestamp, only its
+//! presence is hashed.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::ops::{Deref, DerefMut};
 
-/// What makes no difference to anything that its machine says.
+/// A value that is excluded from the state hash because it does not affect the state machine's
+/// output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Unhashed<T>(pub(crate) T);
 
@@ -16,7 +17,7 @@ impl<T> Hash for Unhashed<T> {
     fn hash<H: Hasher>(&self, _: &mut H) {}
 }
 
-/// A collection whose order makes no difference.
+/// A collection whose hash is independent of the order of its elements.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Unordered<T>(pub(crate) T);
 

@@ -1,4 +1,5 @@
-//! The keeper of a station's recovery lines: what is said on which connection, and how each part ends.
+//! Tests of a station's checkpoint client: the requests that it sends on each connection, and the
+//! outcome of each shard upload.
 
 use bytes::Bytes;
 use plurix_protocol::team::{
@@ -79,7 +80,7 @@ fn pages(first: u32, count: u32) -> Pages {
 
 fn receive(client: &mut CheckpointClient, response: TeamCheckpointResponse) {
     let result = client.handle(ToStation::TeamCheckpoint(response));
-    result.expect("it has asked for that");
+    result.expect("the response was requested");
 }
 
 fn receive_heap_checkpoint(client: &mut CheckpointClient, succeeds: bool) {
@@ -90,7 +91,7 @@ fn receive_heap_checkpoint(client: &mut CheckpointClient, succeeds: bool) {
         Err(String::new())
     };
     let result = client.handle(ToStation::Checkpointed(outcome));
-    result.expect("it has asked for that");
+    result.expect("the response was requested");
 }
 
 fn drain(client: &mut CheckpointClient) -> Vec<CheckpointCommand> {
@@ -147,7 +148,7 @@ fn shard_is_uploaded_and_committed() {
     let mut client = new_client();
     assert!(client.is_idle());
     client.submit(upload(1));
-    assert!(!client.is_idle(), "it needs a connection");
+    assert!(!client.is_idle(), "the client needs a connection");
     assert_eq!((drain(&mut client), client.wants_pages()), (vec![], None));
     client.on_connected();
     assert_eq!(drain(&mut client), [send_begin_shard(1)]);
@@ -161,7 +162,7 @@ fn shard_is_uploaded_and_committed() {
     receive(&mut client, TeamCheckpointResponse::Committed(NUMBER));
     assert_eq!(drain(&mut client), [ended(1, Some(NUMBER))]);
     client.on_disconnected();
-    assert!(client.is_idle(), "nothing is left to be done");
+    assert!(client.is_idle(), "no work is pending");
 }
 
 #[test]
@@ -188,7 +189,7 @@ fn partly_sent_shard_is_aborted_after_reconnect() {
     let aborted = [ended(1, None), send_abort_shard(1)];
     assert_eq!(drain(&mut client), aborted);
     assert_eq!(client.wants_pages(), None);
-    // Another page server knows nothing of it.
+    // The abort is repeated, because the next connection may go to a different page server.
     client.on_disconnected();
     assert!(!client.is_idle());
     client.on_connected();
@@ -199,7 +200,7 @@ fn partly_sent_shard_is_aborted_after_reconnect() {
     assert_eq!(
         drain(&mut client),
         [send_begin_shard(2)],
-        "the next part is whole"
+        "the next shard is not aborted"
     );
 }
 
@@ -217,7 +218,7 @@ fn shard_without_sent_pages_restarts_after_reconnect() {
     assert_eq!(
         drain(&mut client),
         committed,
-        "the first offer is of the other connection"
+        "the header sent on the old connection expects no response"
     );
 }
 
@@ -277,7 +278,7 @@ fn rejected_shard_is_aborted_on_the_next_connection() {
     assert_eq!(
         drain(&mut client),
         [ended(1, None)],
-        "this page server knows"
+        "the page server that rejected the shard needs no abort"
     );
     assert_eq!(client.wants_pages(), None);
     client.on_disconnected();
@@ -314,11 +315,7 @@ fn blocking_checkpoint_fails_on_disconnect() {
     client.on_collected(Some((Vec::new(), true)));
     receive(&mut client, TeamCheckpointResponse::Committed(NUMBER));
     client.on_disconnected();
-    assert_eq!(
-        drain(&mut client),
-        [],
-        "what was not said is not said later"
-    );
+    assert_eq!(drain(&mut client), [], "unsent requests are dropped");
     client.on_connected();
     let aborted = [ended(1, None), send_abort_shard(1)];
     assert_eq!(drain(&mut client), aborted);
@@ -396,7 +393,7 @@ fn digests_are_sent_first_and_only_missing_pages_follow() {
     };
     let (some, more) = (full(4, &[1, 2, 3]), full(7, &[4]));
     client.on_collected(Some((vec![some, pages(20, 2), more], true)));
-    assert_eq!(client.wants_pages(), None, "it has them all");
+    assert_eq!(client.wants_pages(), None, "all pages have been collected");
     let digests_of = |first, values: &[u8]| PageDigests {
         range: page_range(first, values.len() as u32),
         digests: values.iter().map(|value| Digest([*value; 32])).collect(),
@@ -428,7 +425,7 @@ fn digests_are_sent_first_and_only_missing_pages_follow() {
     assert_eq!(drain(&mut client), [ended]);
 }
 
-/// What may happen to a keeper.
+/// An operation on the checkpoint client.
 #[derive(Debug, Clone)]
 enum Op {
     Upload,
@@ -456,22 +453,23 @@ fn op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// A keeper between a station that collects the pages 0, 1, ... of each part, and a page server.
+/// A checkpoint client with a simulated page server, and a simulated station that collects pages 0,
+/// 1, ... for each shard.
 struct Fixture {
     client: CheckpointClient,
     is_connected: bool,
     latest_ordinal: u32,
-    /// Pages of the last cut that were collected.
+    /// Number of pages collected for the latest checkpoint.
     collected: u32,
-    /// Cuts that have ended, and when they were the last.
+    /// Ordinals of the checkpoints that ended while they were the latest.
     ended: Vec<u32>,
-    /// On this connection: offers without an answer,
+    /// Shards begun on this connection that have no response yet.
     open_shards: Vec<u32>,
-    /// pages of the last one,
+    /// Number of pages received for the latest shard.
     pages_received: u32,
-    /// and what was asked for and not served.
+    /// Ranges requested on this connection and not yet served.
     pending_loads: Vec<PageRange>,
-    /// Pages that were asked for, of which so many were served.
+    /// Total number of pages requested by loads.
     requested: u32,
     served: u32,
 }
@@ -548,7 +546,10 @@ impl Fixture {
         let Some(first) = self.pending_loads.first_mut() else {
             return;
         };
-        assert_eq!(first.first.0, self.served, "in order, without a gap");
+        assert_eq!(
+            first.first.0, self.served,
+            "pages are requested consecutively"
+        );
         let count = max_pages.min(first.count);
         self.served += count;
         let response = pages(first.first.0, count);
@@ -568,14 +569,14 @@ impl Fixture {
                     assert_eq!(checkpoint.ordinal, self.latest_ordinal);
                     assert!(
                         !self.ended.contains(&self.latest_ordinal),
-                        "{} ended",
+                        "checkpoint {} ended twice",
                         self.latest_ordinal
                     );
                     self.ended.push(self.latest_ordinal);
                 }
                 continue;
             };
-            assert!(self.is_connected, "{request:?} is said to nobody");
+            assert!(self.is_connected, "{request:?} sent while disconnected");
             match request {
                 TeamCheckpointRequest::BeginShard(header) => {
                     assert_eq!(header.ordinal, self.latest_ordinal);
@@ -585,7 +586,7 @@ impl Fixture {
                 TeamCheckpointRequest::Pages(pages) => {
                     assert_eq!(
                         pages.range.first.0, self.pages_received,
-                        "none is missing here"
+                        "pages are sent without gaps"
                     );
                     self.pages_received += 1;
                 }
@@ -599,7 +600,7 @@ impl Fixture {
                 TeamCheckpointRequest::GetLatest(_)
                 | TeamCheckpointRequest::Digests(_)
                 | TeamCheckpointRequest::Ping
-                | TeamCheckpointRequest::Discard(_) => panic!("nobody wants to know"),
+                | TeamCheckpointRequest::Discard(_) => panic!("unexpected request"),
             }
         }
     }
@@ -614,7 +615,7 @@ proptest! {
     ) {
         let mut fixture = Fixture::new();
         ops.iter().for_each(|op| fixture.apply(op));
-        // In the end there is a page server that answers.
+        // Finally, a page server responds to all outstanding requests.
         fixture.apply(&Op::Connect);
         fixture.apply(&Op::Collect { is_last: true });
         while !fixture.open_shards.is_empty() {

@@ -1,5 +1,6 @@
-//! Fairness: who was refused too often commits before others, one at a time, in the order of asking, and
-//! nobody waits for it for longer than the bound.
+//! The commit token gives priority to a station whose commits are rejected repeatedly. It is
+//! granted to one station at a time in request order, and delays other stations by at most its
+//! lease.
 use plurix_protocol::Span;
 use plurix_protocol::station::Outcome;
 use plurix_wire::CommitNumber;
@@ -20,7 +21,8 @@ fn holders(cluster: &Cluster) -> Vec<bool> {
     stations.map(|station| station.has_token()).collect()
 }
 
-/// A transaction that reads the page and asks to commit a change of it, without waiting.
+/// Runs a read-modify-write transaction on the page and requests its commit without waiting for the
+/// result.
 fn submit(cluster: &mut Cluster, index: usize, value: u8) {
     read(cluster, index);
     cluster.stations[index].commit(read_first_cache_line(PAGE), write_byte(PAGE, value));
@@ -58,8 +60,11 @@ fn others_wait_until_the_holder_has_committed() {
     cluster.stations[0].commit(read_first_cache_line(PAGE), write_byte(PAGE, 9));
     cluster.run();
     assert_eq!(try_finish_commit(&mut cluster, 0), committed(1));
-    assert!(!cluster.stations[0].has_token(), "it is spent");
-    // They read the same line, so that they are refused, in the order in which they came.
+    assert!(
+        !cluster.stations[0].has_token(),
+        "the commit consumes the token"
+    );
+    // The deferred commits read the same cache line, so they are rejected in arrival order.
     assert!(matches!(
         try_finish_commit(&mut cluster, 1),
         Some(Outcome::Rejected(_))
@@ -89,7 +94,7 @@ fn idle_holder_delays_others_only_until_lease_expires() {
     assert_eq!(
         try_finish_commit(&mut cluster, 0),
         committed(2),
-        "like anybody else's"
+        "the former holder commits normally"
     );
 }
 
@@ -116,7 +121,7 @@ fn token_is_fifo_and_deferred_commits_run_between_holders() {
         assert!(cluster.stations[index].has_token());
         assert_eq!(holders(&cluster).iter().filter(|held| **held).count(), 1);
         if position == 1 {
-            // It did not have to wait for both.
+            // The deferred commit was decided before the second holder's commit.
             assert_eq!(try_finish_commit(&mut cluster, 3).map(|_| ()), Some(()));
         }
         cluster.begin(index);
@@ -150,7 +155,10 @@ fn token_is_released_on_return_leave_failure_or_disconnect() {
             committed(1),
             "case {case}"
         );
-        assert!(cluster.stations[2].has_token(), "the next one, case {case}");
+        assert!(
+            cluster.stations[2].has_token(),
+            "the next requester holds the token, case {case}"
+        );
     }
 }
 
@@ -163,7 +171,7 @@ fn deferred_commit_applies_once_after_reconnect() {
     assert_eq!(
         cluster.server.leader.deferred_commits().0,
         1,
-        "it was sent again"
+        "the commit was resent"
     );
     advance(&mut cluster, LEASE);
     assert_eq!(try_finish_commit(&mut cluster, 1), committed(1));
@@ -190,7 +198,7 @@ fn deferred_commit_bytes_are_bounded() {
     assert_eq!(
         try_finish_commit(&mut cluster, 1),
         committed(1),
-        "the lease is over"
+        "exceeding the limit ends the lease"
     );
 }
 

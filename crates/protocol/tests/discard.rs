@@ -37,12 +37,12 @@ fn discard(server: &mut Server, snapshot: CommitNumber) -> TeamCheckpointRespons
         range: PageRange::new(PageNumber(1), 2),
         snapshot,
     };
-    send(server, TeamCheckpointRequest::Discard(request)).expect("an answer")
+    send(server, TeamCheckpointRequest::Discard(request)).expect("a response")
 }
 
 fn checkpoint(server: &mut Server) {
     server.handle(checkpoint_request());
-    // None begins if nothing has changed since the last one.
+    // No checkpoint starts if nothing has changed since the last one.
     if server.running.is_some() {
         server.collect(16);
         assert!(server.finish_checkpoint(true));
@@ -102,7 +102,7 @@ fn discard_removes_the_team_checkpoint() {
     let Some(TeamCheckpointResponse::Latest { epoch, .. }) =
         send(&mut server, TeamCheckpointRequest::GetLatest(TEAM))
     else {
-        panic!("no formation");
+        panic!("expected a `Latest` response");
     };
     let begin_shard = |ordinal| {
         TeamCheckpointRequest::BeginShard(ShardHeader {

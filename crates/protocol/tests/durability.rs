@@ -1,4 +1,5 @@
-//! Who needs to know that a commit is durable learns it as soon as the disk says so, and never before.
+//! Durability notifications: a station that requests one receives it as soon as the commit is on
+//! disk, and never earlier.
 use plurix_protocol::Time;
 use plurix_protocol::leader::Event;
 use plurix_protocol::station::{self, Outcome, Settings, Station};
@@ -9,7 +10,7 @@ use plurix_wire::{CommitNumber, Durability, Generation, Term};
 
 use crate::harness::cluster::{self, Cluster, write_byte};
 
-/// The commit at which each station's knowledge of the disk ends.
+/// Returns the latest commit that each station knows to be durable.
 fn durable_positions(cluster: &Cluster) -> Vec<u64> {
     let stations = cluster.stations.iter();
     stations.map(|station| station.durable().0).collect()
@@ -37,7 +38,7 @@ fn requester_is_notified_immediately_and_others_by_next_batch() {
         cluster.flush_delayed();
     }
     assert_eq!(durable_positions(&cluster), [1, 1]);
-    // What is known is not asked for.
+    // A commit that is known to be durable causes no further sync.
     assert!(request_durable(&mut cluster, 1, 1));
     assert_eq!(cluster.server.syncs.0, 1);
 }
@@ -52,18 +53,18 @@ fn requests_during_a_sync_share_the_next_sync() {
     assert_eq!(
         cluster.server.syncs,
         (1, CommitNumber(1)),
-        "the first one is under way"
+        "the first sync is in progress"
     );
     cluster.mark_durable(1);
     assert_eq!(durable_positions(&cluster), [1, 0, 0]);
     assert_eq!(
         cluster.server.syncs,
         (2, CommitNumber(3)),
-        "the others wait for another"
+        "the other requests share a second sync"
     );
     cluster.mark_durable(3);
     assert_eq!(durable_positions(&cluster), [1, 3, 3]);
-    assert_eq!(cluster.server.syncs.0, 2, "nobody waits");
+    assert_eq!(cluster.server.syncs.0, 2, "no further sync is needed");
 }
 
 #[test]
@@ -114,7 +115,7 @@ fn request_survives_new_incarnation() {
     let incarnation = cluster.stations[0].incarnation();
     request_durable(&mut cluster, 0, 1);
     cluster.expire_session(0);
-    // Refused as one that is dead, it joins anew.
+    // The leader rejects the expired incarnation, and the station rejoins.
     cluster.reconnect(0);
     cluster.reconnect(0);
     assert_ne!(cluster.stations[0].incarnation(), incarnation);
@@ -147,12 +148,12 @@ fn request_for_unknown_commit_is_rejected() {
     let mut cluster = Cluster::new(1, |_| {});
     assert!(!request_durable(&mut cluster, 0, 1));
     assert_eq!(cluster.server.syncs.0, 0);
-    // A station that asks all the same breaks the protocol.
+    // Sending the request anyway is a protocol violation.
     let station = &cluster.stations[0];
     let message = ToLeader::Request(
         IncarnationTag::new(
-            station.incarnation().expect("a member"),
-            station.generation().expect("a member"),
+            station.incarnation().expect("the station has joined"),
+            station.generation().expect("the station has joined"),
         ),
         Request::Durable {
             through: CommitNumber(1),
@@ -171,8 +172,8 @@ fn request_for_unknown_commit_is_rejected() {
     );
 }
 
-/// A person has restored a checkpoint that the station had not seen beyond. What it was told of the
-/// disk was of commits that did not happen.
+/// An operator restores a checkpoint that is not older than the station's snapshot. The durable
+/// position reported earlier refers to commits that were rolled back.
 #[test]
 fn durable_position_is_clamped_in_a_new_generation() {
     let mut station = Station::new(Settings::default());

@@ -1,5 +1,5 @@
-//! A leader's checkpoints against a plain map of pages: whatever happens while one is collected, it
-//! holds the heap at its cut, and a leader that starts from it is the one that was.
+//! Tests heap checkpoints against a reference map of pages. A checkpoint must match the heap at its
+//! position despite concurrent operations, and a leader recovered from it must match the original.
 use std::collections::BTreeSet;
 
 use plurix_protocol::leader::{CheckpointSettings, Event};
@@ -43,7 +43,7 @@ enum Op {
 }
 
 fn any_op() -> impl Draw<Value = Op> {
-    // Few pages are changed often, and all of them sometimes.
+    // Most writes go to a small set of hot pages.
     let page = prop_oneof![3 => 0..30u32, 1 => 0..PAGES];
     let commit = (0..4usize, page, 0..PAGE_BYTES - 64, 1..64usize, any::<u8>());
     prop_oneof![
@@ -107,7 +107,7 @@ fn apply(server: &mut Server, op: &Op) {
     server.batches();
 }
 
-/// Ends the running checkpoint, and takes one more.
+/// Completes the running checkpoint and takes another one.
 fn finish_checkpoints(server: &mut Server) {
     for _ in 0..2 {
         while server.leader.is_checkpointing() {
@@ -131,7 +131,7 @@ fn run(strategy: CheckpointStrategy, ops: &[Op]) {
     }
     finish_checkpoints(&mut server);
     (0..PAGES).for_each(|page| server.check_page(page));
-    // Nothing has changed since the checkpoint: each tick may drop pages until few are left.
+    // All pages are clean, so each tick may evict pages until the resident limit is met.
     (0..8).for_each(|_| server.handle(Event::Tick));
     let resident = server.leader.status(server.now).cached_pages;
     assert!(
@@ -159,7 +159,7 @@ proptest! {
     }
 }
 
-/// A leader with `pages` changed pages, and a checkpoint of them that was begun.
+/// Returns a leader with `pages` modified pages and a checkpoint in progress.
 fn with_running_checkpoint(pages: u32) -> Server {
     let mut server = Server::with_member(settings(CheckpointStrategy::NonBlocking));
     for page in 0..pages {
@@ -209,7 +209,7 @@ fn repeatedly_modified_page_is_collected_as_of_checkpoint() {
     server.commit(0, 1, 0, &[5]);
     server.commit(0, 1, 0, &[1]);
     server.commit(0, 1, 0, &[6]);
-    // The check is in `collect`: page 1 as of the cut, once.
+    // `collect` asserts that page 1 appears once, as of the checkpoint position.
     server.collect(64);
     assert!(server.finish_checkpoint(true));
 }
@@ -234,7 +234,11 @@ fn size_triggered_checkpoint_is_paced_by_write_rate() {
         server.collect(1000);
         100 - server.running.as_ref().unwrap().collected.len()
     };
-    assert_eq!(remaining(&mut server), 100, "the cut has just been made");
+    assert_eq!(
+        remaining(&mut server),
+        100,
+        "the checkpoint has just started"
+    );
     server.now = started + Span::from_millis(25);
     let half = remaining(&mut server);
     assert!((40..=60).contains(&half), "{half} pages are left");

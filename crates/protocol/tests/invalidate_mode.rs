@@ -1,4 +1,5 @@
-//! Bytes that stay with their station: what is lost with it, and whom that takes back.
+//! Invalidate mode: which commits are lost when a station with dirty pages fails, and which
+//! stations must roll back.
 
 use plurix_protocol::leader::{CheckpointSettings, Command, Event, Settings};
 use plurix_protocol::{Span, station};
@@ -10,8 +11,8 @@ use plurix_wire::{
 
 use crate::harness::cluster::*;
 
-/// Three stations whose commits stay with them, and the first checkpoint. The first two are of one `process`, if it has a
-/// number.
+/// Returns three stations in invalidate mode, after the first checkpoint. If `process` is nonzero,
+/// the first two stations share that process.
 fn cluster_with_process(process: u64, checkpoints: StationCheckpoints) -> Cluster {
     let mut cluster = Cluster::new(0, |settings: &mut Settings| {
         settings.coherence = Coherence::Invalidate;
@@ -40,7 +41,7 @@ fn cluster(checkpoints: StationCheckpoints) -> Cluster {
     cluster_with_process(0, checkpoints)
 }
 
-/// A commit that writes `value` to both pages.
+/// Returns a write set that stores `value` in pages 1 and 2.
 fn write_two_pages(value: u8) -> WriteSet {
     let mut writes = WriteSetBuilder::new();
     for page in [1, 2] {
@@ -60,7 +61,7 @@ fn commit(cluster: &mut Cluster, index: usize, writes: WriteSet) {
     );
 }
 
-/// The first commit that was lost with its station alone.
+/// Returns the first lost commit, if the failure required no cluster-wide rollback.
 fn first_lost(cluster: &Cluster) -> Option<u64> {
     match cluster.server.loss {
         Some(Command::CommitsLost { first, .. }) => Some(first.0),
@@ -68,7 +69,7 @@ fn first_lost(cluster: &Cluster) -> Option<u64> {
     }
 }
 
-/// What a station sees of both pages, in one transaction.
+/// Reads the first byte of each of `pages` in one transaction at the latest snapshot.
 fn read_latest(cluster: &mut Cluster, index: usize, pages: &[u32]) -> Vec<u8> {
     cluster.stations[index].request_latest();
     cluster.run();
@@ -77,7 +78,9 @@ fn read_latest(cluster: &mut Cluster, index: usize, pages: &[u32]) -> Vec<u8> {
     let seen = pages
         .iter()
         .map(|page| cluster.memories[index].byte(*page, 0));
-    let seen = seen.map(|byte| byte.expect("it was fetched")).collect();
+    let seen = seen
+        .map(|byte| byte.expect("the page was fetched"))
+        .collect();
     cluster.abort(index);
     seen
 }

@@ -1,5 +1,5 @@
-//! Leader and station as engines: events in, what they say out. Each test holds one promise that
-//! a driver relies on; the simulator (crates/sim) tries their combinations.
+//! Tests of the leader and station state machines. Each test checks one guarantee that drivers rely
+//! on. The simulator (`crates/sim`) covers their combinations.
 use plurix_protocol::leader::{Command, Event, Leader, Settings};
 use plurix_protocol::station::{self, Miss, Outcome, Station};
 use plurix_protocol::{ConnectionId, Span, Time};
@@ -57,7 +57,7 @@ fn commit_with_stale_read_is_rejected() {
     assert_eq!(
         cluster.memories[1].byte(3, 0),
         Some(1),
-        "the reason is there"
+        "the conflicting write is visible"
     );
 }
 
@@ -69,16 +69,16 @@ fn opening_station_does_not_spin() {
     let mut now = Time(5);
     for _ in 0..3 {
         let due = station.next_timeout();
-        assert!(due > now, "the leader's answer is waited for");
+        assert!(due > now, "the timeout is in the future");
         now = due;
-        assert!(station.tick(now), "the leader is silent");
+        assert!(station.tick(now), "the leader has timed out");
         station.disconnected();
         station.connected(now);
     }
 }
 
-/// A page in a group of two batches, of which the first has arrived; meanwhile the stream has reached
-/// commit 2, which the running transaction does not see.
+/// Returns a cluster in which station 1 has received a page in the first batch of a two-batch
+/// group. The stream has reached commit 2, which the running transaction does not see.
 fn with_incomplete_group(page_is_too_new: bool) -> Cluster {
     let mut cluster = Cluster::new(2, |settings| {
         settings.batch_bytes = 1;
@@ -111,7 +111,7 @@ fn page_of_incomplete_group_is_reinstalled_at_later_snapshot() {
     assert_eq!(
         cluster.memories[1].byte(3, 0),
         None,
-        "it was as of commit 0"
+        "the copy as of commit 0 was evicted"
     );
     let found = cluster.stations[1].miss(page, &cluster.memories[1]);
     assert_eq!(
@@ -140,7 +140,7 @@ fn too_new_page_stays_pending_until_a_retry_can_succeed() {
     cluster.abort(1);
     assert!(
         cluster.begin(1) > snapshot,
-        "else the restart would fail again"
+        "a retry at the same snapshot would fail again"
     );
     assert_eq!(cluster.memories[1].byte(3, 0), Some(7));
 }
@@ -159,10 +159,14 @@ fn queued_bytes_excludes_applied_and_discarded_entries() {
     cluster.abort(1);
     cluster.stations[1].disconnected();
     cluster.stations[1].connected(Time(1));
-    assert_eq!(cluster.stations[1].queued_bytes(), 0, "the group is lost");
+    assert_eq!(
+        cluster.stations[1].queued_bytes(),
+        0,
+        "the incomplete group was discarded"
+    );
 }
 
-/// A batch of a group that does not end with it, with one line of each of two pages.
+/// Returns a non-final batch that updates one cache line in each of two pages.
 fn hot_cache_lines(sequence: u64, value: u8) -> ToStation {
     let lines = |page| {
         let mut writes = WriteSetBuilder::new();
@@ -230,12 +234,18 @@ fn stale_reply_does_not_satisfy_latest_request() {
     cluster.slow[1] = true;
     cluster.stations[1].request_latest();
     cluster.run();
-    assert!(!cluster.stations[1].has_latest(), "the answer is under way");
+    assert!(
+        !cluster.stations[1].has_latest(),
+        "the reply is still in transit"
+    );
     let count = cluster.queued_messages(1);
     cluster.deliver_queued(1, count);
     assert!(cluster.stations[1].has_latest());
     assert_eq!(cluster.begin(1), CommitNumber(1));
-    assert!(!cluster.stations[1].has_latest(), "it is used up");
+    assert!(
+        !cluster.stations[1].has_latest(),
+        "the reply has been applied"
+    );
 }
 
 #[test]
@@ -268,7 +278,7 @@ fn cache_is_trimmed_to_its_capacity() {
         let cached = cluster.stations[0].pages_held() + cluster.stations[0].pages_queued();
         assert!(
             cached >= 7,
-            "what a running transaction has read stays: {cached}"
+            "pages read by the running transaction stay cached: {cached}"
         );
         cluster.abort(0);
         cluster.begin(0);
@@ -280,9 +290,13 @@ fn cache_is_trimmed_to_its_capacity() {
         cluster.abort(0);
         cluster.run();
         let held = cluster.stations[0].pages_held() as u64;
-        assert_eq!(held_by_leader(&cluster), held, "the leader was told");
+        assert_eq!(
+            held_by_leader(&cluster),
+            held,
+            "the leader knows of the evictions"
+        );
     }
-    // A page that was given up is seen as it is now when it comes back.
+    // An evicted page has its current contents when it is fetched again.
     cluster.write(1, 0, 9);
     cluster.flush_delayed();
     cluster.begin(0);
@@ -310,7 +324,7 @@ fn sequential_reads_trigger_read_ahead() {
     assert!(waits <= 6, "waited {waits} times");
 }
 
-/// A station that was silent for so long that it was dropped, and another that took its number.
+/// Returns a cluster in which station 1 has timed out and a new station has taken its id.
 fn with_reassigned_id(configured: Option<StationId>) -> Cluster {
     let mut cluster = Cluster::new(1, |_| {});
     cluster.join(station::Settings {
@@ -368,7 +382,8 @@ fn leader_starts_in_the_requested_generation() {
     assert_eq!(leader.generation(), Generation(3));
 }
 
-/// How a leader whose third generation began with an empty heap refuses a newcomer.
+/// Returns how a leader rejects `message` after a rollback to the empty heap has started generation
+/// 3.
 fn rejection_after_rollback(message: ToLeader) -> Option<SessionRejection> {
     let mut leader = Leader::new(Settings::new(HEAP_BYTES, Durability::Memory));
     leader.start(Time(0), Term(4), Some(Generation(3)));
@@ -389,7 +404,7 @@ const ROLLED_BACK: Option<SessionRejection> = Some(SessionRejection::RolledBack 
     rollback_point: CommitNumber(0),
 });
 
-/// The log lost the commits that a station has seen, and its joining with them.
+/// The log lost both the station's join and the commits that the station has seen.
 #[test]
 fn resume_past_rollback_point_is_rejected_as_rolled_back() {
     let resumes = |through| {
@@ -405,8 +420,9 @@ fn resume_past_rollback_point_is_rejected_as_rolled_back() {
     assert_eq!(resumes(5), ROLLED_BACK);
 }
 
-/// A station that has seen nothing of what was lost may have heard of it from another one of its process. And generation
-/// 2 was abandoned when a checkpoint of generation 1 was restored: its commits may have been others.
+/// A station that saw no lost commit may still have learned of one from another station in its
+/// process. Generation 2 was abandoned when a checkpoint of generation 1 was restored, so its
+/// commit numbers may denote different commits.
 #[test]
 fn join_from_earlier_generation_is_rejected_if_it_saw_any_commit() {
     let joins = |generation, seen| {
@@ -430,7 +446,8 @@ fn join_from_earlier_generation_is_rejected_if_it_saw_any_commit() {
     for generation in 0..3 {
         assert_eq!(joins(generation, 0), None, "g{generation}");
     }
-    // What is left of what it may have seen is what the first generation after its own began with.
+    // The rollback point is the commit at which the first generation after the station's own
+    // started.
     for (generation, seen, rollback_point) in [
         (0, 1, 1),
         (0, 2, 1),
@@ -456,7 +473,7 @@ fn commit_body(sequence: u64) -> Body {
     }
 }
 
-/// It was dropped before the rollback, and has no life that it could resume.
+/// The station was removed before the rollback, so it has no incarnation to resume.
 #[test]
 fn rejoin_past_rollback_point_is_rejected_as_rolled_back() {
     let joins = |seen| {
@@ -480,11 +497,13 @@ fn prefetch_stops_at_end_of_heap() {
     assert_eq!(cluster.stations[0].pages_held(), 1);
 }
 
-/// The claims of the dead are freed at a snapshot that must hold all they ever did.
+/// A failed station's task claims are released at a snapshot that must include all of its commits.
 #[test]
 fn failed_station_stays_a_member_until_its_commit_is_logged() {
     let mut cluster = Cluster::new(1, |settings| settings.durability = Durability::Durable);
-    let incarnation = cluster.stations[0].incarnation().expect("a member");
+    let incarnation = cluster.stations[0]
+        .incarnation()
+        .expect("the station has joined");
     cluster.begin(0);
     cluster.stations[0].commit(Vec::new(), write_byte(3, 1));
     cluster.run();

@@ -1,4 +1,4 @@
-//! The tests of leader, stations and teams, driven by hand.
+//! Tests that drive the leader, station and team state machines directly.
 
 mod checkpoint_client;
 mod commit_token;

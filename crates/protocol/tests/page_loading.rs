@@ -1,5 +1,5 @@
-//! Pages that come from a slow disk: who needs one waits, with all that follows on the same connection, and
-//! nobody else does; what happens meanwhile is not lost.
+//! Loading pages from a slow disk. A request that needs such a page blocks only itself and later
+//! requests on its connection, and no concurrent update is lost.
 use plurix_protocol::Span;
 use plurix_protocol::leader::Event;
 use plurix_wire::message::{PageRange, Request, StreamItem};
@@ -8,7 +8,7 @@ use proptest::prelude::*;
 
 use crate::harness::server::*;
 
-/// An answer that a station waits for.
+/// A reply that a station expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reply {
     Commit(u64),
@@ -16,7 +16,7 @@ enum Reply {
     Latest,
 }
 
-/// What the leader answers, by session.
+/// Returns the leader's replies, each with the index of its session.
 fn replies(server: &mut Server) -> Vec<(usize, Reply)> {
     let items = server.batches().into_iter();
     let to_reply = |(connection, item)| {
@@ -26,7 +26,7 @@ fn replies(server: &mut Server) -> Vec<(usize, Reply)> {
             StreamItem::Committed { sequence, .. } => Reply::Commit(sequence.0),
             StreamItem::Page(page) => Reply::Page(page.page.0),
             StreamItem::Latest => Reply::Latest,
-            StreamItem::Rejected { reason, .. } => panic!("refused: {reason:?}"),
+            StreamItem::Rejected { reason, .. } => panic!("rejected: {reason:?}"),
             _ => return None,
         };
         Some((session, reply))
@@ -34,8 +34,8 @@ fn replies(server: &mut Server) -> Vec<(usize, Reply)> {
     items.filter_map(to_reply).collect()
 }
 
-/// Two sessions on a leader that has started from a checkpoint of `pages` pages. Only the last of them may be in
-/// memory: its commit was sent again.
+/// Returns a leader with two sessions that has restarted from a checkpoint of `pages` pages. Only
+/// the last page may be in memory, because its commit was resent.
 fn restarted(pages: u32) -> Server {
     let mut server = Server::with_member(settings(CheckpointStrategy::NonBlocking));
     server.join();
@@ -63,7 +63,7 @@ fn fetch(server: &mut Server, session: usize, page: u32) {
     server.request(session, request);
 }
 
-/// The disk has all that was asked for.
+/// Completes all pending disk reads and returns the replies.
 fn load_all(server: &mut Server) -> Vec<(usize, Reply)> {
     let mut received = replies(server);
     while !server.loads.is_empty() {
@@ -100,7 +100,10 @@ fn parked_commit_is_dropped_on_disconnect_and_retried_once() {
     load_all(&mut server);
     assert_eq!(server.leader.last_commit(), last_commit);
     server.resume(0, last_commit, Vec::new());
-    let (commit, _) = server.sessions[0].last_commit.clone().expect("it was sent");
+    let (commit, _) = server.sessions[0]
+        .last_commit
+        .clone()
+        .expect("a commit was sent");
     for _ in 0..2 {
         server.request(0, Request::Commit(commit.clone()));
         let reply = Reply::Commit(commit.sequence.0);
@@ -132,7 +135,7 @@ fn announced_disconnect_keeps_membership() {
         }
         server.request(0, Request::Disconnect);
         let connection = server.sessions[0].connection;
-        // On one host that would prove the death of another one.
+        // Without the disconnect message, this would prove that a local station has failed.
         let process_exited = true;
         server.handle(Event::Closed {
             connection,
@@ -154,11 +157,18 @@ fn cache_line_updates_are_sent_once_pages_are_loaded() {
     loop {
         for (_, item) in server.batches() {
             if let StreamItem::CacheLines(lines) = item {
-                let section = lines.writes.sections().next().expect("some lines");
+                let section = lines
+                    .writes
+                    .sections()
+                    .next()
+                    .expect("the update is not empty");
                 updates.push((section.page().0, section.payload()[0]));
             }
         }
-        assert!(server.loads.len() <= 64, "a few at a time");
+        assert!(
+            server.loads.len() <= 64,
+            "concurrent disk reads are bounded"
+        );
         if server.loads.is_empty() {
             break;
         }
@@ -178,7 +188,7 @@ fn commit_deferred_by_token_reloads_its_evicted_page() {
     load_all(&mut server);
     server.write(0, 1, 0, &[9]);
     assert_eq!(server.leader.deferred_commits().0, 1);
-    // Others use so many pages that this one leaves memory.
+    // Load enough other pages to evict page 1.
     for page in 2..60 {
         fetch(&mut server, 1, page);
         load_all(&mut server);
@@ -238,7 +248,7 @@ fn any_op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Takes a step; returns the answer that somebody waits for then.
+/// Applies `op` and returns the reply that it should cause, if any.
 fn apply(server: &mut Server, op: &Op) -> Option<(usize, Reply)> {
     match *op {
         Op::Write {
@@ -279,15 +289,15 @@ fn apply(server: &mut Server, op: &Op) -> Option<(usize, Reply)> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(300))]
 
-    /// In whatever order pages come, and whatever checkpoints do with them meanwhile: each station has its
-    /// answers in the order in which it asked, and the heap is what the log says.
+    /// For any order of disk reads and any concurrent checkpoints, each station receives its
+    /// replies in request order, and the heap matches the log.
     #[test]
     fn replies_stay_in_order_with_a_slow_disk(
         logged in prop::collection::vec((0..70u32, any::<u8>()), 0..20),
         ops in prop::collection::vec(any_op(), 1..200),
     ) {
         let mut server = restarted(60);
-        // What these write is in the log alone when the next leader starts.
+        // These writes exist only in the log when the next leader starts.
         server.is_slow = false;
         for (page, value) in logged {
             server.commit(0, page, 4000, &[value]);

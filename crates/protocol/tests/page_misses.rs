@@ -1,5 +1,5 @@
-//! A page that a transaction misses arrives, whatever becomes of the connection while it is missed: to
-//! miss it once is enough.
+//! A single call to `miss` suffices: the page arrives even if the connection is lost in the
+//! meantime.
 use plurix_protocol::station::Miss;
 use plurix_wire::PageNumber;
 
@@ -21,7 +21,7 @@ fn assert_arrives(cluster: &mut Cluster) {
 fn page_missed_while_resuming_is_fetched_afterward() {
     let mut cluster = Cluster::new(1, |_| {});
     cluster.begin(0);
-    // The welcome is under way when the program comes to the page.
+    // The miss occurs while the welcome message is in transit.
     cluster.slow[0] = true;
     cluster.reconnect(0);
     assert_eq!(miss(&mut cluster), Miss::Pending);

@@ -1,5 +1,6 @@
-//! A peer that breaks the protocol: what makes no sense to a station is a typed error that has
-//! changed nothing; a station that is out of order is refused. What these tests say by hand, `fuzz/` tries in all combinations.
+//! Protocol violations. A station returns a typed error for an invalid message and leaves its state
+//! unchanged. The leader rejects a misbehaving station. The targets in `fuzz/` cover combinations
+//! of these cases.
 use plurix_protocol::Time;
 use plurix_protocol::leader::{self};
 use plurix_protocol::station::{Miss, Settings, Station, StreamError};
@@ -36,7 +37,7 @@ fn zero_page() -> StreamItem {
     }))
 }
 
-/// A member at commit 5.
+/// Returns a station that has joined at commit 5.
 fn joined() -> Station {
     let mut station = Station::new(Settings::default());
     station.connected(Time(0));
@@ -45,7 +46,7 @@ fn joined() -> Station {
 }
 
 fn assert_accepts(station: &mut Station, message: ToStation) {
-    station.handle(Time(0), message).expect("it makes sense");
+    station.handle(Time(0), message).expect("valid message");
 }
 
 fn assert_rejects(station: &mut Station, message: ToStation) {
@@ -109,7 +110,7 @@ fn heap_size_must_not_change_between_incarnations() {
     assert_eq!(station.heap_bytes(), Some(HEAP_BYTES));
 }
 
-/// A leader with one member, for which few answers may wait.
+/// Returns a leader with one member and a low limit on queued replies.
 fn leader_with_member() -> Server {
     let mut settings = leader::Settings::new(HEAP_BYTES, Durability::Memory);
     settings.reply_bytes_max = 1000;

@@ -1,4 +1,4 @@
-//! Sequential pages of a team: which of them are asked for, and when.
+//! Tests of when the sequential-consistency page protocol transfers pages.
 
 use plurix_protocol::team::{Access, Consistency, Placement, Region, Settings};
 use plurix_protocol::{Span, Time};
@@ -7,11 +7,11 @@ use plurix_wire::message::PageRange;
 
 use crate::harness::team::Team;
 
-/// Behind those that the harness has.
+/// First page of the test region, which lies after the harness's own region.
 const FIRST: PageNumber = PageNumber(1024);
 const PAGES: u32 = 64;
 
-/// Two stations with pages in total store order, where no time goes by.
+/// Returns two stations with a TSO region and all delays set to zero.
 fn two_stations() -> Team {
     two_stations_with_hold_window(Span(0))
 }
@@ -91,7 +91,8 @@ fn pushes_stop_when_page_is_no_longer_read() {
     assert!(pushed < 30, "{pushed}");
 }
 
-/// How many pages go from one station to the other while both store to all pages in no order, each so many times.
+/// Returns the number of page transfers when two stations each perform `stores` scattered stores to
+/// the same pages.
 fn page_transfers(hold_window: Span, stores: u32) -> u64 {
     let mut team = two_stations_with_hold_window(hold_window);
     let (mut now, mut done) = (Time(0), [0; 2]);
@@ -116,7 +117,10 @@ fn page_transfers(hold_window: Span, stores: u32) -> u64 {
 fn hold_window_reduces_transfers_of_contended_pages() {
     let without = page_transfers(Span(0), 20_000);
     let with = page_transfers(Settings::default().max_hold_window, 20_000);
-    assert!(20 * with < without, "{with} in place of {without}");
+    assert!(
+        20 * with < without,
+        "{with} transfers with a hold window, {without} without"
+    );
 }
 
 #[test]
@@ -129,7 +133,7 @@ fn ping_pong_is_not_delayed_by_hold_window() {
             team.tick(now);
             let access = match usize::from(counter) % 2 == station {
                 true => Access::Write,
-                // Until it finds the other's word.
+                // Poll until the other station has written.
                 false => Access::Read,
             };
             if team.access(station, FIRST, access) && access == Access::Write {

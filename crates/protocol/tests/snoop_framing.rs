@@ -1,4 +1,4 @@
-//! Pages that go as datagrams come out whole and in order, whatever is lost.
+//! Pages sent as datagrams are delivered intact and in order despite packet loss.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -17,7 +17,7 @@ fn digest(bytes: &PageBytes) -> Digest {
     Digest(digest)
 }
 
-/// Copies of some pages, each full of a number of its own.
+/// Returns a message with read copies of consecutive pages, each filled with one of `values`.
 fn read_copies(first: u32, values: impl IntoIterator<Item = u32>) -> ToPeer {
     let words = values
         .into_iter()
@@ -28,7 +28,7 @@ fn read_copies(first: u32, values: impl IntoIterator<Item = u32>) -> ToPeer {
     ToPeer::from(SequentialMessage::ReadCopies(Pages { range, bytes }))
 }
 
-/// Two ends, and what is between them.
+/// Two endpoints, with the connection and the datagrams between them.
 #[derive(Default)]
 struct Fixture {
     endpoints: [SnoopFraming; 2],
@@ -38,11 +38,11 @@ struct Fixture {
 }
 
 impl Fixture {
-    /// The first end says something; of its datagrams those are lost whose turn it is.
+    /// Sends `message` from endpoint 0, and drops the datagrams of the pages selected by `is_lost`.
     fn send(&mut self, mut message: ToPeer, is_lost: impl Fn(u32) -> bool) {
         if let Some((pages, digests)) = self.endpoints[0].pack(&mut message, digest) {
             for (page, bytes) in pages.iter() {
-                let bytes = bytes.expect("pages of zeros stay in their message");
+                let bytes = bytes.expect("zero pages are not sent as datagrams");
                 if !is_lost(page.0) {
                     let key = (page, digest(bytes));
                     self.datagrams.insert(key, Bytes::copy_from_slice(bytes));
@@ -53,11 +53,11 @@ impl Fixture {
         self.connection[1].push_back(message);
     }
 
-    /// What is under way to an end arrives there.
+    /// Delivers all messages in transit to endpoint `index`.
     fn receive(&mut self, index: usize) {
         while let Some(message) = self.connection[index].pop_front() {
             let endpoint = &mut self.endpoints[index];
-            let retransmits = endpoint.handle(OTHER, message).expect("both are honest");
+            let retransmits = endpoint.handle(OTHER, message).expect("valid message");
             let retransmits = retransmits
                 .into_iter()
                 .map(|pages| ToPeer::Snoop(SnoopMessage::Retransmit(pages)));
@@ -103,7 +103,7 @@ proptest! {
 #[test]
 fn reference_to_unsent_datagram_is_a_violation() {
     let ToPeer::Sequential(SequentialMessage::ReadCopies(pages)) = read_copies(3, [1]) else {
-        panic!("copies are copies");
+        panic!("expected `ReadCopies`");
     };
     let ack = |complete, missing| SnoopMessage::Ack { complete, missing };
     for message in [
@@ -119,6 +119,6 @@ fn reference_to_unsent_datagram_is_a_violation() {
     assert_eq!(endpoint.handle(OTHER, digests), Ok(Vec::new()));
     assert!(
         endpoint.handle(OTHER, read_copies(3, [1])).is_err(),
-        "one page, two names"
+        "two digests for one page"
     );
 }

@@ -1,4 +1,5 @@
-//! Teams of stations on a network that delays what it carries, judged by what their programs load.
+//! Tests of teams on a network that delays messages. The tests check the values that the programs
+//! load.
 use std::collections::{BTreeMap, VecDeque};
 
 use plurix_protocol::team::{Access, Placement, Settings, Ticket};
@@ -11,7 +12,7 @@ use proptest::prelude::*;
 use crate::harness::team::{LOCK, Team};
 
 const PAGES: u32 = 12;
-/// Pages that are under way at most when they were asked for ahead of need.
+/// Maximum number of prefetched pages in flight.
 const PREFETCH_IN_FLIGHT_MAX: u32 = 6;
 const COUNTER: SyncId = SyncId(9);
 /// The page and byte that the lock guards.
@@ -19,7 +20,7 @@ const GUARDED: (PageNumber, usize) = (PageNumber(3), 100);
 
 const P: PageNumber = PageNumber(0);
 
-/// A team of so many.
+/// Returns a team of `size` stations.
 fn team_of(size: u16, placement: Placement, block_pages: u32) -> Team {
     let settings = Settings {
         read_ahead: 4,
@@ -85,7 +86,7 @@ fn fetches_and_write_notices_are_counted() {
     };
     team.store(0, P, 0, 1);
     team.barrier();
-    // Nobody needs to be told of what nobody has a copy of.
+    // No write notice is sent for a page without remote copies.
     assert_eq!(counts(&team, 1), (0, 0));
     assert_eq!(team.load(1, P, 0), 1);
     let (fetched, _) = counts(&team, 1);
@@ -114,7 +115,7 @@ fn home_migrates_to_sole_writer() {
         team.store(1, P, 1, round);
         team.barrier();
     }
-    // It is at home there by now, and nothing is sent for it.
+    // Station 1 is now the page's home, so the store sends no message.
     team.store(1, P, 1, 9);
     assert!(!team.deliver(0));
     team.barrier();
@@ -122,7 +123,8 @@ fn home_migrates_to_sole_writer() {
     assert_eq!(team.load(0, P, 0), 1);
 }
 
-/// Pages that a station has asked for on the wire to `home`.
+/// Returns the number of pages in the fetch requests that are in transit from station `from` to
+/// `home`.
 fn pages_requested(team: &Team, from: usize, home: Rank) -> u32 {
     let link = team.links.get(&(Rank(from as u16), home));
     let messages = link.into_iter().flatten();
@@ -148,7 +150,7 @@ fn prefetch_continues_as_earlier_pages_arrive() {
     for page in all.pages() {
         assert!(team.access(1, page, Access::Read), "{page}");
     }
-    // Nobody waits at a barrier for what is only wished for.
+    // A barrier does not wait for pending prefetches.
     team.barrier();
     for page in all.pages() {
         team.store(0, page, 0, 1);
@@ -169,12 +171,15 @@ fn large_range_is_fetched_in_chunks() {
     let all = PageRange::new(PageNumber(0), PAGES);
     loop {
         let ready = team.stations[1].access_range(all, Access::Write);
-        if ready.expect("the team goes on") {
+        if ready.expect("no team error") {
             break;
         }
         team.run_commands();
         assert!(pages_requested(&team, 1, Rank(0)) <= PREFETCH_IN_FLIGHT_MAX);
-        assert!(team.deliver(0), "nothing can bring the rest");
+        assert!(
+            team.deliver(0),
+            "deadlock: pages are missing and no message is in transit"
+        );
     }
     let view = team.stations[1].view();
     assert!(all.pages().all(|page| view.access(page) == Access::Write));
@@ -187,7 +192,7 @@ fn page_is_fetched_when_its_block_has_several_homes() {
     let one = PageRange::new(PageNumber(1), 1);
     team.stations[1].prefetch(one);
     while team.deliver(0) {}
-    // Station 0 manages all of them, so that no message will have it ask again.
+    // Station 0 manages all of these pages, so no incoming message triggers a retry of the request.
     team.store(0, PageNumber(2), 0, 7);
     assert_eq!(team.load(0, PageNumber(2), 0), 7);
 }
@@ -203,8 +208,8 @@ fn lock_grant_covers_writes_of_holder_waiting_at_barrier() {
     }
     team.store(2, page, 0, 7);
     team.unlock(2);
-    // What it wrote is still under way when it has come to the barrier; another lock is taken, and the
-    // page is fetched as it was.
+    // The writer arrives at the barrier while its diff is still in transit. The reader acquires a
+    // different lock and fetches the old version of the page.
     team.arrive(2, None);
     while team.deliver_on(writer, reader) {}
     assert!(team.acquire(0, SyncId(8)));
@@ -225,12 +230,12 @@ fn flag_covers_writes_in_transit_at_barrier_arrival() {
     assert_eq!(team.load(0, page, 0), 0);
     team.store(2, page, 0, 7);
     let result = team.stations[2].set_flag(flag, 1);
-    result.expect("the team goes on");
+    result.expect("no team error");
     team.arrive(2, None);
     while team.deliver_on(writer, reader) {}
     let is_set = |team: &mut Team| {
         let is_set = team.stations[0].poll_flag(flag, 1);
-        is_set.expect("the team goes on")
+        is_set.expect("no team error")
     };
     while !is_set(&mut team) {
         assert!(team.deliver(0));
@@ -262,7 +267,7 @@ fn lock_stays_cached_until_requested() {
     for _ in 0..10 {
         team.unlock(1);
         assert!(team.acquire(1, LOCK));
-        assert!(!team.deliver(0), "no message for a lock that is here");
+        assert!(!team.deliver(0), "a cached lock needs no message");
     }
     assert!(!team.acquire(0, LOCK));
     while team.deliver(0) {}
@@ -284,7 +289,7 @@ fn locks_are_held_for_hold_window_then_transferred_together() {
                 assert!(team.deliver(0));
             }
             let unlocked = team.stations[station].unlock(lock);
-            unlocked.expect("the team goes on");
+            unlocked.expect("no team error");
         }
         now
     };
@@ -292,16 +297,19 @@ fn locks_are_held_for_hold_window_then_transferred_together() {
     let now = use_all(&mut team, 1);
     assert!(!team.acquire(0, SyncId(3)));
     while team.deliver(0) {}
-    assert!(!team.acquire(0, SyncId(3)), "it is the other one's turn");
+    assert!(
+        !team.acquire(0, SyncId(3)),
+        "station 1 is within its hold window"
+    );
     let now = use_all(&mut team, 1).max(now);
     assert!(!team.acquire(0, SyncId(3)));
-    // It is over, also for one that never asks for anything again.
+    // The hold window expires even if the holder makes no further requests.
     team.tick(now + Span::from_millis(200));
     while team.deliver(0) {}
     for lock in (0..100).map(SyncId) {
         assert!(
             team.acquire(0, lock),
-            "{lock} came with the one that was wanted"
+            "{lock} is transferred together with the requested lock"
         );
     }
 }
@@ -310,17 +318,17 @@ fn locks_are_held_for_hold_window_then_transferred_together() {
 fn flag_waiter_sees_earlier_writes() {
     let flag = SyncId(4);
     let mut team = team_of(3, Placement::Block, 1);
-    // A copy that is out of date in time.
+    // Cache a copy that will become stale.
     assert_eq!(team.load(2, P, 5), 0);
     let is_set = |team: &mut Team| {
         let is_set = team.stations[2].poll_flag(flag, 2);
-        is_set.expect("the team goes on")
+        is_set.expect("no team error")
     };
     for value in 1..3 {
         assert!(!is_set(&mut team));
         team.store(1, P, 5, value);
         let result = team.stations[1].set_flag(flag, u64::from(value));
-        result.expect("the team goes on");
+        result.expect("no team error");
         while team.deliver(0) {}
     }
     assert!(is_set(&mut team));
@@ -337,18 +345,18 @@ fn refresh_makes_published_writes_visible() {
     team.store(1, P, 6, 4);
     team.stations[1].refresh_range(range);
     assert_eq!(team.load(1, P, 5), 3);
-    assert_eq!(team.load(1, P, 6), 4, "what was stored here is not lost");
+    assert_eq!(team.load(1, P, 6), 4, "local writes survive the refresh");
     assert_eq!(team.load(0, P, 6), 4);
 }
 
-/// What a worker does in one interval.
+/// An operation of a worker within one barrier interval.
 #[derive(Debug, Clone)]
 enum Op {
-    /// Stores to a byte of a page that is this station's in this interval.
+    /// Stores to a byte that this station owns in the current interval.
     Store(u32, u8),
-    /// Loads a byte that nobody stores to in this interval.
+    /// Loads a byte that no other station stores to in the current interval.
     Load(u32, u8),
-    /// Adds one to what the lock guards.
+    /// Increments the byte that the lock guards.
     LockedIncrement,
     FetchAdd,
     Prefetch(u32, u32),
@@ -364,7 +372,7 @@ fn any_op() -> impl Strategy<Value = Op> {
     ]
 }
 
-/// Where a worker stands.
+/// The progress of one worker.
 #[derive(Default)]
 struct Worker {
     ops: VecDeque<Op>,
@@ -373,11 +381,12 @@ struct Worker {
     has_arrived: bool,
 }
 
-/// What a race-free program must find: bytes are shared out anew in each interval.
+/// A team that runs a race-free program, with the values that it must read. Byte ownership rotates
+/// in each interval.
 struct Fixture {
     team: Team,
     workers: Vec<Worker>,
-    /// As of the last barrier, and stored since.
+    /// Values as of the last barrier. `since_barrier` holds later stores.
     before_barrier: BTreeMap<(u32, usize), u8>,
     since_barrier: BTreeMap<(u32, usize), u8>,
     guarded_value: u8,
@@ -389,12 +398,12 @@ struct Fixture {
 impl Fixture {
     fn owned_offset(&self, station: usize, offset: u8) -> usize {
         let size = self.team.stations.len();
-        // Neighbouring bytes are different stations', and other ones' in the next interval.
+        // Adjacent bytes belong to different stations, and the assignment rotates in each interval.
         let interval = self.team.interval(station).0 as usize;
         200 + usize::from(offset) * size + (station + interval) % size
     }
 
-    /// One step of a worker; returns whether it could do anything.
+    /// Tries to run the worker's next operation, and returns whether it completed.
     fn run_next_op(&mut self, station: usize) -> bool {
         let Some(op) = self.workers[station].ops.front().cloned() else {
             return false;
@@ -458,7 +467,7 @@ impl Fixture {
             return false;
         }
         let view = self.team.stations[station].view_mut();
-        let found = view.load(page, offset).expect("the team goes on");
+        let found = view.load(page, offset).expect("the page is readable");
         assert_eq!(found, self.guarded_value, "under the lock");
         self.guarded_value = self.guarded_value.wrapping_add(1);
         assert!(view.store(page, offset, self.guarded_value));
@@ -472,7 +481,7 @@ impl Fixture {
         let worker = &mut self.workers[station];
         match worker.ticket {
             None => {
-                worker.ticket = Some(peer.add(COUNTER, 1).expect("the team goes on"));
+                worker.ticket = Some(peer.add(COUNTER, 1).expect("no team error"));
                 self.fetch_adds += 1;
                 false
             }
@@ -487,7 +496,7 @@ impl Fixture {
         }
     }
 
-    /// All run to the barrier and through it.
+    /// Runs all workers until they have passed the next barrier.
     fn run_interval(&mut self, plans: Vec<Vec<Op>>, choices: &mut dyn FnMut() -> usize) {
         let before = self.team.interval(0);
         for (worker, plan) in self.workers.iter_mut().zip(plans) {
@@ -512,7 +521,10 @@ impl Fixture {
             for station in stations {
                 let released = self.team.interval(station) > before;
                 let all = self.workers.iter().all(|worker| worker.has_arrived);
-                assert!(!released || all, "a barrier opens before all have come");
+                assert!(
+                    !released || all,
+                    "the barrier was released before all workers arrived"
+                );
             }
         }
         self.before_barrier.append(&mut self.since_barrier);

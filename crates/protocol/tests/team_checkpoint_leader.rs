@@ -1,5 +1,5 @@
-//! Recovery lines as the leader takes them: when the parts of all members make a line, when they do not, and
-//! what is left of a line when the leader starts again.
+//! Team checkpoints on the leader: when the members' shards are committed as a checkpoint, when
+//! they are rejected, and what survives a restart.
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -20,7 +20,7 @@ use crate::harness::server::{Server, checkpoint_request};
 
 const TEAM: TeamId = TeamId(64);
 const PAGES: u64 = 32;
-/// Connections of members' sessions, and those for their parts.
+/// The members' session connections. `SHARD` holds their upload connections.
 const SESSION: [ConnectionId; 2] = [ConnectionId(1), ConnectionId(2)];
 const SHARD: [ConnectionId; 2] = [ConnectionId(11), ConnectionId(12)];
 
@@ -57,7 +57,7 @@ impl Fixture {
         self.handle(Event::Message(connection, message));
     }
 
-    /// What has been answered on a connection since this was last asked.
+    /// Removes and returns the responses sent on `connection`.
     fn responses(&mut self, connection: ConnectionId) -> Vec<TeamCheckpointResponse> {
         let messages = self.server.take_sent_on(connection).into_iter();
         let responses = messages.map(|message| match message {
@@ -67,7 +67,7 @@ impl Fixture {
         responses.collect()
     }
 
-    /// The first station forms the team, and asks for the newest line.
+    /// Requests the latest checkpoint on behalf of rank 0, which starts a new epoch.
     fn latest(&mut self) -> Option<TeamCheckpoint> {
         let connection = ConnectionId(99);
         self.send(0, connection, TeamCheckpointRequest::GetLatest(TEAM));
@@ -94,7 +94,7 @@ impl Fixture {
         }
     }
 
-    /// A member offers its part, of one page that is full of `value`.
+    /// Begins a member's shard and uploads one page filled with `value`.
     fn begin_shard(&mut self, rank: usize, ordinal: u32, base: CheckpointBase, value: u8) {
         let header = self.shard_header(rank, ordinal, base);
         self.send(rank, SHARD[rank], TeamCheckpointRequest::BeginShard(header));
@@ -107,7 +107,7 @@ impl Fixture {
         self.send(rank, SHARD[rank], TeamCheckpointRequest::EndShard { state });
     }
 
-    /// Both hand over; returns what both are told.
+    /// Uploads both members' shards and returns the responses, which must be the same for both.
     fn checkpoint(
         &mut self,
         ordinal: u32,
@@ -119,7 +119,10 @@ impl Fixture {
             self.end_shard(rank);
         }
         let responses = [self.responses(SHARD[0]), self.responses(SHARD[1])];
-        assert_eq!(responses[0], responses[1], "both are told the same");
+        assert_eq!(
+            responses[0], responses[1],
+            "both members get the same response"
+        );
         responses.concat().split_off(responses[1].len())
     }
 
@@ -142,7 +145,7 @@ fn settings() -> Settings {
     }
 }
 
-/// So many milliseconds after everything else.
+/// Returns the time `ms` milliseconds after the start of the test.
 fn after(ms: u64) -> Time {
     Time(1) + Span::from_millis(ms)
 }
@@ -177,18 +180,22 @@ fn all_shards_form_one_commit() {
     assert_eq!(
         fixture.server.leader.last_commit(),
         CommitNumber(0),
-        "one part is missing"
+        "one shard is incomplete"
     );
-    assert_eq!(fixture.first_byte(0), 0, "nothing is seen of it before");
+    assert_eq!(
+        fixture.first_byte(0),
+        0,
+        "uncommitted pages are not visible"
+    );
     fixture.end_shard(1);
     assert_eq!(fixture.responses(SHARD[0]), committed(1));
     assert_eq!(fixture.responses(SHARD[1]), committed(1));
     assert_eq!((fixture.first_byte(0), fixture.first_byte(1)), (5, 5));
-    let latest = fixture.latest().expect("there is one");
+    let latest = fixture.latest().expect("a checkpoint exists");
     assert_eq!(
         (latest.number, latest.state),
         (CommitNumber(1), vec![7]),
-        "what the coordinator says"
+        "the state comes from the coordinator"
     );
 }
 
@@ -211,7 +218,7 @@ fn failure_or_disconnect_aborts_the_checkpoint() {
 
 #[test]
 fn aborted_shard_aborts_the_checkpoint() {
-    // Before the other one offers his, and behind.
+    // The abort arrives either before or after the other member begins its shard.
     for is_early in [true, false] {
         let mut fixture = Fixture::new();
         let abort = TeamCheckpointRequest::AbortShard(fixture.shard_header(1, 2, incremental(0)));
@@ -227,7 +234,7 @@ fn aborted_shard_aborts_the_checkpoint() {
         assert_eq!(
             fixture.responses(SHARD[0]),
             vec![],
-            "it is of no line any more"
+            "the aborted shard gets no second response"
         );
         let cumulative = CheckpointBase::Cumulative(CommitNumber(0));
         let next = fixture.checkpoint(3, cumulative, 6);
@@ -248,13 +255,14 @@ fn late_shard_of_aborted_checkpoint_is_rejected() {
 fn later_checkpoint_supersedes_incomplete_one() {
     let mut fixture = Fixture::new();
     fixture.begin_shard(1, 1, incremental(0), 5);
-    // The same connection, as when the first member's part was lost and there was another cut.
+    // Reuse the connection, as happens when rank 0's shard was lost and the team starts another
+    // checkpoint.
     let cumulative = CheckpointBase::Cumulative(CommitNumber(0));
     fixture.begin_shard(1, 2, cumulative, 6);
     assert_eq!(
         fixture.responses(SHARD[1]),
         aborted(),
-        "the first of the two"
+        "the earlier checkpoint is aborted"
     );
     fixture.begin_shard(0, 2, cumulative, 6);
     fixture.end_shard(0);
@@ -297,7 +305,7 @@ fn incremental_checkpoint_requires_matching_base() {
 fn base_is_validated_for_each_shard() {
     let mut fixture = Fixture::new();
     fixture.checkpoint(1, incremental(0), 5);
-    // The line that the team went on from is not there any more.
+    // The checkpoint from which the team resumed no longer exists.
     let (none, lost) = (
         CheckpointBase::Cumulative(CommitNumber(0)),
         CheckpointBase::Cumulative(CommitNumber(2)),
@@ -310,7 +318,7 @@ fn base_is_validated_for_each_shard() {
     assert_eq!(fixture.responses(SHARD[0]), vec![mismatch]);
     assert_eq!(fixture.responses(SHARD[1]), aborted());
     assert_eq!(fixture.checkpoint(3, none, 7), committed(2));
-    // It is there.
+    // Now that checkpoint exists.
     fixture.begin_shard(1, 4, none, 8);
     fixture.end_shard(1);
     fixture.begin_shard(0, 4, lost, 8);
@@ -328,7 +336,7 @@ fn shards_from_an_old_epoch_are_rejected() {
     fixture.begin_shard(0, 1, incremental(0), 5);
     fixture.end_shard(0);
     fixture.begin_shard(1, 1, incremental(0), 5);
-    // The same lives form the team anew; what is under way comes behind that.
+    // The same incarnations start a new epoch, and messages of the old epoch arrive afterward.
     assert_eq!(fixture.latest(), None);
     fixture.end_shard(1);
     assert_eq!(fixture.responses(SHARD[0]), aborted());
@@ -340,7 +348,7 @@ fn shards_from_an_old_epoch_are_rejected() {
     }
     assert_eq!(fixture.first_byte(0), 0);
     let next = fixture.checkpoint(1, incremental(0), 6);
-    assert_eq!(next, committed(1), "it counts from one again");
+    assert_eq!(next, committed(1), "ordinals restart at 1");
 }
 
 #[test]
@@ -376,13 +384,13 @@ fn malformed_shard_is_rejected() {
     assert_eq!(
         fixture.responses(SHARD[0]),
         malformed,
-        "a page beyond the heap"
+        "the page is outside the heap"
     );
     fixture.begin_shard(1, 2, incremental(0), 5);
     assert_eq!(
         fixture.responses(SHARD[1]),
         aborted(),
-        "and the line is given up"
+        "the checkpoint is aborted"
     );
 }
 
@@ -395,7 +403,7 @@ fn full_log_rejects_the_checkpoint() {
     let before = fixture.server.log.len();
     fixture.handle(Event::LogSpace(3 * PAGE_BYTES as u64));
     fixture.end_shard(1);
-    // One page is in the log; there may be room for the other one soon.
+    // One page has been logged. The leader waits for log space for the other one.
     assert_eq!(fixture.server.log.len(), before + 1);
     assert!(fixture.server.leader.next_timeout() <= after(1));
     fixture.tick(after(2_000));
@@ -412,7 +420,7 @@ fn full_log_rejects_the_checkpoint() {
         (fixture.server.leader.last_commit(), fixture.first_byte(0)),
         (CommitNumber(0), 0)
     );
-    // The next one has all of its pages in the log.
+    // The next checkpoint logs all of its pages.
     fixture.handle(Event::LogSpace(1 << 20));
     assert_eq!(fixture.checkpoint(2, incremental(0), 6), committed(1));
     let page = fixture.server.page(1);
@@ -421,7 +429,10 @@ fn full_log_rejects_the_checkpoint() {
         fixture.server.leader.term().next(),
     );
     fixture.server.restart_from_log(&log, term, None);
-    assert!(fixture.server.page(1) == page, "the log says all of it");
+    assert!(
+        fixture.server.page(1) == page,
+        "replaying the log restores the page"
+    );
 }
 
 #[test]
@@ -436,7 +447,10 @@ fn heap_checkpoint_waits_for_partly_logged_team_checkpoint() {
     assert!(fixture.server.running.is_none());
     fixture.handle(Event::LogSpace(1 << 20));
     fixture.tick(after(1));
-    let running = fixture.server.running.expect("the line is complete");
+    let running = fixture
+        .server
+        .running
+        .expect("the team checkpoint is complete");
     assert_eq!(running.position.number, CommitNumber(1));
 }
 
@@ -452,7 +466,10 @@ fn overdue_heap_checkpoint_does_not_spin_while_log_is_full() {
     });
     fixture.checkpoint(1, incremental(0), 5);
     fixture.handle(checkpoint_request());
-    assert!(fixture.server.finish_checkpoint(false), "the disk is full");
+    assert!(
+        fixture.server.finish_checkpoint(false),
+        "a heap checkpoint was running"
+    );
     for rank in [0, 1] {
         fixture.begin_shard(rank, 2, incremental(1), 6);
         fixture.handle(Event::LogSpace(3 * PAGE_BYTES as u64));
@@ -499,16 +516,16 @@ fn restarted_leader_recovers_team_checkpoints() {
     fixture.server.collect(64);
     assert!(
         fixture.server.finish_checkpoint(true),
-        "somebody asked for it"
+        "a heap checkpoint was requested"
     );
     assert_eq!(fixture.checkpoint(2, incremental(1), 6), committed(2));
     fixture.server.restart(false);
     assert_eq!(
         fixture.server.leader.last_commit(),
         CommitNumber(2),
-        "numbers are not used again"
+        "commit numbers are not reused"
     );
-    let latest = fixture.latest().expect("the newest");
+    let latest = fixture.latest().expect("a checkpoint exists");
     assert_eq!((latest.number, latest.state), (CommitNumber(2), vec![7]));
     assert_eq!((fixture.first_byte(0), fixture.first_byte(1)), (6, 6));
     assert_eq!(fixture.checkpoint(1, incremental(2), 7), committed(3));

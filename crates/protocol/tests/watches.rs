@@ -1,4 +1,5 @@
-//! Who waits for a change is woken by it at once, and by nothing else.
+//! A watch fires immediately when a watched cache line changes, and does not fire for other
+//! changes.
 use plurix_protocol::station::{Miss, Settings};
 use plurix_wire::message::PageCacheLines;
 use plurix_wire::{CacheLineMask, PageNumber, WriteSet, WriteSetBuilder};
@@ -7,7 +8,7 @@ use crate::harness::cluster::{Cluster, read_first_cache_line, write_byte};
 
 const PAGE: u32 = 3;
 
-/// Station 0 runs a transaction that has read the first line of the page.
+/// Begins a transaction on station 0 and fetches the page.
 fn read(cluster: &mut Cluster) {
     cluster.begin(0);
     cluster.fetch(0, PAGE);
@@ -22,7 +23,7 @@ fn has_fired(cluster: &Cluster) -> bool {
     cluster.stations[0].has_watch_fired()
 }
 
-/// Eight bytes in the second line of the page.
+/// Returns a write of eight bytes to the page's second cache line.
 fn second_cache_line() -> WriteSet {
     let mut builder = WriteSetBuilder::new();
     builder.push(PageNumber(PAGE), 64, &[1; 8]);
@@ -42,7 +43,7 @@ fn watch_fires_without_batching_delay() {
     read(&mut cluster);
     watch(&mut cluster);
     assert!(!has_fired(&cluster));
-    // No time passes: what nobody waits for would be held back.
+    // The clock does not advance, so the leader would delay an unwatched update for batching.
     cluster.write(1, PAGE, 7);
     assert!(has_fired(&cluster));
     cluster.begin(0);
@@ -70,7 +71,7 @@ fn delta_attached_to_fetched_page_fires() {
     let mut cluster = Cluster::new(2, |_| {});
     cluster.begin(0);
     cluster.write(1, PAGE, 7);
-    // The page is served as of the snapshot, and what came since is known to the station.
+    // The page is served as of the snapshot, together with the later deltas.
     while cluster.stations[0].miss(PageNumber(PAGE), &cluster.memories[0]) == Miss::Pending {
         cluster.run();
     }
@@ -91,7 +92,7 @@ fn changes_to_other_cache_lines_never_fire() {
     }
     assert!(!has_fired(&cluster));
     cluster.write(1, PAGE, 7);
-    assert!(has_fired(&cluster), "it still hears at once");
+    assert!(has_fired(&cluster), "the update is still sent immediately");
 }
 
 #[test]
@@ -124,13 +125,16 @@ fn watch_fires_only_for_complete_batch_group() {
     write_second_cache_line(&mut cluster);
     cluster.flush_delayed();
     let batches = cluster.queued_messages(0);
-    assert!(batches > 1, "each change in a batch of its own");
+    assert!(batches > 1, "each update has its own batch");
     for _ in 1..batches {
         cluster.deliver_queued(0, 1);
         let before = has_fired(&cluster);
         let snapshot = cluster.stations[0].snapshot();
         if before {
-            assert!(cluster.begin(0) > snapshot, "woken for something to see");
+            assert!(
+                cluster.begin(0) > snapshot,
+                "the watch fired without a newer snapshot"
+            );
             return;
         }
     }
@@ -148,7 +152,7 @@ fn reconnect_fires_only_if_a_change_was_missed() {
     cluster.reconnect(0);
     assert!(!has_fired(&cluster));
     cluster.write(1, PAGE, 7);
-    assert!(has_fired(&cluster), "the wish outlives the connection");
+    assert!(has_fired(&cluster), "the watch survives a reconnect");
     read(&mut cluster);
     watch(&mut cluster);
     cluster.slow[0] = true;
@@ -175,7 +179,7 @@ fn eviction_or_new_incarnation_fires() {
     cluster.expire_session(0);
     cluster.reconnect(0);
     cluster.reconnect(0);
-    assert!(has_fired(&cluster), "taken for dead, and begun anew");
+    assert!(has_fired(&cluster), "the station timed out and rejoined");
 }
 
 #[test]

@@ -1,5 +1,7 @@
-//! The checkpoints in a page server's directory: looked at while it runs, removed while it does not,
-//! and carried to another directory or machine as one file.
+//! Inspection, pruning, export and import of the checkpoints in a page server's directory.
+//!
+//! Inspection and export work while the page server is running. Pruning requires it to be stopped.
+//! An export is a single file that can be imported into another directory or on another machine.
 //!
 //! ```no_run
 //! # use plurix_server as plurix;
@@ -27,22 +29,24 @@ use plurix_store::{ImportOptions, RealDisk};
 use plurix_wire::ClusterId;
 pub use plurix_wire::{CacheLineMask, PageNumber};
 
-/// Looks at the checkpoints in `dir`, also while a page server runs there.
+/// Opens the checkpoints in `dir` for inspection. A page server may be running there.
 pub fn inspect(dir: impl Into<PathBuf>) -> Result<Inspector, InspectError> {
     Inspector::open(&RealDisk::new(dir))
 }
 
-/// Removes all checkpoints in `dir` but the newest `keep`, of which two are kept at least.
+/// Removes all but the latest `keep` checkpoints in `dir`. At least two are always retained.
 ///
 /// # Errors
-/// [`InspectError`], also if a page server runs there; every checkpoint is then as it was.
+/// Returns an [`InspectError`], for example if a page server is running in `dir`. No checkpoint is
+/// changed in that case.
 pub fn prune(dir: impl Into<PathBuf>, keep: usize) -> Result<Pruned, InspectError> {
     plurix_store::prune(&mut RealDisk::new(dir), keep)
 }
 
-/// Makes `dir` a page server's directory of the exported checkpoint in `file`, all of which is checked
-/// first. With `is_new_cluster` it gets another cluster id, so that members of the file's cluster never
-/// take the one for the other.
+/// Verifies the exported checkpoint in `file`, and creates a heap directory from it in `dir`.
+///
+/// If `is_new_cluster` is set, the heap gets a new cluster id, so that members of the original
+/// cluster cannot mistake it for their own.
 pub fn import(
     file: &Path,
     dir: impl Into<PathBuf>,
@@ -62,7 +66,7 @@ pub fn import(
     plurix_store::import(file, &mut RealDisk::new(dir), options, progress)
 }
 
-/// The id of a new cluster.
+/// Generates the id of a new cluster.
 pub(crate) fn random_cluster_id() -> io::Result<ClusterId> {
     let mut cluster = [0; 16];
     getrandom::fill(&mut cluster).map_err(io::Error::other)?;

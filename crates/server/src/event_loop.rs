@@ -1,4 +1,4 @@
-//! One turn of the page server's loop.
+//! The page server's event loop.
 
 use std::io;
 use std::time::{Duration, Instant};
@@ -17,33 +17,35 @@ use super::peers::{PeerEvent, PeerEventKind, RecipientCpu};
 use super::snooper::Snooper;
 use super::{PageServer, ServerError, read_only};
 
-/// A connection without a member behind it, for what the server tells itself.
+/// A placeholder connection id for requests that the server issues itself.
 const INTERNAL_CONNECTION: ConnectionId = ConnectionId(0);
 
-/// How often a leader looks for an answer from another processor before it offers its own to somebody else: as long as it
-/// takes to give it away and have it back. Whoever follows offers at once what others want: the station that its answer is
-/// for may be one of them.
+/// Minimum number of times that a leader polls for a reply from another CPU before it yields its
+/// own. This takes about as long as yielding the CPU and getting it back.
+///
+/// A follower yields immediately if other threads are runnable, because the station that is waiting
+/// for its acknowledgment may be one of them.
 const LEADER_POLLS_PER_YIELD: u32 = 64;
 
-/// Whether the loop goes on.
+/// What the event loop does after an iteration.
 pub(super) enum LoopAction {
     Continue,
-    /// Somebody asked for the end.
+    /// Shut down, as requested on this connection.
     Shutdown(ConnectionId),
-    /// This one of several page servers ends alone.
+    /// Shut down this replica only.
     Leave,
-    /// Its heap goes back to the newest checkpoint.
+    /// Roll the heap back to the latest checkpoint.
     RollBack,
-    /// It begins anew from its disk, or with a copy of another server's heap.
+    /// Reopen the store as a follower, after fetching a snapshot from the given server, if any.
     Restart(Option<ServerId>),
 }
 
 impl PageServer {
-    /// Serves until it is stopped.
+    /// Runs the event loop until the server is stopped.
     ///
     /// # Errors
-    /// [`ServerError`] if the log cannot be written any more; commits that were not answered are
-    /// then unknown, and stations wait for a server that takes over.
+    /// Returns a [`ServerError`] if the WAL can no longer be written. The outcome of unacknowledged
+    /// commits is then unknown, and stations wait for another server to take over.
     pub fn run(mut self) -> Result<(), ServerError> {
         let mut events = Vec::new();
         loop {
@@ -57,7 +59,8 @@ impl PageServer {
         }
     }
 
-    /// Waits for something to do, and does it. What was `heard` and not taken comes first the next time.
+    /// Waits for events and handles them. Unhandled events remain in `events`, and the next call
+    /// handles them first.
     pub(super) fn run_iteration(
         &mut self,
         events: &mut Vec<PeerEvent>,
@@ -94,8 +97,9 @@ impl PageServer {
         self.finish_iteration(now)
     }
 
-    /// Tells the leader what has passed between stations: they may be about to name it. Who does not lead leaves that with who
-    /// listens, where the newest stays.
+    /// Passes snooped pages to the leader, before it handles checkpoint uploads that may refer to
+    /// them. On a follower, the pages stay in the snooper's queue, which retains the most recent
+    /// ones.
     fn forward_snooped_pages(&mut self, now: Time) {
         let snooper = self.peers.snooper.as_ref();
         let snooped = snooper.filter(|_| self.core.is_leader()).map(Snooper::take);
@@ -104,7 +108,7 @@ impl PageServer {
         }
     }
 
-    /// Waits for something to do: asks the sockets for a while, then sleeps.
+    /// Waits for events or a timeout. Busy-polls the connections for a while before it sleeps.
     fn wait_for_events(&mut self, events: &mut Vec<PeerEvent>) -> Result<(), ServerError> {
         if self.core.is_busy() {
             return self.peers.poll(events);
@@ -138,7 +142,7 @@ impl PageServer {
             });
         }
         if now > begin {
-            // The last offer may have taken long.
+            // Poll once more, because the last yield may have taken a long time.
             self.peers.poll(events)?;
             if !events.is_empty() {
                 self.spinner.on_input();
@@ -152,7 +156,7 @@ impl PageServer {
         self.peers.wait(due, events)
     }
 
-    /// Takes what one connection said.
+    /// Handles one event from a connection.
     fn handle_event(
         &mut self,
         now: Time,
@@ -187,7 +191,7 @@ impl PageServer {
                     let dir = self
                         .log_dir
                         .parent()
-                        .expect("the log is in the heap's directory");
+                        .expect("the WAL is in the heap directory");
                     read_only::serve(connection, message, dir);
                 }
             }
@@ -214,7 +218,7 @@ impl PageServer {
         Ok(LoopAction::Continue)
     }
 
-    /// Does what is due: timers, the log, and what can be sent.
+    /// Fires timers, syncs or replicates the WAL, sends batches, and does background work.
     fn finish_iteration(&mut self, now: Time) -> Result<LoopAction, ServerError> {
         if self.next_timeout() <= now {
             if self.core.is_leader() {
@@ -254,12 +258,12 @@ impl PageServer {
             let synced = self.core.sync()?;
             self.core.handle(now, synced);
         }
-        // A connection that is not ready is named again once it is writable.
+        // A connection that is not ready is skipped until it becomes writable.
         while let Some((connection, batch)) = self.core.batch(now, |it| self.peers.is_ready(it)) {
-            // A failed connection shows itself when it is read.
+            // A broken connection is detected by the next read.
             let _ = self.peers.send(connection, &batch);
         }
-        // After the replies have left; nobody waits for this.
+        // Background work comes after the replies, to keep it off the critical path.
         self.events
             .report_log_space(self.core.maintain(now), &self.log_dir);
         self.events
@@ -277,7 +281,7 @@ impl PageServer {
         Ok(LoopAction::Continue)
     }
 
-    /// Carries out the leader's commands, in order.
+    /// Acts on the core's outputs, in the order in which they were produced.
     pub(super) fn process_outputs(&mut self, now: Time) -> Result<LoopAction, ServerError> {
         while let Some(output) = self.core.poll(now)? {
             match output {
@@ -328,7 +332,8 @@ impl PageServer {
         Ok(LoopAction::Continue)
     }
 
-    /// Lets the running checkpoint go on. Returns at once, unless everybody is to wait for it.
+    /// Advances the running checkpoint. Returns immediately unless the checkpoint has to block all
+    /// commits.
     fn advance_checkpoint(&mut self, now: Time) -> Result<(), ServerError> {
         loop {
             let now = now.max(self.now());
@@ -347,7 +352,7 @@ impl PageServer {
             .send(connection, &ToStation::Status(Box::new(status)));
     }
 
-    /// What the leader knows, and what only its driver does.
+    /// Returns the core's status, completed with the WAL size and the traffic of each station.
     pub(super) fn status(&self, now: Time) -> Status {
         let mut status = self.core.status(now);
         status.log_bytes = directory_size(&self.log_dir).unwrap_or(0);
@@ -365,7 +370,7 @@ impl PageServer {
         status
     }
 
-    /// When there is something to do though nothing has happened.
+    /// Returns the time at which the next timer is due.
     fn next_timeout(&self) -> Time {
         let due = self.core.next_timeout();
         let replicated = self.replicated.as_ref();
@@ -374,7 +379,8 @@ impl PageServer {
         })
     }
 
-    /// Ends in order: the log is marked clean, and whoever asked is told.
+    /// Shuts down gracefully: takes a final checkpoint, marks the WAL as clean, and notifies the
+    /// requester.
     fn shut_down(mut self, connection: ConnectionId) -> Result<(), ServerError> {
         if self.replicated.is_some() {
             return self.shut_down_cluster(connection);
@@ -395,7 +401,7 @@ impl PageServer {
     }
 }
 
-/// Bytes of all files in a directory.
+/// Returns the total size of the files in `directory`, in bytes.
 fn directory_size(directory: &std::path::Path) -> io::Result<u64> {
     let mut bytes = 0;
     for entry in std::fs::read_dir(directory)? {

@@ -1,4 +1,4 @@
-//! What a running page server has to say to whoever looks after its machine.
+//! Events that a running page server reports to its operator.
 
 use std::fmt;
 use std::io;
@@ -11,85 +11,91 @@ use plurix_store::{Checkpoint, CheckpointError, DiskPressure, LogSpace};
 use plurix_wire::{CheckpointId, CommitNumber, Generation, Term};
 use tracing::{info, warn};
 
-/// Something that a person should know, though the page server goes on.
+/// A non-fatal event that may be of interest to an operator.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum ServerEvent {
-    /// There is no room for the next segment of the log. Commits go on until the present one is
-    /// full; then they are refused.
+    /// There is no disk space for the next WAL segment. Commits continue until the current segment
+    /// is full, and are rejected after that.
     LogSpaceLow {
-        /// Where the log is.
+        /// The WAL directory.
         log: PathBuf,
-        /// What the file system says.
+        /// The error from the file system.
         error: Arc<io::Error>,
     },
-    /// There is room again.
+    /// Disk space for the WAL is available again.
     LogSpaceRestored {
-        /// Where the log is.
+        /// The WAL directory.
         log: PathBuf,
     },
-    /// The disk is so full that checkpoints are taken before they are due, and commits may wait for them. Told once.
+    /// The disk is so full that checkpoints are taken early, and commits may have to wait for them.
+    /// Reported only once.
     DiskNearlyFull {
-        /// Where the heap is.
+        /// The heap directory.
         dir: PathBuf,
     },
-    /// This one of several page servers leads from now on.
+    /// This page server has been elected leader.
     BecameLeader {
-        /// The leadership.
+        /// The term of its leadership.
         term: Term,
     },
-    /// It does not lead any more, or its log was not that of the others.
+    /// This page server reopens its store as a follower, because it lost leadership or its WAL
+    /// diverged from the leader's.
     Restarting,
-    /// A station has died with the only bytes of some commits, and the heap went back to its newest checkpoint.
+    /// A station failed while it held the only copy of committed data, so the heap was rolled back
+    /// to the latest checkpoint.
     RolledBack {
-        /// The newest commit in it.
+        /// The last commit in that checkpoint.
         commit: CommitNumber,
     },
-    /// A station has died with the only bytes of its last commits. Nobody else had seen these.
+    /// A station failed while it held the only copy of its latest commits. No other station had
+    /// seen them, so they were discarded without a rollback.
     CommitsDiscarded {
-        /// The first of them.
+        /// The first discarded commit.
         first: CommitNumber,
     },
-    /// A checkpoint has begun.
+    /// A checkpoint has started.
     CheckpointStarted {
-        /// Its number.
+        /// Id of the checkpoint.
         id: CheckpointId,
-        /// Its cut: the newest commit in it.
+        /// The last commit that the checkpoint includes.
         commit: CommitNumber,
     },
-    /// A checkpoint is on disk.
+    /// A checkpoint has been written to disk.
     CheckpointCompleted(Box<Checkpoint>),
-    /// The pages of the checkpoint it started from are in memory, or as many as there is room for.
+    /// Preloading has finished: all pages of the initial checkpoint are in memory, or the cache is
+    /// full.
     Preloaded {
-        /// How many there are now.
+        /// Number of pages in memory.
         pages: usize,
-        /// The time from when it was ready.
+        /// Time since the server became ready.
         elapsed: Duration,
     },
-    /// A station came back that had seen more of the heap than there is since it went back.
+    /// A station has reconnected that had seen commits which a rollback discarded.
     CommitsLost {
-        /// The generation that began then.
+        /// The generation that the rollback started.
         generation: Generation,
-        /// The commit that the heap went back to.
+        /// The commit to which the heap was rolled back.
         rollback_point: CommitNumber,
-        /// How many commits after it that station had seen: as many are lost, at least.
+        /// Number of later commits that the station had seen. This is a lower bound on the number
+        /// lost.
         lost: u64,
     },
-    /// A checkpoint could not be taken; it is tried again.
+    /// A checkpoint failed and will be retried.
     CheckpointFailed {
-        /// Why.
+        /// The cause of the failure.
         error: Arc<CheckpointError>,
-        /// The one tried before failed, too.
+        /// Whether the previous attempt also failed.
         repeated: bool,
     },
-    /// After failures a checkpoint is on disk.
+    /// A checkpoint succeeded after one or more failures.
     CheckpointsResumed,
     /// A station reports that its team is waiting, or that a checkpoint of the team is overdue.
     TeamWarning(String),
 }
 
 impl ServerEvent {
-    /// Whether a person should be told who did not ask for every step.
+    /// Returns whether the event should be shown without verbose output.
     #[must_use]
     pub fn is_notable(&self) -> bool {
         !matches!(
@@ -108,37 +114,41 @@ impl fmt::Display for ServerEvent {
         match self {
             Self::LogSpaceLow { log, error } => write!(
                 f,
-                "warning: no room for the next segment of the log in {}: {error}; make room there: \
-                 when the present segment is full, commits must wait for it",
+                "warning: no space for the next WAL segment in {}: {error}; free some disk space, \
+                 or commits will stall when the current segment is full",
                 log.display()
             ),
             Self::LogSpaceRestored { log } => {
-                write!(f, "the log in {} has room again", log.display())
+                write!(f, "the WAL in {} has free space again", log.display())
             }
             Self::DiskNearlyFull { dir } => write!(
                 f,
-                "warning: the disk of {} is nearly full: checkpoints are taken early to keep the log short, \
-                 and commits may wait for them; more room there makes programs faster",
+                "warning: the disk of {} is nearly full: checkpoints are taken early to keep the \
+                 WAL short, which may delay commits; free some disk space",
                 dir.display()
             ),
-            Self::BecameLeader { term } => write!(f, "this page server leads in term {}", term.0),
-            Self::Restarting => write!(f, "another page server leads; this one begins anew"),
+            Self::BecameLeader { term } => {
+                write!(f, "this page server is the leader in term {}", term.0)
+            }
+            Self::Restarting => write!(f, "another page server leads; restarting as a follower"),
             Self::RolledBack { commit } => write!(
                 f,
-                "the heap went back to its newest checkpoint, of commit {}: a station has died that alone had later ones",
+                "rolled back to the latest checkpoint, at commit {}: a station failed while it \
+                 held the only copy of later commits",
                 commit.0
             ),
             Self::CommitsDiscarded { first } => write!(
                 f,
-                "a station has died that alone had its commits from {} on; nobody else had seen them, and the others go on",
+                "a station failed while it held the only copy of its commits from {} onward; no \
+                 other station had seen them, so no rollback is needed",
                 first.0
             ),
             Self::CheckpointStarted { id, commit } => {
-                write!(f, "checkpoint {} begins at commit {}", id.0, commit.0)
+                write!(f, "checkpoint {} started at commit {}", id.0, commit.0)
             }
             Self::CheckpointCompleted(checkpoint) => write!(
                 f,
-                "checkpoint {} of commit {} is on disk: {} of {} pages written",
+                "checkpoint {} at commit {} completed: {} of {} pages written",
                 checkpoint.id.0,
                 checkpoint.stamp.number.0,
                 checkpoint.changed + checkpoint.compacted,
@@ -146,7 +156,7 @@ impl fmt::Display for ServerEvent {
             ),
             Self::Preloaded { pages, elapsed } => write!(
                 f,
-                "{pages} pages are in memory, {:.1} s after the start",
+                "preloaded {pages} pages in {:.1} s",
                 elapsed.as_secs_f64()
             ),
             Self::CommitsLost {
@@ -155,28 +165,28 @@ impl fmt::Display for ServerEvent {
                 lost,
             } => write!(
                 f,
-                "warning: a station had seen {lost} commits that are lost: generation {} began at \
-                 commit {}",
+                "warning: a station had seen {lost} commits that were lost in a rollback: \
+                 generation {} started at commit {}",
                 generation.0, rollback_point.0
             ),
             Self::CheckpointFailed { error, .. } => write!(
                 f,
-                "warning: no checkpoint was taken: {error}; the ones before it are as they were"
+                "warning: checkpoint failed: {error}; earlier checkpoints are unaffected"
             ),
             Self::TeamWarning(warning) => write!(f, "warning: {warning}"),
-            Self::CheckpointsResumed => write!(f, "checkpoints are taken again"),
+            Self::CheckpointsResumed => write!(f, "checkpointing has resumed"),
         }
     }
 }
 
-/// Tells notices, each once.
+/// Logs events and passes them to the callback, suppressing repetitions.
 #[derive(Default)]
 pub(super) struct EventReporter {
     callback: Option<Box<dyn FnMut(ServerEvent) + Send>>,
     is_log_space_low: bool,
     was_nearly_full: bool,
     has_failed: bool,
-    /// What was told of lost commits.
+    /// Number of lost commits reported so far.
     reported_lost: u64,
 }
 
@@ -185,8 +195,8 @@ impl EventReporter {
         self.callback = Some(Box::new(callback));
     }
 
-    /// Tells when room becomes short, and when it is there again. In between the store tries again
-    /// and again.
+    /// Reports when WAL space runs out and when it becomes available again, but not the store's
+    /// retries in between.
     pub(super) fn report_log_space(&mut self, report_log_space: &LogSpace, log: &Path) {
         let event = match report_log_space {
             LogSpace::DiskFull(error) if !self.is_log_space_low => ServerEvent::LogSpaceLow {
@@ -202,7 +212,8 @@ impl EventReporter {
         self.emit(event);
     }
 
-    /// Tells the first time that the disk is nearly full. That comes and goes with each segment of the log.
+    /// Reports a nearly full disk only the first time, because the condition recurs with each WAL
+    /// segment.
     pub(super) fn pressure(&mut self, pressure: DiskPressure, log: &Path) {
         if pressure != DiskPressure::Low && !std::mem::replace(&mut self.was_nearly_full, true) {
             let dir = log.parent().unwrap_or(log).to_owned();
@@ -210,7 +221,7 @@ impl EventReporter {
         }
     }
 
-    /// Tells what became of a checkpoint.
+    /// Reports the outcome of a checkpoint.
     pub(super) fn report_checkpoint(&mut self, outcome: Result<Checkpoint, CheckpointError>) {
         let had_failed = std::mem::replace(&mut self.has_failed, outcome.is_err());
         match outcome {
@@ -225,7 +236,7 @@ impl EventReporter {
         }
     }
 
-    /// Tells when more commits turn out to be lost.
+    /// Reports when the known number of lost commits has increased.
     pub(super) fn report_lost_commits(&mut self, leader: &Leader) {
         let lost = leader.lost_commits();
         if lost > self.reported_lost {

@@ -1,25 +1,28 @@
-//! The page server: one thread that orders commits, serves pages and keeps the log.
+//! The page server: a single-threaded event loop that orders commits, serves pages and writes the
+//! write-ahead log (WAL).
 //!
 //! ```text
-//!        +--> read what has arrived --> Leader --> append to the log ---+
-//!        |                                                              |
-//!   wait (spin, then sleep)      durable: one fsync for all of it  <----+
-//!        |                                                              |
-//!        +------- send to whom it concerns <----------------------------+
+//!        +--> receive requests --> Leader --> append to the WAL ---------+
+//!        |                                                               |
+//!   wait (spin, then sleep)      durable mode: one fsync per batch  <----+
+//!        |                                                               |
+//!        +------- send replies and updates <-----------------------------+
 //! ```
 //!
-//! What the picture calls leader and log is the [`Core`], which the simulator drives, too; here are the
-//! sockets, the clock and the waiting.
+//! The leader and the WAL form the [`Core`], which the simulator also drives. The rest of this
+//! crate adds sockets, the clock and waiting.
 //!
-//! One turn of the loop handles everything that has arrived. With durable commits the fsync in the
-//! middle is the group commit: while it runs, further requests gather in the sockets. There is no
-//! second thread, because waking one would cost more than most of what it could do.
+//! Each loop iteration handles all requests that have arrived. In durable mode, its single fsync
+//! acts as a group commit: further requests accumulate in the sockets while it runs. The commit
+//! path has no second thread, because waking one would cost more than most of the work that it
+//! could take over.
 //!
-//! Without durable commits somebody may still want to know one durable. Then the store syncs in the
-//! background, and wakes the loop when it has.
+//! In memory mode, a station can still request that a commit become durable. The store then syncs
+//! in the background and wakes the loop when it has finished.
 //!
-//! Of several page servers one leads, and the others have the same log: see [`replicated`](core) for what that means
-//! to the core, and `among`, `replica_links` and `snapshot_transfer` for their connections.
+//! In a replicated cluster, one page server leads and the followers replicate its WAL. See [`core`]
+//! for the state machine, and `replica_startup`, `replica_links` and `snapshot_transfer` for the
+//! communication between page servers.
 
 pub mod checkpoints;
 pub mod core;
@@ -70,95 +73,98 @@ use standalone::Standalone;
 pub use temp_dir::TemporaryDir;
 pub use witness::Witness;
 
-/// The heap's size unless another is asked for: address space, not memory.
+/// Default heap size. It reserves address space, not memory.
 const DEFAULT_HEAP_BYTES: u64 = 1 << 40;
-/// A station maps its heap, and twice more for a team. So much address space must there be for each byte of
-/// the heap, that other things have room beside it.
+/// Bytes of address space required per byte of heap. A station maps the heap once, twice more if it
+/// belongs to a team, and needs some space for everything else.
 const ADDRESS_SPACE_FACTOR: u64 = 4;
-/// Pages collected or loaded in one turn of the loop: some 20 µs of work, so that nobody waits for them.
+/// Maximum number of pages collected for a checkpoint, or preloaded, in one loop iteration. This is
+/// about 20 µs of work, which does not noticeably delay requests.
 const PAGES_PER_ITERATION: usize = 128;
 
-/// Why a page server cannot start or go on.
+/// An error that prevents a page server from starting or continuing.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ServerError {
-    /// The directory cannot be used.
+    /// The heap directory could not be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// The heap cannot go back to a checkpoint; it is as it was.
+    /// The heap could not be rolled back to a checkpoint, and is unchanged.
     #[error(transparent)]
     Restore(#[from] RestoreError),
-    /// The log cannot be read.
+    /// The WAL could not be replayed.
     #[error(transparent)]
     Replay(#[from] ReplayError),
-    /// The log cannot be written.
+    /// The WAL could not be written.
     #[error(transparent)]
     Append(#[from] AppendError),
-    /// A page of a checkpoint is not what was written.
-    #[error("{0}; started again, the page server goes on from an older checkpoint and the log")]
+    /// A page in a checkpoint file is corrupt or unreadable.
+    #[error("{0}; restart the page server to recover from an older checkpoint and the WAL")]
     Unreadable(#[from] UnreadablePage),
-    /// The checkpoint to start from cannot be used.
+    /// The leader state in the checkpoint to recover from is invalid.
     #[error(transparent)]
     Base(#[from] HistoryError),
-    /// It cannot listen.
+    /// A listen address could not be bound.
     #[error(transparent)]
     Listen(#[from] ListenError),
-    /// The heap's size is no whole number of pages, or beyond the limit.
-    #[error("a heap of {0} bytes cannot be; give a multiple of 4096 from 1 MiB to 16 TiB")]
+    /// The heap size is not a multiple of the page size, or is out of range.
+    #[error("invalid heap size of {0} bytes: expected a multiple of 4096 from 1 MiB to 16 TiB")]
     InvalidHeapSize(u64),
-    /// Commits whose bytes stay with stations cannot be had with these options.
+    /// Invalidate mode was combined with options that it does not support.
     #[error(
-        "commits whose bytes stay with their stations need a single page server in memory mode, and checkpoints of pages"
+        "invalidate mode requires a single page server, memory durability, and a checkpoint \
+         strategy that collects pages"
     )]
     InvalidateUnsupported,
-    /// What passes between stations cannot be heard.
+    /// Snooping on the traffic between stations could not be started.
     #[error("{context}: {source}")]
     Snooping {
-        /// What was tried.
+        /// The operation that failed.
         context: String,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// Pages would cross the network unenciphered, in a cluster that has keys or a secret.
+    /// Snooping would send pages unencrypted in a cluster that has keys or a secret.
     #[error(
-        "stations that are snooped on send pages as they are, so that whoever is between them can read these; leave out the \
-         keys and the secret, or allow plain connections"
+        "snooping makes stations send pages unencrypted, but the cluster has keys or a secret; \
+         remove those, or allow plaintext connections"
     )]
     InsecureSnooping,
-    /// Of several page servers, none has an address of this one.
+    /// This server could not be identified in the list of page server addresses.
     #[error(
-        "none of the page servers named is this one; let it listen on its own address, as the others know it"
+        "cannot identify this server in the list of page servers; make it listen on the address \
+         under which it is listed"
     )]
     OwnAddressUnknown,
-    /// Another page server cannot belong to the same cluster.
-    #[error("the page servers do not fit each other: {0}")]
+    /// Another page server is incompatible with this one, for example in credentials or version.
+    #[error("incompatible page server: {0}")]
     IncompatiblePeer(ConnectError),
-    /// It would lead a heap beside the other page servers that have it.
+    /// A heap that belongs to a replicated cluster was opened by a standalone page server.
     #[error(
-        "this is the heap of one of several page servers, and the others may be in use; name them all, or say that \
-         this one is alone because they are gone for good"
+        "this heap belongs to a replicated cluster whose other page servers may still be running; \
+         list all of them, or run standalone if they are permanently gone"
     )]
     ReplicatedHeap,
-    /// It would found a second cluster.
+    /// The local heap was never replicated, and another page server already has a heap.
     #[error(
-        "the page server at {0} has a heap already, to which this one never belonged; start here with an empty \
-         directory to get a copy of it"
+        "the page server at {0} already has a heap, and the local heap is not a replica of it; \
+         start with an empty directory to receive a snapshot"
     )]
     ConflictingHeap(String),
-    /// Others can lead, and it cannot.
+    /// This leader's disk is full, and a quorum of up-to-date followers can take over.
     #[error(
-        "the disk has no room for the log, so another page server takes over; free some disk space"
+        "no disk space left for the WAL, so another page server takes over; free some disk space"
     )]
     SteppedDown,
-    /// It was asked to end before it had found its place among the others.
-    #[error("ended before the other page servers were there")]
+    /// The server was stopped before it had joined the replicated cluster.
+    #[error("stopped while waiting for the other page servers")]
     Stopped,
-    /// The system refuses something else.
+    /// Another operating system call failed.
     #[error("{context}: {source}")]
     System {
-        /// What was tried.
+        /// The operation that failed.
         context: &'static str,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }
@@ -167,39 +173,41 @@ fn system_error(context: &'static str) -> impl FnOnce(io::Error) -> ServerError 
     move |source| ServerError::System { context, source }
 }
 
-/// What a page server found when it started.
+/// The state that a page server recovered at startup.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct StartupInfo {
-    /// The cluster.
+    /// Id of the cluster.
     pub cluster: ClusterId,
-    /// The leadership that begins.
+    /// The current term.
     pub term: Term,
     /// The generation of the heap.
     pub generation: Generation,
-    /// The newest commit.
+    /// Number of the latest commit.
     pub commit: CommitNumber,
     /// Size of the heap, in bytes.
     pub heap_bytes: u64,
-    /// The system forbids to reserve the size that is usual.
+    /// Whether the heap is smaller than the default because the address space is limited.
     pub heap_size_reduced: bool,
-    /// The checkpoint it started from.
+    /// The checkpoint from which the server recovered, if any.
     pub checkpoint: Option<Checkpoint>,
-    /// Newer checkpoints that could not be used, and why.
+    /// Newer checkpoints that were unusable, each with the reason.
     pub skipped_checkpoints: Vec<Skipped>,
-    /// How long it took to read where the checkpoint's pages are.
+    /// Time taken to load the checkpoint's page index.
     pub load_time: Duration,
-    /// Records replayed.
+    /// Number of WAL records replayed.
     pub replayed_records: u64,
-    /// How long reading the log took.
+    /// Time taken to replay the WAL.
     pub replay_time: Duration,
-    /// What a power cut left unfinished and was cut off.
+    /// Description of the incomplete WAL tail that was truncated after a power loss, if any.
     pub torn_tail: Option<String>,
-    /// Answered commits are or may be missing: everybody starts afresh in a new generation.
+    /// Whether acknowledged commits may have been lost. If so, all stations start over in a new
+    /// generation.
     pub rolled_back: bool,
-    /// The heap went back to a checkpoint, as it was told to.
+    /// Whether the heap was rolled back as requested by [`ServerOptions::restore`].
     pub restored: bool,
-    /// What was wrong with the heap here, which is now a copy of another page server's.
+    /// Description of the damage, if the local heap was replaced by a snapshot from another page
+    /// server.
     pub repaired: Option<String>,
 }
 
@@ -214,39 +222,40 @@ pub struct PageServer {
     monitor: Monitor,
     stop: Arc<StopHandle>,
     origin: Instant,
-    /// If it is one of several.
+    /// Present if this server is part of a replicated cluster.
     replicated: Option<Replicated>,
-    /// If it is not.
+    /// Present if this is the only page server.
     standalone: Option<Standalone>,
 }
 
-/// Ends a running page server in order, from another thread.
+/// Shuts down a running page server gracefully from another thread.
 #[derive(Debug)]
 pub struct StopHandle {
-    /// The server's loop watches it as it does its sockets. The kernel orders what both do.
+    /// An eventfd that the event loop polls with its sockets. The kernel synchronizes access to it.
     wake: OwnedFd,
 }
 
 impl StopHandle {
-    /// Asks the server to end: it marks its log clean, says so to its stations, and returns.
+    /// Requests a shutdown. The server marks its WAL as clean, notifies its stations, and returns
+    /// from `run`.
     pub fn stop(&self) {
         wake(&self.wake);
     }
 }
 
 fn wake(eventfd: &OwnedFd) {
-    // Its counter cannot overflow here; who waits for it wakes either way.
+    // The counter cannot overflow in practice, and the waiting thread would wake up even if it did.
     let _ = rustix::io::write(eventfd, &1u64.to_ne_bytes());
 }
 
-/// What wakes the server's loop from other threads.
+/// The eventfds through which other threads wake the event loop.
 struct Wakers {
     stop: OwnedFd,
-    /// A sync in the background has ended.
+    /// Signaled when a background sync has finished.
     synced: Arc<OwnedFd>,
-    /// Somebody asks how the server stands.
+    /// Signaled when a [`Monitor`] requests the status.
     status_requested: Arc<OwnedFd>,
-    /// An attempt to reach another page server has ended.
+    /// Signaled when an attempt to connect to another page server has finished.
     dialed: Arc<OwnedFd>,
 }
 
@@ -263,23 +272,25 @@ impl Wakers {
 }
 
 impl PageServer {
-    /// Opens the directory, replays the log, begins a term and listens.
+    /// Opens the heap directory, replays the WAL, starts a new term and binds the listen addresses.
     ///
     /// # Errors
-    /// [`ServerError`]; what was on disk is as it was.
+    /// Returns a [`ServerError`] if any of these steps fails. The data on disk is unchanged.
     pub fn open(options: ServerOptions) -> Result<Self, ServerError> {
         Self::open_with(options, || {})
     }
 
-    /// As [`open`](Self::open), which takes long if there is much to read. It calls `on_ready` when it has:
-    /// until then the process may end at any moment, and nothing is missing.
+    /// Like [`open`](Self::open), but calls `on_ready` when recovery has finished.
+    ///
+    /// Recovery can take a long time. Until `on_ready` is called, the process can be killed at any
+    /// point without losing data.
     pub fn open_with(options: ServerOptions, on_ready: impl FnOnce()) -> Result<Self, ServerError> {
         options.validate()?;
         let credentials = options.credentials.clone();
         for address in &options.listen {
             Listener::check_credentials(address, &credentials)?;
         }
-        let wakers = Wakers::new().map_err(system_error("cannot make an eventfd"))?;
+        let wakers = Wakers::new().map_err(system_error("cannot create an eventfd"))?;
         if !options.servers.is_empty() {
             return Self::open_replicated(options, wakers, on_ready);
         }
@@ -295,7 +306,7 @@ impl PageServer {
             replay_time,
         } = standalone.recover()?;
         standalone.clear_restore_point();
-        // An imported heap has a generation of its own, though none of its commits is missing.
+        // An imported heap also starts a new generation, although it has lost no commits.
         let rolled_back = recovered.new_generation.is_some() && core.store().had_leader();
         on_ready();
         let term = core.start_term(Time(0))?;
@@ -340,44 +351,45 @@ impl PageServer {
         Ok(server)
     }
 
-    /// Whether this page server writes the log: it is the only one, or leads the others.
+    /// Returns whether this page server is standalone or the leader of a replicated cluster.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.core.is_leader()
     }
 
-    /// Which of the addresses of several page servers is this machine's.
+    /// Returns the address in `servers` that belongs to this host.
     ///
     /// # Errors
-    /// [`ServerError::OwnAddressUnknown`] if none is, or more than one.
+    /// Returns [`ServerError::OwnAddressUnknown`] unless exactly one address does.
     pub fn own_address(servers: &[Address]) -> Result<Address, ServerError> {
         replica_startup::address_of_this_host(servers)
     }
 
-    /// What was found at the start.
+    /// Returns the state that was recovered at startup.
     #[must_use]
     pub fn startup_info(&self) -> &StartupInfo {
         &self.startup_info
     }
 
-    /// Where it listens; a port that was left to the system is known now.
+    /// Returns the bound listen addresses, including ports that the operating system assigned.
     #[must_use]
     pub fn addresses(&self) -> Vec<Address> {
         self.peers.addresses()
     }
 
-    /// Calls `callback` with what a person should know, on the thread that [`run`](Self::run)s.
+    /// Sets the callback for events of interest to an operator. It is called on the thread that
+    /// calls [`run`](Self::run).
     pub fn on_event(&mut self, callback: impl FnMut(ServerEvent) + Send + 'static) {
         self.events.set_callback(callback);
     }
 
-    /// A handle by which other threads ask how it stands.
+    /// Returns a handle through which other threads can query the server's status.
     #[must_use]
     pub fn monitor(&self) -> Monitor {
         self.monitor.clone()
     }
 
-    /// A handle that ends it.
+    /// Returns a handle through which other threads can stop the server.
     #[must_use]
     pub fn stop_handle(&self) -> Arc<StopHandle> {
         Arc::clone(&self.stop)
@@ -387,7 +399,7 @@ impl PageServer {
 impl std::fmt::Debug for PageServer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PageServer")
-            .field("started", &self.startup_info)
+            .field("startup_info", &self.startup_info)
             .field("addresses", &self.addresses())
             .finish_non_exhaustive()
     }
@@ -429,7 +441,7 @@ impl IntoSpan for Duration {
     }
 }
 
-/// A store that was opened, and the core on it.
+/// A recovered core, with the results and timings of its recovery.
 struct OpenedHeap {
     core: Core<RealDisk>,
     recovered: Recovered,
@@ -440,9 +452,11 @@ struct OpenedHeap {
     replay_time: Duration,
 }
 
-/// Opens the store; a heap whose size is not asked for has that on disk, or the usual one, and a new one is of
-/// `cluster`, if one is given.
-/// Whoever listens to `synced` is woken when a sync in the background has ended.
+/// Opens or creates the store. Returns it with the heap size, and whether that size had to be
+/// reduced below the default.
+///
+/// If `options` has no heap size, the size on disk or the default is used. A new heap gets the id
+/// `cluster`, or a random one. `synced` is signaled whenever a background sync finishes.
 fn open_store(
     options: &ServerOptions,
     synced: &Arc<OwnedFd>,
@@ -455,7 +469,7 @@ fn open_store(
         return Err(ServerError::InvalidHeapSize(bytes));
     }
     let cluster = cluster.map_or_else(checkpoints::random_cluster_id, Ok);
-    let cluster = cluster.map_err(system_error("cannot draw a cluster id"))?;
+    let cluster = cluster.map_err(system_error("cannot generate a cluster id"))?;
     let boot = boot_id().map_err(system_error("cannot read the boot id"))?;
     let open = |heap_bytes| {
         let store_options = plurix_store::Options::new(heap_bytes, cluster, boot);
@@ -471,7 +485,7 @@ fn open_store(
     if let Some(bytes) = options.heap_bytes {
         return Ok((open(bytes)?, bytes, false));
     }
-    // Stations must map the heap, so it is no larger than what can be mapped here.
+    // Stations must map the heap, so limit it to the address space that this process can reserve.
     let addresses = HeapMemory::reserve(ADDRESS_SPACE_FACTOR * DEFAULT_HEAP_BYTES);
     let bytes = addresses.map_or(DEFAULT_HEAP_BYTES, |memory| {
         memory.len() / ADDRESS_SPACE_FACTOR

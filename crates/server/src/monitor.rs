@@ -1,5 +1,6 @@
-//! How other threads of the page server's process ask how it stands. The loop answers between two
-//! turns; nothing is collected while nobody asks.
+//! Status queries from other threads of the page server's process.
+//!
+//! The event loop replies between two iterations. The status is only computed on request.
 
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::Duration;
@@ -9,7 +10,7 @@ use rustix::fd::OwnedFd;
 
 use super::wake;
 
-/// Asks a running [`PageServer`](crate::PageServer) of this process how it stands.
+/// A handle for querying the status of a [`PageServer`](crate::PageServer) in this process.
 #[derive(Debug, Clone)]
 pub struct Monitor(Arc<Shared>);
 
@@ -20,7 +21,7 @@ struct Shared {
     replied: Condvar,
 }
 
-/// The newest answer, and how many there were.
+/// The latest status, and the number of replies so far.
 #[derive(Debug, Default)]
 struct Replies {
     count: u64,
@@ -28,7 +29,7 @@ struct Replies {
 }
 
 impl Monitor {
-    /// `wake` wakes the server's loop.
+    /// Creates a monitor that wakes the event loop through `wake`.
     pub(super) fn new(wake: Arc<OwnedFd>) -> Self {
         Self(Arc::new(Shared {
             wake,
@@ -37,8 +38,10 @@ impl Monitor {
         }))
     }
 
-    /// How the page server stands now; `None` if it does not answer within `timeout`, because it does
-    /// not run, not yet or not any more, or waits for its disk.
+    /// Returns the current status of the page server.
+    ///
+    /// Returns `None` if the server does not reply within `timeout`, because it is not running or
+    /// is blocked on its disk.
     #[must_use]
     pub fn status(&self, timeout: Duration) -> Option<Arc<Status>> {
         let shared = &self.0;
@@ -54,7 +57,7 @@ impl Monitor {
         (replies.count > before).then(|| replies.latest.clone())?
     }
 
-    /// Tells all who ask.
+    /// Delivers `status` to all waiting threads.
     pub(super) fn publish(&self, status: Status) {
         let replies = self.0.replies.lock();
         let mut replies = replies.unwrap_or_else(PoisonError::into_inner);

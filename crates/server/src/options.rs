@@ -1,4 +1,4 @@
-//! What can be set of a page server.
+//! Configuration of a page server.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,12 +11,12 @@ use plurix_wire::{
 
 use super::ServerError;
 
-/// Which checkpoint a heap goes back to.
+/// The checkpoint to which a heap is rolled back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestorePoint {
-    /// The newest.
+    /// The latest checkpoint.
     Latest,
-    /// This one.
+    /// The checkpoint with this id.
     Checkpoint(CheckpointId),
 }
 
@@ -29,78 +29,91 @@ impl RestorePoint {
     }
 }
 
-/// Directory, addresses and bounds of a page server.
+/// Configuration of a page server: its directory, addresses and limits.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct ServerOptions {
-    /// Where it keeps its log; made if it is not there.
+    /// Directory for the WAL and the checkpoints. It is created if it does not exist.
     pub dir: PathBuf,
-    /// Where it listens.
+    /// Addresses to listen on.
     pub listen: Vec<Address>,
-    /// All page servers of the cluster, this one included, if there are several: each has the heap, and one of them
-    /// leads.
+    /// Addresses of all page servers of a replicated cluster, including this one. Empty for a
+    /// standalone server.
     pub servers: Vec<Address>,
-    /// Which of them it is, if that cannot be told from where it listens: what is said to that address is passed on to it.
+    /// This server's entry in `servers`, if it cannot be derived from `listen`, for example because
+    /// connections to it are forwarded.
     pub address: Option<Address>,
-    /// The other page servers that this heap once had are gone for good: this one goes on without them.
+    /// Opens a formerly replicated heap as a standalone one. The other page servers must be
+    /// permanently gone.
     pub force_standalone: bool,
-    /// What it shows to others, and wants to be shown. Without keys or a secret, nobody on another machine
-    /// can reach it.
+    /// Credentials that this server presents and requires. Without keys or a secret, it is not
+    /// reachable from other hosts.
     pub credentials: Credentials,
-    /// What an answer promises.
+    /// The durability that an acknowledged commit is guaranteed to have.
     pub durability: Durability,
-    /// Where the bytes that commits change are. [`Coherence::Invalidate`] is for a single page server in memory mode that
-    /// takes checkpoints, and not of the log.
+    /// Whether commits send their data to the page server or leave it on the station.
+    ///
+    /// [`Coherence::Invalidate`] requires a standalone page server in memory mode, and a checkpoint
+    /// strategy that collects pages.
     pub coherence: Coherence,
-    /// When stations hand over what they keep of them.
+    /// When stations write back their dirty pages in invalidate mode.
     pub station_checkpoints: StationCheckpoints,
-    /// How it hears what stations of a team send each other: what it has heard, no recovery line brings. It is for clusters
-    /// without keys and without a secret, or with [`Credentials::insecure_plain`].
+    /// How the server snoops on pages that the stations of a team exchange. Snooped pages need not
+    /// be uploaded for a team checkpoint.
+    ///
+    /// Requires a cluster without keys and without a secret, or [`Credentials::insecure_plain`].
     pub snooping: Snooping,
-    /// The interface where [`Snooping::Capture`] listens; all of the machine if `None`.
+    /// The network interface for [`Snooping::Capture`], or `None` for all interfaces.
     pub snooped_interface: Option<String>,
-    /// Memory for pages that were heard and are in no line, in bytes.
+    /// Maximum memory for snooped pages that are not part of a team checkpoint yet, in bytes.
+    /// Default: 256 MiB.
     pub snooped_bytes: usize,
-    /// Size of the heap, in bytes; that on disk, or 1 TiB, if `None`.
+    /// Size of the heap, in bytes. If `None`, an existing heap keeps its size and a new one gets 1
+    /// TiB.
     pub heap_bytes: Option<u64>,
-    /// Bytes of before- and after-images kept to serve older snapshots.
+    /// Maximum size of the before- and after-images that are retained to serve older snapshots, in
+    /// bytes. Default: 64 MiB.
     pub version_store_bytes: usize,
-    /// Commits wait at most this long for a station that took the token, because others were faster
-    /// than its transaction again and again.
+    /// Maximum time for which other commits are deferred while a station holds the token. A station
+    /// requests the token when its transaction keeps losing conflicts. Default: 1 s.
     pub token_lease_max: Duration,
-    /// Bytes a slow station may be behind before its changes are merged.
+    /// Maximum size of the updates queued for a slow station before they are coalesced, in bytes.
+    /// Default: 4 MiB.
     pub backlog_bytes: usize,
-    /// Most stations at a time.
+    /// Maximum number of concurrent stations. Default: 1024.
     pub stations_max: u32,
     /// A station that sends nothing for this long is declared failed. Default: 2 s.
     pub failure_timeout: Duration,
     /// Followers elect a new leader after the leader has sent nothing for this long. A follower
     /// uses the leader's value if that is longer. Default: 600 ms.
     pub election_timeout: Duration,
-    /// Changes that nobody waits for are held back this long, to be sent together.
+    /// How long non-urgent updates are delayed so that they can be sent in one batch. Default: 300
+    /// µs.
     pub stream_delay: Duration,
-    /// The loop asks its sockets this long before it sleeps.
+    /// How long the event loop busy-polls its connections before it sleeps. Default: 50 µs.
     pub spin: Duration,
-    /// Bytes of a log segment.
+    /// Size of a WAL segment, in bytes. Default: 64 MiB.
     pub segment_bytes: u64,
-    /// The heap goes back to this checkpoint first: what was committed since is gone, and stations of before answer
-    /// `RolledBack`.
+    /// Checkpoint to roll back to at startup. All later commits are discarded, and stations of the
+    /// previous generation fail with `RolledBack`.
     pub restore: Option<RestorePoint>,
-    /// When and how checkpoints are taken; if `None`, the log alone keeps the heap.
+    /// When and how checkpoints are taken. If `None`, the heap is persisted only in the WAL.
     pub checkpoint: Option<CheckpointOptions>,
-    /// Checkpoints that are kept; two at least.
+    /// Number of checkpoints to retain, at least two. Default: 4.
     pub keep_checkpoints: usize,
-    /// How pages are stored in checkpoints.
+    /// Compression of the pages in checkpoint files.
     pub compression: Compression,
-    /// Memory for pages, in bytes, beyond those that changed since the last checkpoint.
+    /// Maximum memory for cached pages, in bytes. Pages modified since the last checkpoint do not
+    /// count. Default: unlimited.
     pub cache_bytes: u64,
-    /// Pages are loaded from the newest checkpoint after the start, while stations work, and not only
-    /// when they are asked for.
+    /// Whether to load the pages of the latest checkpoint in the background after startup, instead
+    /// of only on demand.
     pub preload: bool,
 }
 
 impl ServerOptions {
-    /// The defaults for a page server that keeps its log in `dir` and listens on `listen`.
+    /// Returns the default options for a page server that stores its heap in `dir` and listens on
+    /// `listen`.
     #[must_use]
     pub fn new(dir: impl Into<PathBuf>, listen: Address) -> Self {
         Self {
@@ -135,7 +148,7 @@ impl ServerOptions {
         }
     }
 
-    /// Whether what is asked for can be had together.
+    /// Rejects unsupported combinations of options.
     pub(super) fn validate(&self) -> Result<(), ServerError> {
         let is_authenticated = self.credentials.keys.is_some() || self.credentials.secret.is_some();
         if self.snooping != Snooping::Off && is_authenticated && !self.credentials.insecure_plain {
@@ -152,20 +165,21 @@ impl ServerOptions {
     }
 }
 
-/// When checkpoints are taken, and how.
+/// When and how checkpoints are taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckpointOptions {
     /// How pages are collected.
     pub strategy: CheckpointStrategy,
-    /// From one checkpoint to the next.
+    /// Time between two checkpoints.
     pub interval: Duration,
-    /// A checkpoint is also due when pages of so many bytes have changed.
+    /// Total size of modified pages, in bytes, that triggers a checkpoint before the interval has
+    /// elapsed.
     pub changed_bytes: u64,
 }
 
 impl CheckpointOptions {
-    /// Checkpoints of this strategy, every second or when 1 GiB has changed.
+    /// Returns options for a checkpoint every second, or whenever 1 GiB of pages has been modified.
     #[must_use]
     pub fn new(strategy: CheckpointStrategy) -> Self {
         Self {

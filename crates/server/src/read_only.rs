@@ -1,9 +1,11 @@
-//! Snapshots: a station that only reads can have the newest checkpoint, from any page server, whether it leads or not. A
-//! thread of its own serves it, and so it costs the others nothing but the disk.
+//! Serves the latest checkpoint to read-only stations, as a snapshot of the heap.
+//!
+//! Both the leader and the followers can do so. Each reader gets its own thread, so it competes
+//! with other stations only for the disk.
 //!
 //! ```text
-//!   station ──► page server ── the connection ──► thread: a leader of that checkpoint alone,
-//!           ◄─── pages, as of one commit ────────         whose heap nobody changes any more
+//!   station ──► page server ── connection ──► thread with a private leader, whose
+//!           ◄── pages as of one commit ──────  heap is frozen at the checkpoint
 //! ```
 
 use std::path::{Path, PathBuf};
@@ -21,11 +23,11 @@ use tracing::{debug, warn};
 
 use super::checkpoints;
 
-/// The only connection that there is.
+/// Id of the private leader's only connection.
 const READER: ConnectionId = ConnectionId(1);
-/// A reader that takes nothing for so long is given up.
+/// A reader is disconnected if it does not accept the queued data within this time.
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
-/// Readers at a time: each has a thread, and memory for the places of all pages.
+/// Maximum number of concurrent readers. Each needs a thread and memory for a full page index.
 const READERS_MAX: u32 = 64;
 
 static READERS: AtomicU32 = AtomicU32::new(0);
@@ -35,18 +37,19 @@ pub(super) fn reader_count() -> u32 {
     READERS.load(Ordering::Relaxed)
 }
 
-/// Why a reader is not served any longer.
+/// An error that ends a reader's session.
 #[derive(Debug, thiserror::Error)]
 enum SnapshotError {
     #[error(transparent)]
     Checkpoint(#[from] InspectError),
-    #[error("the checkpoint does not fit: {0}")]
+    #[error("invalid leader state in the checkpoint: {0}")]
     State(#[from] plurix_protocol::leader::ReplayError),
     #[error(transparent)]
     Net(#[from] NetError),
 }
 
-/// Serves the newest checkpoint in `dir` to a station that has said `first`, in a thread.
+/// Spawns a thread that serves the latest checkpoint in `dir` to a station whose first message was
+/// `first`.
 pub(super) fn serve(mut connection: Connection, first: ToLeader, dir: &Path) {
     let dir = dir.to_owned();
     let work = move || {
@@ -57,12 +60,12 @@ pub(super) fn serve(mut connection: Connection, first: ToLeader, dir: &Path) {
         READERS.fetch_sub(1, Ordering::Relaxed);
         match served {
             Ok(()) | Err(SnapshotError::Net(NetError::Closed)) => {}
-            Err(error) => warn!(target: "plurix::server", %error, "a snapshot ends"),
+            Err(error) => warn!(target: "plurix::server", %error, "snapshot session failed"),
         }
     };
     let thread = std::thread::Builder::new().name("plurix-snapshot".to_owned());
     if let Err(error) = thread.spawn(work) {
-        warn!(target: "plurix::server", %error, "no snapshot without a thread");
+        warn!(target: "plurix::server", %error, "cannot start a thread for a snapshot session");
     }
 }
 
@@ -71,7 +74,7 @@ fn reject(connection: &mut Connection, reason: SessionRejection) -> Result<(), S
     flush(connection)
 }
 
-/// Waits until the reader has taken what was sent.
+/// Blocks until all queued data has been sent to the reader.
 fn flush(connection: &mut Connection) -> Result<(), SnapshotError> {
     let deadline = Instant::now() + SEND_TIMEOUT;
     while !connection.flush()? {
@@ -98,7 +101,7 @@ impl<'c> Session<'c> {
         dir: PathBuf,
     ) -> Result<(), SnapshotError> {
         if !matches!(first, ToLeader::Join(_)) {
-            // It has lost another snapshot, of which nobody knows here.
+            // The station is trying to resume an earlier snapshot session, which no longer exists.
             return reject(connection, SessionRejection::UnknownIncarnation);
         }
         let inspector = checkpoints::inspect(dir)?;
@@ -108,10 +111,10 @@ impl<'c> Session<'c> {
         }
         let snapshot = inspector.into_snapshot()?;
         let stamp = snapshot.stamp();
-        debug!(target: "plurix::server", commit = stamp.number.0, "serves a snapshot");
+        debug!(target: "plurix::server", commit = stamp.number.0, "serving a snapshot");
         let mut leader = Leader::new(Settings::new(snapshot.heap_bytes(), Durability::Memory));
         leader.start_from(stamp, snapshot.state(), snapshot.pages())?;
-        // What it would log nobody keeps.
+        // The WAL records of this leader are discarded.
         leader.start(Time(0), stamp.term.next(), None);
         let mut session = Self {
             connection,
@@ -129,7 +132,7 @@ impl<'c> Session<'c> {
         Time(self.started.elapsed().as_nanos() as u64)
     }
 
-    /// Serves until the session is over.
+    /// Serves the reader until the session ends.
     fn run(&mut self) -> Result<(), SnapshotError> {
         loop {
             let received = self.connection.receive();
@@ -157,7 +160,7 @@ impl<'c> Session<'c> {
         }
     }
 
-    /// Takes what the reader says; returns whether it goes on.
+    /// Handles a message from the reader. Returns whether the session continues.
     fn handle_message(&mut self, message: ToLeader) -> Result<bool, SnapshotError> {
         if matches!(message, ToLeader::Request(_, Request::Commit(_))) {
             let reason = SessionRejection::Violation(Violation::ReadOnly);

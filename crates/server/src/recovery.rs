@@ -1,8 +1,9 @@
-//! Where a leader and its store meet: the leader starts from the store's newest checkpoint and the log
-//! behind it, and loads pages from there.
+//! Recovers a leader from its store: loads the latest checkpoint, replays the WAL after it, and
+//! reads pages on demand.
 //!
-//! Programs need nothing of this. The page server does it on a directory, the deterministic simulator
-//! and the fuzz targets on a disk in memory, so that they judge the very code that runs in production.
+//! Applications do not need this module. The page server runs it on a real directory. The
+//! deterministic simulator and the fuzz targets run it on an in-memory disk, so that they test the
+//! production code.
 
 use std::error::Error;
 use std::sync::Arc;
@@ -14,13 +15,13 @@ use plurix_wire::{PageBytes, PageNumber};
 
 use crate::ServerError;
 
-/// A leader that stands at the cut of the [`base`](Store::base) of `store`, to [`replay`] the log behind it,
-/// and where its pages are.
+/// Creates a leader at the position of the store's [`base`](Store::base) checkpoint, ready for
+/// [`replay`]. Also returns the index of the checkpoint's pages.
 pub fn start_leader(
     store: &mut Store<impl Disk>,
     settings: Settings,
 ) -> Result<(Leader, StoredPages), leader::ReplayError> {
-    // The base is loaded first: before, there are no pages.
+    // Load the base first, because the page index is empty until then.
     let base = store.base().clone();
     let stored = store.stored_pages();
     let mut leader = Leader::new(settings);
@@ -30,8 +31,8 @@ pub fn start_leader(
     Ok((leader, stored))
 }
 
-/// Replays the log, or its first `max_records` records alone, behind which it ends from now on; each record is shown to
-/// `observe`.
+/// Replays the WAL into `leader`, passing each record to `observe`. If `max_records` is set, the
+/// WAL is truncated after that many records.
 pub fn replay(
     store: &mut Store<impl Disk>,
     stored: &StoredPages,
@@ -56,8 +57,10 @@ pub fn replay(
     Ok(recovered?)
 }
 
-/// Reads what the newest checkpoint holds of a page, for the leader that has asked for it. After a failure
-/// this process must end: the next one starts from a checkpoint that is not made of the damaged image.
+/// Reads a page that the leader has requested from the latest checkpoint.
+///
+/// After an error, the process must exit. The checkpoint file is marked as damaged, so the next
+/// process recovers from a checkpoint that does not depend on it.
 pub fn load(
     store: &mut Store<impl Disk>,
     stored: &StoredPages,
@@ -68,11 +71,11 @@ pub fn load(
 
 fn read(stored: &StoredPages, page: PageNumber) -> Result<Arc<PageBytes>, UnreadablePage> {
     let bytes = stored.read(page)?;
-    Ok(bytes.expect("the leader asks for what a checkpoint holds"))
+    Ok(bytes.expect("the leader only requests pages that are in a checkpoint"))
 }
 
 fn mark_damaged(store: &mut Store<impl Disk>, unreadable: UnreadablePage) -> UnreadablePage {
-    // If that fails, too, the next process meets the same page.
+    // If marking fails too, the next process runs into the same page.
     let _ = store.mark_damaged(unreadable.file_id);
     unreadable
 }

@@ -1,10 +1,12 @@
-//! The connections to the other page servers.
+//! Connections between the page servers of a replicated cluster.
 //!
-//! Each server connects to every other that it has no connection with, and tries again soon if there is none. Two that
-//! do so at the same time have two connections, which does no harm. Attempts are threads of their own, for an address
-//! that does not answer takes its time.
+//! Each server dials every peer to which it has no connection, and retries with exponential
+//! backoff. Two servers that dial each other simultaneously end up with two connections, which is
+//! harmless. Each attempt runs on its own thread, because an unresponsive address blocks until the
+//! timeout.
 //!
-//! A process has ended if its connection says so, as on one host, or if nobody listens at its address any more.
+//! A peer's process is known to have exited if a local connection to it closes, or if its address
+//! refuses connections.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -24,23 +26,26 @@ use tracing::{debug, info, warn};
 use super::peers::Peers;
 use super::wake;
 
-/// Timeout of a connection attempt. It is short so that a link returns soon after a partition heals,
+/// Initial timeout of a connection attempt. It is short so that a link returns soon after a
+/// partition heals.
 const CONNECT_TIMEOUT_MIN: Duration = Duration::from_millis(500);
-/// and doubles up to this while the peer accepts connections but is too slow for the handshake.
+/// Maximum timeout of a connection attempt. The timeout doubles while the peer accepts connections
+/// but is too slow for the handshake.
 const CONNECT_TIMEOUT_MAX: Duration = Duration::from_secs(4);
-/// The pause between two attempts, at first and later.
+/// Initial delay between two connection attempts. It doubles up to [`BACKOFF_MAX`].
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
-/// Something is said on each connection at least this often,
+/// Interval between heartbeats on each connection.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// and one between machines is closed after this many periods without a received byte. Counting
-/// periods instead of time keeps a stall of this process from being blamed on its peers.
+/// A connection between hosts is closed after this many heartbeat intervals without a received
+/// byte. Counting intervals instead of time keeps a stall of this process from being blamed on its
+/// peers.
 const SILENT_PERIODS_MAX: u32 = 6;
 
-/// An attempt that has ended.
+/// The address and the result of a finished connection attempt.
 type DialResult = (String, Result<Connected, ConnectError>);
 
-/// Another page server, by its address.
+/// The dialing state for the address of another page server.
 #[derive(Debug)]
 struct Target {
     server: Option<ServerId>,
@@ -59,7 +64,7 @@ struct Link {
     silent_periods: u32,
 }
 
-/// See the module's text.
+/// Maintains a connection to every other page server.
 pub(super) struct ReplicaLinks {
     own_address: String,
     id: ServerId,
@@ -75,7 +80,8 @@ pub(super) struct ReplicaLinks {
 }
 
 impl ReplicaLinks {
-    /// Nobody is connected yet. `wake` wakes the server's loop.
+    /// Creates an instance without connections. `wake` is signaled whenever a connection attempt
+    /// finishes.
     pub(super) fn new(
         own_address: String,
         (id, is_witness): (ServerId, bool),
@@ -99,7 +105,7 @@ impl ReplicaLinks {
         }
     }
 
-    /// Servers at these addresses are to be connected with.
+    /// Adds addresses of page servers to stay connected to.
     pub(super) fn add_targets<'a>(&mut self, addresses: impl IntoIterator<Item = &'a str>) {
         for address in addresses {
             if address != self.own_address && !self.targets.contains_key(address) {
@@ -116,25 +122,25 @@ impl ReplicaLinks {
         }
     }
 
-    /// The newest connection with a server.
+    /// Returns the most recent connection to `server`.
     fn connection(&self, server: ServerId) -> Option<ConnectionId> {
         let mut links = self.links.iter().rev();
         let link = links.find(|(_, link)| link.server == Some(server));
         link.map(|(id, _)| *id)
     }
 
-    /// Says something to a server, if there is a connection.
+    /// Sends `message` to `server`, or drops it if there is no connection.
     pub(super) fn send(&self, peers: &mut Peers, server: ServerId, message: &ToServer) {
         if message.is_election() {
-            debug!(target: "plurix::server", to = %server, ?message, "an election");
+            debug!(target: "plurix::server", to = %server, ?message, "election message");
         }
         if let Some(connection) = self.connection(server) {
-            // A failed connection shows itself when it is read.
+            // A broken connection is detected by the next read.
             let _ = peers.send_message(connection, message);
         }
     }
 
-    /// Says something to all.
+    /// Sends `message` on all connections.
     pub(super) fn broadcast(&self, peers: &mut Peers, message: &ToServer) {
         for connection in self.links.keys() {
             let _ = peers.send_message(*connection, message);
@@ -151,7 +157,7 @@ impl ReplicaLinks {
         self.links.insert(connection, Link::default());
     }
 
-    /// Takes what was said on a connection; returns what the replica is to hear of it.
+    /// Handles a message from another page server. Returns the event for the replica, if any.
     pub(super) fn handle_message(
         &mut self,
         peers: &mut Peers,
@@ -163,7 +169,7 @@ impl ReplicaLinks {
         }
         let link = self.links.get_mut(&connection)?;
         if message.is_election() {
-            debug!(target: "plurix::server", from = ?link.server, ?message, "an election");
+            debug!(target: "plurix::server", from = ?link.server, ?message, "election message");
         }
         let ToServer::Hello {
             id,
@@ -174,7 +180,7 @@ impl ReplicaLinks {
             return link.server.map(|server| Event::Message(server, message));
         };
         link.server = Some(id);
-        info!(target: "plurix::server", %id, address, "connected with another page server");
+        info!(target: "plurix::server", %id, address, "connected to page server");
         self.add_targets([address.as_str()]);
         if let Some(target) = self.targets.get_mut(&address) {
             (target.server, target.backoff) = (Some(id), BACKOFF_MIN);
@@ -187,7 +193,8 @@ impl ReplicaLinks {
         })
     }
 
-    /// A connection has ended; returns what the replica is to hear of it.
+    /// Handles a closed connection. Returns an event for the replica if it was the last connection
+    /// to that server.
     pub(super) fn on_closed(
         &mut self,
         connection: ConnectionId,
@@ -197,7 +204,7 @@ impl ReplicaLinks {
         if self.connection(server).is_some() {
             return None;
         }
-        warn!(target: "plurix::server", %server, process_exited, "no connection with a page server any more");
+        warn!(target: "plurix::server", %server, process_exited, "lost connection to page server");
         let mut targets = self.targets.values_mut();
         if let Some(target) = targets.find(|target| target.server == Some(server)) {
             (target.retry_at, target.backoff) = (Instant::now(), BACKOFF_MIN);
@@ -208,7 +215,7 @@ impl ReplicaLinks {
         })
     }
 
-    /// All that the replica must hear when it begins anew.
+    /// Returns a `Connected` event for each connected server, to initialize a restarted replica.
     pub(super) fn connected_events(&self) -> Vec<Event> {
         let targets = self.targets.iter();
         let linked = targets.filter_map(|(address, target)| {
@@ -223,14 +230,14 @@ impl ReplicaLinks {
         linked.collect()
     }
 
-    /// The address of a server.
+    /// Returns the address of `server`, if known.
     pub(super) fn address(&self, server: ServerId) -> Option<&str> {
         let mut targets = self.targets.iter();
         let target = targets.find(|(_, target)| target.server == Some(server));
         target.map(|(address, _)| address.as_str())
     }
 
-    /// When [`poll`](Self::poll) is due.
+    /// Returns when [`poll`](Self::poll) must be called next.
     pub(super) fn next_timeout(&self) -> Instant {
         let missing = self.targets.values().filter(|target| {
             let server = target.server.and_then(|server| self.connection(server));
@@ -240,8 +247,8 @@ impl ReplicaLinks {
         retries.fold(self.last_heartbeat + HEARTBEAT_INTERVAL, Instant::min)
     }
 
-    /// Connects with whom there is no connection, and shows the others that this server lives; returns what the replica
-    /// is to hear.
+    /// Dials disconnected servers, sends heartbeats and closes silent connections. Returns the
+    /// resulting events for the replica.
     pub(super) fn poll(&mut self, peers: &mut Peers) -> Vec<Event> {
         let mut events = Vec::new();
         while let Ok((address, connected)) = self.dialed.try_recv() {
@@ -295,7 +302,7 @@ impl ReplicaLinks {
             .map_or(CONNECT_TIMEOUT_MIN, |it| it.timeout);
         let attempt = move || {
             let connected = connect_with_timeout(&text, &credentials, Some(cluster), timeout);
-            // If the server has ended, nobody wants to know.
+            // The receiver is gone if the server has shut down.
             let _ = dialer.send((text, connected));
             wake(&wake_up);
         };
@@ -327,7 +334,7 @@ impl ReplicaLinks {
                 self.send_hello(peers, connection);
                 None
             }
-            // It has no heap yet, and will ask for a copy.
+            // The peer has no heap yet, and will request a snapshot.
             Ok(_) => None,
             Err(error) => {
                 let server = target.server?;
@@ -342,7 +349,7 @@ impl ReplicaLinks {
     }
 }
 
-/// Connects to the page server at `address`, as another one.
+/// Connects to the page server at `address`, identifying as a page server.
 pub(super) fn connect(
     address: &str,
     credentials: &Credentials,
@@ -358,7 +365,7 @@ fn connect_with_timeout(
     timeout: Duration,
 ) -> Result<Connected, ConnectError> {
     let parsed: Address = address.parse().map_err(|_| {
-        let source = std::io::Error::new(ErrorKind::InvalidInput, "it is no address");
+        let source = std::io::Error::new(ErrorKind::InvalidInput, "invalid address");
         let address = Address::Tcp(address.to_owned());
         ConnectError::Unreachable { address, source }
     })?;
@@ -372,7 +379,7 @@ fn connect_with_timeout(
     connect_to(&parsed, &client, ClientKind::Server)
 }
 
-/// Whether nobody listens there.
+/// Returns whether `error` shows that no process is listening at the address.
 fn is_refused(error: &ConnectError) -> bool {
     let ConnectError::Unreachable { source, .. } = error else {
         return false;

@@ -1,5 +1,5 @@
-//! The loop of a page server that is one of several: what other servers say, and what becomes of stations when the
-//! leader is another one.
+//! The parts of the event loop that are specific to a replicated page server: messages from other
+//! servers, redirection of stations, and restarts after a leader change.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -30,7 +30,7 @@ use super::{
     system_error,
 };
 
-/// What one of several page servers has beside what it would have alone.
+/// The additional state of a replicated page server.
 pub(super) struct Replicated {
     options: ServerOptions,
     bootstrap: Bootstrap,
@@ -38,7 +38,8 @@ pub(super) struct Replicated {
     transfers: SnapshotTransfers,
     synced: Arc<OwnedFd>,
     heap_bytes: u64,
-    /// What those who connect are told follows from this.
+    /// The readiness, leader and membership from which the role advertised in handshakes was last
+    /// derived.
     advertised: Option<(bool, Option<ServerId>, Servers)>,
 }
 
@@ -50,16 +51,16 @@ impl Replicated {
 }
 
 impl PageServer {
-    /// Opens one of several page servers. Returns when it counts among them, and knows who leads; until then the
-    /// process may end at any moment.
+    /// Opens a replicated page server. Returns once it is a voter and knows the leader. Until then,
+    /// the process can safely be killed at any point.
     pub(super) fn open_replicated(
         options: ServerOptions,
         wakers: Wakers,
         on_ready: impl FnOnce(),
     ) -> Result<Self, ServerError> {
-        // Its socket may be there.
+        // The directory may have to hold the listening socket.
         let created = std::fs::create_dir_all(&options.dir);
-        created.map_err(system_error("cannot make the heap's directory"))?;
+        created.map_err(system_error("cannot create the heap directory"))?;
         let mut peers = Peers::listen(&options, Default::default(), &wakers)?;
         let mut bootstrap = Bootstrap::run(&options, &mut peers)?;
         let origin = Instant::now();
@@ -81,7 +82,7 @@ impl PageServer {
         } = opened;
         let cluster = core.store().cluster();
         peers.set_cluster(cluster);
-        let replica = core.replica().expect("it is one of several");
+        let replica = core.replica().expect("the server is replicated");
         let mut links = ReplicaLinks::new(
             bootstrap.own_address.clone(),
             (replica.id(), false),
@@ -150,7 +151,7 @@ impl PageServer {
         is_settled && replica.is_some_and(|replica| replica.is_active_voter())
     }
 
-    /// Takes what another page server has said.
+    /// Handles a message from another page server.
     pub(super) fn handle_server_message(
         &mut self,
         now: Time,
@@ -211,7 +212,8 @@ impl PageServer {
         self.process_outputs(now)
     }
 
-    /// Takes what a station has said, if it has come to the right server.
+    /// Handles a message from a station, or closes its connection if this server is not a ready
+    /// leader.
     pub(super) fn handle_station_message(
         &mut self,
         now: Time,
@@ -234,7 +236,7 @@ impl PageServer {
         self.process_outputs(now)
     }
 
-    /// A connection has ended.
+    /// Handles a closed connection to a station or to another page server.
     pub(super) fn on_closed(
         &mut self,
         now: Time,
@@ -259,7 +261,8 @@ impl PageServer {
         self.process_outputs(now)
     }
 
-    /// Tells the other servers what this turn has written, and those who connect who leads.
+    /// Sends the records of this iteration to the followers, and updates the leader that handshakes
+    /// advertise.
     pub(super) fn replicate(&mut self, now: Time) -> Result<LoopAction, ServerError> {
         let Some(replicated) = &mut self.replicated else {
             return Ok(LoopAction::Continue);
@@ -296,7 +299,7 @@ impl PageServer {
         }
         let servers = replica.servers();
         let addresses = servers.all.iter().map(|server| server.address.clone());
-        // Who has lost its disk is there twice for a while.
+        // A server that has lost its disk is temporarily listed twice, under its old and new ids.
         let addresses: BTreeSet<_> = addresses.collect();
         replicated
             .links
@@ -311,8 +314,11 @@ impl PageServer {
         replicated.advertised = Some((is_ready, leader, servers.clone()));
     }
 
-    /// Begins anew from the disk, perhaps with a copy of another server's heap. Connections to the other servers stay;
-    /// stations look for whoever leads now.
+    /// Reopens the store as a follower, after fetching a snapshot from `snapshot_source` if that is
+    /// set.
+    ///
+    /// Connections to other page servers stay open. Stations are disconnected and look for the new
+    /// leader.
     pub(super) fn restart(self, snapshot_source: Option<ServerId>) -> Result<Self, ServerError> {
         let Self {
             core,
@@ -322,7 +328,7 @@ impl PageServer {
             origin,
             ..
         } = self;
-        let mut replicated = replicated.expect("only one of several begins anew");
+        let mut replicated = replicated.expect("only a replicated server restarts");
         events.emit(ServerEvent::Restarting);
         peers.close_stations();
         drop(core);
@@ -359,7 +365,7 @@ impl PageServer {
         Ok(server)
     }
 
-    /// Ends this server alone: the others go on.
+    /// Shuts down this server only. The other page servers keep running.
     pub(super) fn leave(mut self) -> Result<(), ServerError> {
         self.peers.close_stations();
         self.core.leave()?;
@@ -367,7 +373,7 @@ impl PageServer {
         Ok(())
     }
 
-    /// Ends all page servers.
+    /// Shuts down all page servers of the cluster.
     pub(super) fn shut_down_cluster(mut self, connection: ConnectionId) -> Result<(), ServerError> {
         if let Some(replicated) = &self.replicated {
             replicated

@@ -1,12 +1,12 @@
-//! One of several page servers: how it finds its place among them, and how it begins anew.
+//! Startup of a replicated page server: obtaining a heap and joining the cluster.
 //!
 //! ```text
-//!   no heap here ─┬─ somebody has one ──────────────► a copy of it ──┐
-//!                 └─ nobody has, and this is the first ─► a new one ─┴─► follows ──► counts, and may lead
+//!   no local heap ─┬─ a peer has one ─────────────────► snapshot transfer ─┐
+//!                  └─ no peer has one, lowest address ─► create a heap ────┴─► follower ─► voter
 //! ```
 //!
-//! A cluster is founded only when all its servers have said that they have no heap. So one that has lost its disk
-//! never takes the place of the others' heap with an empty one.
+//! A new cluster is created only after all of its servers have reported that they have no heap. A
+//! server that has lost its disk therefore never replaces the cluster's heap with an empty one.
 
 use std::sync::Arc;
 use std::sync::mpsc::channel;
@@ -30,28 +30,29 @@ use super::{
     checkpoints, leader_settings, open_store, system_error,
 };
 
-/// The pause before the other servers are asked again.
+/// Delay before the other servers are probed again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The longest pause after a failed snapshot transfer.
 const TRANSFER_PAUSE_MAX: Duration = Duration::from_secs(2);
 
-/// What a page server among others knows before it opens its store.
+/// The state of a replicated page server that is determined before its store is opened.
 #[derive(Debug, Clone)]
 pub(super) struct Bootstrap {
-    /// Where the others reach it.
+    /// The address at which the other servers reach this one.
     pub(super) own_address: String,
-    /// All of them.
+    /// Addresses of all page servers, including this one.
     pub(super) servers: Vec<String>,
-    /// Its heap is the cluster's, and nobody else has it yet.
+    /// Whether this server bootstraps the cluster: no other server has its heap yet.
     is_founder: bool,
-    /// What the heap is to be, if there is none here.
+    /// Cluster id and size of the empty heap to create, if the leader has no checkpoint to send.
     new_heap: Option<(ClusterId, u64)>,
     /// Number of consecutive snapshot transfers that have failed.
     failed_transfers: u32,
 }
 
-/// Which of the servers this one is: the one at an address that it listens on, unless it was told.
+/// Returns this server's entry in `options.servers`: the configured address if there is one, or
+/// else an entry that this server listens on.
 pub(super) fn own_address(options: &ServerOptions) -> Result<String, ServerError> {
     if let Some(own) = &options.address {
         let found = options.servers.iter().find(|server| *server == own);
@@ -71,7 +72,7 @@ pub(super) fn own_address(options: &ServerOptions) -> Result<String, ServerError
         .ok_or(ServerError::OwnAddressUnknown)
 }
 
-/// Whether a server that listens on all addresses, with the same port, is reached there.
+/// Returns whether `server` is a local address whose port this server has bound on all interfaces.
 fn matches_wildcard_listener(server: &Address, options: &ServerOptions) -> bool {
     let Address::Tcp(text) = server else {
         return false;
@@ -88,7 +89,7 @@ fn matches_wildcard_listener(server: &Address, options: &ServerOptions) -> bool 
     listens && is_local_address(text)
 }
 
-/// Whether an address is this machine's: there it can be bound.
+/// Returns whether an address belongs to this host, by trying to bind it.
 fn is_local_address(text: &str) -> bool {
     let resolved = std::net::ToSocketAddrs::to_socket_addrs(text);
     let is_local_address =
@@ -96,7 +97,7 @@ fn is_local_address(text: &str) -> bool {
     resolved.is_ok_and(|mut addresses| addresses.any(is_local_address))
 }
 
-/// The only one of the servers that is on this machine.
+/// Returns the only address in `servers` that belongs to this host.
 pub(super) fn address_of_this_host(servers: &[Address]) -> Result<Address, ServerError> {
     let is_own = |server: &&Address| match server {
         Address::Tcp(text) => is_local_address(text),
@@ -110,13 +111,13 @@ pub(super) fn address_of_this_host(servers: &[Address]) -> Result<Address, Serve
 }
 
 impl Bootstrap {
-    /// Sees to it that there is a heap in the directory, or that it is known what a new one is to be. The others are
-    /// told meanwhile that there is none.
+    /// Blocks until the directory contains a heap, or the parameters of a new heap are known.
+    /// Meanwhile, handshakes report that this server has no heap.
     pub(super) fn run(options: &ServerOptions, peers: &mut Peers) -> Result<Self, ServerError> {
         let own = own_address(options)?;
         let servers: Vec<_> = options.servers.iter().map(ToString::to_string).collect();
         install_snapshot(&options.dir, random_server_id()?)
-            .map_err(system_error("cannot use the copy of a heap"))?;
+            .map_err(system_error("cannot install the received snapshot"))?;
         let has_heap = options.dir.join("cluster").exists();
         let mut bootstrap = Self {
             own_address: own,
@@ -131,7 +132,7 @@ impl Bootstrap {
             is_witness: false,
         });
         if !has_heap {
-            // Whoever has voted has had a heap, and others have it.
+            // A server with a hard state once had a heap, which the other servers still have.
             let may_create = !options.dir.join("ballot").exists();
             bootstrap.acquire_heap(options, peers, may_create)?;
         } else if bootstrap.is_founder {
@@ -141,8 +142,12 @@ impl Bootstrap {
         Ok(bootstrap)
     }
 
-    /// Puts a copy of another server's heap in the place of the one here, if that is `damaged` and another server may
-    /// have it. Meanwhile the others are told that there is one here: nobody is to found a cluster in its place.
+    /// Replaces a damaged local heap with a snapshot from another server, and returns a description
+    /// of the damage.
+    ///
+    /// Returns `damaged` itself if that error does not indicate damage, or if no other server can
+    /// have the heap. During the repair, handshakes report that this server has a heap, so that no
+    /// peer creates a new cluster.
     pub(super) fn repair(
         &mut self,
         options: &ServerOptions,
@@ -161,13 +166,14 @@ impl Bootstrap {
         if !mark_recovering(&options.dir)? {
             return Err(damaged);
         }
-        warn!(target: "plurix::server", %damaged, "the heap is copied from another page server");
+        warn!(target: "plurix::server", %damaged, "local heap is damaged; requesting a snapshot");
         peers.set_cluster(found.cluster());
         self.acquire_heap(options, peers, false)?;
         Ok(damaged.to_string())
     }
 
-    /// Asks the other servers until there is a copy of the heap, or it is clear that this server `may_create` a new one.
+    /// Probes the other servers until a snapshot has been received or, if `may_create` is set,
+    /// until this server turns out to be the one that creates the cluster.
     fn acquire_heap(
         &mut self,
         options: &ServerOptions,
@@ -181,13 +187,15 @@ impl Bootstrap {
             }
         }
         if self.new_heap.is_some() {
-            // The cluster's heap is in the log alone, and what is left here of another one leads nowhere.
+            // The cluster's whole heap is still in the leader's WAL, so any local remains are
+            // useless.
             remove_heap(&options.dir).map_err(system_error("cannot remove the damaged heap"))?;
         }
         Ok(())
     }
 
-    /// A heap that comes from elsewhere must not be led beside the one that the others have.
+    /// Fails if another server has a heap, because bootstrapping a cluster from the local heap
+    /// would then create a second one.
     fn check_no_peer_has_heap(&self, options: &ServerOptions) -> Result<(), ServerError> {
         for server in self
             .servers
@@ -202,7 +210,8 @@ impl Bootstrap {
         Ok(())
     }
 
-    /// Asks all others at once whether they have a heap; returns whether it is clear now what is to be done.
+    /// Probes all other servers concurrently, and fetches a snapshot from the first one that has a
+    /// heap. Returns whether the search is complete.
     fn probe_peers(
         &mut self,
         options: &ServerOptions,
@@ -219,7 +228,7 @@ impl Bootstrap {
             let (sender, credentials) = (sender.clone(), options.credentials.clone());
             let probe = move || {
                 let result = connect(&server, &credentials, None);
-                // Who has stopped asking needs no answer.
+                // The receiver is gone if another server has already answered.
                 let _ = sender.send((server, result.map(|connected| connected.cluster)));
             };
             let thread = std::thread::Builder::new().name("plurix-dial".to_owned());
@@ -251,19 +260,20 @@ impl Bootstrap {
         Ok(self.is_founder)
     }
 
-    /// Takes a copy of the heap from `server`, or from who leads; returns whether that has come about.
+    /// Fetches a snapshot from `server`, following redirects to the leader. Returns whether it
+    /// succeeded.
     fn fetch_snapshot(
         &mut self,
         options: &ServerOptions,
         server: String,
     ) -> Result<bool, ServerError> {
         let mut source = Some(server);
-        // Each may know another one; who leads may have changed meanwhile.
+        // Redirects can form a chain, because the leader may have changed.
         for _ in 0..self.servers.len() {
             let Some(server) = source.take() else {
                 break;
             };
-            info!(target: "plurix::server", server, "asks for a copy of the heap");
+            info!(target: "plurix::server", server, "requesting a snapshot");
             let (credentials, dir) = (&options.credentials, &options.dir);
             let fetched = fetch(&server, credentials, dir, options.segment_bytes);
             self.failed_transfers = if fetched.is_ok() {
@@ -298,7 +308,7 @@ impl Bootstrap {
         std::thread::sleep(pause.min(TRANSFER_PAUSE_MAX));
     }
 
-    /// Opens the store, and begins to follow.
+    /// Opens the store, replays the WAL and starts as a follower.
     pub(super) fn open_as_follower(
         &self,
         options: &ServerOptions,
@@ -336,23 +346,25 @@ impl Bootstrap {
         })
     }
 
-    /// Replaces the heap by a copy of that of the server at `address`.
+    /// Replaces the local heap with a snapshot from the server at `address`.
     pub(super) fn replace_with_snapshot(&mut self, options: &ServerOptions, address: &str) {
-        // If there is none, the log that is here leads to the same question again.
+        // If the transfer fails, the outdated local WAL triggers another attempt.
         let copied = self.fetch_snapshot(options, address.to_owned());
         self.new_heap = None;
         if let Err(error) = copied {
-            info!(target: "plurix::server", %error, "the heap stays as it is");
+            info!(target: "plurix::server", %error, "no snapshot received; keeping the local heap");
         }
     }
 }
 
-/// Leads a heap for a moment before its first server founds a cluster with it: it may come from a copy, and name page
-/// servers of which nobody here knows.
+/// Briefly leads the heap in standalone mode, which clears its list of page servers.
+///
+/// Called before a cluster is bootstrapped from an existing heap, which may have been copied from a
+/// cluster with different members.
 fn reset_membership(options: &ServerOptions) -> Result<(), ServerError> {
     let mut standalone = options.clone();
     standalone.servers.clear();
-    let wakers = Wakers::new().map_err(system_error("cannot make an eventfd"))?;
+    let wakers = Wakers::new().map_err(system_error("cannot create an eventfd"))?;
     let (store, heap_bytes, _) = open_store(&standalone, &wakers.synced, None)?;
     let mut core = Core::open(
         store,
@@ -364,15 +376,15 @@ fn reset_membership(options: &ServerOptions) -> Result<(), ServerError> {
     core.close(Time(0))
 }
 
-/// A number for a server that has none yet.
+/// Generates the id of a new page server.
 pub(super) fn random_server_id() -> Result<ServerId, ServerError> {
     let mut id = [0; 8];
     let filled = getrandom::fill(&mut id).map_err(std::io::Error::other);
-    filled.map_err(system_error("cannot draw a number"))?;
+    filled.map_err(system_error("cannot generate a server id"))?;
     Ok(ServerId(u64::from_ne_bytes(id)))
 }
 
-/// Shakes hands with those who have connected, for a while.
+/// Serves incoming handshakes for at most `limit`.
 pub(super) fn serve_handshakes(peers: &mut Peers, limit: Duration) -> Result<(), ServerError> {
     let mut events = Vec::new();
     peers.wait(limit, &mut events)?;

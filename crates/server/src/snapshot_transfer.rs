@@ -1,9 +1,11 @@
-//! A copy of the heap for a server that has none, or one that is too old: the newest checkpoint of the server that
-//! leads. The log behind it comes by the usual way.
+//! Snapshot transfer to a page server that has no heap, or has fallen too far behind.
+//!
+//! The snapshot is the leader's latest checkpoint. The WAL records after it arrive through normal
+//! replication.
 //!
 //! ```text
-//!   new server ── WantHeap ──► leader: a thread of its own has the connection from here on
-//!              ◄── Description, the bytes of each image ──
+//!   follower ── RequestSnapshot ──► leader: moves the connection to a dedicated thread
+//!            ◄── Metadata, then the bytes of each checkpoint file ──
 //! ```
 
 use std::fs::File;
@@ -27,24 +29,25 @@ use super::replica_startup::random_server_id;
 use super::transfer_link::TransferLink;
 use super::{ServerError, checkpoints, system_error};
 
-/// Bytes of an image sent at a time.
+/// Maximum number of bytes of a checkpoint file in one message.
 const CHUNK_BYTES: usize = 1 << 20;
-/// A server that says nothing for so long is given up.
+/// A transfer fails if the peer sends nothing for this long.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The log behind a checkpoint is kept for so long after its copy was sent, until the new server has asked for it.
+/// How long the WAL is retained after a snapshot has been sent, so that the receiver can request
+/// the records that follow it.
 const WAL_RETENTION: Duration = Duration::from_secs(10);
 
-/// Copies under way, for whose sake the log is kept.
+/// Counts the outgoing snapshot transfers, during which the WAL must be retained.
 #[derive(Debug, Clone, Default)]
 pub(super) struct SnapshotTransfers(Arc<AtomicUsize>);
 
 impl SnapshotTransfers {
-    /// Whether somebody needs the log from an older checkpoint on.
+    /// Returns whether a receiver may still need the WAL from an older checkpoint onward.
     pub(super) fn any_in_flight(&self) -> bool {
         self.0.load(Ordering::Acquire) > 0
     }
 
-    /// Sends the newest checkpoint in `dir` on a connection, from a thread of its own.
+    /// Spawns a thread that sends the latest checkpoint in `dir` over `connection`.
     pub(super) fn send(
         &self,
         connection: Connection,
@@ -67,7 +70,7 @@ impl SnapshotTransfers {
                 link.wait_for_close()
             });
             if let Err(error) = sent {
-                warn!(target: "plurix::server", %error, "a copy of the heap was not sent");
+                warn!(target: "plurix::server", %error, "failed to send a snapshot");
             }
             std::thread::sleep(WAL_RETENTION);
             thread_count.fetch_sub(1, Ordering::AcqRel);
@@ -89,7 +92,7 @@ fn send(link: &TransferLink, dir: &Path, cluster: ClusterId, heap_bytes: u64) ->
         return link.send(&ToServer::Snapshot(empty));
     }
     let descriptor = inspector.describe(None).map_err(io::Error::other)?;
-    // What is open stays, if the checkpoint is removed meanwhile.
+    // Open all files first, so that they remain readable if the checkpoint is pruned meanwhile.
     let files = descriptor
         .files()
         .map(|it| File::open(inspector.file_path(it.id)));
@@ -111,25 +114,26 @@ fn send(link: &TransferLink, dir: &Path, cluster: ClusterId, heap_bytes: u64) ->
     Ok(())
 }
 
-/// What came of asking for a copy.
+/// The outcome of a snapshot request.
 #[derive(Debug)]
 pub(super) enum FetchOutcome {
-    /// The heap in the directory is that of the cluster now.
+    /// The snapshot has replaced the heap in the directory.
     Installed,
-    /// The cluster has no checkpoint yet: all is in the log.
+    /// The cluster has no checkpoint yet, so its whole heap is in the WAL.
     Empty { cluster: ClusterId, heap_bytes: u64 },
-    /// This server leads, as far as the one that was asked knows.
+    /// The server is not the leader. Contains the leader's address, if known.
     NotLeader(Option<String>),
 }
 
-/// Puts a copy of the heap that the page server at `address` has into `dir`, in the place of what is there.
+/// Fetches a snapshot from the page server at `address` and installs it in `dir`, replacing any
+/// existing heap.
 pub(super) fn fetch(
     address: &str,
     credentials: &Credentials,
     dir: &Path,
     segment_bytes: u64,
 ) -> Result<FetchOutcome, ServerError> {
-    let failed = system_error("cannot copy the heap of another page server");
+    let failed = system_error("cannot fetch a snapshot from another page server");
     let connected = connect(address, credentials, None).map_err(io::Error::other);
     let fetched = connected.and_then(|connected| {
         TransferLink::run(connected.connection, PEER_TIMEOUT, |link| {

@@ -1,5 +1,7 @@
-//! Hears pages that stations of teams send each other as datagrams, so that recovery lines need not bring them: a thread that
-//! listens, and what it has heard since the loop looked last.
+//! Snoops on the page datagrams that the stations of a team exchange, so that team checkpoints need
+//! not upload those pages.
+//!
+//! A background thread receives the datagrams and queues their pages for the event loop.
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind};
@@ -13,12 +15,13 @@ use plurix_wire::{ClusterId, Snooping, UdpAddress};
 
 use super::{ServerError, ServerOptions};
 
-/// Pages that wait for the loop, which comes by at least as often as stations say that they live: 64 MiB.
+/// Maximum number of queued pages (64 MiB). The event loop drains the queue at least once per
+/// station heartbeat.
 const QUEUED_PAGES_MAX: usize = 1 << 14;
-/// The thread looks this often whether it is to end.
+/// How often the thread checks whether it should stop.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// See the module's text.
+/// A handle to the snooping thread, which stops when the handle is dropped.
 #[derive(Debug)]
 pub(super) struct Snooper {
     shared: Arc<Mutex<Shared>>,
@@ -27,23 +30,23 @@ pub(super) struct Snooper {
 
 #[derive(Debug)]
 struct Shared {
-    /// Others may use the same group.
+    /// Used to filter datagrams, because other clusters may use the same multicast group.
     cluster: ClusterId,
     pages: VecDeque<SnoopedPage>,
     is_stopped: bool,
 }
 
-/// Where pages are heard.
+/// The socket from which page datagrams are received.
 enum Source {
     Multicast(PageReceiver),
     Capture(PacketCapture),
 }
 
 impl Snooper {
-    /// Listens as the options have it; `None` if they do not want that.
+    /// Starts the snooping thread, or returns `None` if `options` disables snooping.
     ///
     /// # Errors
-    /// [`ServerError::Snooping`] if the system does not allow it.
+    /// Returns [`ServerError::Snooping`] if the socket or the thread cannot be created.
     pub(super) fn start(
         options: &ServerOptions,
         cluster: ClusterId,
@@ -51,15 +54,13 @@ impl Snooper {
         let failed = |context: String| move |source| ServerError::Snooping { context, source };
         let source = match options.snooping {
             Snooping::Off => return Ok(None),
-            Snooping::Multicast(group) => {
-                Source::group(group).map_err(failed(format!("cannot hear the group {group}")))?
-            }
+            Snooping::Multicast(group) => Source::group(group)
+                .map_err(failed(format!("cannot join multicast group {group}")))?,
             Snooping::Capture => {
                 let interface = options.snooped_interface.as_deref();
                 let interface_name = interface.unwrap_or("all interfaces");
-                let context = format!(
-                    "cannot hear what passes {interface_name}, which takes root or CAP_NET_RAW"
-                );
+                let context =
+                    format!("cannot capture on {interface_name} (needs root or CAP_NET_RAW)");
                 Source::capture(interface).map_err(failed(context))?
             }
         };
@@ -72,19 +73,19 @@ impl Snooper {
         let thread = std::thread::Builder::new().name("plurix-snoop".to_owned());
         let thread = thread
             .spawn(move || listen(source, &for_thread))
-            .map_err(failed("cannot start a thread that listens".to_owned()))?;
+            .map_err(failed("cannot start the snooping thread".to_owned()))?;
         Ok(Some(Self {
             shared,
             thread: Some(thread),
         }))
     }
 
-    /// The heap is this cluster's from now on.
+    /// Sets the cluster whose datagrams are accepted.
     pub(super) fn set_cluster(&self, cluster: ClusterId) {
         lock(&self.shared).cluster = cluster;
     }
 
-    /// What was heard since this was last asked.
+    /// Returns the pages snooped since the previous call.
     pub(super) fn take(&self) -> Vec<SnoopedPage> {
         let pages = std::mem::take(&mut lock(&self.shared).pages);
         pages.into()
@@ -95,7 +96,7 @@ impl Drop for Snooper {
     fn drop(&mut self) {
         lock(&self.shared).is_stopped = true;
         if let Some(thread) = self.thread.take() {
-            // A panic there has been printed; there is nothing to add.
+            // A panic in the thread has already been printed.
             let _ = thread.join();
         }
     }
@@ -126,13 +127,13 @@ fn lock(shared: &Mutex<Shared>) -> MutexGuard<'_, Shared> {
     shared.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// The thread's work.
+/// The main loop of the snooping thread.
 fn listen(mut source: Source, shared: &Mutex<Shared>) {
     loop {
         let datagram = match source.receive() {
             Ok(datagram) => datagram,
             Err(error) if error.kind() == ErrorKind::WouldBlock => None,
-            // An interface may go down, and come back.
+            // Retry, because the interface may be down only temporarily.
             Err(_) => {
                 std::thread::sleep(POLL_INTERVAL);
                 None

@@ -1,5 +1,7 @@
-//! The heap of a page server that leads alone: how it is opened, and opened again when it goes back to a checkpoint
-//! because a station has died with the only bytes of some commits.
+//! Recovery of a standalone (unreplicated) page server.
+//!
+//! The heap is opened at startup. In invalidate mode, it is reopened and rolled back to a
+//! checkpoint when a station fails while it holds the only copy of committed data.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -15,10 +17,10 @@ use super::{
     open_store,
 };
 
-/// What it takes.
+/// What a standalone page server needs to open or reopen its heap.
 pub(super) struct Standalone {
     options: ServerOptions,
-    /// Woken when a sync in the background has ended.
+    /// Signaled when a background sync has finished.
     synced: Arc<OwnedFd>,
 }
 
@@ -27,8 +29,8 @@ impl Standalone {
         Self { options, synced }
     }
 
-    /// Opens the heap, which is ready to be led then. If the log goes on with commits whose bytes are lost, the heap goes
-    /// back to its newest checkpoint.
+    /// Opens the heap and replays the WAL. If the WAL contains commits whose data only a station
+    /// held, rolls back to the latest usable checkpoint instead.
     pub(super) fn recover(&self) -> Result<OpenedHeap, ServerError> {
         match self.open(false) {
             Err(ServerError::Replay(ReplayError::RetainedCommit { .. })) => self.open(true),
@@ -70,18 +72,23 @@ impl Standalone {
         })
     }
 
-    /// What was asked for at the start has been done.
+    /// Prevents the rollback that was requested at startup from being repeated when the heap is
+    /// reopened.
     pub(super) fn clear_restore_point(&mut self) {
         self.options.restore = None;
     }
 }
 
 impl PageServer {
-    /// Begins anew from the newest checkpoint; stations that have seen more learn it when they come back.
+    /// Rolls back to the latest checkpoint. Stations that have seen later commits are notified when
+    /// they reconnect.
     pub(super) fn roll_back(mut self) -> Result<Self, ServerError> {
         self.peers.close_stations();
-        let standalone = self.standalone.as_ref().expect("it leads alone");
-        // The directory is locked until then.
+        let standalone = self
+            .standalone
+            .as_ref()
+            .expect("only a standalone server rolls back");
+        // Release the directory lock.
         drop(self.core);
         let now = Time(self.origin.elapsed().as_nanos() as u64);
         let mut core = standalone.recover()?.core;

@@ -1,8 +1,9 @@
-//! Directories for heaps that nobody keeps.
+//! Temporary directories for throwaway heaps.
 //!
-//! Whoever uses one has a shared lock on it, which ends with the process. So whoever makes the next one can
-//! tell what processes that were killed have left, and removes it; and systemd-tmpfiles, which clears old
-//! files away, spares a directory that is locked, with all that is in it.
+//! The owning process holds a shared lock on its directory, which the kernel releases when the
+//! process exits. The next process that creates a temporary directory can therefore detect and
+//! remove the directories of killed processes. The lock also keeps systemd-tmpfiles from deleting
+//! old files in the directory.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;
@@ -11,11 +12,12 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::{FlockOperation, flock};
 
-/// Digits of a random number at the end of the name.
+/// Number of random hexadecimal digits at the end of a directory name.
 const SUFFIX_DIGITS: usize = 16;
 
-/// A directory of this process's own, in that for temporary files. It is removed when this is dropped, or by
-/// the next process that makes one.
+/// A private directory under the system's temporary directory.
+///
+/// It is removed on drop or, if the process is killed, by the next process that creates one.
 #[derive(Debug)]
 pub struct TemporaryDir {
     path: PathBuf,
@@ -23,7 +25,7 @@ pub struct TemporaryDir {
 }
 
 impl TemporaryDir {
-    /// A new one.
+    /// Creates a temporary directory, after removing any that killed processes have left.
     pub fn new() -> io::Result<Self> {
         let (parent, prefix) = (std::env::temp_dir(), prefix());
         remove_abandoned(&parent, &prefix);
@@ -33,12 +35,12 @@ impl TemporaryDir {
             let random = u64::from_ne_bytes(random);
             let path = parent.join(format!("{prefix}{random:016x}"));
             DirBuilder::new().mode(0o700).create(&path)?;
-            // Before it is locked, another process may take it for dead.
+            // Until the directory is locked, another process may remove it as abandoned.
             let lock = match File::open(&path) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 opened => opened?,
             };
-            // On a file system without locks nothing is taken for dead.
+            // If the file system does not support locks, no directory is ever considered abandoned.
             let _ = flock(&lock, FlockOperation::LockShared);
             if path.exists() {
                 return Ok(Self { path, _lock: lock });
@@ -46,13 +48,13 @@ impl TemporaryDir {
         }
     }
 
-    /// Where it is.
+    /// Returns the path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The place for a heap in it.
+    /// Returns the path of the subdirectory for a heap.
     #[must_use]
     pub fn heap(&self) -> PathBuf {
         heap_in(&self.path)
@@ -61,7 +63,7 @@ impl TemporaryDir {
 
 impl Drop for TemporaryDir {
     fn drop(&mut self) {
-        // What cannot be removed now is removed by the next process that makes one.
+        // Any leftovers are removed by the next process that creates a temporary directory.
         let _ = fs::remove_dir_all(&self.path);
     }
 }
@@ -70,7 +72,8 @@ fn heap_in(directory: &Path) -> PathBuf {
     directory.join("heap")
 }
 
-/// How the names begin. Machines may share the directory, and know nothing of each other's locks.
+/// Returns the prefix of directory names. It includes the host name, because hosts may share the
+/// parent directory without seeing each other's locks.
 fn prefix() -> String {
     let host = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     format!("plurix-temporary-{}-", host.trim())
@@ -84,15 +87,17 @@ fn remove_abandoned(parent: &Path, prefix: &str) {
             random.len() == SUFFIX_DIGITS && random.bytes().all(|digit| digit.is_ascii_hexdigit())
         });
         let path = entry.path();
-        // A page server may live a little longer than the process that has started it.
+        // Also lock the heap, because a page server may briefly outlive the process that started
+        // it.
         if is_ours && let Some(_locks) = lock(&path).zip(lock(&heap_in(&path))) {
-            // What cannot be removed is left to the system's own cleaning.
+            // Any leftovers are left to the operating system's cleanup.
             let _ = fs::remove_dir_all(&path);
         }
     }
 }
 
-/// Locks a directory that nobody uses; one that is not there needs no lock.
+/// Locks `directory` exclusively. Returns `None` if it is in use, and `Some(None)` if it does not
+/// exist.
 fn lock(directory: &Path) -> Option<Option<File>> {
     match File::open(directory) {
         Ok(file) => {

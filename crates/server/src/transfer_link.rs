@@ -1,7 +1,8 @@
-//! The connection of a snapshot transfer, which tells a slow disk from a failed peer.
+//! The connection used for a snapshot transfer, which distinguishes a slow disk from a failed peer.
 //!
-//! Either side may spend a long time in a read, an `fsync` or a checksum pass. A second thread sends
-//! heartbeats meanwhile, so the timeout expires only if the peer's process or the network has failed.
+//! Either side may spend a long time in a read, an `fsync` or a checksum pass. A second thread
+//! sends heartbeats meanwhile, so the timeout expires only if the peer's process or the network has
+//! failed.
 
 use std::io;
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -14,7 +15,7 @@ use plurix_wire::message::replication::{SnapshotChunk, ToServer};
 
 /// Number of heartbeats within one timeout.
 const HEARTBEATS: u32 = 10;
-/// Limit for a peer that is alive but does not proceed, for example because its disk hangs.
+/// Timeout for a peer that is alive but makes no progress, for example because its disk hangs.
 const STALL_MAX: Duration = Duration::from_secs(600);
 
 pub(super) struct TransferLink {
@@ -37,7 +38,7 @@ impl TransferLink {
             let (_running, ended) = channel::<()>();
             let heartbeats = move || {
                 while ended.recv_timeout(timeout / HEARTBEATS) == Err(RecvTimeoutError::Timeout) {
-                    // The transfer notices a broken connection by itself.
+                    // The transfer itself detects a broken connection.
                     let _ = link.connection().send(&ToServer::Heartbeat);
                 }
             };
@@ -53,7 +54,7 @@ impl TransferLink {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends `message` and waits until the socket has taken it.
+    /// Sends `message` and waits until the socket has accepted all of it.
     pub(super) fn send(&self, message: &ToServer) -> io::Result<()> {
         if self.connection().send(message).map_err(io::Error::other)? {
             return Ok(());
@@ -66,10 +67,10 @@ impl TransferLink {
         })
     }
 
-    /// Receives the next part of the snapshot.
+    /// Receives the next chunk of the snapshot.
     pub(super) fn receive(&self) -> io::Result<SnapshotChunk> {
         self.wait(|connection| {
-            // What arrived before the peer closed the connection still counts.
+            // Process messages that arrived before the peer closed the connection.
             let received = if connection.has_frame() {
                 Ok(true)
             } else {
@@ -144,7 +145,7 @@ mod tests {
     use super::*;
 
     const TIMEOUT: Duration = Duration::from_secs(1);
-    /// More than the socket buffers hold.
+    /// Enough chunks to overflow the socket buffers.
     const CHUNKS: usize = 16;
 
     fn pair() -> (Connection, Connection) {

@@ -1,9 +1,12 @@
-//! A witness: a member of the page servers that has no heap and no log, and never leads. It remembers how far the log of
-//! the others is that it has confirmed, and votes for nobody whose log is shorter. So two machines with a heap and a small
-//! one with a witness go on when any one of the three is lost.
+//! The witness: a voting member of a replicated cluster that stores neither pages nor a WAL, and
+//! never leads.
+//!
+//! A witness persists the last log position that it has acknowledged, and does not vote for a
+//! candidate whose log ends before that position. Two page servers and a witness on a small third
+//! machine therefore tolerate the failure of any one of the three.
 //!
 //! ```text
-//!   leader ── Append ──► witness: only the place is written down ── Appended ──► leader: two of three have it
+//!   leader ── Append ──► witness saves only the position ── AppendResponse ──► leader: quorum
 //! ```
 
 use std::sync::Arc;
@@ -25,14 +28,14 @@ use super::replica_links::{ReplicaLinks, connect};
 use super::replica_startup::{own_address, random_server_id, serve_handshakes};
 use super::{IntoSpan as _, ServerError, ServerOptions, StopHandle, Wakers, system_error};
 
-/// The pause before the others are asked again.
+/// Delay before a request to the other servers is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// A witness that has not found its cluster after this long reports that it is waiting.
 const REPORT_AFTER: Duration = Duration::from_secs(2);
-/// Records that it has in memory, for when the log is cut, in bytes.
+/// Maximum size of the records kept in memory to handle a log truncation, in bytes.
 const LOG_BYTES_MAX: u64 = 1 << 20;
 
-/// See the module's text.
+/// A voting member of a replicated cluster that stores only its log position and never leads.
 pub struct Witness {
     store: WitnessStore,
     peers: Peers,
@@ -41,11 +44,12 @@ pub struct Witness {
     confirmed: WitnessState,
     replica: Replica,
     election_timeout: Span,
-    /// The leader's log does not reach back to what is confirmed: it is asked where to go on.
+    /// Set if the leader's log no longer reaches back to the acknowledged position, so the witness
+    /// must request a new position.
     needs_position: bool,
-    /// Who leads, as those who connect are told, and whether they are told the newest list of servers.
+    /// The leader that handshakes advertise, and whether the advertised server list is current.
     advertised: (Option<ServerId>, bool),
-    /// What is confirmed is on disk before.
+    /// Whether the position is synced to disk before it is acknowledged.
     sync: bool,
     last_position_request: Instant,
     stop: Arc<StopHandle>,
@@ -53,17 +57,17 @@ pub struct Witness {
 }
 
 impl Witness {
-    /// Opens a directory, and finds the others, which `options` name together with this one. It counts once one that
-    /// leads has taken it in.
+    /// Opens the witness's directory and finds the cluster among `options.servers`, which must
+    /// include the witness itself. The witness becomes a voter once the leader has added it.
     ///
     /// # Errors
-    /// [`ServerError`]; what was on disk is as it was.
+    /// Returns a [`ServerError`] if any of this fails. The data on disk is unchanged.
     pub fn open(options: &ServerOptions) -> Result<Self, ServerError> {
         let election_timeout = options.election_timeout.into_span();
-        let wakers = Wakers::new().map_err(system_error("cannot make an eventfd"))?;
+        let wakers = Wakers::new().map_err(system_error("cannot create an eventfd"))?;
         let boot = boot_id().map_err(system_error("cannot read the boot id"))?;
         let created = std::fs::create_dir_all(&options.dir);
-        created.map_err(system_error("cannot make the directory"))?;
+        created.map_err(system_error("cannot create the witness directory"))?;
         let own_address = own_address(options)?;
         let (store, found) = WitnessStore::open(&options.dir, boot)?;
         let mut peers = Peers::listen(options, ClusterId::default(), &wakers)?;
@@ -72,7 +76,8 @@ impl Witness {
             ..ServerRole::default()
         });
         let known = store.hard_state()?;
-        // Without what it had confirmed, it must not be believed either.
+        // A witness that has lost its acknowledged position must recover before its vote is
+        // trusted.
         let is_intact = found
             .as_ref()
             .map_or(known.is_none(), |(_, intact)| *intact);
@@ -86,7 +91,7 @@ impl Witness {
         hard_state.is_recovering |= !is_intact;
         store
             .save_hard_state(&hard_state)
-            .map_err(system_error("cannot write the ballot"))?;
+            .map_err(system_error("cannot save the hard state"))?;
         let confirmed = match found {
             Some((confirmed, _)) => confirmed,
             None => WitnessState {
@@ -132,13 +137,13 @@ impl Witness {
         })
     }
 
-    /// Where it listens.
+    /// Returns the bound listen addresses.
     #[must_use]
     pub fn addresses(&self) -> Vec<Address> {
         self.peers.addresses()
     }
 
-    /// Ends it from another thread.
+    /// Returns a handle through which other threads can stop the witness.
     #[must_use]
     pub fn stop_handle(&self) -> Arc<StopHandle> {
         Arc::clone(&self.stop)
@@ -148,7 +153,7 @@ impl Witness {
         Time(self.origin.elapsed().as_nanos() as u64)
     }
 
-    /// Begins anew at what is confirmed.
+    /// Restarts the replica from the acknowledged position.
     fn restart_replica(&mut self, hard_state: HardState) -> Result<(), ServerError> {
         self.replica = new_replica(
             self.now(),
@@ -164,10 +169,10 @@ impl Witness {
         Ok(())
     }
 
-    /// Serves until it is stopped.
+    /// Runs the witness until it is stopped.
     ///
     /// # Errors
-    /// [`ServerError`] if it cannot remember any more what it confirms.
+    /// Returns a [`ServerError`] if the witness can no longer persist its state.
     pub fn run(mut self) -> Result<(), ServerError> {
         let mut events = Vec::new();
         loop {
@@ -207,7 +212,7 @@ impl Witness {
         }
     }
 
-    /// Takes what one connection says; returns whether that is the end.
+    /// Handles one event from a connection. Returns `true` if a shutdown was requested.
     fn handle_event(&mut self, peer_event: PeerEvent) -> Result<bool, ServerError> {
         let PeerEvent { connection, kind } = peer_event;
         match kind {
@@ -225,7 +230,7 @@ impl Witness {
                 generation,
                 servers,
             }) => {
-                // One that was deposed may not know what has been confirmed since.
+                // Ignore a deposed leader, whose position may be stale.
                 if self.needs_position
                     && term >= self.replica.term()
                     && let Some(servers) = Servers::decode(&servers)
@@ -262,13 +267,13 @@ impl Witness {
         Ok(false)
     }
 
-    /// Where the leader is, as far as this server knows.
+    /// Returns the address of the leader, if known.
     fn leader_address(&self) -> Option<String> {
         let leader = self.replica.leader()?;
         self.links.address(leader).map(str::to_owned)
     }
 
-    /// Tells the replica what has happened, and does what it wants.
+    /// Passes `event` to the replica and executes the resulting commands.
     fn drive_replica(&mut self, event: Event) -> Result<(), ServerError> {
         let now = self.now();
         self.replica.handle(now, event);
@@ -278,7 +283,7 @@ impl Witness {
                     let saved = self
                         .peers
                         .blocking(|| self.store.save_hard_state(&hard_state));
-                    saved.map_err(system_error("cannot write the ballot"))?;
+                    saved.map_err(system_error("cannot save the hard state"))?;
                 }
                 Command::Append(records) => {
                     for record in &records {
@@ -300,7 +305,7 @@ impl Witness {
                 Command::Committed { records, .. } => self.replica.on_checkpoint(records, false),
                 Command::Restart => return self.truncate(),
                 Command::RequestSnapshot(_) => {
-                    // Meanwhile it votes as before.
+                    // Until the new position arrives, votes are based on the old one.
                     self.needs_position = true;
                     let hard_state = self.store.hard_state()?.unwrap_or_default();
                     return self.restart_replica(hard_state);
@@ -313,17 +318,18 @@ impl Witness {
         Ok(())
     }
 
-    /// What was confirmed last is not what the others have: it was never on a majority, or is lost.
+    /// Truncates acknowledged records that conflict with the leader's log, because they never
+    /// reached a quorum or were lost.
     fn truncate(&mut self) -> Result<(), ServerError> {
         let mut hard_state = self.store.hard_state()?.unwrap_or_default();
         let truncate_to = hard_state.truncate_to.take();
         let known = truncate_to.and_then(|records| self.replica.position_at(records));
-        // Who does not know how far the log was must not be believed.
+        // If the position is unknown, the witness must recover before its vote is trusted.
         hard_state.is_recovering |= known.is_none();
         (self.confirmed.position, self.confirmed.number) = known.unwrap_or_default();
         self.confirmed.servers = self.replica.committed_servers().clone();
         let saved = self.store.save_hard_state(&hard_state);
-        saved.map_err(system_error("cannot write the ballot"))?;
+        saved.map_err(system_error("cannot save the hard state"))?;
         self.save_position(true)?;
         self.restart_replica(hard_state)
     }
@@ -332,7 +338,7 @@ impl Witness {
         let saved = self
             .peers
             .blocking(|| self.store.save_state(&self.confirmed, sync));
-        saved.map_err(system_error("cannot remember what is confirmed"))
+        saved.map_err(system_error("cannot save the acknowledged log position"))
     }
 
     fn update_advertised_role(&mut self) {
@@ -355,7 +361,7 @@ impl Witness {
     }
 }
 
-/// One that goes on at what is confirmed.
+/// Creates a replica that resumes at the acknowledged position.
 fn new_replica(
     now: Time,
     own_address: &str,
@@ -382,7 +388,7 @@ fn new_replica(
     Replica::new(now, start, settings)
 }
 
-/// Asks the others until one of them has a heap; returns the cluster.
+/// Probes the other servers until one of them has a heap, and returns its cluster id.
 fn find_cluster(
     options: &ServerOptions,
     own_address: &str,

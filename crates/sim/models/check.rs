@@ -1,5 +1,5 @@
-//! Runs the checker over any model and says how large it was; a broken rule is shown with the
-//! shortest way to it.
+//! Runs the model checker on a model and prints the size of the state space. An invariant violation
+//! is reported with a trace that leads to it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -16,14 +16,15 @@ use stateright::{Checker, HasDiscoveries, Model, Property};
 use crate::cluster::Setup;
 use crate::station_process::Program;
 
-/// What has happened on any path that a model must reach to be worth anything. No part of a state: it
-/// would tell apart what behaves alike.
+/// The scenarios that occurred on any explored path, used to detect vacuous models.
+///
+/// Coverage is not part of the state, because it would distinguish equivalent states.
 #[derive(Debug, Default)]
 pub(crate) struct Coverage(Mutex<BTreeSet<Scenario>>);
 
 impl Coverage {
     pub(crate) fn add(&self, scenario: Scenario) {
-        self.0.lock().expect("nobody panics").insert(scenario);
+        self.0.lock().expect("lock poisoned").insert(scenario);
     }
 
     pub(crate) fn record_batch(&self, record_batch: &Batch, newest: CommitNumber) {
@@ -43,51 +44,53 @@ impl Coverage {
     }
 }
 
-/// What a model is there to show.
+/// A scenario that a model can be required to reach.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Scenario {
-    /// A commit is refused.
+    /// The leader rejects a commit.
     CommitRejected,
-    /// An outcome stays unknown.
+    /// The outcome of a commit remains unknown to its station.
     OutcomeUnknown,
-    /// A snapshot is too old for the history.
+    /// A snapshot is no longer available in the version store.
     SnapshotTooOld,
-    /// Lines are refreshed, after a backlog collapsed or a session was resumed.
+    /// Cache lines are refreshed after a backlog collapsed or a session was resumed.
     CacheLineRefresh,
-    /// A group takes several batches.
+    /// A group of updates spans several batches.
     MultiBatchGroup,
-    /// A group of lines ends at a commit that is not the newest any more.
+    /// A group of cache line refreshes ends at a commit that is no longer the latest.
     RefreshAtOldCommit,
 }
 
-/// Visits every state; fails if one breaks a rule, or if something expected is never reached.
+/// Explores all states, and panics if an invariant is violated or an `expected` scenario is never
+/// reached.
 pub(crate) fn check<P: Program>(name: &str, setup: Setup<P>, expected: &[Scenario]) {
     verify(name, &setup);
-    let reached = setup.coverage.0.lock().expect("nobody panics");
+    let reached = setup.coverage.0.lock().expect("lock poisoned");
     for scenario in expected {
         assert!(
             reached.contains(scenario),
-            "{name}: never reached: {scenario:?}"
+            "{name}: scenario {scenario:?} was never reached"
         );
     }
 }
 
-/// Visits every state; fails if one breaks a rule.
+/// Explores all states, and panics if an invariant is violated.
 pub(crate) fn verify(name: &str, model: &impl Checkable) {
     if let Some((invariant, trace)) = explore(name, model) {
-        panic!("{name}: broken: {invariant}\n{trace}");
+        panic!("{name}: invariant violated: {invariant}\n{trace}");
     }
 }
 
-/// Visits states until a rule is found broken, which must be this one.
+/// Explores states up to the first violation, and panics unless it is a violation of `invariant`.
 pub(crate) fn expect_violation(name: &str, model: &impl Checkable, invariant: &'static str) {
     let found = explore(name, model);
-    let (violated, trace) = found.unwrap_or_else(|| panic!("{name}: no state breaks: {invariant}"));
+    let (violated, trace) =
+        found.unwrap_or_else(|| panic!("{name}: no state violates: {invariant}"));
     assert_eq!(violated, invariant, "{name}\n{trace}");
-    println!("{name}: broken as it must be: {invariant}\n{trace}");
+    println!("{name}: found the expected violation: {invariant}\n{trace}");
 }
 
-/// What can be visited.
+/// A model whose states record invariant violations.
 pub(crate) trait Checkable:
     Model<State: Clone + Debug + Hash + PartialEq + Send + Sync, Action: Debug + Clone + PartialEq>
     + Clone
@@ -95,19 +98,19 @@ pub(crate) trait Checkable:
     + Sync
     + 'static
 {
-    /// The rule that the step to this state has broken.
+    /// Returns the invariant that the transition into `state` violated, if any.
     fn violation(state: &Self::State) -> Option<&'static str>;
 }
 
-/// Holds in every state that no step has broken a rule to reach.
+/// Returns the single property of every model: no transition violates an invariant.
 pub(crate) fn properties<M: Checkable>() -> Vec<Property<M>> {
-    vec![Property::always("every rule holds", |_, state| {
+    vec![Property::always("all invariants hold", |_, state| {
         M::violation(state).is_none()
     })]
 }
 
-/// Visits states until a rule is broken or all were visited; returns the broken rule and a way to
-/// where it is.
+/// Explores the state space depth-first. Returns the first violated invariant and the trace that
+/// leads to it, or `None` if there is no violation.
 fn explore<M: Checkable>(name: &str, model: &M) -> Option<(&'static str, String)> {
     let checker = model
         .clone()
@@ -127,9 +130,10 @@ fn format_trace(steps: &[impl Debug]) -> String {
         .collect()
 }
 
-pub(crate) const NO_PANIC: &str = "nothing panics";
+pub(crate) const NO_PANIC: &str = "no step panics";
 
-/// Takes a step in a copy of the state; `on_panic` says what state a panic leads to.
+/// Applies a step to a copy of `state`. If the step panics, applies `on_panic` to a fresh copy
+/// instead.
 pub(crate) fn next_state<S: Clone>(
     state: &S,
     apply: impl FnOnce(&mut S),
@@ -143,14 +147,14 @@ pub(crate) fn next_state<S: Clone>(
     next
 }
 
-/// The hash of a state: two that have the same are taken for one.
+/// Hashes a state. States with the same hash are treated as equal.
 pub(crate) fn hash_of(state: &impl Hash) -> u64 {
     let mut hasher = DefaultHasher::new();
     state.hash(&mut hasher);
     hasher.finish()
 }
 
-/// Prints the size of the model when it has been visited.
+/// Prints the size of the state space when exploration finishes.
 struct Summary<'a>(&'a str);
 
 impl<M: Model> Reporter<M> for Summary<'_> {

@@ -1,17 +1,16 @@
-//! One state of a model, the steps that lead out of it, and the bounds that make them finitely
-//! many.
+//! The state of a cluster model, its transitions, and the bounds that keep the state space finite.
 //!
-//! What is abstracted, and why nothing is lost by it:
+//! The model makes these abstractions, none of which loses behavior:
 //!
-//! - **Time.** The protocol compares times in four places: when a delay ends, when a member was
-//!   silent or away for too long, and when somebody must say that he is alive. Each is a step of
-//!   its own here, possible at any moment. The clock itself is not part of a state's identity: a
-//!   step that depends on it first lets the leader be stalled, after which all times are alike.
-//! - **Heartbeats** are not under way; what they could do is part of the steps of silence.
-//! - **A process that connects anew** does so in the step in which it loses its connection, and a
-//!   new leader begins in the step in which the old one dies: while nobody is connected, nobody
-//!   hears of the difference, and every frame may still be under way for any time.
-//! - **Connections** are numbered by process, and never share a number.
+//! - **Time.** The protocol compares times in four places: the end of a stream delay, the session
+//!   timeout, the resume timeout, and the heartbeat interval. Each is a separate step here that can
+//!   occur at any moment. The clock is not part of a state's identity: a step that depends on it
+//!   first stalls the leader, after which all recorded times are equivalent.
+//! - **Heartbeats** are never in flight. Their effects are folded into the timeout steps.
+//! - **Reconnection** happens in the step that loses the connection, and a new leader starts in the
+//!   step in which the old one crashes. The difference is unobservable while no connection exists,
+//!   and every frame can still be delayed arbitrarily.
+//! - **Connections** are numbered per process, and ids are never reused.
 
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
@@ -30,20 +29,20 @@ use crate::page_server::Observed;
 use crate::station_process::{Process, Program, ProgramState};
 use crate::wal::Wal;
 
-/// How often each fault may still happen.
+/// Maximum number of faults of each kind that may still occur.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) struct FaultBudget {
     pub(crate) leader_crashes: u8,
     pub(crate) station_crashes: u8,
-    /// One end notices that a connection is lost, without anybody's death.
+    /// Connection losses that one end detects while both processes are alive.
     pub(crate) disconnects: u8,
-    /// The leader gives up a member on a connection that seems to work.
+    /// Sessions that the leader expires although their connection appears to work.
     pub(crate) session_timeouts: u8,
-    /// The leader is stalled, and everybody is told that it lives.
+    /// Stalls of the leader, after which it sends a heartbeat to every station.
     pub(crate) stalls: u8,
 }
 
-/// No fault at all, or one of a kind.
+/// Budgets for no fault, or for a single fault of one kind.
 impl FaultBudget {
     pub(crate) const NONE: Self = Self {
         leader_crashes: 0,
@@ -74,36 +73,36 @@ impl FaultBudget {
     };
 }
 
-/// A defect put in on purpose, for the checker to find.
+/// An injected bug that the checker must find.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Bug {
-    /// The driver reports commits as logged when they are appended.
+    /// The driver reports commits as durable as soon as they are appended.
     AckBeforeSync,
-    /// The log does not tell a new leader whose commits it holds.
+    /// The WAL does not record for a new leader which incarnation made each commit.
     ForgetOutcomes,
-    /// A page is served newer than it says.
+    /// The leader serves a page that is newer than its stated version.
     ServeNewerPage,
 }
 
-/// A model: programs, settings and bounds.
+/// A model: programs, settings and fault budget.
 #[derive(Debug, Clone)]
 pub(crate) struct Setup<P> {
     pub(crate) leader: leader::Settings,
     pub(crate) station: station::Settings,
-    /// The end of a connection proves the end of the process, as on one host.
+    /// Whether a closed connection proves that the process has exited, as on a single host.
     pub(crate) same_host: bool,
-    /// A new process insists on the number of the one before it.
+    /// Whether a replacement process requests the station id of its predecessor.
     pub(crate) reuse_station_id: bool,
-    /// All stations are members when the model begins; else they have only connected.
+    /// Whether all stations are members in the initial state. Otherwise they have only connected.
     pub(crate) joined: bool,
-    /// A program begins, goes on and settles as soon as it can: nothing arrives in between but
-    /// while it waits for a page or an answer.
+    /// Whether programs advance as soon as they can. Other events then interleave only while a
+    /// program waits for a page or for the outcome of a commit.
     pub(crate) eager: bool,
-    /// A connection takes nothing more for a station that has not taken what is under way.
+    /// Whether the leader stops sending batches to a station that has not received those in flight.
     pub(crate) backpressure: bool,
     pub(crate) faults: FaultBudget,
     pub(crate) programs: Vec<P>,
-    /// Whether the log holds, at rest, what the programs should have done.
+    /// Checks in a terminal state that the WAL contains the expected effects of the programs.
     pub(crate) goal: fn(&Wal, &[P]) -> bool,
     pub(crate) bug: Option<Bug>,
     pub(crate) coverage: Arc<Coverage>,
@@ -112,8 +111,9 @@ pub(crate) struct Setup<P> {
 impl<P> Setup<P> {
     pub(crate) fn new(durability: Durability, programs: Vec<P>) -> Self {
         let mut leader = leader::Settings::new(8 * PAGE_BYTES as u64, durability);
-        // So that a tick on time comes too late for one who was silent since the last, two for one
-        // who was away, and the leader's heartbeat is due only after it was stalled.
+        // With these timeouts, one regular tick expires a station that has been silent since the
+        // previous tick, two expire a disconnected station, and the leader's heartbeat is due only
+        // after a stall.
         leader.heartbeat_interval = Span::from_millis(50);
         leader.failure_timeout = Span::from_millis(10);
         leader.resume_timeout = Span::from_millis(40);
@@ -141,13 +141,13 @@ impl<P> Setup<P> {
     }
 }
 
-/// A state.
+/// A global state of the model.
 #[derive(Debug, Clone)]
 pub(crate) struct Cluster<P: Program> {
     pub(crate) leader: Shared<Leader>,
     pub(crate) log: Shared<Wal>,
     pub(crate) stations: Vec<Shared<Process<P>>>,
-    /// Ascending by connection.
+    /// Sorted by connection id.
     pub(crate) connections: Vec<Shared<Connection>>,
     pub(crate) observed: Shared<Observed>,
     pub(crate) faults_left: FaultBudget,
@@ -155,7 +155,7 @@ pub(crate) struct Cluster<P: Program> {
     pub(crate) clock: Time,
 }
 
-/// What may happen next.
+/// A transition of the model.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Step {
     LeaderReceives(ConnectionId),
@@ -210,7 +210,7 @@ impl<P: Program> Cluster<P> {
         cluster
     }
 
-    /// A frame that can arrive on this connection.
+    /// Returns a step that delivers a frame on connection `id`, if one is in flight.
     fn next_frame(&self, id: ConnectionId) -> Option<Step> {
         let conn = self
             .connections
@@ -247,12 +247,12 @@ impl<P: Program> Cluster<P> {
         Some(conn.get_mut())
     }
 
-    /// Forgets the connections that neither end knows of.
+    /// Removes the connections that are closed at both ends.
     pub(crate) fn remove_closed_connections(&mut self) {
         self.connections.retain(|conn| !conn.get().is_closed());
     }
 
-    /// Everything that can happen here.
+    /// Returns all steps that are possible in this state.
     pub(crate) fn enabled_steps(&self, setup: &Setup<P>) -> Vec<Step> {
         let mut steps = Vec::new();
         if self.violation.is_some() {
@@ -299,7 +299,7 @@ impl<P: Program> Cluster<P> {
         let can_crash =
             self.faults_left.station_crashes > 0 && process.state != ProgramState::Leaving;
         step(can_crash, Step::CrashStation(index));
-        // Before the leader has noticed the end of the process before it, it would only be refused.
+        // A retry would be rejected until the leader has noticed that the previous process exited.
         let has_old_connection = self
             .connections
             .iter()
@@ -383,7 +383,7 @@ impl<P: Program> Cluster<P> {
         }
     }
 
-    /// Lets every program go on that is in the middle of something and could.
+    /// Advances every program that has a transaction in progress until it blocks.
     fn run_eagerly(&mut self, setup: &Setup<P>) {
         for index in 0..self.stations.len() {
             while self.violation.is_none() && self.stations[index].get().is_answered() {
@@ -395,7 +395,7 @@ impl<P: Program> Cluster<P> {
         }
     }
 
-    /// Everybody that has not left is a member, and has nothing left to do.
+    /// Returns whether every station has either left, or is a member with no work remaining.
     pub(crate) fn is_done(&self) -> bool {
         self.stations.iter().all(|process| process.get().is_done())
             && !self.has_disconnected_member()

@@ -1,5 +1,4 @@
-//! A connection as the models see it: two queues of frames, and two ends that learn of its loss
-//! separately.
+//! A modeled connection: two frame queues, and two ends that detect a disconnect independently.
 //!
 //! ```text
 //!   station end                                  leader end
@@ -7,9 +6,9 @@
 //!     Open  <--- to_station: frame, frame ---      Open
 //! ```
 //!
-//! An end that is not `Open` receives nothing more, and what is sent to it vanishes. What was under
-//! way to the other end may still arrive there, a prefix of it, until that end learns of the loss:
-//! this is how answers get lost.
+//! An end that is not `Open` receives nothing more, and frames sent to it are dropped. The other
+//! end may still receive any prefix of its frames in flight before it detects the disconnect. This
+//! is how the model loses replies.
 
 use std::collections::VecDeque;
 
@@ -17,29 +16,29 @@ use plurix_protocol::ConnectionId;
 use plurix_wire::message::{ToLeader, ToStation};
 use plurix_wire::{Generation, Incarnation};
 
-/// How an end of a connection stands.
+/// The state of one end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum EndState {
     Open,
-    /// Closed in order: the peer reads what was sent before.
+    /// Closed gracefully: the peer receives all frames that were sent before.
     Closed,
-    /// The connection broke: of what was sent before, the peer may read a part.
+    /// The connection broke: the peer may receive only a prefix of the frames sent before.
     Lost,
-    /// The process behind it died.
+    /// The process at this end crashed.
     Crashed,
 }
 
-/// One connection.
+/// A connection between a station and the leader.
 #[derive(Debug, Clone, Hash)]
 pub(crate) struct Connection {
     pub(crate) id: ConnectionId,
-    /// The process that made it.
+    /// Index of the process that opened the connection.
     pub(crate) station: usize,
     pub(crate) station_end: EndState,
     pub(crate) leader_end: EndState,
     pub(crate) to_leader: VecDeque<ToLeader>,
     pub(crate) to_station: VecDeque<ToStation>,
-    /// Whom the leader has welcomed on it.
+    /// The member that the leader has admitted on this connection.
     pub(crate) member: Option<(Incarnation, Generation)>,
 }
 
@@ -60,24 +59,24 @@ impl Connection {
         (self.station_end, self.leader_end) == (EndState::Open, EndState::Open)
     }
 
-    /// Neither end knows of it any more.
+    /// Returns whether neither end is open.
     pub(crate) fn is_closed(&self) -> bool {
         self.station_end != EndState::Open && self.leader_end != EndState::Open
     }
 
-    /// Whether the leader can notice now that the station's end is not open any more.
+    /// Returns whether the leader can now detect that the station's end has closed.
     pub(crate) fn leader_can_see_close(&self, same_host: bool) -> bool {
         let graceful = match self.station_end {
             EndState::Open => return false,
             EndState::Closed => true,
-            // What a process on the same host had sent is read before its end counts.
+            // On the same host, all frames of a crashed process are read before its exit is seen.
             EndState::Crashed => same_host,
             EndState::Lost => false,
         };
         self.leader_end == EndState::Open && (!graceful || self.to_leader.is_empty())
     }
 
-    /// Whether the station can notice now that the leader's end is not open any more.
+    /// Returns whether the station can now detect that the leader's end has closed.
     pub(crate) fn station_can_see_close(&self) -> bool {
         let graceful = match self.leader_end {
             EndState::Open => return false,

@@ -1,16 +1,16 @@
-//! Parts of a state that most steps leave alone: copied when they are changed, hashed when they
-//! were.
+//! Copy-on-write components of a model state. Most steps change few components, so only those are
+//! cloned and hashed again.
 
 use std::hash::Hash;
 use std::sync::Arc;
 
 use crate::check::hash_of;
 
-/// A part of a state, shared with the states that it is the same in.
+/// A state component that is shared by all states in which it is unchanged.
 #[derive(Debug)]
 pub(crate) struct Shared<T> {
     value: Arc<T>,
-    /// Of the value, unless it has been changed since.
+    /// Cached hash of `value`, or `None` if the value has changed since it was sealed.
     fingerprint: Option<u64>,
 }
 
@@ -40,7 +40,7 @@ impl<T: Clone + Hash> Shared<T> {
         Arc::make_mut(&mut self.value)
     }
 
-    /// Computes the fingerprint, so that it is there whenever the state is looked up.
+    /// Computes the fingerprint. Must be called before the state is hashed.
     pub(crate) fn seal(&mut self) {
         self.fingerprint.get_or_insert_with(|| hash_of(&self.value));
     }

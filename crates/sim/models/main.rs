@@ -1,18 +1,21 @@
-//! The protocol checked exhaustively for small bounds: every order of every event, instead of the
-//! many orders that seeds draw. The machines are those that run in production; around them stand a
-//! network, a log, clocks and programs that are small enough to be enumerated.
+//! Exhaustive model checking of the protocol for small bounds.
+//!
+//! The seeded simulator samples event orders, whereas these tests explore all of them. They run the
+//! production state machines against a network, a write-ahead log (WAL), clocks and programs that
+//! are small enough to enumerate.
 //!
 //! ```text
-//!   cluster ---- process      a station with its memory and its program
-//!      |    ---- page_server  the leader, its log, its restarts
-//!      |    ---- rules        what no reachable state may break
+//!   cluster ---- station_process  a station with its memory and its program
+//!      |    ---- page_server      the leader, its WAL, its restarts
+//!      |    ---- invariants       properties of every reachable state
 //!      v
-//!   membership  snapshot  claims      the models: programs, bounds, what must be seen to happen
+//!   membership  snapshot_reads  task_claims    models: programs, bounds, required coverage
 //! ```
 //!
-//! [`weak`] and [`sequential`] stand for themselves: members of a team, a page or two, and what they say to each other.
+//! [`weak`] and [`sequential`] are self-contained models of a team: a few stations, one or two
+//! pages, and the messages between them.
 //!
-//! `cargo xtask model` checks all bounds; `cargo test` the smaller ones.
+//! `cargo xtask model` checks all bounds. `cargo test` checks only the smaller ones.
 
 mod check;
 mod cluster;

@@ -1,7 +1,7 @@
-//! Model 1: joins, leaves, deaths and restarts while commits are under way and answers get lost.
+//! Model 1: joins, leaves, crashes and restarts while commits are in flight and replies are lost.
 //!
-//! Two stations do what their scripts say, most of all increment one register. An increment reads
-//! what it overwrites, so one that happens twice, or is lost, shows in the register.
+//! Two stations run short scripts that mostly increment one register. An increment reads the value
+//! that it overwrites, so a duplicated or lost increment is visible in the register.
 
 use plurix_wire::Durability;
 
@@ -15,7 +15,7 @@ use crate::wal::Wal;
 const REGISTER: Cell = Cell::new(0, 0);
 const OTHER: Cell = Cell::new(0, 1);
 
-/// One entry of a script.
+/// One operation of a script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Op {
     Increment,
@@ -24,12 +24,12 @@ enum Op {
     Leave,
 }
 
-/// A program that does its tasks in order.
+/// A program that runs its operations sequentially.
 #[derive(Debug, Clone, Hash)]
 struct Worker {
     ops: &'static [Op],
     committed: u64,
-    /// Increments of which nobody learnt whether they happened.
+    /// Number of increments whose outcome is unknown.
     unknown: u64,
 }
 
@@ -87,7 +87,7 @@ impl Program for Worker {
     }
 }
 
-/// Every increment that was answered is in the register once, and none twice.
+/// Returns whether every acknowledged increment was applied exactly once, and no increment twice.
 fn increments_applied_once(log: &Wal, workers: &[Worker]) -> bool {
     let value = log.value(REGISTER, log.number());
     let committed: u64 = workers.iter().map(|worker| worker.committed).sum();
@@ -95,7 +95,7 @@ fn increments_applied_once(log: &Wal, workers: &[Worker]) -> bool {
     (committed..=committed + unknown).contains(&value)
 }
 
-/// Both stations are members, and the programs act at once.
+/// Creates a model whose stations have joined and run eagerly.
 fn setup(durability: Durability, scripts: &[&'static [Op]], faults: FaultBudget) -> Setup<Worker> {
     let workers = scripts.iter().map(|ops| Worker::new(ops)).collect();
     Setup {
@@ -137,11 +137,19 @@ fn commits_apply_once_despite_any_single_fault() {
     for (name, setup, reached) in [
         ("join", joining, &[][..]),
         ("restart", faulty(FaultBudget::RESTART), rejected),
-        ("loss", faulty(FaultBudget::DISCONNECT), rejected),
-        ("death", faulty(FaultBudget::STATION_CRASH), rejected),
-        ("death, successor", successor(), rejected),
-        ("death on one host, successor", local, rejected),
-        ("silence", faulty(FaultBudget::SESSION_TIMEOUT), unknown),
+        ("disconnect", faulty(FaultBudget::DISCONNECT), rejected),
+        (
+            "station crash",
+            faulty(FaultBudget::STATION_CRASH),
+            rejected,
+        ),
+        ("station crash, same id", successor(), rejected),
+        ("station crash, same id and host", local, rejected),
+        (
+            "session timeout",
+            faulty(FaultBudget::SESSION_TIMEOUT),
+            unknown,
+        ),
         ("leave", leaving, &[]),
     ] {
         check(&format!("membership, {name}"), setup, reached);
@@ -149,18 +157,18 @@ fn commits_apply_once_despite_any_single_fault() {
 }
 
 #[test]
-#[ignore = "minutes; cargo xtask model runs it"]
+#[ignore = "takes minutes; run by cargo xtask model"]
 fn commits_apply_once_despite_power_loss() {
     let setup = setup(
         Durability::Durable,
         &[INCREMENT, INCREMENT],
         FaultBudget::RESTART,
     );
-    check("membership, power cut", setup, &[Scenario::CommitRejected]);
+    check("membership, power loss", setup, &[Scenario::CommitRejected]);
 }
 
 #[test]
-#[ignore = "minutes; cargo xtask model runs it"]
+#[ignore = "takes minutes; run by cargo xtask model"]
 fn commits_apply_once_with_interleaved_programs() {
     let setup = Setup {
         eager: false,
@@ -171,7 +179,7 @@ fn commits_apply_once_with_interleaved_programs() {
         )
     };
     let reached = [Scenario::CommitRejected, Scenario::OutcomeUnknown];
-    check("membership, hesitating, silence", setup, &reached);
+    check("membership, interleaved, session timeout", setup, &reached);
 }
 
 #[test]
@@ -181,7 +189,7 @@ fn detects_ack_before_wal_sync() {
         ..setup(Durability::Durable, &[INCREMENT], FaultBudget::RESTART)
     };
     expect_violation(
-        "membership, early answer",
+        "membership, early ack",
         &setup,
         invariants::LOGGED_BEFORE_VISIBLE,
     );

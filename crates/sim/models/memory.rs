@@ -1,5 +1,6 @@
-//! A station's pages, as little as the protocol asks of them, and what a transaction does with
-//! them. The real memory maps pages and cannot be cloned a million times; it has tests of its own.
+//! A minimal page cache for a station, and the transactions that run on it.
+//!
+//! The real memory maps pages and cannot be cloned a million times. It has its own tests.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,7 @@ use plurix_wire::{
     WriteSet, WriteSetBuilder,
 };
 
-/// Eight bytes at the beginning of a line of their own.
+/// An 8-byte word at the start of its own cache line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Cell {
     pub(crate) page: PageNumber,
@@ -32,16 +33,16 @@ impl Cell {
     }
 }
 
-/// The pages that a station has, and what its transaction has changed in them.
+/// A station's cached pages, including the uncommitted writes of its transaction.
 #[derive(Debug, Clone, Hash, Default)]
 pub(crate) struct Memory {
     pub(crate) pages: BTreeMap<PageNumber, Arc<PageBytes>>,
-    /// What to put back if the transaction does not commit.
+    /// Old values to restore if the transaction does not commit.
     undo: Vec<(Cell, u64)>,
 }
 
 impl Memory {
-    /// The memory as the protocol wants it lent.
+    /// Borrows the memory as the [`PageMemory`] implementation that the protocol expects.
     pub(crate) fn as_pages(&mut self) -> PagesRef<'_> {
         PagesRef(RefCell::new(self))
     }
@@ -64,7 +65,7 @@ impl Memory {
     }
 }
 
-/// Memory lent to one call of the station.
+/// A [`Memory`] that is borrowed for one call into the station.
 pub(crate) struct PagesRef<'a>(RefCell<&'a mut Memory>);
 
 impl InstallPages for PagesRef<'_> {
@@ -101,17 +102,17 @@ impl PageMemory for PagesRef<'_> {
     }
 }
 
-/// The transaction needs this page before it can go on.
+/// The transaction cannot continue until this page is installed.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PageMiss(pub(crate) PageNumber);
 
-/// One run of a transaction's body.
+/// One execution of a transaction's body.
 pub(crate) struct Tx<'a> {
     memory: &'a mut Memory,
     station: &'a Station,
-    /// What was read of the snapshot, in order.
+    /// The values read from the snapshot, in program order.
     pub(crate) reads: Vec<(Cell, u64)>,
-    /// Whose end was relied on.
+    /// The incarnations that the transaction observed as failed.
     pub(crate) seen_failed: BTreeSet<Incarnation>,
     read_cells: BTreeSet<Cell>,
     written: BTreeMap<Cell, u64>,
@@ -129,7 +130,7 @@ impl<'a> Tx<'a> {
         }
     }
 
-    /// Reads a cell; the commit depends on it.
+    /// Reads a cell and adds it to the read set.
     pub(crate) fn read(&mut self, cell: Cell) -> Result<u64, PageMiss> {
         let value = self.memory.load(cell)?;
         self.read_cells.insert(cell);
@@ -139,7 +140,7 @@ impl<'a> Tx<'a> {
         Ok(value)
     }
 
-    /// Writes a cell that the transaction need not know.
+    /// Writes a cell without adding it to the read set.
     pub(crate) fn write_blind(&mut self, cell: Cell, value: u64) -> Result<(), PageMiss> {
         let before = self.memory.load(cell)?;
         self.memory.undo.push((cell, before));
@@ -148,20 +149,20 @@ impl<'a> Tx<'a> {
         Ok(())
     }
 
-    /// Writes a cell that the transaction has opened, and so read.
+    /// Writes a cell and adds it to the read set.
     pub(crate) fn write(&mut self, cell: Cell, value: u64) -> Result<(), PageMiss> {
         self.read(cell)?;
         self.write_blind(cell, value)
     }
 
-    /// This life.
+    /// Returns the incarnation of this station.
     pub(crate) fn incarnation(&self) -> Incarnation {
         self.station
             .incarnation()
             .expect("a transaction runs in a session")
     }
 
-    /// Whether this life counts among the living, as of the snapshot.
+    /// Returns whether `incarnation` is a member as of the snapshot.
     pub(crate) fn is_alive(&mut self, incarnation: Incarnation) -> bool {
         let alive = self.station.is_alive(incarnation);
         if !alive {
@@ -170,7 +171,7 @@ impl<'a> Tx<'a> {
         alive
     }
 
-    /// The lines read, as a commit names them.
+    /// Returns the cache lines that were read, in the format of a commit request.
     pub(crate) fn read_set(&self) -> Vec<PageCacheLines> {
         let mut lines: BTreeMap<PageNumber, CacheLineMask> = BTreeMap::new();
         for cell in &self.read_cells {
@@ -185,7 +186,7 @@ impl<'a> Tx<'a> {
             .collect()
     }
 
-    /// The bytes changed, as a commit carries them.
+    /// Returns the bytes that were written, in the format of a commit request.
     pub(crate) fn write_set(&self) -> WriteSet {
         let mut builder = WriteSetBuilder::new();
         for (cell, value) in &self.written {

@@ -1,5 +1,5 @@
-//! The page server's process: the real leader, the log that it appends to, and what the driver of
-//! the real one does in one turn. It dies and begins anew from what the log then holds.
+//! The page server process: the real leader, its write-ahead log (WAL), and a model of one
+//! iteration of its event loop. After a crash, the process restarts from the surviving WAL records.
 
 use std::collections::BTreeSet;
 
@@ -16,22 +16,23 @@ use crate::invariants::{self, demand};
 use crate::station_process::Program;
 use crate::wal::Wal;
 
-/// The log never fills; what happens then is the simulator's to find out.
+/// Free WAL space reported to the leader. A full WAL is covered by the seeded simulator instead.
 const WAL_SPACE: u64 = 1 << 20;
-/// So long that every time that the leader has noted lies too far back.
+/// A stall that is long enough to make every timestamp in the leader stale.
 const STALL: Span = Span::from_millis(10_000);
 
-/// What has been told, for the rules to hold later steps against.
+/// Externally observed events, against which the invariants check later steps.
 #[derive(Debug, Clone, Hash, Default)]
 pub(crate) struct Observed {
     pub(crate) acknowledged: BTreeSet<(CommitId, CommitNumber)>,
     pub(crate) rejected: BTreeSet<CommitId>,
-    /// The incarnations that were dropped, also those whose end a power cut took from the log.
+    /// The incarnations that were removed, including removals that a power loss erased from the
+    /// WAL.
     pub(crate) ended: BTreeSet<Incarnation>,
 }
 
 impl<P: Program> Cluster<P> {
-    /// A leader begins on what the log holds.
+    /// Starts a new leader by replaying the WAL.
     pub(crate) fn start_leader(&mut self, setup: &Setup<P>) {
         let log = self.log.get_mut();
         let mut leader = Leader::new(setup.leader.clone());
@@ -42,7 +43,7 @@ impl<P: Program> Cluster<P> {
             {
                 id.incarnation = Incarnation(0);
             }
-            leader.replay(&record).expect("the log of a leader");
+            leader.replay(&record).expect("a valid WAL");
         }
         log.synced = log.records.len();
         log.term = log.term.next();
@@ -51,7 +52,7 @@ impl<P: Program> Cluster<P> {
         self.handle_event(setup, Event::Tick);
     }
 
-    /// The leader's process dies; of what was not synced, `kept` says how much is left.
+    /// Crashes and restarts the leader. Only the first `kept` WAL records survive.
     pub(crate) fn crash_leader(&mut self, setup: &Setup<P>, kept: usize) {
         self.log.get_mut().records.truncate(kept);
         let log = self.log.get();
@@ -67,18 +68,16 @@ impl<P: Program> Cluster<P> {
         self.start_leader(setup);
     }
 
-    /// A frame arrives at the leader.
+    /// Delivers the next frame on `connection` to the leader.
     pub(crate) fn leader_receives(&mut self, setup: &Setup<P>, connection: ConnectionId) {
-        let conn = self
-            .connection_mut(connection)
-            .expect("a wire with a frame");
-        let message = conn.to_leader.pop_front().expect("a frame under way");
+        let conn = self.connection_mut(connection).expect("an open connection");
+        let message = conn.to_leader.pop_front().expect("a frame in flight");
         self.handle_event(setup, Event::Message(connection, message));
     }
 
-    /// The leader's end of the connection is gone.
+    /// Closes the leader's end of `connection`.
     pub(crate) fn leader_disconnects(&mut self, setup: &Setup<P>, connection: ConnectionId) {
-        let conn = self.connection_mut(connection).expect("a wire to lose");
+        let conn = self.connection_mut(connection).expect("an open connection");
         let process_exited = setup.same_host && conn.station_end == EndState::Crashed;
         conn.close_leader_end(EndState::Lost);
         self.remove_closed_connections();
@@ -91,7 +90,7 @@ impl<P: Program> Cluster<P> {
         );
     }
 
-    /// The disk has everything through `number`.
+    /// Syncs the WAL up to and including commit `number`.
     pub(crate) fn sync(&mut self, setup: &Setup<P>, number: CommitNumber) {
         let log = self.log.get_mut();
         let through = log.records.iter().rposition(|r| r.stamp.number <= number);
@@ -99,27 +98,28 @@ impl<P: Program> Cluster<P> {
         self.handle_event(setup, Event::Logged(number));
     }
 
-    /// The leader was stalled: it excuses everybody, and says that it is alive.
+    /// Stalls the leader, which then restarts all session timers and sends heartbeats.
     pub(crate) fn stall(&mut self, setup: &Setup<P>) {
         self.clock = self.clock + STALL;
         self.handle_event(setup, Event::Tick);
     }
 
-    /// Everybody but the member on `victim` is heard, until its silence is too long.
+    /// Lets the session on `victim` time out while all other members send heartbeats.
     pub(crate) fn expire_session(&mut self, setup: &Setup<P>, victim: ConnectionId) {
         self.stall(setup);
         self.tick_with_heartbeats(setup, Some(victim));
     }
 
-    /// Who lost the connection has been away for too long.
+    /// Lets the resume timeout expire for all disconnected members.
     pub(crate) fn expire_disconnected(&mut self, setup: &Setup<P>) {
         self.stall(setup);
         self.tick_with_heartbeats(setup, None);
         self.tick_with_heartbeats(setup, None);
     }
 
-    /// The next tick, on time. A heartbeat changes nothing but when a member was heard, so it
-    /// overtakes nothing that matters.
+    /// Delivers a heartbeat from every member except `victim`, followed by a regular tick.
+    ///
+    /// A heartbeat only updates a timestamp, so it is safe to let it overtake frames in flight.
     fn tick_with_heartbeats(&mut self, setup: &Setup<P>, victim: Option<ConnectionId>) {
         self.clock = self.clock + Span(setup.leader.heartbeat_interval.0 / 2);
         let heartbeats: Vec<Heartbeat> = self
@@ -135,19 +135,19 @@ impl<P: Program> Cluster<P> {
         self.handle_event(setup, Event::Tick);
     }
 
-    /// What was held back has waited long enough.
+    /// Advances the clock past the stream delay, so that the leader sends its delayed updates.
     pub(crate) fn end_delay(&mut self, setup: &Setup<P>) {
         self.clock = self.clock + setup.leader.stream_delay;
         self.run_commands(setup);
     }
 
-    /// Whether the leader holds something back.
+    /// Returns whether the leader is delaying an update.
     pub(crate) fn is_delaying(&self, setup: &Setup<P>) -> bool {
         let timeout = self.leader.get().next_timeout();
         timeout <= self.clock + setup.leader.stream_delay
     }
 
-    /// Whether a member has no connection.
+    /// Returns whether any member has no connection.
     pub(crate) fn has_disconnected_member(&self) -> bool {
         let members = self.log.get().members();
         members.iter().any(|member| {
@@ -161,7 +161,7 @@ impl<P: Program> Cluster<P> {
         })
     }
 
-    /// One turn of the driver.
+    /// Runs one iteration of the driver's event loop.
     fn handle_event(&mut self, setup: &Setup<P>, event: Event) {
         let leader = self.leader.get_mut();
         leader.handle(self.clock, Event::LogSpace(WAL_SPACE));
@@ -188,7 +188,7 @@ impl<P: Program> Cluster<P> {
                 | Command::SendStatus { .. }
                 | Command::SendCheckpoint { .. }
                 | Command::Shutdown { .. } => {
-                    unreachable!("no model asks for it")
+                    unreachable!("no model triggers this command")
                 }
             }
         }
@@ -199,7 +199,7 @@ impl<P: Program> Cluster<P> {
                 .handle(self.clock, Event::Logged(number));
         }
         while let Some(connection) = self.leader.get_mut().flushable(self.clock) {
-            // It is named again once the station has taken what is under way.
+            // The leader offers this connection again after the station has drained it.
             if setup.backpressure && self.is_full(connection) {
                 continue;
             }
@@ -214,7 +214,7 @@ impl<P: Program> Cluster<P> {
         conns.any(|conn| conn.id == connection && !conn.to_station.is_empty())
     }
 
-    /// The station has taken what was under way: there is room for more.
+    /// Lets the leader send again if the station has received all frames in flight.
     pub(crate) fn on_writable(&mut self, setup: &Setup<P>, connection: ConnectionId) {
         let mut conns = self.connections.iter().map(Shared::get);
         let has_leader =
@@ -281,7 +281,7 @@ impl<P: Program> Cluster<P> {
         }
     }
 
-    /// Whether every commit that the message answers is in the log as it says.
+    /// Returns whether every commit outcome in `message` agrees with the WAL.
     fn outcomes_match_wal(&self, connection: ConnectionId, message: &ToStation, log: &Wal) -> bool {
         let ToStation::Batch(batch) = message else {
             return true;
@@ -291,7 +291,7 @@ impl<P: Program> Cluster<P> {
             .iter()
             .find(|conn| conn.get().id == connection);
         let Some((incarnation, _)) = conn.and_then(|conn| conn.get().member) else {
-            return false; // A batch for nobody.
+            return false; // No member is on this connection.
         };
         batch.items.iter().all(|item| {
             let logged = |sequence: &_| {
@@ -311,7 +311,7 @@ impl<P: Program> Cluster<P> {
 
 type Heartbeat = (ConnectionId, ToLeader);
 
-/// The heartbeat that the member on this wire may have sent before anything that is under way.
+/// Returns a heartbeat that the member on `conn` could have sent before the frames in flight.
 fn heartbeat_of(conn: &crate::connection::Connection) -> Option<Heartbeat> {
     let (incarnation, generation) = conn.member?;
     let request = Request::Heartbeat;
@@ -321,7 +321,7 @@ fn heartbeat_of(conn: &crate::connection::Connection) -> Option<Heartbeat> {
     ))
 }
 
-/// The newest commit of which a batch tells anything.
+/// Returns the latest commit that `batch` reveals.
 fn latest_commit_in(batch: &Batch) -> CommitNumber {
     let numbers = batch.items.iter().map(|item| match item {
         StreamItem::Committed { number, .. } => *number,
@@ -340,7 +340,7 @@ fn latest_commit_in(batch: &Batch) -> CommitNumber {
     numbers.max().unwrap_or(CommitNumber(0)).max(batch.through)
 }
 
-/// Makes the leader wrong, where a test wants that found.
+/// Corrupts `batch` if the model injects [`Bug::ServeNewerPage`].
 fn inject_bug<P: Program>(setup: &Setup<P>, batch: &mut Batch) {
     if setup.bug == Some(Bug::ServeNewerPage) {
         for item in &mut batch.items {

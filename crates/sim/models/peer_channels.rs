@@ -1,4 +1,4 @@
-//! What is under way between the stations of a team: a queue from each to each other.
+//! Messages in flight between the stations of a team.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,12 +8,12 @@ use plurix_wire::message::peer::ToPeer;
 
 use crate::sketch::MockView;
 
-/// See the module's text.
+/// One FIFO queue for each pair of sender and receiver.
 #[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct PeerChannels(BTreeMap<(Rank, Rank), VecDeque<ToPeer>>);
 
 impl PeerChannels {
-    /// Takes what a station wants to say; `inspect` sees each message.
+    /// Queues the outgoing messages of `peer`, and calls `inspect` on each.
     pub(crate) fn drain_peer(&mut self, peer: &mut Peer<MockView>, inspect: impl Fn(&ToPeer)) {
         while let Some(Command::Send(to, message)) = peer.poll() {
             inspect(&message);
@@ -22,12 +22,12 @@ impl PeerChannels {
         }
     }
 
-    /// From whom to whom something is under way.
+    /// Returns the pairs of sender and receiver that have a message in flight.
     pub(crate) fn non_empty(&self) -> impl Iterator<Item = (Rank, Rank)> {
         self.0.keys().copied()
     }
 
-    /// The next message between two.
+    /// Removes and returns the next message from `from` to `to`.
     pub(crate) fn deliver(&mut self, from: Rank, to: Rank) -> Option<ToPeer> {
         let queue = self.0.get_mut(&(from, to))?;
         let message = queue.pop_front();

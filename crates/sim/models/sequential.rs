@@ -1,10 +1,13 @@
-//! Model 5: a team on two sequential pages, which go from station to station, under every order of messages and
-//! steps, and with the end of the team at any moment. The same with pages in total store order: there each load is of a
-//! moment that no later load goes back behind.
+//! Model 5: a team that shares two sequentially consistent pages, under all interleavings of
+//! messages and worker steps, with a team crash possible at any point.
 //!
-//! What is abstracted: nobody keeps a page so that a worker can use it (`wake_up_timeout` and `hold` are zero), which gives
-//! the stations more ways to take pages from each other than they have; time goes on only when all wait for it. Two
-//! states are the same if all stations print the same.
+//! The same model checks total store order, where a load may observe an earlier memory state, but
+//! never one older than the worker has already observed.
+//!
+//! Abstractions: `wake_up_timeout` and `page_hold_time` are zero, so a station never holds a page
+//! until its worker has used it, which allows more page transfers than production does. Time
+//! advances only when no other step is possible. Two states are equal if all stations have the same
+//! `Debug` output.
 
 use std::hash::{Hash, Hasher};
 
@@ -21,16 +24,16 @@ use crate::sketch::MockView;
 
 const PAGES: [PageNumber; 2] = [PageNumber(0), PageNumber(1)];
 
-/// What a worker does at one moment, with pages that it names by their places.
+/// An atomic operation of a worker. Pages are given as indices into [`PAGES`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Op {
     Load(usize),
     Store(usize, u8),
-    /// Adds one, as `fetch_add` does.
+    /// Increments atomically, like `fetch_add`.
     Add(usize),
-    /// Stores to the first what it loads from the second: one instruction that needs both.
+    /// Copies from the second page to the first in one instruction, which needs both pages.
     Transfer(usize, usize),
-    /// Waits for all others at a barrier.
+    /// Waits for all other workers at a barrier.
     Barrier,
 }
 use Op::{Add, Barrier, Load, Store, Transfer};
@@ -40,28 +43,28 @@ type Script = &'static [Op];
 #[derive(Debug, Clone)]
 struct Station {
     peer: Peer<MockView>,
-    /// Tasks that it has done.
+    /// Index of the next operation in the script.
     pc: usize,
     is_blocked: bool,
-    /// The moment that it has seen: how many stores there were.
+    /// The latest memory state that the worker has observed, as a prefix length of `Team::stores`.
     observed_stores: u8,
-    /// The barrier to which it has come, and that it has not passed.
+    /// The barrier at which the worker is waiting.
     pending_barrier: Option<usize>,
 }
 
-/// A state.
+/// A global state of the model.
 #[derive(Debug, Clone)]
 struct Team {
     stations: Vec<Station>,
     channels: PeerChannels,
-    /// What was stored to each page last.
+    /// The value last stored to each page.
     bytes: [u8; 2],
-    /// All stores: where, and what.
+    /// All stores in global order, as page index and value.
     stores: Vec<(usize, u8)>,
-    /// How many there were when the last one came to each barrier.
+    /// For each barrier, the number of stores before the last worker arrived.
     stores_at_barrier: Vec<u8>,
     now: Time,
-    /// How often a page was taken away from somebody who had yet to use it.
+    /// Number of times that a page was revoked from a worker that was about to use it.
     revocations: u8,
     crashes: u8,
     violation: Option<&'static str>,
@@ -71,25 +74,25 @@ struct Team {
 enum Step {
     Run(usize),
     Deliver(Rank, Rank),
-    /// It gets so late that somebody does what was put off.
+    /// Advances time to the earliest timeout of any station.
     Wait,
     Crash,
 }
 
-/// A model.
+/// The scripts and bounds of a model.
 #[derive(Clone)]
 struct Setup {
     scripts: &'static [Script],
     crashes: u8,
-    /// What comes after more losses is not looked at.
+    /// States with more revocations than this are not explored.
     max_revocations: u8,
-    /// A defect: who confirms that a copy is gone goes on loading from it.
+    /// Injected bug: a station acknowledges an invalidation but keeps reading its copy.
     ignores_invalidation: bool,
     consistency: Consistency,
 }
 
 impl Op {
-    /// The pages that it needs, and for what.
+    /// Returns the pages that the operation touches, and the access that it needs to each.
     fn required_access(self) -> impl Iterator<Item = (PageNumber, Access)> {
         let (first, second) = match self {
             Load(from) => (Some((from, Access::Read)), None),
@@ -162,7 +165,7 @@ impl Team {
         stations.all(|(station, script)| station.pc == script.len())
     }
 
-    /// When somebody does what was put off.
+    /// Returns the earliest timeout of any station.
     fn next_timeout(&self) -> Option<Time> {
         let times = self.stations.iter().map(|it| it.peer.next_timeout());
         times.min().filter(|time| *time < Time(u64::MAX))
@@ -195,7 +198,7 @@ impl Team {
             Step::Wait => {
                 self.now = self.next_timeout().unwrap_or(self.now);
                 for station in &mut self.stations {
-                    station.peer.tick(self.now).expect("the team goes on");
+                    station.peer.tick(self.now).expect("the team is running");
                 }
             }
             Step::Crash => *self = Self::new(setup, self.crashes - 1),
@@ -206,7 +209,8 @@ impl Team {
         self.check_state(setup);
     }
 
-    /// A worker does its next task, if all that it needs is here; else it waits, and then tries again.
+    /// Runs a worker's next operation if all its pages are accessible. Otherwise the worker faults
+    /// and retries later.
     fn run(&mut self, setup: &Setup, index: usize) {
         let op = setup.scripts[index][self.stations[index].pc];
         if op == Barrier {
@@ -249,7 +253,8 @@ impl Team {
         }
     }
 
-    /// A worker comes to a barrier, or finds that all are there: from now on it sees what they had stored before.
+    /// Arrives at a barrier, or passes it if it has opened. After passing, the worker must observe
+    /// all stores that preceded the barrier.
     fn run_barrier(&mut self, index: usize) {
         let station = &mut self.stations[index];
         if station.pending_barrier.is_none() {
@@ -257,7 +262,7 @@ impl Team {
             station.pending_barrier = Some(barrier);
             let result = station.peer.arrive(None, BarrierKind::WithinPhase);
             self.check_invariant(result.is_ok(), NO_ERROR);
-            // What the last one sets stays: nobody passes before.
+            // The last arrival sets the final value, and no worker passes before that.
             self.stores_at_barrier.resize(barrier + 1, 0);
             self.stores_at_barrier[barrier] = self.stores.len() as u8;
         }
@@ -271,7 +276,8 @@ impl Team {
         }
     }
 
-    /// A worker has loaded a value: that was there at some moment behind the last one that it has seen.
+    /// Checks that a loaded value belongs to a memory state no older than the last one that the
+    /// worker observed.
     fn check_load(&mut self, index: usize, page: usize, found: u8) {
         let observed_stores = self.stations[index].observed_stores;
         let value_at = |moment: usize| {
@@ -314,7 +320,7 @@ impl Team {
         self.check_invariant(result.is_ok(), NO_ERROR);
     }
 
-    /// How much of what a worker needs next is here.
+    /// Returns how many pages of a worker's next operation are accessible.
     fn accessible_pages(&self, setup: &Setup, index: usize) -> usize {
         let station = &self.stations[index];
         let next = setup.scripts[index].get(station.pc);
@@ -352,13 +358,12 @@ impl Team {
     }
 }
 
-const NO_ERROR: &str = "honest stations understand each other";
-const VALUES: &str = "a load finds the last store";
-const MONOTONIC_LOADS: &str =
-    "a load finds memory as it was at a moment, and no later load an earlier one";
-const SINGLE_WRITER: &str = "who may store has the only copy";
+const NO_ERROR: &str = "correct stations accept each other's messages";
+const VALUES: &str = "a load returns the latest store";
+const MONOTONIC_LOADS: &str = "a worker's loads observe memory states in store order";
+const SINGLE_WRITER: &str = "a writer has the only copy";
 const SINGLE_OWNER: &str = "a page has at most one owner";
-const NO_DEADLOCK: &str = "everybody comes to the end";
+const NO_DEADLOCK: &str = "every worker finishes";
 
 impl Model for Setup {
     type State = Team;
@@ -433,17 +438,18 @@ fn setup(scripts: &'static [Script], crashes: u8, max_revocations: u8) -> Setup 
     }
 }
 
-/// Store buffering (Dijkstra's "store, then look at the other's"), beside one who looks at both.
+/// The store buffering litmus test (Dijkstra's "store, then load the other flag"), plus an observer
+/// that loads both pages.
 const STORE_BUFFERING: &[Script] = &[
     &[Store(0, 1), Load(1)],
     &[Store(1, 1), Load(0)],
     &[Load(0), Load(1)],
 ];
 
-/// All add to one page, whose copies and owner change all the time.
+/// All workers increment one page, so its owner and copyset change constantly.
 const ADDING: &[Script] = &[&[Add(0), Add(0)], &[Add(0), Load(0)], &[Load(0), Add(0)]];
 
-/// Two need both pages at once, each for the other purpose.
+/// Two workers need both pages simultaneously, with opposite access modes.
 const CROSSING: &[Script] = &[&[Transfer(0, 1)], &[Transfer(1, 0)]];
 const CROSSING_THREE: &[Script] = &[&[Transfer(0, 1)], &[Transfer(1, 0)], &[Store(0, 3)]];
 
@@ -452,21 +458,22 @@ fn sequential_consistency_holds_under_contention() {
     for (name, scripts, max_revocations) in [
         ("sequential, buffering", STORE_BUFFERING, 1),
         ("sequential, adding", ADDING, 1),
-        // Enough for a station that has lost a page too often to keep it.
+        // This bound is high enough for a station to start pinning a page that it keeps losing.
         ("sequential, crossing", CROSSING, 12),
     ] {
         check::verify(name, &setup(scripts, 1, max_revocations));
     }
 }
 
-/// Who sees the second store sees the first one, though he had copies of both pages.
+/// The message passing litmus test: a worker that observes the second store also observes the
+/// first, even though it had cached both pages.
 const MESSAGE_PASSING: &[Script] = &[
     &[Store(0, 1), Store(1, 1)],
     &[Load(0), Load(1), Load(1), Load(0)],
 ];
 
-/// One stores again and again what the other one loads behind a barrier, so that copies come anew, unasked; and then the
-/// other one stores, too.
+/// One worker repeatedly stores a value that the other loads after a barrier, which triggers update
+/// pushes. The reader then stores, too.
 const UPDATE_PUSH: &[Script] = &[
     &[
         Store(0, 1),
@@ -489,14 +496,14 @@ const UPDATE_PUSH: &[Script] = &[
     ],
 ];
 
-/// The same, and a third one wants the page meanwhile.
+/// Update pushes while a third worker requests ownership of the page.
 const UPDATE_PUSH_THREE: &[Script] = &[
     &[Store(0, 1), Barrier, Store(0, 2), Barrier, Load(0)],
     &[Load(0), Barrier, Load(0), Barrier, Load(0)],
     &[Barrier, Barrier, Add(0)],
 ];
 
-/// The same if the second store is another one's, who had seen the first.
+/// Message passing in which the second store is made by another worker that observed the first.
 const TRANSITIVE_CAUSALITY: &[Script] = &[
     &[Store(0, 1)],
     &[Load(0), Transfer(1, 0)],
@@ -507,8 +514,8 @@ const TRANSITIVE_CAUSALITY: &[Script] = &[
 fn loads_are_monotonic_in_total_store_order() {
     for (name, scripts) in [
         ("total store order, buffering", STORE_BUFFERING),
-        ("total store order, passing", MESSAGE_PASSING),
-        ("total store order, passing on", TRANSITIVE_CAUSALITY),
+        ("total store order, message passing", MESSAGE_PASSING),
+        ("total store order, causality", TRANSITIVE_CAUSALITY),
         ("total store order, adding", ADDING),
     ] {
         let setup = Setup {
@@ -522,8 +529,8 @@ fn loads_are_monotonic_in_total_store_order() {
 #[test]
 fn pushed_copies_are_up_to_date() {
     for (name, scripts) in [
-        ("renewing", UPDATE_PUSH),
-        ("renewing among three", UPDATE_PUSH_THREE),
+        ("update push", UPDATE_PUSH),
+        ("update push, three stations", UPDATE_PUSH_THREE),
     ] {
         for consistency in [Consistency::Sequential, Consistency::TotalStoreOrder] {
             let setup = Setup {
@@ -553,5 +560,5 @@ fn detects_copy_that_survives_invalidation() {
         ignores_invalidation: true,
         ..setup(STORE_BUFFERING, 0, 0)
     };
-    check::expect_violation("sequential, keeps copies", &setup, SINGLE_WRITER);
+    check::expect_violation("sequential, ignored invalidation", &setup, SINGLE_WRITER);
 }

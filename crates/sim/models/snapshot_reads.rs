@@ -1,9 +1,9 @@
-//! Model 2: a miss is served as of the snapshot of the transaction that has it.
+//! Model 2: a page miss is served as of the snapshot of the transaction that missed.
 //!
-//! A writer changes two pages in each commit, to the same value. A reader reads one page and then
-//! the other, and has neither when it begins: between its two misses the writer goes on, deltas and
-//! pages cross on the way, and the history keeps a single commit, so that the reader's snapshot may
-//! be gone. Whatever it reads must be of its one snapshot, in attempts too that are given up.
+//! A writer sets two pages to the same value in each commit. A reader starts with an empty cache
+//! and reads both pages. Between its two misses the writer keeps committing, and deltas race with
+//! page replies. The version store retains only one commit, so the reader's snapshot may expire.
+//! All reads of an attempt must come from one snapshot, even if the attempt aborts.
 
 use plurix_wire::Durability;
 
@@ -16,12 +16,12 @@ use crate::station_process::{Action, AttemptOutcome, Program};
 const FIRST: Cell = Cell::new(0, 0);
 const SECOND: Cell = Cell::new(1, 0);
 
-/// Either of the two programs.
+/// The two programs of this model.
 #[derive(Debug, Clone, Hash)]
 enum Role {
-    /// Has so many commits to make.
+    /// A writer, with the number of commits remaining.
     Writer(u64),
-    /// Has so many looks to take.
+    /// A reader, with the number of transactions remaining.
     Reader(u64),
 }
 
@@ -64,7 +64,7 @@ impl Program for Role {
     }
 }
 
-/// Both are members, and no program hurries.
+/// Creates a model in which both stations have joined and their steps interleave freely.
 fn setup(durability: Durability, commits: u64, reads: u64, faults: FaultBudget) -> Setup<Role> {
     let programs = vec![Role::Writer(commits), Role::Reader(reads)];
     let mut setup = Setup {
@@ -72,12 +72,12 @@ fn setup(durability: Durability, commits: u64, reads: u64, faults: FaultBudget) 
         faults,
         ..Setup::new(durability, programs)
     };
-    // The newest commit is kept whatever its size.
+    // The version store always retains the latest commit, regardless of its size.
     setup.leader.version_store_bytes_max = 1;
     setup
 }
 
-/// Every delta collapses at once, and a batch holds one item.
+/// Makes every backlog collapse immediately, and limits a batch to one item.
 fn collapsing(mut setup: Setup<Role>) -> Setup<Role> {
     setup.leader.backlog_bytes_max = 0;
     setup.leader.batch_bytes = 1;
@@ -87,9 +87,9 @@ fn collapsing(mut setup: Setup<Role>) -> Setup<Role> {
 #[test]
 fn snapshot_holds_across_refetch_and_backlog_collapse() {
     let memory = || setup(Durability::Memory, 3, 2, FaultBudget::NONE);
-    // Commits wait for the disk.
+    // Commits wait for the WAL sync.
     let durable = collapsing(setup(Durability::Durable, 3, 1, FaultBudget::STALL));
-    // Commits happen between the batches of a group, which ends all the same.
+    // New commits arrive between the batches of a group, which must still complete.
     let backpressure = Setup {
         backpressure: true,
         ..collapsing(memory())
@@ -104,7 +104,7 @@ fn snapshot_holds_across_refetch_and_backlog_collapse() {
         ),
         ("collapse, durable", durable, &[MultiBatchGroup]),
         (
-            "collapse, narrow link",
+            "collapse, backpressure",
             backpressure,
             &[
                 CacheLineRefresh,
@@ -119,21 +119,21 @@ fn snapshot_holds_across_refetch_and_backlog_collapse() {
 }
 
 #[test]
-#[ignore = "minutes; cargo xtask model runs it"]
+#[ignore = "takes minutes; run by cargo xtask model"]
 fn snapshot_holds_across_disconnect() {
     let setup = Setup {
         eager: true,
         ..setup(Durability::Memory, 2, 1, FaultBudget::DISCONNECT)
     };
     check(
-        "snapshot, loss",
+        "snapshot, disconnect",
         setup,
         &[Scenario::CacheLineRefresh, Scenario::SnapshotTooOld],
     );
 }
 
 #[test]
-#[ignore = "minutes; cargo xtask model runs it"]
+#[ignore = "takes minutes; run by cargo xtask model"]
 fn snapshot_holds_across_disconnect_with_collapsed_backlog() {
     let setup = Setup {
         eager: true,
@@ -144,11 +144,11 @@ fn snapshot_holds_across_disconnect_with_collapsed_backlog() {
         Scenario::MultiBatchGroup,
         Scenario::SnapshotTooOld,
     ];
-    check("snapshot, collapse, loss", setup, &reached);
+    check("snapshot, collapse, disconnect", setup, &reached);
 }
 
 #[test]
-#[ignore = "minutes; cargo xtask model runs it"]
+#[ignore = "takes minutes; run by cargo xtask model"]
 fn snapshot_holds_across_disconnect_with_backpressure() {
     let setup = Setup {
         eager: true,
@@ -161,18 +161,18 @@ fn snapshot_holds_across_disconnect_with_backpressure() {
         Scenario::RefreshAtOldCommit,
         Scenario::SnapshotTooOld,
     ];
-    check("snapshot, collapse, narrow link, loss", setup, &reached);
+    check("snapshot, backpressure, disconnect", setup, &reached);
 }
 
 #[test]
-#[ignore = "minutes; cargo xtask model runs it"]
+#[ignore = "takes minutes; run by cargo xtask model"]
 fn snapshot_holds_across_power_loss_with_collapsed_backlog() {
     let setup = Setup {
         eager: true,
         ..collapsing(setup(Durability::Durable, 2, 1, FaultBudget::RESTART))
     };
     let reached = [Scenario::CacheLineRefresh, Scenario::MultiBatchGroup];
-    check("snapshot, collapse, power cut", setup, &reached);
+    check("snapshot, collapse, power loss", setup, &reached);
 }
 
 #[test]

@@ -1,10 +1,10 @@
-//! A station's process: the real state machine, its memory, and a short program whose steps the
-//! checker puts in every possible order with everything else.
+//! A station process: the real state machine, its memory, and a short program whose steps the
+//! checker interleaves with all other events.
 //!
 //! ```text
-//!   Idle --Begin--> Running --Run--> Committing --Settle--> Idle
+//!   Idle --Begin--> Running --Run--> Committing --FinishCommit--> Idle
 //!     |               |  ^
-//!     |               v  | the page has arrived
+//!     |               v  | page received
 //!     +--Leave-->     Missing
 //!      Leaving
 //! ```
@@ -23,51 +23,54 @@ use crate::connection::{Connection, EndState};
 use crate::invariants::{self, demand};
 use crate::memory::{Cell, Memory, PageMiss, Tx};
 
-/// What a station's program does; the models differ in it. A transaction that was refused, or whose
-/// snapshot was too old, is told so and may be wished for again.
+/// The program of a station. Each model defines its own.
+///
+/// A program is notified when its transaction is rejected or its snapshot is too old, and may then
+/// request the transaction again.
 pub(crate) trait Program: Clone + Debug + Hash + Send + Sync + 'static {
-    /// What a transaction's body tells its program.
+    /// The value that a transaction's body returns to its program.
     type TxOutput: Clone + Debug + Hash + Send + Sync + 'static;
 
     fn next_action(&self) -> Action;
 
-    /// Whether the next transaction shall find no page in memory.
+    /// Returns whether to evict all pages before the next transaction.
     fn evicts_pages(&self) -> bool {
         false
     }
 
-    /// The transaction wished for. It is run anew after a miss, which it cannot notice.
+    /// Runs the body of the requested transaction. After a miss, the body is transparently run
+    /// again.
     fn body(&self, tx: &mut Tx<'_>) -> Result<Self::TxOutput, PageMiss>;
 
-    /// The attempt has ended.
+    /// Called when an attempt ends.
     fn on_attempt_end(&mut self, outcome: AttemptOutcome, output: Option<Self::TxOutput>);
 
-    /// The program of a process that replaces this one after its death.
+    /// Returns the program of the process that replaces this one after a crash.
     fn successor(&self) -> Self;
 }
 
-/// What a program wants next.
+/// The next action of a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Action {
     Transaction,
-    /// A transaction, once there is anything that the last one did not see.
+    /// Run a transaction once there is a change that the previous transaction did not see.
     AwaitChange,
     Leave,
     Nothing,
 }
 
-/// How an attempt ended.
+/// The outcome of a transaction attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AttemptOutcome {
     ReadOnly,
     Committed,
-    /// A conflict, or a snapshot too old.
+    /// The attempt had a conflict, or its snapshot was too old.
     Retry,
     Lost,
     Unknown,
 }
 
-/// Where the program stands.
+/// The execution state of a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum ProgramState {
     Idle,
@@ -77,7 +80,7 @@ pub(crate) enum ProgramState {
     Leaving,
 }
 
-/// A process.
+/// A station process.
 #[derive(Debug, Clone, Hash)]
 pub(crate) struct Process<P: Program> {
     pub(crate) station: Station,
@@ -85,17 +88,17 @@ pub(crate) struct Process<P: Program> {
     pub(crate) program: P,
     pub(crate) state: ProgramState,
     attempt: Attempt<P::TxOutput>,
-    /// The incarnation that the last attempt ran in.
+    /// The incarnation in which the last attempt ran.
     incarnation: Option<Incarnation>,
     pub(crate) connection: Option<ConnectionId>,
-    /// Connections made so far, by the processes before it too.
+    /// Number of connections opened by this process and its predecessors.
     connection_count: u64,
 }
 
-/// The attempt under way.
+/// The transaction attempt in progress.
 #[derive(Debug, Clone, Hash)]
 struct Attempt<T> {
-    /// The snapshot that it began with, also when a new life has begun since.
+    /// The snapshot at the start of the attempt, even if a new incarnation has begun since.
     snapshot: CommitNumber,
     id: Option<CommitId>,
     reads: Vec<(Cell, u64)>,
@@ -155,7 +158,7 @@ impl<P: Program> Process<P> {
         active && self.state == ProgramState::Idle && self.program.next_action() == Action::Leave
     }
 
-    /// Nothing is left to do but to listen, or it has left.
+    /// Returns whether the process has left, or is a member with no work remaining.
     pub(crate) fn is_done(&self) -> bool {
         match self.state {
             ProgramState::Leaving => self.connection.is_none(),
@@ -180,7 +183,7 @@ impl<P: Program> Process<P> {
 }
 
 impl<P: Program> Cluster<P> {
-    /// The process makes a connection, and says what it has to say first.
+    /// Opens a connection and sends the station's first messages.
     pub(crate) fn connect(&mut self, index: usize) {
         let now = self.clock;
         let process = self.stations[index].get_mut();
@@ -192,7 +195,7 @@ impl<P: Program> Cluster<P> {
         self.flush_station(index);
     }
 
-    /// Sends what the station has to say.
+    /// Sends the station's outgoing messages.
     fn flush_station(&mut self, index: usize) {
         let process = self.stations[index].get_mut();
         let mut frames = Vec::new();
@@ -202,7 +205,10 @@ impl<P: Program> Cluster<P> {
         for frame in &frames {
             if let Some((id, _)) = frame.commit() {
                 let before = process.attempt.id.replace(id);
-                assert!(before.is_none_or(|before| before == id), "sent again by id");
+                assert!(
+                    before.is_none_or(|before| before == id),
+                    "resent with a new id"
+                );
             }
         }
         if let Some(conn) = process.connection.and_then(|id| self.connection_mut(id))
@@ -212,12 +218,12 @@ impl<P: Program> Cluster<P> {
         }
     }
 
-    /// A frame arrives at the station.
+    /// Delivers the next frame on connection `id` to its station.
     pub(crate) fn station_receives(&mut self, setup: &Setup<P>, id: ConnectionId) {
         let now = self.clock;
-        let conn = self.connection_mut(id).expect("a wire with a frame");
+        let conn = self.connection_mut(id).expect("an open connection");
         let index = conn.station;
-        let frame = conn.to_station.pop_front().expect("a frame under way");
+        let frame = conn.to_station.pop_front().expect("a frame in flight");
         let process = self.stations[index].get_mut();
         let result = process.station.handle(now, frame);
         demand!(self, result.is_ok(), invariants::NO_PROTOCOL_ERROR);
@@ -232,20 +238,20 @@ impl<P: Program> Cluster<P> {
         }
     }
 
-    /// A page that is waited for is asked for anew if the question was lost with its connection.
+    /// Requests the missing page again, in case the request was lost with its connection.
     fn retry_miss(&mut self, index: usize) {
         let process = self.stations[index].get_mut();
         if let ProgramState::Missing(page) = process.state
             && !process.station.has_arrived(page)
         {
             let miss = process.station.miss(page, &process.memory.as_pages());
-            assert_eq!(miss, Miss::Pending, "nothing has arrived");
+            assert_eq!(miss, Miss::Pending, "the page has not arrived");
         }
     }
 
-    /// The station's end of the connection is gone; a process that goes on makes another one.
+    /// Closes the station's end of a connection, and reconnects unless the session is ending.
     pub(crate) fn station_disconnects(&mut self, id: ConnectionId, end: EndState) {
-        let conn = self.connection_mut(id).expect("a wire to lose");
+        let conn = self.connection_mut(id).expect("an open connection");
         let index = conn.station;
         conn.close_station_end(end);
         self.remove_closed_connections();
@@ -258,7 +264,7 @@ impl<P: Program> Cluster<P> {
         }
     }
 
-    /// The process dies, and another one takes its place.
+    /// Crashes a process and starts its replacement.
     pub(crate) fn crash(&mut self, setup: &Setup<P>, index: usize) {
         let process = self.stations[index].get_mut();
         let number: Option<StationId> = process.station.station();
@@ -278,7 +284,7 @@ impl<P: Program> Cluster<P> {
         self.connect(index);
     }
 
-    /// The number that the process wants may be free now.
+    /// Retries a rejected join, because the requested station id may be free now.
     pub(crate) fn retry(&mut self, index: usize) {
         self.stations[index].get_mut().station.retry();
         self.connect(index);
@@ -298,7 +304,7 @@ impl<P: Program> Cluster<P> {
             process.station.evict(held, &mut process.memory.as_pages());
         }
         let begun = process.station.begin(&mut process.memory.as_pages());
-        assert!(begun.is_some(), "it is in a session");
+        assert!(begun.is_some(), "the station has a session");
         process.incarnation = process.station.incarnation();
         process.attempt.snapshot = process.station.snapshot();
         process.state = ProgramState::Running;
@@ -306,7 +312,7 @@ impl<P: Program> Cluster<P> {
         self.flush_station(index);
     }
 
-    /// All pages in memory are as of the snapshot.
+    /// Checks that all cached pages match the heap at the station's snapshot.
     fn check_memory(&mut self, index: usize) {
         let process = self.stations[index].get();
         let (log, at) = (self.log.get(), process.station.snapshot());
@@ -319,7 +325,7 @@ impl<P: Program> Cluster<P> {
         demand!(self, same, invariants::CACHE_CONSISTENCY);
     }
 
-    /// The program goes on until it misses a page or wants to commit.
+    /// Runs the program until it misses a page or requests a commit.
     pub(crate) fn run(&mut self, index: usize, setup: &Setup<P>) {
         let process = self.stations[index].get_mut();
         if let ProgramState::Missing(page) = process.state {
@@ -342,9 +348,9 @@ impl<P: Program> Cluster<P> {
                 process.memory.rollback();
                 process.state = ProgramState::Missing(page);
                 if process.station.has_arrived(page) {
-                    // It is at hand, or never will be: the next step tells.
+                    // The reply is already here. The next step installs the page or aborts.
                 } else if process.station.miss(page, &process.memory.as_pages()) != Miss::Pending {
-                    unreachable!("nothing has arrived");
+                    unreachable!("the page has not arrived");
                 }
             }
             Ok(output) => {
@@ -362,7 +368,7 @@ impl<P: Program> Cluster<P> {
         self.flush_station(index);
     }
 
-    /// What an attempt saw, also one that will not commit, is the heap at its snapshot.
+    /// Checks opacity: every attempt, even one that will abort, observes the heap at its snapshot.
     fn check_reads(
         &mut self,
         at: CommitNumber,
@@ -381,7 +387,7 @@ impl<P: Program> Cluster<P> {
         demand!(self, no_later_commit, invariants::FENCING);
     }
 
-    /// The program learns what became of its commit.
+    /// Reports the outcome of a commit to the program, and checks it against the WAL.
     pub(crate) fn finish_commit(&mut self, index: usize, setup: &Setup<P>) {
         let process = self.stations[index].get_mut();
         let outcome = process
@@ -409,7 +415,8 @@ impl<P: Program> Cluster<P> {
                 );
                 demand!(self, serial, invariants::SERIALIZABILITY);
                 if setup.leader.durability == Durability::Durable {
-                    // A kill takes nothing from the log.
+                    // Only durable mode needs this record, because a process crash loses no WAL
+                    // records.
                     self.observed
                         .get_mut()
                         .acknowledged

@@ -1,17 +1,17 @@
-//! Model 3: an activity is claimed, run and completed, and its effect is in the heap exactly once,
-//! however many stations die or are taken for dead.
+//! Model 3: a task is claimed, run and completed, and takes effect exactly once even if stations
+//! fail or are falsely suspected.
 //!
 //! ```text
-//!   look --pending--> claim --> complete (only if the claim still holds) --> look
-//!    |  \\--claimed by the dead--> free --> look
-//!    |  \\--claimed by the living--> wait for news, look
+//!   poll --pending--> claim --> complete (only if the claim is still valid) --> poll
+//!    |  \--claimed by a failed station--> free --> poll
+//!    |  \--claimed by a live station--> wait for a change, poll
 //!    done
 //! ```
 //!
-//! The library's queue (`crates/plurix/src/task`) is lists in the heap, which would be far too
-//! large to enumerate. What stands here is its rule, transaction by transaction, for one activity:
-//! a claim names the incarnation; the transaction that completes the activity checks the claim; a
-//! claim by somebody who is dead as of the snapshot is freed by whoever finds it.
+//! The library's task queue (`crates/plurix/src/task`) consists of lists in the heap and is far too
+//! large to enumerate. This model reproduces its claim protocol for one task, transaction by
+//! transaction: a claim names an incarnation, the completing transaction checks the claim, and any
+//! station may free the claim of an incarnation that has failed as of the snapshot.
 
 use plurix_protocol::Span;
 use plurix_wire::{Durability, Incarnation};
@@ -23,14 +23,14 @@ use crate::memory::{Cell, PageMiss, Tx};
 use crate::station_process::{Action, AttemptOutcome, Program};
 use crate::wal::Wal;
 
-/// Zero while the activity is pending, the incarnation that claimed it, or [`COMPLETED`].
+/// State of the task: zero while pending, then the claiming incarnation, then [`COMPLETED`].
 const CLAIM: Cell = Cell::new(0, 0);
-/// How often its effect is in the heap.
+/// Number of times that the task has taken effect.
 const EFFECT: Cell = Cell::new(0, 1);
 const PENDING: u64 = 0;
 const COMPLETED: u64 = u64::MAX;
 
-/// What a station runs next.
+/// The transaction that a station runs next.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Stage {
     Poll,
@@ -41,16 +41,16 @@ enum Stage {
     Done,
 }
 
-/// A station that serves activities.
+/// A station program that runs tasks.
 #[derive(Debug, Clone, Hash)]
 struct TaskRunner {
     stage: Stage,
-    /// It checks its claim when it completes the activity, as it should.
+    /// Whether the completing transaction checks the claim. `false` is an injected bug.
     checks_claim: bool,
 }
 
 impl Program for TaskRunner {
-    /// What follows if the transaction holds.
+    /// The stage to enter if the transaction commits.
     type TxOutput = Stage;
 
     fn next_action(&self) -> Action {
@@ -95,9 +95,9 @@ impl Program for TaskRunner {
     fn on_attempt_end(&mut self, outcome: AttemptOutcome, output: Option<Stage>) {
         self.stage = match (outcome, output) {
             (AttemptOutcome::ReadOnly | AttemptOutcome::Committed, Some(stage)) => stage,
-            // The library runs a transaction again that the end of a life has stopped.
+            // The library retries a transaction that was lost when its incarnation ended.
             (AttemptOutcome::Retry | AttemptOutcome::Lost, _) => self.stage,
-            // It goes back to look; a claim that it may have made is that of a dead one.
+            // Poll again. If the transaction made a claim, it belongs to a failed incarnation.
             (AttemptOutcome::Unknown, _) | (_, None) => Stage::Poll,
         };
     }
@@ -115,7 +115,7 @@ fn completed_once(log: &Wal, _: &[TaskRunner]) -> bool {
     (log.value(CLAIM, end), log.value(EFFECT, end)) == (COMPLETED, 1)
 }
 
-/// Two servers that are members, act at once, and are told of changes without delay.
+/// Creates a model with two eager stations that have joined and receive updates without delay.
 fn setup(durability: Durability, bounds: FaultBudget) -> Setup<TaskRunner> {
     let runner = TaskRunner {
         stage: Stage::Poll,
@@ -133,27 +133,27 @@ fn setup(durability: Durability, bounds: FaultBudget) -> Setup<TaskRunner> {
 }
 
 #[test]
-#[ignore = "minutes; cargo xtask model runs it"]
+#[ignore = "takes minutes; run by cargo xtask model"]
 fn task_completes_once_despite_station_crash() {
     let setup = setup(Durability::Memory, FaultBudget::STATION_CRASH);
-    check("claims, death", setup, &[Scenario::CommitRejected]);
+    check("claims, station crash", setup, &[Scenario::CommitRejected]);
 }
 
 #[test]
 fn task_completes_once_despite_false_suspicion() {
     let setup = setup(Durability::Memory, FaultBudget::SESSION_TIMEOUT);
     check(
-        "claims, silence",
+        "claims, session timeout",
         setup,
         &[Scenario::CommitRejected, Scenario::OutcomeUnknown],
     );
 }
 
 #[test]
-#[ignore = "minutes; cargo xtask model runs it"]
+#[ignore = "takes minutes; run by cargo xtask model"]
 fn task_completes_once_despite_power_loss() {
     let setup = setup(Durability::Durable, FaultBudget::RESTART);
-    check("claims, power cut", setup, &[Scenario::CommitRejected]);
+    check("claims, power loss", setup, &[Scenario::CommitRejected]);
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! The page server's log, and the truth that the rules judge by: the heap at each commit is what
-//! the records up to it say.
+//! The page server's write-ahead log (WAL), which is also the ground truth for the invariants: the
+//! heap at a commit is defined by the records up to that commit.
 
 use plurix_wire::message::Member;
 use plurix_wire::wal_record::{Body, Record};
@@ -9,13 +9,13 @@ use plurix_wire::{
 
 use crate::memory::Cell;
 
-/// All records, of which a prefix is on disk.
+/// All WAL records, of which a prefix is on disk.
 #[derive(Debug, Clone, Hash, Default)]
 pub(crate) struct Wal {
     pub(crate) records: Vec<Record>,
-    /// Records that a power cut leaves.
+    /// Number of records that survive a power loss.
     pub(crate) synced: usize,
-    /// The newest leadership; it is on disk before the leader speaks.
+    /// The current term. It is persisted before the leader sends any message.
     pub(crate) term: Term,
 }
 
@@ -27,12 +27,12 @@ impl Wal {
         })
     }
 
-    /// The newest commit.
+    /// Returns the number of the latest commit.
     pub(crate) fn number(&self) -> CommitNumber {
         number_of(&self.records)
     }
 
-    /// The newest commit that survives a power cut.
+    /// Returns the number of the latest commit that survives a power loss.
     pub(crate) fn synced_number(&self) -> CommitNumber {
         number_of(&self.records[..self.synced])
     }
@@ -42,7 +42,7 @@ impl Wal {
             .find_map(|(number, logged_id, _)| (logged_id == id).then_some(number))
     }
 
-    /// Who made the newest commit, and with what number.
+    /// Returns the number of the latest commit of `incarnation`.
     pub(crate) fn last_commit_of(&self, incarnation: Incarnation) -> Option<CommitNumber> {
         let own = self
             .commits()
@@ -50,7 +50,7 @@ impl Wal {
         own.map(|(number, ..)| number).last()
     }
 
-    /// Who lives as of the last record.
+    /// Returns the members as of the last record.
     pub(crate) fn members(&self) -> Vec<Member> {
         let mut members: Vec<Member> = Vec::new();
         for record in &self.records {
@@ -63,7 +63,7 @@ impl Wal {
         members
     }
 
-    /// What `cell` held at commit `at`.
+    /// Returns the value of `cell` at commit `at`.
     pub(crate) fn value(&self, cell: Cell, at: CommitNumber) -> u64 {
         let mut bytes = [0; 8];
         for (_, _, writes) in self.commits().take_while(|(number, ..)| *number <= at) {
@@ -85,7 +85,7 @@ impl Wal {
         u64::from_le_bytes(bytes)
     }
 
-    /// What `page` held at commit `at`.
+    /// Returns the contents of `page` at commit `at`.
     pub(crate) fn page(&self, page: PageNumber, at: CommitNumber) -> PageBytes {
         let mut bytes = [0; PAGE_BYTES];
         for (_, _, writes) in self.commits().take_while(|(number, ..)| *number <= at) {

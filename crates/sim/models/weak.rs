@@ -1,13 +1,13 @@
-//! Model 4: a team on one weak page, which moves once, under every order of messages and steps, and with
-//! the end of the team at any moment.
+//! Model 4: a team that shares one weakly consistent page whose home migrates once, under all
+//! interleavings of messages and worker steps, with a team crash possible at any point.
 //!
 //! ```text
-//!   run a step ──► store, load, lock, barrier ──► messages ──► deliver one, of any connection
-//!   crash ──► all stations and what is under way are gone; the next team begins
+//!   run a step ──► store, load, lock, barrier ──► messages ──► deliver one, on any channel
+//!   crash ──► all stations and messages in flight are lost; a new team starts
 //! ```
 //!
-//! What is abstracted: times, which the protocol does not know; connections between other than these
-//! few stations; more pages than one. Two states are the same if all stations print the same.
+//! The model omits time, which this protocol does not use, as well as further stations and pages.
+//! Two states are equal if all stations have the same `Debug` output.
 
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
@@ -25,22 +25,22 @@ use crate::sketch::{self, MockView};
 
 const PAGE: PageNumber = PageNumber(0);
 const LOCK: SyncId = SyncId(0);
-/// Bytes of the page that are used.
+/// Number of bytes of the page that the scripts use.
 const BYTES: usize = 4;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 enum Op {
     Store(usize, u8),
-    /// All bytes must be as the model has them.
+    /// Loads all bytes and compares them with the reference memory.
     Check,
     Acquire,
-    /// Adds one; under the lock.
+    /// Increments a byte. The worker must hold the lock.
     Add(usize),
     Release,
 }
 use Op::{Acquire, Add, Check, Release, Store};
 
-/// By interval.
+/// The operations of one worker, indexed by interval.
 type Script = &'static [&'static [Op]];
 
 #[derive(Debug, Clone)]
@@ -52,12 +52,12 @@ struct Station {
     has_lock: bool,
 }
 
-/// A state.
+/// A global state of the model.
 #[derive(Debug, Clone)]
 struct Team {
     stations: Vec<Station>,
     channels: PeerChannels,
-    /// What was stored last.
+    /// The reference memory: the value last stored to each byte.
     bytes: [u8; BYTES],
     crashes: u8,
     violation: Option<&'static str>,
@@ -70,14 +70,15 @@ enum Step {
     Crash,
 }
 
-/// A model.
+/// The scripts and bounds of a model.
 #[derive(Clone)]
 struct Setup {
     scripts: &'static [Script],
     crashes: u8,
-    /// How often a page is sent anew, unasked.
+    /// Maximum number of update pushes per subscription.
     pushes: u8,
-    /// A defect: who has served the page goes on storing unseen.
+    /// Injected bug: the home keeps write access after serving the page, so its later writes go
+    /// undetected.
     skips_write_protection: bool,
     migrations: Arc<AtomicU64>,
     subscriptions: Arc<AtomicU64>,
@@ -149,7 +150,7 @@ impl Team {
         self.check_state(setup);
     }
 
-    /// A worker does its next task, or comes to the barrier behind the last one.
+    /// Runs a worker's next operation, or arrives at the barrier after the last one.
     fn run(&mut self, setup: &Setup, index: usize) {
         let station = &mut self.stations[index];
         let Some(op) = setup.scripts[index][station.interval].get(station.pc) else {
@@ -174,13 +175,13 @@ impl Team {
                 .then(|| (0..BYTES).for_each(|at| self.check_byte(index, at))),
             Acquire => {
                 let result = station.peer.acquire(LOCK);
-                station.has_lock = result.expect("the team goes on");
+                station.has_lock = result.expect("the team is running");
                 station.has_lock.then_some(())
             }
             Release => {
                 station.has_lock = false;
                 let result = station.peer.unlock(LOCK);
-                result.expect("the team goes on");
+                result.expect("the team is running");
                 Some(())
             }
         };
@@ -215,7 +216,8 @@ impl Team {
         self.check_invariant(result.is_ok(), NO_ERROR);
     }
 
-    /// Sends what stations want to say, and sees who is released.
+    /// Sends the outgoing messages of all stations, and advances the workers whose barrier has
+    /// opened.
     fn flush_peers(&mut self, setup: &Setup) {
         for index in 0..self.stations.len() {
             let station = &mut self.stations[index];
@@ -279,12 +281,12 @@ impl Team {
     }
 }
 
-const NO_ERROR: &str = "honest stations understand each other";
-const VALUES: &str = "what was stored before is found";
-const BARRIERS: &str = "nobody leaves a barrier before all have come";
-const LOCKS: &str = "a lock has one holder";
-const COPYSET: &str = "one home, which knows of all copies";
-const NO_DEADLOCK: &str = "everybody comes to the end";
+const NO_ERROR: &str = "correct stations accept each other's messages";
+const VALUES: &str = "a load returns the latest store";
+const BARRIERS: &str = "no worker leaves a barrier before all have arrived";
+const LOCKS: &str = "a lock has at most one holder";
+const COPYSET: &str = "a page has one home, whose copyset includes all copies";
+const NO_DEADLOCK: &str = "every worker finishes";
 
 impl Model for Setup {
     type State = Team;
@@ -348,7 +350,8 @@ fn setup(scripts: &'static [Script], crashes: u8) -> Setup {
     }
 }
 
-/// The second one writes alone twice, so that the page moves to it; then both write.
+/// The second station is the sole writer in two intervals, so the home migrates to it. Then both
+/// stations write.
 const MIGRATION: &[Script] = &[
     &[&[Store(0, 1)], &[], &[], &[Store(1, 2)], &[Check]],
     &[
@@ -360,13 +363,13 @@ const MIGRATION: &[Script] = &[
     ],
 ];
 
-/// Both add under a lock, what they have stored without it is seen behind it.
+/// Both workers increment under a lock. Their stores before the lock must be visible afterward.
 const LOCKING: &[Script] = &[
     &[&[Store(1, 1), Acquire, Add(0), Release], &[Check]],
     &[&[Store(2, 2), Acquire, Add(0), Release], &[Check]],
 ];
 
-/// The home and the coordinator are one; two others meet there.
+/// One station is both home and coordinator, and the two others write to its page.
 const THREE: &[Script] = &[
     &[&[], &[Store(0, 1)], &[Check]],
     &[&[Store(1, 2)], &[Store(1, 3)], &[Check]],
@@ -379,7 +382,8 @@ const THREE_LOCKING: &[Script] = &[
     &[&[Store(3, 3), Acquire, Add(0), Release], &[Check]],
 ];
 
-/// What is written in one interval is read in the next one, again and again; once somebody else writes as well.
+/// A producer and a consumer alternate between intervals. In one interval, a third station also
+/// writes.
 const READING: &[Script] = &[
     &[
         &[Store(0, 1)],
@@ -393,7 +397,7 @@ const READING: &[Script] = &[
     &[&[], &[], &[], &[], &[Store(1, 4)], &[]],
 ];
 
-/// The page is needed under a lock, while it may be on its way.
+/// A worker needs the page under a lock while an update push may be in flight.
 const READING_LOCKED: &[Script] = &[
     &[
         &[Store(0, 1)],
@@ -418,8 +422,8 @@ const READING_LOCKED: &[Script] = &[
 #[test]
 fn page_is_pushed_to_a_regular_reader() {
     for (name, scripts) in [
-        ("team, reading", READING),
-        ("team, reading, locked", READING_LOCKED),
+        ("weak, reading", READING),
+        ("weak, reading, locked", READING_LOCKED),
     ] {
         for pushes in [1, 4] {
             let setup = Setup {
@@ -428,7 +432,7 @@ fn page_is_pushed_to_a_regular_reader() {
             };
             check::verify(name, &setup);
             let subscriptions = setup.subscriptions.load(Ordering::Relaxed);
-            assert!(subscriptions > 0, "nothing comes anew");
+            assert!(subscriptions > 0, "no station subscribed to update pushes");
         }
     }
 }
@@ -436,19 +440,19 @@ fn page_is_pushed_to_a_regular_reader() {
 #[test]
 fn home_migrates_to_sole_writer_and_merges_later_writes() {
     let setup = setup(MIGRATION, 1);
-    check::verify("team, moving", &setup);
+    check::verify("weak, migration", &setup);
     assert!(
         setup.migrations.load(Ordering::Relaxed) > 0,
-        "it never moves"
+        "never migrated"
     );
 }
 
 #[test]
 fn stations_share_a_page_and_a_lock() {
     for (name, scripts) in [
-        ("team, locking", LOCKING),
-        ("team, three", THREE),
-        ("team, three, locking", THREE_LOCKING),
+        ("weak, locking", LOCKING),
+        ("weak, three", THREE),
+        ("weak, three, locking", THREE_LOCKING),
     ] {
         check::verify(name, &setup(scripts, 1));
     }
@@ -460,5 +464,5 @@ fn detects_home_that_skips_write_protection() {
         skips_write_protection: true,
         ..setup(MIGRATION, 0)
     };
-    check::expect_violation("team, serves unseen", &setup, VALUES);
+    check::expect_violation("weak, no write protection", &setup, VALUES);
 }

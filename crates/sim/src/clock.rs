@@ -1,24 +1,24 @@
-//! A machine's clock. Nothing agrees with virtual time but the simulator: each clock has begun at a
-//! moment of its own and runs too fast or too slow. It never goes back, as CLOCK_MONOTONIC never
-//! does; that is all that the protocol may rely on.
+//! Simulated per-machine clocks. Each clock has its own offset from virtual time and may run fast
+//! or slow. Like `CLOCK_MONOTONIC`, it never runs backward, which is the only property that the
+//! protocol may rely on.
 
 use plurix_protocol::{Span, Time};
 
-/// A clock that keeps exact time.
+/// Rate of a clock without drift, in thousandths.
 pub(crate) const EXACT_PERMILLE: u64 = 1000;
 
-/// What one machine takes for the time.
+/// The local clock of one machine.
 #[derive(Debug, Clone)]
 pub(crate) struct Clock {
-    /// It has run at this rate since then, when it showed `shown`.
+    /// Virtual time of the last rate change, at which the clock read `base_reading`.
     base_time: Time,
     base_reading: Time,
-    /// Thousandths of a second that it counts in a second.
+    /// Rate relative to virtual time, in thousandths.
     rate_permille: u64,
 }
 
 impl Clock {
-    /// A clock that shows `shown` at the beginning of virtual time.
+    /// Creates a clock that shows `reading` at virtual time zero.
     pub(crate) fn new(reading: Time, rate_permille: u64) -> Self {
         Self {
             base_time: Time(0),
@@ -27,20 +27,20 @@ impl Clock {
         }
     }
 
-    /// What it shows at `now`.
+    /// Returns the clock's reading at the virtual time `now`.
     pub(crate) fn read(&self, now: Time) -> Time {
         let elapsed = u128::from(now.since(self.base_time).0) * u128::from(self.rate_permille);
         self.base_reading + Span((elapsed / u128::from(EXACT_PERMILLE)) as u64)
     }
 
-    /// When it will first show `shown` or more.
+    /// Returns the earliest virtual time at which the clock shows at least `reading`.
     pub(crate) fn virtual_time_of(&self, reading: Time) -> Time {
         let ahead = u128::from(reading.since(self.base_reading).0) * u128::from(EXACT_PERMILLE);
         let span = ahead.div_ceil(u128::from(self.rate_permille));
         self.base_time + Span(u64::try_from(span).unwrap_or(u64::MAX))
     }
 
-    /// From `now` on it runs at another rate, after a leap forward.
+    /// Advances the clock by `jump` and changes its rate from `now` on.
     pub(crate) fn skew(&mut self, now: Time, rate_permille: u64, jump: Span) {
         self.base_reading = self.read(now) + jump;
         self.base_time = now;

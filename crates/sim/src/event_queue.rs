@@ -1,5 +1,4 @@
-//! What will happen, in the order of virtual time; of two things at one time, the one that was
-//! scheduled first.
+//! The simulator's event queue, ordered by virtual time. Simultaneous events run in FIFO order.
 
 use std::collections::BTreeMap;
 
@@ -10,26 +9,26 @@ use crate::nemesis::Fault;
 use crate::network::Side;
 use crate::trace::Lane;
 
-/// One thing that will happen.
+/// A scheduled simulation event.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Event {
-    /// The next frame of a connection reaches this end.
+    /// The next frame of a connection arrives at this end.
     Deliver(ConnectionId, Side),
-    /// An end of a connection learns that it is closed.
+    /// One end of a connection detects that it is closed.
     Closed(ConnectionId, Side),
-    /// What a process waits for is due. It names the process's life: a dead one's changes nothing.
+    /// A timer of the process with this ID expires. Ignored if that process has ended.
     Timer(Lane, u64, Timer),
-    /// A station's process is killed, whichever it is.
+    /// The current process of a station is killed.
     Crash(usize),
-    /// A station is started again.
+    /// A station is started or restarted.
     StartMember(usize),
-    /// The leader is started again.
+    /// The leader is started or restarted.
     StartLeader,
-    /// There is room on the disk again.
+    /// All disk faults end: space is available and I/O succeeds.
     RepairDisk,
-    /// A team may begin again, if none has since there were so many.
+    /// A new team may form, unless one has formed since the team counter had this value.
     FormTeam(u64),
-    /// Something breaks.
+    /// A fault is injected.
     Fault(Fault),
     /// The next planned silent fault is injected, if this team still exists.
     SilentFault(u64),
@@ -37,38 +36,38 @@ pub(crate) enum Event {
     Replace(usize, Time),
     /// The old host of a replaced station returns, with this incarnation.
     Zombie(usize, IncarnationTag),
-    /// Nothing breaks any more.
+    /// Fault injection ends.
     Heal,
 }
 
-/// What a process waits for.
+/// A timer of a simulated process.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Timer {
-    /// Its protocol wants to look at the time.
+    /// The protocol state machine is due for a tick.
     Tick,
     /// A station tries to connect.
     Connect,
-    /// A station's program goes on, if it waits for just this.
+    /// A station's program resumes, if this is its current wake-up token.
     Wake(u64),
-    /// The library's service looks after a session.
+    /// The library's background service polls a session.
     Service,
-    /// A worker of this team does its next step.
+    /// A worker of the given team executes its next step.
     Step(u64, usize),
-    /// A station of this team looks again at what others want of it.
+    /// A station of the given team retries the remote requests that it has deferred.
     ServeDeferred(u64),
-    /// The keeper of a station of this team looks what there is to be done.
+    /// The checkpoint client of a station in the given team polls for work.
     CheckpointClient(u64),
-    /// A station of this team ticks its failure detection.
+    /// A station of the given team ticks its failure detector.
     FailureDetector(u64),
-    /// The log's sync returns.
+    /// A sync of the write-ahead log completes.
     Synced,
-    /// The sync that the leader asked for, while it serves everybody, has ended.
+    /// A background sync completes, during which the leader kept serving requests.
     BackgroundSynced,
-    /// The disk has done a piece of the leader's background work.
+    /// The disk completes one unit of the leader's background work.
     BackgroundJob,
 }
 
-/// The events to come, by their time and the order in which they were scheduled.
+/// Pending events, ordered by time and then by insertion.
 #[derive(Debug, Default)]
 pub(crate) struct EventQueue {
     events: BTreeMap<(Time, u64), Event>,

@@ -1,12 +1,14 @@
-//! What programs saw, as the black-box check takes it: collected in some seeds, from the first
-//! transaction to the end of the run or to so many of them. Those seeds touch whole registers only.
+//! Collects the transaction history for the black-box checker. Only some seeds collect one, and
+//! their scripts access whole registers only. Collection starts with the first transaction and
+//! stops at the end of the run or at `TRANSACTIONS_MAX`.
 //!
-//! Stopping at any moment is sound: what runs at that moment has had no effect that anybody saw, or
-//! is under way to the leader and therefore unknown; nobody has read from what begins later.
+//! Stopping at any moment is sound. A transaction that is running at that moment either has had no
+//! visible effect, or is in flight to the leader and is recorded as unknown. No recorded
+//! transaction has read from one that starts later.
 //!
-//! A run whose heap went back, in memory mode after a power cut, is not judged: by design it loses
-//! commits that were answered, while stations that have not heard of it still see them, so no one
-//! order explains both.
+//! A history is not checked if the heap was rolled back, as after a power failure in memory mode. A
+//! rollback loses acknowledged commits by design, while stations that are unaware of it still see
+//! them, so no single serial order exists.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -20,17 +22,17 @@ use crate::program::ProgramState;
 use crate::workload::REGISTER_BYTES;
 use crate::world::World;
 
-/// Transactions of a history; more are not collected.
+/// Maximum number of transactions in a history.
 const TRANSACTIONS_MAX: usize = 400;
 const STEPS_MAX: u64 = 20_000;
 
-/// The history of a run, while it is collected.
+/// The transaction history of a run.
 #[derive(Debug, Default)]
 pub(crate) struct History {
     ended: Vec<Transaction>,
-    /// By station.
+    /// The running transaction of each station.
     running: BTreeMap<usize, Transaction>,
-    /// When each station asked for the newest snapshot.
+    /// When each station requested the latest snapshot.
     latest_requested_at: BTreeMap<usize, Time>,
     rolled_back: bool,
 }
@@ -40,12 +42,13 @@ impl History {
         self.latest_requested_at.insert(station, now);
     }
 
-    /// Answered commits are lost.
+    /// Records that acknowledged commits were lost.
     pub(crate) fn on_rollback(&mut self) {
         self.rolled_back = true;
     }
 
-    /// A transaction begins in `session`, after it asked for the `newest` snapshot or not.
+    /// Records the start of a transaction in `session`. `newest` is set if the station requested
+    /// the latest snapshot first.
     pub(crate) fn on_begin(
         &mut self,
         station: usize,
@@ -68,7 +71,8 @@ impl History {
         self.running.insert(station, transaction);
     }
 
-    /// It has read `bytes`; registers that it wrote itself tell nothing of others.
+    /// Records a read of `bytes`. Registers that the transaction has written are skipped, because
+    /// they reveal nothing about other transactions.
     pub(crate) fn on_read(
         &mut self,
         station: usize,
@@ -88,8 +92,8 @@ impl History {
         }
     }
 
-    /// It is over. What it wrote is what it leaves in its registers, but for those that it opened
-    /// and left as they were.
+    /// Records the end of a transaction. Its writes are the final values of its registers, except
+    /// for registers that it opened for writing and left unchanged.
     pub(crate) fn on_end(
         &mut self,
         station: usize,
@@ -122,7 +126,7 @@ impl History {
 }
 
 impl World {
-    /// Judges the history as soon as it is long enough.
+    /// Checks the history once it has reached its maximum length.
     pub(crate) fn check_history_if_full(&mut self) -> Result<(), Violation> {
         match &self.history {
             Some(history) if history.is_full() => self.check_history(),
@@ -130,7 +134,7 @@ impl World {
         }
     }
 
-    /// Ends the history here, and judges it.
+    /// Stops collecting the history and checks it.
     pub(crate) fn check_history(&mut self) -> Result<(), Violation> {
         for index in 0..self.members.len() {
             self.abandon_transaction(index);
@@ -149,7 +153,8 @@ impl World {
         Ok(())
     }
 
-    /// Nobody will ever learn what becomes of a program's transaction.
+    /// Ends a station's running transaction in the history, when its program will never learn the
+    /// outcome.
     pub(crate) fn abandon_transaction(&mut self, index: usize) {
         let Some(process) = &self.members[index].process else {
             return;

@@ -1,29 +1,32 @@
-//! A whole Plurix cluster in one thread: the real protocol, the real log on a simulated disk and
-//! the real transaction memory, in virtual time, with faults, all of it decided by one seed. The
-//! same seed gives the same run, to the last byte.
+//! Deterministic simulation testing of a whole Plurix cluster in one thread.
+//!
+//! The simulator runs the real protocol, the real write-ahead log (on a simulated disk) and the
+//! real transactional memory in virtual time, and injects faults. One seed determines the entire
+//! run, byte for byte.
 //!
 //! ```text
-//!   seed --> plan: sizes, limits, faults (swarm)
+//!   seed --> plan: sizes, limits, faults (swarm testing)
 //!               |
 //!               v
-//!   world: queue of events in virtual time <----------- nemesis: what breaks
+//!   world: event queue in virtual time <----------------- nemesis: fault injection
 //!     | member: station, memory, script                        |
-//!     |     or: the library, in a coroutine, with its program  |
-//!     |     or: a part of a team, with its workers             |
+//!     |     or: the library and its program, in a coroutine    |
+//!     |     or: a team station with its workers                |
 //!     | network: ordered links with delay and loss <-----------+
 //!     | server: leader, store, simulated disk <----------------+
 //!     v
-//!   oracles: what the log says is the truth --> the first violation ends the run
+//!   oracles: check against the log --> the first violation ends the run
 //! ```
 //!
-//! Several page servers are simulated in a world of their own (`servers/`), with programs that only write and read.
+//! Replicated page servers have a separate simulation (`replicated/`), whose clients only read and
+//! write.
 //!
-//! A run is a function of its seed and of a [`Mask`], which [`shrink()`] makes as small as it can when
-//! the run fails; [`record`] tells the story of one, in lines or as a [chart](RecordedRun::svg).
+//! A run is a function of its seed and a [`Mask`]. When a run fails, [`shrink()`] uses the mask to
+//! minimize it. [`record`] captures the events of a run, as text or as a [chart](RecordedRun::svg).
 //!
-//! To add a fault: a variant of `nemesis::Fault` and its stroke. To add an oracle: a file in
-//! `oracle/` that names its source, and the place in the run where it looks. To see that an oracle
-//! works: a [`Mutant`], a bug planted on purpose in the code under test.
+//! To add a fault, add a variant to `nemesis::Fault` and the code that injects it. To add an
+//! oracle, add a file in `oracle/` that cites the source of its property, and call it from the run.
+//! To test an oracle, add a [`Mutant`], a deliberate bug in the code under test.
 
 mod chart;
 mod clock;
@@ -68,20 +71,20 @@ pub use stats::{CoveragePoint, RunStats};
 use trace::{Trace, TraceOptions};
 use world::World;
 
-/// What is simulated.
+/// The system to simulate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Target {
-    /// A page server and stations that run transactions.
+    /// One page server, and stations that run transactions.
     #[default]
     Cluster,
-    /// A team of stations on weak memory.
+    /// A team of stations that share weakly consistent memory.
     Team,
-    /// Several page servers with one log.
+    /// Several page servers with a replicated log.
     Servers,
 }
 
 impl Target {
-    /// Where a planted bug can be found.
+    /// Returns the target whose simulation can detect `mutant`.
     #[must_use]
     pub fn for_mutant(mutant: Mutant) -> Self {
         match mutant.affects_teams() {
@@ -92,57 +95,60 @@ impl Target {
     }
 }
 
-/// How to run a seed.
+/// Options for running a seed.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// What is simulated.
+    /// The system to simulate.
     pub target: Target,
-    /// A bug to plant; only in a build with debug assertions.
+    /// A deliberate bug to enable. Requires a build with debug assertions.
     pub mutant: Option<Mutant>,
-    /// What to leave out.
+    /// The parts of the run to omit.
     pub mask: Mask,
-    /// Judge what programs saw by the black-box check alone; every seed then collects a history.
+    /// Use only the black-box checker to check what programs observed. Every seed then collects a
+    /// history.
     pub black_box_only: bool,
-    /// If not zero, faults go on until the log has had so many commits, and the seed's mix is made
-    /// fit for that: nobody pauses, links are quick, faults are rarer.
+    /// If nonzero, faults continue until this many commits have been logged. The plan is then tuned
+    /// for a long run: no pauses, fast links and less frequent faults.
     pub commits: u64,
 }
 
-/// What became of one seed.
+/// The result of running one seed.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
-    /// The seed.
+    /// The seed of the run.
     pub seed: u64,
-    /// What was left out.
+    /// The parts of the run that were omitted.
     pub mask: Mask,
-    /// What went wrong, if anything did.
+    /// The failure that ended the run, if any.
     pub failure: Option<Failure>,
-    /// The hash of the whole trace: equal for two runs that were the same.
+    /// Hash of the whole trace. Identical runs have equal hashes.
     pub trace_hash: String,
-    /// Virtual time of the run, in nanoseconds.
+    /// Duration of the run in virtual nanoseconds.
     pub virtual_ns: u64,
-    /// Fault strokes whose time came, masked out or not.
+    /// Number of faults that became due, including those that the mask omitted.
     pub fault_count: u64,
-    /// Stations that there are, masked out or not.
+    /// Number of stations, including those that the mask omitted.
     pub stations: usize,
-    /// What happened, counted.
+    /// Event and coverage counters.
     pub stats: RunStats,
 }
 
-/// Why a run ended before its end.
+/// The reason why a run failed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, thiserror::Error)]
 #[error("{oracle}: {message}")]
 pub struct Failure {
-    /// The oracle that noticed; `panic` if the code under test did.
+    /// Name of the oracle that detected the failure, or `panic` if the code under test panicked.
     pub oracle: String,
-    /// What it saw.
+    /// Description of the failure.
     pub message: String,
-    /// Where the code panicked, if it did and [`install_quiet_panic_hook`] was called before.
+    /// Source location of the panic, if there was one and [`install_quiet_panic_hook`] had been
+    /// called.
     pub location: Option<String>,
 }
 
 impl Failure {
-    /// Whether both are signs of the same bug, as far as anybody can tell from outside.
+    /// Returns whether both failures appear to have the same cause: same oracle, same panic
+    /// location.
     #[must_use]
     pub fn is_same_bug(&self, other: &Self) -> bool {
         (&self.oracle, &self.location) == (&other.oracle, &other.location)
@@ -159,11 +165,11 @@ impl From<Violation> for Failure {
     }
 }
 
-/// Runs one seed from its beginning to its end, or to the first violation. A panic in the code
-/// under test is a violation like any other.
+/// Runs one seed to completion or to the first violation. A panic in the code under test is
+/// reported as a failure.
 ///
 /// # Panics
-/// If a bug is to be planted that this build does not have.
+/// If `options` enables a mutant in a build without debug assertions.
 #[must_use]
 pub fn run(seed: u64, options: &Options) -> Report {
     run_recording(seed, options, TraceOptions::default()).0
@@ -172,7 +178,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
 fn run_recording(seed: u64, options: &Options, recording: TraceOptions) -> (Report, Trace) {
     assert!(
         options.mutant.is_none() || mutant::AVAILABLE,
-        "a release has no bug to plant"
+        "mutants require a build with debug assertions"
     );
     #[cfg(debug_assertions)]
     let _enabled = options
@@ -196,7 +202,7 @@ fn run_recording(seed: u64, options: &Options, recording: TraceOptions) -> (Repo
     (report, world.trace)
 }
 
-/// What is wrong with how a run ended.
+/// Converts the result of a run, which may be a violation or a panic, into its failure.
 fn end(end: Result<Result<(), Violation>, Failure>) -> Option<Failure> {
     match end {
         Ok(Ok(())) => None,

@@ -1,5 +1,5 @@
-//! The simulator's command: runs one seed, or many until one fails; makes a failing run smaller,
-//! says how to repeat it, and draws it.
+//! Command-line interface of the simulator. Runs one seed, or many until one fails. A failing run
+//! is shrunk, reported with the command that reproduces it, and optionally drawn as a chart.
 
 mod command;
 mod mutants;
@@ -19,35 +19,35 @@ use signal_hook::consts::SIGPIPE;
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix-sim --seed 7                      one seed, with a summary
-  plurix-sim --seed 7 --trace              the same run, every event printed
-  plurix-sim --seed 7 --trace run.html     the same run as a chart, to be opened in a browser
-  plurix-sim --seeds 1000 --from 5000      many seeds; stops at the first that fails
-  plurix-sim --for 3m                      fresh seeds for three minutes
-  plurix-sim --seeds 50 --twice            is every run the same, run twice?
-  plurix-sim scale --stations 10,100,1000  what a commit costs with so many stations
-  plurix-sim team --seeds 300              teams on weak memory, instead of clusters
-  plurix-sim servers --seeds 300           several page servers with one log
-  plurix-sim canaries                      is every planted bug noticed?
+  plurix-sim --seed 7                      run one seed and print a summary
+  plurix-sim --seed 7 --trace              print every event of that run
+  plurix-sim --seed 7 --trace run.html     write that run as a sequence chart
+  plurix-sim --seeds 1000 --from 5000      run many seeds; stop at the first failure
+  plurix-sim --for 3m                      run new seeds for three minutes
+  plurix-sim --seeds 50 --twice            check that runs are deterministic
+  plurix-sim scale --stations 10,100,1000  measure the cost of a commit by cluster size
+  plurix-sim team --seeds 300              simulate teams on weakly consistent memory
+  plurix-sim servers --seeds 300           simulate replicated page servers
+  plurix-sim mutants                       check that the oracles detect every mutant
 
-A failing run is made smaller before it is reported; the report ends with the command that repeats
-it. Exit codes: 0 all passed, 1 a seed failed, 2 wrong arguments, 130 ended by Ctrl-C.";
+A failing run is shrunk before it is reported. The report ends with the command that reproduces it.
+Exit codes: 0 all seeds passed, 1 a seed failed, 2 invalid arguments, 130 interrupted by Ctrl-C.";
 
 const TEAM_EXAMPLES: &str = "\
 Examples:
-  plurix-sim team --seed 7 --trace         one team, every event printed
-  plurix-sim team --seeds 300              many; stops at the first that fails, and makes it smaller
-  plurix-sim team --seeds 50 --twice       is every run the same, run twice?
+  plurix-sim team --seed 7 --trace         run one seed and print every event
+  plurix-sim team --seeds 300              run many seeds; shrink the first failure
+  plurix-sim team --seeds 50 --twice       check that runs are deterministic
 
-Of a team, --stations-only lets only these stations do more than come to barriers, and --until-event
-cuts the scripts off.";
+In a team, stations that are not listed in --stations-only still take part in barriers but do no
+other work, and --until-event truncates the workers' scripts.";
 
 const SERVERS_EXAMPLES: &str = "\
 Examples:
-  plurix-sim servers --seed 7 --trace      one cluster of page servers, every event printed
-  plurix-sim servers --seeds 1000          many; stops at the first that fails, and makes it smaller";
+  plurix-sim servers --seed 7 --trace      run one seed and print every event
+  plurix-sim servers --seeds 1000          run many seeds; shrink the first failure";
 
-/// Runs a whole Plurix cluster in one thread, under a seed, with faults and oracles.
+/// Simulate a Plurix cluster deterministically, inject faults, and check its invariants.
 #[derive(Debug, Parser)]
 #[command(version, after_help = EXAMPLES, args_conflicts_with_subcommands = true)]
 struct Arguments {
@@ -55,15 +55,15 @@ struct Arguments {
     mode: Option<Mode>,
     #[command(flatten)]
     runs: RunArgs,
-    /// Judge what programs saw by the black-box check alone, in every seed.
+    /// Use only the black-box serializability checker to check what programs observed.
     #[arg(long)]
     black_box_alone: bool,
-    /// Let the faults go on until there have been so many commits, in a mix made quick.
+    /// Inject faults until N commits have been logged, with settings tuned for throughput.
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
     commits: Option<u64>,
 }
 
-/// Which seeds to run, of whatever is simulated, and what to make of them.
+/// Arguments that all simulation targets share.
 #[derive(Debug, clap::Args)]
 struct RunArgs {
     #[command(flatten)]
@@ -77,41 +77,41 @@ struct RunArgs {
     /// Run each seed twice and compare the traces.
     #[arg(long)]
     twice: bool,
-    /// Plant this bug; only in a build with debug assertions.
+    /// Enable this mutant (a deliberate bug). Requires a build with debug assertions.
     #[arg(long, value_name = "NAME", value_parser = mutants::parse)]
     canary: Option<Mutant>,
 }
 
 #[derive(Debug, clap::Subcommand)]
 enum Mode {
-    /// Run teams of stations on weak memory.
+    /// Simulate teams of stations on weakly consistent memory.
     #[command(after_help = TEAM_EXAMPLES)]
     Team(Box<RunArgs>),
-    /// Run several page servers with one log.
+    /// Simulate several page servers with a replicated log.
     #[command(after_help = SERVERS_EXAMPLES)]
     Servers(Box<RunArgs>),
-    /// Plant each bug in turn and see in how many seeds which oracle notices it.
+    /// Enable each mutant in turn, and report which oracles detect it in how many seeds.
     Canaries(mutants::MutationArgs),
-    /// Measure what a commit costs as stations become more.
+    /// Measure the cost of a commit as the number of stations grows.
     Scale(command::scale::ScaleOptions),
 }
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Which seeds")]
+#[command(next_help_heading = "Seed selection")]
 struct SeedArgs {
     /// Run this seed.
     #[arg(long, default_value_t = 1, conflicts_with_all = ["seeds", "duration"])]
     seed: u64,
-    /// Run so many seeds; stop at the first that fails.
+    /// Number of seeds to run. Stops at the first failure.
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
     seeds: Option<u64>,
-    /// Run fresh seeds for so long: 90s, 3m, 1h.
+    /// Run new seeds for this duration, such as 90s, 3m or 1h.
     #[arg(long = "for", value_name = "DURATION", value_parser = command::parse_duration)]
     duration: Option<Duration>,
-    /// The first of many seeds; 1, or taken from the clock with --for.
+    /// First seed of the range [default: 1, or derived from the clock with --for].
     #[arg(long, value_name = "S", conflicts_with = "seed")]
     from: Option<u64>,
-    /// Run so many at a time; the result does not depend on it. All cores by default.
+    /// Number of seeds to run in parallel. Does not affect the results [default: number of cores].
     #[arg(long, value_name = "J")]
     jobs: Option<NonZeroUsize>,
 }
@@ -123,15 +123,15 @@ impl SeedArgs {
 }
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "What of a run to leave out")]
+#[command(next_help_heading = "Restricting a run")]
 struct MaskOptions {
-    /// Let only these stations take part: 0,2,5-9.
+    /// Run only these stations, such as 0,2,5-9.
     #[arg(long, value_name = "LIST", conflicts_with_all = ["seeds", "duration"])]
     stations_only: Option<NumberSet>,
-    /// Let only these faults happen, counted from 0: 3,17-20, or none.
+    /// Inject only the faults with these zero-based indices, such as 3,17-20, or none.
     #[arg(long, value_name = "LIST", conflicts_with_all = ["seeds", "duration"])]
     faults_only: Option<NumberSet>,
-    /// End the faults and the random programs after this event.
+    /// Stop fault injection and the random workload after event N.
     #[arg(long, value_name = "N", conflicts_with_all = ["seeds", "duration"])]
     until_event: Option<u64>,
 }
@@ -139,14 +139,14 @@ struct MaskOptions {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Output")]
 struct OutputArgs {
-    /// Print every event of one seed; or write the run to FILE: .html or .svg for a chart, .txt for
-    /// lines. With many seeds, what is written is the shrunk run of the one that fails.
+    /// Print every event of one seed, or write the run to FILE (.html or .svg for a chart, .txt for
+    /// text). With many seeds, FILE receives the shrunk failing run.
     #[arg(long, value_name = "FILE", num_args = 0..=1, default_missing_value = "-", value_parser = command::parse_trace)]
     trace: Option<PathBuf>,
     /// Write only the last N events to the file.
     #[arg(long, value_name = "N", default_value_t = 2000, requires = "trace")]
     trace_last: usize,
-    /// Print JSON: an object for each run, and one for the sum of many.
+    /// Print one JSON object per run and, with many seeds, a final summary object.
     #[arg(long)]
     json: bool,
 }
@@ -154,13 +154,13 @@ struct OutputArgs {
 #[derive(Debug, clap::Args)]
 #[command(next_help_heading = "Shrinking")]
 struct ShrinkArgs {
-    /// Report a failing run as it is.
+    /// Report a failing run without shrinking it.
     #[arg(long)]
     no_shrink: bool,
-    /// Look for a smaller run in at most so many runs.
+    /// Maximum number of runs to spend on shrinking.
     #[arg(long, value_name = "N", default_value_t = 200)]
     shrink_runs: u64,
-    /// Look for a smaller run for at most so long.
+    /// Maximum time to spend on shrinking.
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = command::parse_duration)]
     shrink_for: Duration,
 }
@@ -189,29 +189,28 @@ impl RunArgs {
         }
     }
 
-    /// What of the arguments makes no sense together, beyond what their declarations say.
+    /// Returns an error message if the arguments conflict in a way that clap does not check.
     fn conflict(&self) -> Option<&'static str> {
         let prints = self.output.trace.is_some() && self.trace_file().is_none();
         match self.seeds.is_multiple() {
-            true if prints => {
-                Some("--trace prints one seed; with many, name a file for the one that fails")
-            }
+            true if prints => Some(
+                "--trace prints only one seed; with many seeds, use --trace FILE to save a failure",
+            ),
             false if self.seeds.from.is_some() => {
-                Some("--from is the first of many seeds: say --seeds N or --for TIME, or --seed S")
+                Some("--from requires --seeds N or --for DURATION; to run one seed, use --seed S")
             }
             _ => None,
         }
     }
 
-    /// The file that the trace is wanted in, if it is.
+    /// Returns the file to write the trace to, or `None` if there is no trace or it is printed.
     fn trace_file(&self) -> Option<&PathBuf> {
         let file = self.output.trace.as_ref();
         file.filter(|file| file.as_os_str() != "-")
     }
 }
 
-/// Ends as others do when nobody reads what is printed any more (`… --trace | head`), where Rust would
-/// panic.
+/// Restores the default action of SIGPIPE, so that `… --trace | head` exits instead of panicking.
 fn restore_default_sigpipe() -> std::io::Result<()> {
     let always = Arc::new(AtomicBool::new(true));
     signal_hook::flag::register_conditional_default(SIGPIPE, always).map(drop)
@@ -219,7 +218,7 @@ fn restore_default_sigpipe() -> std::io::Result<()> {
 
 fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
-    restore_default_sigpipe().context("cannot ask for SIGPIPE")?;
+    restore_default_sigpipe().context("cannot restore the default SIGPIPE action")?;
     match &arguments.mode {
         Some(Mode::Canaries(args)) => mutants::mutation_test(args),
         Some(Mode::Scale(options)) => command::scale::run(options),

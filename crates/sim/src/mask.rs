@@ -1,6 +1,7 @@
-//! What of a run is left out. A run is a function of its seed and of a mask, and each part of it
-//! draws from a random stream of its own, so that what is left stays much as it was: this is what
-//! makes a failing run smaller without losing the failure.
+//! Masks that omit stations, faults or the tail of a run, for shrinking.
+//!
+//! A run is a function of its seed and its mask. Each component draws from its own random stream,
+//! so omitting one leaves the others mostly unchanged, and the failure usually survives.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -8,14 +9,14 @@ use std::str::FromStr;
 
 use serde::Serialize;
 
-/// What of a run is left out; nothing by default.
+/// Selects the parts of a run to omit. The default omits nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 pub struct Mask {
-    /// Only these stations take part, counted from 0; the others never start.
+    /// Zero-based indices of the stations that take part. The others never start.
     pub stations: Option<NumberSet>,
-    /// Only these fault strokes happen, counted from 0 in the order in which they would.
+    /// Zero-based indices of the faults to inject, in the order in which they become due.
     pub faults: Option<NumberSet>,
-    /// Faults and random programs end after this event.
+    /// Number of events after which fault injection and the random workload stop.
     pub until_event: Option<u64>,
 }
 
@@ -35,7 +36,7 @@ impl Mask {
     }
 }
 
-/// The options of the command that give this mask, each after a space.
+/// Formats the mask as command-line options, each preceded by a space.
 impl fmt::Display for Mask {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if let Some(stations) = &self.stations {
@@ -62,12 +63,12 @@ impl FromIterator<u64> for NumberSet {
     }
 }
 
-/// A text that does not say which numbers are meant.
+/// The error returned when parsing a [`NumberSet`] fails.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no number and no range of numbers; write such as 0,2,5-9, or none")]
+#[error("invalid number or range {0:?}: expected a list such as 0,2,5-9, or none")]
 pub struct ParseNumberSetError(String);
 
-/// Longer ranges are a slip of the hand, and would fill memory.
+/// Maximum length of a range. A longer one is probably a typo and would exhaust memory.
 const RANGE_MAX: u64 = 1_000_000;
 
 impl FromStr for NumberSet {

@@ -1,4 +1,4 @@
-//! Messages as the trace shows them: in one line, without the bytes of pages.
+//! One-line summaries of protocol messages for the trace. Page contents are omitted.
 
 use std::fmt;
 
@@ -12,15 +12,15 @@ use plurix_wire::message::{PageRange, Request, StreamItem, ToLeader, ToStation, 
 
 use crate::trace::{MessageClass, ShortIncarnation};
 
-/// A message that the trace can show.
+/// A message that can be summarized in the trace.
 pub(crate) trait Summarize: Message {
-    /// Writes it in one line.
+    /// Writes a one-line summary of the message.
     fn fmt_summary(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result;
-    /// What it is about.
+    /// Returns the category of the message.
     fn class(&self) -> MessageClass;
 }
 
-/// Shows a message when it is written, and costs nothing when it is not.
+/// Displays the summary of a message. Costs nothing unless it is formatted.
 pub(crate) struct MessageSummary<'a, M>(pub(crate) &'a M);
 
 impl<M: Summarize> fmt::Display for MessageSummary<'_, M> {
@@ -42,11 +42,11 @@ impl Summarize for ToLeader {
             } => {
                 return write!(f, "{incarnation} fetch {} at {snapshot}", Ranges(&[*range]));
             }
-            Request::Evict { pages } => return write!(f, "{incarnation} drop {}", Ranges(pages)),
-            Request::Stats(_) => return write!(f, "{incarnation} numbers"),
+            Request::Evict { pages } => return write!(f, "{incarnation} evict {}", Ranges(pages)),
+            Request::Stats(_) => return write!(f, "{incarnation} stats"),
             Request::WriteBack(changes) => {
                 let WriteBack { through, writes } = changes;
-                return write!(f, "{incarnation} changes through {through} {writes:?}");
+                return write!(f, "{incarnation} write-back through {through} {writes:?}");
             }
             other => return write!(f, "{incarnation} {other:?}"),
         };
@@ -96,12 +96,13 @@ impl Summarize for ToStation {
                 let (through, count) = (welcome.through, welcome.members.len());
                 return write!(
                     f,
-                    "welcome {station} as {incarnation}, {term} {generation}{through}, {count} members"
+                    "welcome {station} as {incarnation}, {term} {generation}{through}, \
+                     {count} members"
                 );
             }
-            Self::Rejected(reason) => return write!(f, "refused: {reason}"),
+            Self::Rejected(reason) => return write!(f, "rejected: {reason}"),
             Self::TeamCheckpoint(TeamCheckpointResponse::Pages(pages)) => {
-                return write!(f, "pages of a line {}", Ranges(&[pages.range]));
+                return write!(f, "team checkpoint pages {}", Ranges(&[pages.range]));
             }
             Self::Status(_)
             | Self::Stopping
@@ -163,39 +164,43 @@ impl Summarize for ToPeer {
                 let sent = &weak.diffs_sent;
                 write!(
                     f,
-                    "at {interval}, wrote {written}, wants {wanted}, sent {sent:?}"
+                    "arrive {interval}, wrote {written}, migrate {wanted}, diffs {sent:?}"
                 )
             }
             Self::ToCoordinator(ToCoordinator::ReturnLocks {
                 locks,
                 write_notices: written,
             }) => {
-                write!(f, "hands back {locks:?}, wrote {}", Ranges(written))
+                write!(f, "return locks {locks:?}, wrote {}", Ranges(written))
             }
             Self::FromCoordinator(FromCoordinator::Release(release)) => {
-                write!(f, "behind {}, written", release.interval)?;
+                write!(f, "release {}, write notices", release.interval)?;
                 for WriteNotice {
                     range,
                     sole_writer: sole,
                 } in &release.weak.write_notices
                 {
                     write!(f, " {}", Ranges(&[*range]))?;
-                    sole.map_or(Ok(()), |sole| write!(f, " by {sole} alone"))?;
+                    sole.map_or(Ok(()), |sole| write!(f, " (sole writer {sole})"))?;
                 }
                 let (moved, expected) = (
                     Homes(&release.weak.migrations),
                     &release.weak.diffs_expected,
                 );
-                write!(f, ", moved {moved}, sent {expected:?}")
+                write!(f, ", migrated {moved}, diffs {expected:?}")
             }
             Self::FromCoordinator(FromCoordinator::Grant {
                 locks,
                 write_notices: written,
             }) => {
-                write!(f, "grants {locks:?}, written {}", Ranges(written))
+                write!(
+                    f,
+                    "grant locks {locks:?}, write notices {}",
+                    Ranges(written)
+                )
             }
             Self::Snoop(SnoopMessage::Retransmit(pages)) => {
-                write!(f, "again {}", Ranges(&[pages.range]))
+                write!(f, "retransmit {}", Ranges(&[pages.range]))
             }
             other => write!(f, "{other:?}"),
         }
@@ -227,17 +232,17 @@ fn fmt_weak(message: &WeakMessage, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             write!(f, "fetch {} in {interval}", Ranges(&[*range]))?;
             match subscription.pushes {
                 0 => Ok(()),
-                times => write!(f, ", then {times} times"),
+                times => write!(f, ", subscribe to {times} pushes"),
             }
         }
         WeakMessage::Pages { pages, .. } if pages.bytes.is_empty() => {
-            write!(f, "zeros {}", Ranges(&[pages.range]))
+            write!(f, "zero pages {}", Ranges(&[pages.range]))
         }
         WeakMessage::Pages { pages, .. } => write!(f, "pages {}", Ranges(&[pages.range])),
         WeakMessage::Diffs(changes) => {
-            write!(f, "changes of {}: {:?}", changes.interval, changes.diffs)
+            write!(f, "diffs of {}: {:?}", changes.interval, changes.diffs)
         }
-        WeakMessage::DiffAck(count) => write!(f, "applied {count}"),
+        WeakMessage::DiffAck(count) => write!(f, "diff ack {count}"),
     }
 }
 
@@ -249,24 +254,29 @@ fn fmt_sequential(message: &SequentialMessage, f: &mut fmt::Formatter<'_>) -> fm
                 request.interval,
                 Ranges(&[request.range]),
             );
-            let purpose = if request.is_write { "own" } else { "load" };
-            write!(f, "{requester} wants to {purpose} {range} in {interval}")
+            let purpose = if request.is_write { "write" } else { "read" };
+            write!(
+                f,
+                "{requester} requests {purpose} access to {range} in {interval}"
+            )
         }
-        SequentialMessage::ReadCopies(pages) => write!(f, "copies of {}", Ranges(&[pages.range])),
-        SequentialMessage::Push(pages) => write!(f, "copies anew of {}", Ranges(&[pages.range])),
+        SequentialMessage::ReadCopies(pages) => write!(f, "read copies {}", Ranges(&[pages.range])),
+        SequentialMessage::Push(pages) => write!(f, "push {}", Ranges(&[pages.range])),
         SequentialMessage::Grant(grant) => {
             let (range, content) = (Ranges(&[grant.pages.range]), grant.content);
             let copies: Vec<u16> = grant.copyset.iter().map(|rank| rank.0).collect();
-            write!(f, "grants {range}, {content:?}, copies at {copies:?}")
+            write!(f, "grant {range}, {content:?}, copyset {copies:?}")
         }
         SequentialMessage::Invalidate { range, new_owner } => {
-            write!(f, "drop {} for {new_owner}", Ranges(&[*range]))
+            write!(f, "invalidate {} for {new_owner}", Ranges(&[*range]))
         }
-        SequentialMessage::InvalidateAck(range) => write!(f, "dropped {}", Ranges(&[*range])),
+        SequentialMessage::InvalidateAck(range) => {
+            write!(f, "invalidate ack {}", Ranges(&[*range]))
+        }
     }
 }
 
-/// Where pages are kept.
+/// Displays the home assignments of page ranges.
 struct Homes<'a>(&'a [Home]);
 
 impl fmt::Display for Homes<'_> {
@@ -301,7 +311,7 @@ fn fmt_session(message: &ToLeader, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     }
 }
 
-/// Runs of pages, as `p3` or `p3-p5`.
+/// Displays page ranges as `p3` or `p3-p5`.
 struct Ranges<'a>(&'a [PageRange]);
 
 impl fmt::Display for Ranges<'_> {
@@ -327,13 +337,15 @@ impl fmt::Display for Ranges<'_> {
 fn fmt_item(item: &StreamItem, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     match item {
         StreamItem::Committed { sequence, number } => write!(f, "{sequence}={number}"),
-        StreamItem::Rejected { sequence, .. } => write!(f, "{sequence} refused"),
+        StreamItem::Rejected { sequence, .. } => write!(f, "{sequence} rejected"),
         StreamItem::Delta(delta) => write!(f, "delta {}", delta.number),
         StreamItem::Page(page) => write!(f, "page {} {}..{}", page.page, page.base, page.held_from),
-        StreamItem::CacheLines(lines) => write!(f, "lines {} {:?}", lines.number, lines.writes),
+        StreamItem::CacheLines(lines) => {
+            write!(f, "cache lines {} {:?}", lines.number, lines.writes)
+        }
         StreamItem::Invalidated(ranges) => write!(f, "invalidated {}", Ranges(ranges)),
         StreamItem::Recall(ranges) => write!(f, "recall {}", Ranges(ranges)),
-        StreamItem::WriteBackAck => f.write_str("taken"),
+        StreamItem::WriteBackAck => f.write_str("write-back ack"),
         StreamItem::Latest => f.write_str("latest"),
         StreamItem::Token => f.write_str("token"),
         StreamItem::Joined(member) => write!(f, "joined {}", ShortIncarnation(member.incarnation)),

@@ -1,5 +1,5 @@
-//! Is every bug that can be planted found, by which oracle, and in how many seeds? An oracle that
-//! finds none is not to be trusted.
+//! Mutation testing of the oracles: reports which oracles detect each mutant, and in how many
+//! seeds. An oracle that detects no mutant cannot be trusted.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -14,56 +14,57 @@ use serde::Serialize;
 use crate::command::{many_seeds, pool};
 
 const MUTANTS_UNAVAILABLE: &str =
-    "a release has no bug to plant; use `cargo xtask canaries`, or build without --release";
+    "mutants require debug assertions; use `cargo xtask mutants`, or build without --release";
 
-/// Which bugs to plant, and how often.
+/// Arguments for mutation testing.
 #[derive(Debug, clap::Args)]
 pub(crate) struct MutationArgs {
-    /// Run so many seeds with each bug.
+    /// Number of seeds to run per mutant.
     #[arg(long, default_value_t = 100, value_name = "N", value_parser = value_parser!(u64).range(1..))]
     seeds: u64,
-    /// Plant this one alone.
+    /// Test only this mutant.
     #[arg(long, value_name = "NAME", value_parser = parse)]
     only: Option<Mutant>,
-    /// Go on to the next bug as soon as one is found.
+    /// Stop testing a mutant at the first seed that detects it.
     #[arg(long)]
     first: bool,
-    /// Print JSON, one object for each bug.
+    /// Print one JSON object per mutant.
     #[arg(long)]
     json: bool,
 }
 
-/// Who found a bug.
+/// Detection results for one mutant.
 #[derive(Debug, Default, Serialize)]
 struct Detection {
     mutant: &'static str,
     seeds: u64,
     found: u64,
     first_seed: Option<u64>,
-    /// How often each oracle was the one that noticed.
+    /// Number of detections by each oracle.
     oracles: BTreeMap<String, u64>,
 }
 
-/// Reads the name of a bug, in a build that has it.
+/// Parses the name of a mutant. Fails in a build without mutants.
 pub(crate) fn parse(name: &str) -> Result<Mutant, String> {
     if !mutant::AVAILABLE {
         return Err(MUTANTS_UNAVAILABLE.to_owned());
     }
     Mutant::from_name(name).ok_or_else(|| {
         let names: Vec<_> = Mutant::ALL.iter().map(|mutant| mutant.name()).collect();
-        format!("there is no such bug; one of {}", names.join(", "))
+        format!("unknown mutant; expected one of {}", names.join(", "))
     })
 }
 
-/// Plants each bug, several at once on threads of their own, and prints what was found; fails if one was not.
+/// Tests the mutants in parallel and prints the results. The exit code is a failure if any mutant
+/// went undetected.
 pub(crate) fn mutation_test(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(mutant::AVAILABLE, MUTANTS_UNAVAILABLE);
-    // An assertion that notices a planted bug has done its work; its trace would drown the table.
+    // Mutants are expected to trigger assertions, whose panic messages would bury the table.
     plurix_sim::install_quiet_panic_hook();
     if !args.json {
         println!(
             "{:<20} {:>9} {:>10}  found by",
-            "canary", "found in", "first seed"
+            "mutant", "found in", "first seed"
         );
     }
     let is_wanted = |mutant: &Mutant| args.only.is_none_or(|only| only == *mutant);
@@ -90,7 +91,7 @@ pub(crate) fn mutation_test(args: &MutationArgs) -> anyhow::Result<ExitCode> {
         .filter(|detection| detection.found == 0)
         .count();
     if missed > 0 {
-        eprintln!("{missed} planted bug(s) were found in no seed: an oracle is blind");
+        eprintln!("{missed} mutant(s) survived every seed: the oracles have a gap");
         return Ok(ExitCode::FAILURE);
     }
     Ok(ExitCode::SUCCESS)

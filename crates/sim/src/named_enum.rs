@@ -1,6 +1,7 @@
-//! Kinds of things that have names: each is written down once, in the group that it belongs to.
+//! A macro that declares an enum whose variants have display names and belong to groups.
 
-/// Declares an enum without data. Each variant has a name, and each group is a list of its variants.
+/// Declares a fieldless enum with a `name` method, and one constant per group that lists the
+/// group's variants.
 macro_rules! named {
     (
         $(#[$meta:meta])*
@@ -21,7 +22,7 @@ macro_rules! named {
         impl $type {
             $($(#[$join_group])* $vis const $group: &[Self] = &[$(Self::$variant),+];)+
 
-            /// Its name.
+            /// Returns the display name of the variant.
             #[must_use]
             $vis const fn name(self) -> &'static str {
                 match self {

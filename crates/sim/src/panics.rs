@@ -1,5 +1,5 @@
-//! A panic in the code under test ends its run like any violation, and says where it was. Shrinking
-//! provokes the same panic hundreds of times, so that it must not print each of them.
+//! Converts a panic in the code under test into a failure with a source location. The panic message
+//! is suppressed, because shrinking triggers the same panic hundreds of times.
 
 use std::any::Any;
 use std::cell::{Cell, RefCell};
@@ -8,13 +8,13 @@ use std::panic::{self, AssertUnwindSafe};
 use crate::Failure;
 
 thread_local! {
-    /// Whether this thread runs a simulation.
+    /// Set while this thread runs a simulation.
     static RUNNING: Cell<bool> = const { Cell::new(false) };
-    /// Where it panicked last.
+    /// Source location of this thread's last panic.
     static LOCATION: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// From now on, panics inside of runs print nothing; reports tell where they were.
+/// Installs a panic hook that records the location of a panic inside a run instead of printing it.
 pub fn install_quiet_panic_hook() {
     let previous_hook = panic::take_hook();
     panic::set_hook(Box::new(move |info| {
@@ -26,7 +26,7 @@ pub fn install_quiet_panic_hook() {
     }));
 }
 
-/// Calls `run`; returns what it does, or its panic.
+/// Calls `run` and returns its result, or a [`Failure`] if it panics.
 pub(crate) fn catch<T>(run: impl FnOnce() -> T) -> Result<T, Failure> {
     RUNNING.set(true);
     let result = panic::catch_unwind(AssertUnwindSafe(run));
@@ -45,5 +45,5 @@ pub(crate) fn catch<T>(run: impl FnOnce() -> T) -> Result<T, Failure> {
 fn message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<String>().map(String::as_str);
     text.or_else(|| panic.downcast_ref::<&str>().copied())
-        .unwrap_or("without a message")
+        .unwrap_or("panic without a message")
 }

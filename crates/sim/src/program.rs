@@ -1,15 +1,17 @@
-//! A station's program as a machine that stops wherever a real one would wait: on a miss, in
-//! thought, and for the answer to its commit.
+//! A station's program as a state machine. It suspends wherever a real program would block: on a
+//! page miss, during think time, and while it waits for a commit reply.
 //!
 //! ```text
-//!  (asking)  begin          missing page            asked to commit
+//!            begin          missing page           commit requested
 //!   Idle ----------> Running -----------> Missing       |
 //!    ^                | ^  ^                 |          v
 //!    |                | |  +-----installed---+      Committing
 //!    |    think, wake v |                                |
 //!    |              Thinking                             |
-//!    +---- abort, too old, lost, read only, answered ----+
+//!    +---- abort, too old, lost, read-only, reply -------+
 //! ```
+//!
+//! A program that requests the latest snapshot waits in `AwaitingLatest` before it begins.
 
 use std::ops::Range;
 
@@ -29,19 +31,19 @@ use crate::workload::{Author, REGISTER_BYTES, Script, Step, fill, unique_value};
 use crate::world::{Phase, World};
 
 const ORACLE: &str = "program";
-/// A script is tried again so often before another one is drawn.
+/// Maximum number of retries of a script before a new one is generated.
 const TRIES_MAX: u32 = 8;
 
-/// What a transaction takes that waits for nobody: without it, time would stand still for a program
-/// that only reads.
+/// Minimum duration of a transaction that never blocks. Without it, a read-only program would
+/// prevent virtual time from advancing.
 const MIN_TRANSACTION_TIME: Span = Span::from_micros(20);
 
-/// Where a program stands.
+/// Execution state of a program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum ProgramState {
     #[default]
     Idle,
-    /// For the newest snapshot.
+    /// Waiting for the latest snapshot.
     AwaitingLatest,
     Running,
     Thinking,
@@ -57,19 +59,20 @@ pub(crate) struct Program {
     next: usize,
     tries: u32,
     pub(crate) attempt: Attempt,
-    /// It was sent again when the log had it already.
+    /// Whether the commit request was resent after the leader had already logged it.
     resent_after_logging: bool,
-    /// The newest commit answered to anybody when it asked for the newest snapshot.
+    /// The latest commit acknowledged to any station when this program requested the latest
+    /// snapshot.
     min_snapshot: Option<CommitPoint>,
     /// The sum of the balances read so far.
     total: i64,
     number: u64,
-    /// Names the wake-up that counts.
+    /// Identifies the current wake-up timer. Timers with other tokens are stale.
     wake_token: u64,
 }
 
 impl Program {
-    /// The script runs from its beginning, as attempt `number`.
+    /// Starts the script from its first step, as attempt `number`.
     fn begin(&mut self, number: u64, at: CommitPoint, answered_before: CommitPoint) {
         self.tries += 1;
         self.number = number;
@@ -84,8 +87,8 @@ impl Program {
         self.total = 0;
     }
 
-    /// The station sends the commit under this id; sent again, it is the same. Returns whether it
-    /// was sent before.
+    /// Records that the commit request was sent, and checks that a resend uses the same ID. Returns
+    /// whether this is a resend.
     pub(crate) fn on_commit_sent(
         &mut self,
         id: CommitId,
@@ -94,7 +97,7 @@ impl Program {
         let before = self.attempt.id.replace(id);
         demand!(
             before.is_none_or(|before| before == id),
-            "{before:?} is sent again as {id}"
+            "commit {before:?} was resent with the different ID {id}"
         );
         self.resent_after_logging |= before.is_some() && is_logged;
         Ok(before.is_some())
@@ -110,7 +113,7 @@ impl World {
         }
     }
 
-    /// The time that a program waited for has come.
+    /// Handles the expiry of a program's wake-up timer.
     pub(crate) fn wake(&mut self, index: usize, token: u64) -> Result<(), Violation> {
         let Some(process) = &mut self.members[index].process else {
             return Ok(());
@@ -121,7 +124,7 @@ impl World {
         match process.program.run_state {
             ProgramState::Idle => self.request_latest_or_begin(index)?,
             ProgramState::Thinking => process.program.run_state = ProgramState::Running,
-            // It has waited for its answer for as long as it wanted to.
+            // The program's commit timeout has expired.
             ProgramState::Committing if !process.station.has_commit_result() => {
                 return self.abandon_commit(index);
             }
@@ -133,20 +136,21 @@ impl World {
         self.drive_station(index)
     }
 
-    /// A program gives up a commit without knowing what becomes of it. Its station is of no use any
-    /// more, and another one is opened.
+    /// Abandons a commit whose outcome is unknown. The station is unusable afterward and is
+    /// restarted.
     fn abandon_commit(&mut self, index: usize) -> Result<(), Violation> {
         self.abandon_transaction(index);
         if let Some(process) = &mut self.members[index].process {
             process.station.abandon_transaction(&mut process.memory);
             process.program.run_state = ProgramState::Idle;
             self.stats.abandoned += 1;
-            self.note_at(Lane::Station(index), format_args!("gives up its commit"));
+            self.note_at(Lane::Station(index), format_args!("abandons its commit"));
         }
         self.stop_member(index)
     }
 
-    /// Sometimes a program wants to see all that anybody has done so far; it may ask twice.
+    /// Begins a transaction, or sometimes requests the latest snapshot first. A program may request
+    /// it more than once.
     fn request_latest_or_begin(&mut self, index: usize) -> Result<(), Violation> {
         let member = &mut self.members[index];
         let leaves = self.plan.workload.leave_permille;
@@ -157,7 +161,8 @@ impl World {
         let Some(process) = &mut member.process else {
             return Ok(());
         };
-        // Where no history has what stations keep, only who begins at the newest snapshot sees what was changed since.
+        // In invalidate mode, the version store lacks the data that stations retain, so a retry
+        // must begin at the latest snapshot to see recent changes.
         let is_retry = process.program.tries > 0 && self.plan.is_invalidate_mode();
         let wants_latest = member.random.chance(percent) || is_retry;
         if !wants_latest || process.station.state() != State::Active {
@@ -172,7 +177,8 @@ impl World {
         Ok(())
     }
 
-    /// The newest snapshot is here, or the question was lost with the connection.
+    /// Checks whether the latest snapshot has arrived, or the request was lost with the connection.
+    /// Returns `true` if it has arrived.
     fn poll_latest(&mut self, index: usize) -> Result<bool, Violation> {
         let member = &mut self.members[index];
         let Some(process) = &mut member.process else {
@@ -185,7 +191,7 @@ impl World {
         } else if process.station.has_latest() {
             process.program.run_state = ProgramState::Idle;
             if member.random.chance(20) {
-                // It changes its mind, and begins later, or asks again.
+                // Discard the snapshot, and later begin a transaction or repeat the request.
                 process.program.min_snapshot = None;
                 self.wake_after(index, Span::from_millis(1));
             } else {
@@ -196,7 +202,7 @@ impl World {
         Ok(false)
     }
 
-    /// Begins the next transaction, or looks again later if the station is no member.
+    /// Begins the next transaction, or retries later if the station has no session.
     fn begin(&mut self, index: usize) -> Result<(), Violation> {
         if self.phase == Phase::Quiesce {
             return Ok(());
@@ -272,7 +278,7 @@ impl World {
         Ok(())
     }
 
-    /// Between transactions: gives up pages, asks for others.
+    /// Randomly evicts and prefetches pages between transactions.
     fn evict_and_prefetch(&mut self, index: usize) {
         let member = &mut self.members[index];
         let (Some(process), workload) = (&mut member.process, &self.plan.workload) else {
@@ -291,7 +297,7 @@ impl World {
         }
     }
 
-    /// The program goes on as far as it can.
+    /// Runs a station's program until it blocks.
     pub(crate) fn advance_program(&mut self, index: usize) -> Result<(), Violation> {
         loop {
             let Some(process) = &mut self.members[index].process else {
@@ -374,7 +380,7 @@ impl World {
         }
     }
 
-    /// The script is at its end: commits what was written, if anything was.
+    /// Ends the script, and requests a commit if it wrote anything.
     fn finish_script(&mut self, index: usize) {
         let Some(process) = &mut self.members[index].process else {
             return;
@@ -412,14 +418,15 @@ impl World {
         }
     }
 
-    /// Notes what became of the running transaction, unless that is noted already.
+    /// Records the outcome of the running transaction in the history, unless it is already
+    /// recorded.
     fn record_outcome(&mut self, index: usize, outcome: Seen) {
         if let (Some(history), Some(process)) = (&mut self.history, &self.members[index].process) {
             history.on_end(index, &process.program.attempt, self.now, outcome);
         }
     }
 
-    /// The transaction is over: pauses before the next one, so long at least.
+    /// Ends the current attempt and schedules the next one after at least `min_pause`.
     fn end_attempt(&mut self, index: usize, result: AttemptResult, min_pause: Span) {
         let member = &mut self.members[index];
         if let Some(process) = &mut member.process {
@@ -433,7 +440,7 @@ impl World {
         }
     }
 
-    /// The answer says that the transaction has happened.
+    /// Handles the acknowledgment of a commit.
     fn on_committed(
         &mut self,
         index: usize,
@@ -454,7 +461,10 @@ impl World {
         self.stats.acknowledged += 1;
         if member.random.chance(self.plan.durable_percent) {
             let (number, known) = (at.number, process.station.request_durable(at.number));
-            demand!(known, "{number} was answered and is not known");
+            demand!(
+                known,
+                "commit {number} was acknowledged but is unknown to the station"
+            );
         }
         Ok(())
     }
@@ -489,7 +499,10 @@ impl World {
                         AttemptResult::LogFull
                     }
                     CommitRejection::PredecessorRejected => {
-                        demand!(false, "a request that follows none is behind one");
+                        demand!(
+                            false,
+                            "a commit without a predecessor got PredecessorRejected"
+                        );
                         AttemptResult::LogFull
                     }
                 }
@@ -508,7 +521,7 @@ impl World {
             && !attempt.is_rolled_back
             && let Some(process) = &self.members[index].process
         {
-            // After an answer, memory is as of the new snapshot.
+            // After a commit reply, memory must match the new snapshot.
             if matches!(outcome, Outcome::Committed(_) | Outcome::Rejected(_))
                 && process.has_incarnation()
             {
@@ -523,7 +536,7 @@ impl World {
     }
 }
 
-/// What a program knows of its transaction.
+/// Converts a station's commit outcome into the outcome that the history records.
 fn history_outcome(outcome: Outcome) -> Seen {
     match outcome {
         Outcome::Committed(_) => Seen::Committed,
@@ -533,13 +546,13 @@ fn history_outcome(outcome: Outcome) -> Seen {
 }
 
 impl Process {
-    /// Whether the leader has not ended this life, as far as the station knows.
+    /// Returns whether the station believes that its incarnation is still valid.
     fn has_incarnation(&self) -> bool {
         self.station.incarnation().is_some()
     }
 }
 
-/// Carries out one step; what was read goes through `check`.
+/// Executes one step and passes the bytes that it read to `check`.
 fn perform(
     process: &mut Process,
     step: &Step,

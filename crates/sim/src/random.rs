@@ -1,5 +1,5 @@
-//! Chance, all of it from the seed. Each part of the simulation draws from a stream of its own, so
-//! that leaving out one, as the shrinking of a failure does, does not shift what the others draw.
+//! Seeded random numbers. Each component of the simulation draws from its own stream, so that
+//! omitting one component during shrinking does not change the numbers that the others draw.
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use plurix_protocol::Span;
 use rand_chacha::ChaCha8Rng;
 use rand_chacha::rand_core::{RngCore, SeedableRng};
 
-/// What a stream is drawn for.
+/// Identifies an independent random stream by its use.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum RandomStream {
     Plan,
@@ -21,15 +21,15 @@ pub(crate) enum RandomStream {
     BitRot,
     Checkpoints,
     Scenario,
-    /// How much memory stations have.
+    /// Cache sizes of the stations.
     Caches,
-    /// Who runs on the leader's machine.
+    /// Which stations share the leader's host.
     Hosts,
-    /// Where the bytes of commits are.
+    /// The coherence mode: update or invalidate.
     Coherence,
-    /// When faults strike.
+    /// The times at which faults are injected.
     Schedule,
-    /// What one fault does.
+    /// The parameters of the fault with this index.
     Fault(u64),
     /// The program of one station.
     Program(usize),
@@ -37,9 +37,9 @@ pub(crate) enum RandomStream {
     Machine(usize),
     /// The links of one station.
     Links(usize),
-    /// A part of a team.
+    /// One component of the team simulation.
     Team(u64),
-    /// Several page servers.
+    /// One component of the simulation of replicated page servers.
     Servers(u64),
 }
 
@@ -75,7 +75,7 @@ impl Random {
         Self::from_stream(seed, stream)
     }
 
-    /// Stream number `stream` of `seed`.
+    /// Creates the stream with the number `stream` for `seed`.
     #[must_use]
     pub fn from_stream(seed: u64, stream: u64) -> Self {
         let mut rng = ChaCha8Rng::seed_from_u64(seed);
@@ -83,17 +83,17 @@ impl Random {
         Self(rng)
     }
 
-    /// A number below `limit`, which is not zero.
+    /// Returns a uniform number below `limit`, which must not be zero.
     pub fn below(&mut self, limit: u64) -> u64 {
         ((u128::from(self.0.next_u64()) * u128::from(limit)) >> 64) as u64
     }
 
-    /// A number of `range`, which is not empty.
+    /// Returns a uniform number in `range`, which must not be empty.
     pub fn within(&mut self, range: Range<u64>) -> u64 {
         range.start + self.below(range.end - range.start)
     }
 
-    /// A number of `range`, small ones as likely as large ones.
+    /// Returns a number in `range` such that each order of magnitude is about equally likely.
     pub(crate) fn log_uniform(&mut self, range: Range<u64>) -> u64 {
         let (low, high) = ((range.start + 1).ilog2(), range.end.ilog2());
         let top = 1u64 << self.within(u64::from(low)..u64::from(high) + 1);
@@ -102,7 +102,8 @@ impl Random {
             .clamp(range.start, range.end - 1)
     }
 
-    /// A place in `weights`, each as likely as it weighs; the first if none weighs anything.
+    /// Returns an index into `weights` with a probability proportional to its weight, or 0 if all
+    /// weights are zero.
     pub fn weighted(&mut self, weights: &[u64]) -> usize {
         let mut ticket = self.below(weights.iter().sum::<u64>().max(1));
         let chosen = weights.iter().position(|weight| {
@@ -113,17 +114,17 @@ impl Random {
         chosen.unwrap_or_default()
     }
 
-    /// True in so many of a hundred cases.
+    /// Returns `true` with a probability of `percent` percent.
     pub fn chance(&mut self, percent: u64) -> bool {
         self.below(100) < percent
     }
 
-    /// One of those, which are not none.
+    /// Returns a random element of `from`, which must not be empty.
     pub fn pick<T: Clone>(&mut self, from: &[T]) -> T {
         from[self.below(from.len() as u64) as usize].clone()
     }
 
-    /// A span up to twice `mean`, and longer than none.
+    /// Returns a nonzero duration of at most twice `mean`.
     pub(crate) fn around(&mut self, mean: Span) -> Span {
         Span(1 + self.below(2 * mean.0))
     }

@@ -1,20 +1,20 @@
-//! The story of one run: its events, kept to be read, compared or drawn.
+//! Records the events of a run, so that they can be printed, compared or drawn.
 
 use crate::trace::{Entry, TraceOptions};
 use crate::{Failure, Options, Report, run, run_recording};
 
-/// The last events of a run, and what became of it.
+/// The most recent events of a run, and its result.
 #[derive(Debug)]
 pub struct RecordedRun {
-    /// What became of the run.
+    /// The result of the run.
     pub report: Report,
     pub(crate) entries: Vec<Entry>,
-    /// Events before those that were kept.
+    /// Number of earlier events that were discarded.
     pub(crate) skipped: u64,
 }
 
-/// Runs one seed as [`run`] does and keeps its last `keep` events; prints all of them
-/// while it runs if `print` is set.
+/// Runs one seed like [`run`] and retains its last `keep` events. If `print` is set, also prints
+/// every event as it occurs.
 #[must_use]
 pub fn record(seed: u64, options: &Options, keep: usize, print: bool) -> RecordedRun {
     let (report, trace) = run_recording(seed, options, TraceOptions { print, keep });
@@ -27,8 +27,8 @@ pub fn record(seed: u64, options: &Options, keep: usize, print: bool) -> Recorde
     }
 }
 
-/// Runs one seed twice: two runs that differ are a failure of its own, which says at which event
-/// they part.
+/// Runs one seed twice. If the traces differ, reports a `determinism` failure that names the first
+/// differing event.
 #[must_use]
 pub fn run_twice(seed: u64, options: &Options) -> Report {
     let (mut report, second) = (run(seed, options), run(seed, options));
@@ -37,7 +37,7 @@ pub fn run_twice(seed: u64, options: &Options) -> Report {
         report.failure = Some(Failure {
             oracle: "determinism".to_owned(),
             message: one.first_difference(&other).unwrap_or_else(|| {
-                "two runs gave different traces, but two more did not".to_owned()
+                "two runs produced different traces, but two further runs did not".to_owned()
             }),
             location: None,
         });
@@ -46,20 +46,21 @@ pub fn run_twice(seed: u64, options: &Options) -> Report {
 }
 
 impl RecordedRun {
-    /// Where two stories part, in words.
+    /// Describes the first event at which two runs differ.
     fn first_difference(&self, other: &Self) -> Option<String> {
-        let describe = |entry: Option<&Entry>| entry.map_or("its end".to_owned(), Entry::to_string);
+        let describe =
+            |entry: Option<&Entry>| entry.map_or("end of trace".to_owned(), Entry::to_string);
         let length = self.entries.len().max(other.entries.len());
         let pairs = (0..length).map(|at| (self.entries.get(at), other.entries.get(at)));
         let (at, (one, two)) = pairs.enumerate().find(|(_, (one, two))| one != two)?;
         Some(format!(
-            "the second run parts from the first at entry {at}:\n  {}\n  {}",
+            "the second run diverges from the first at entry {at}:\n  {}\n  {}",
             describe(one),
             describe(two)
         ))
     }
 
-    /// The events, one line each.
+    /// Returns one line of text per event.
     pub fn lines(&self) -> impl Iterator<Item = String> {
         self.entries.iter().map(ToString::to_string)
     }

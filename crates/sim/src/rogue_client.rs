@@ -1,10 +1,10 @@
-//! Strangers: connections whose other end speaks the protocol but does not keep to it, or not even
-//! speaks it. They get past the handshake, which is not simulated. The leader must refuse what they
-//! say with the right words, and nobody else may suffer.
+//! Rogue clients, which violate the protocol or send garbage. The handshake is not simulated, so
+//! they get past it. The leader must reject their messages with the correct error, and no other
+//! station may be affected.
 //!
 //! ```text
-//!   comes --> says at once what makes no sense --> refused
-//!       \---> joins --> welcome --> breaks the protocol --> refused, its incarnation ended
+//!   connect --> invalid first message --> rejected
+//!         \---> join --> welcome --> protocol violation --> rejected, incarnation ended
 //! ```
 
 use std::collections::BTreeMap;
@@ -26,22 +26,22 @@ use crate::random::Random;
 use crate::trace::MessageClass;
 use crate::world::World;
 
-/// What a stranger is about to do.
+/// The behavior of a rogue client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Probe {
-    /// Asks for the status, as anybody may.
+    /// Requests the status, which any client may do.
     Status,
-    /// Asks for a checkpoint, as anybody may, and waits for it.
+    /// Requests a checkpoint, which any client may do, and waits for it.
     Checkpoint,
-    /// Sends bytes that are no message.
+    /// Sends bytes that do not decode as a message.
     Garbage,
-    /// Speaks as a member without a session.
+    /// Sends a member's request without having a session.
     NoSession,
-    /// Resumes a life that the leader never gave.
+    /// Resumes an incarnation that the leader never assigned.
     UnknownIncarnation,
-    /// Wants the number of somebody who is there.
+    /// Joins with the ID of an existing station.
     TakenStationId,
-    /// Joins, then says one of the [things that members do not say](invalid_requests).
+    /// Joins, then sends the entry of [`invalid_requests`] with this index.
     Member(usize),
 }
 
@@ -62,7 +62,8 @@ impl Probe {
 
 const INVALID_REQUEST_COUNT: usize = 14;
 
-/// What a member may not say, or what changes nothing; and how the leader must take it.
+/// Returns messages that are invalid or have no effect when a member sends them, each with the
+/// reply that the leader must give.
 fn invalid_requests(welcome: &Welcome) -> [(ToLeader, Reply); INVALID_REQUEST_COUNT] {
     let (incarnation, generation) = (welcome.incarnation, welcome.generation);
     let tag = IncarnationTag::new(incarnation, generation);
@@ -128,20 +129,20 @@ fn invalid_requests(welcome: &Welcome) -> [(ToLeader, Reply); INVALID_REQUEST_CO
     ]
 }
 
-/// One stranger's connection.
+/// State of one rogue client's connection.
 #[derive(Debug)]
 struct RogueClient {
     probe: Probe,
     id: Option<Incarnation>,
-    /// How the leader must take what it has said as a member.
+    /// The reply that the leader must give to the request that the client sent after joining.
     expected: Option<Reply>,
-    /// What the leader said to it last.
+    /// The leader's most recent reply.
     last_reply: Option<Reply>,
-    /// The newest commit when it asked for a checkpoint.
+    /// The latest commit at the time when the client requested a checkpoint.
     checkpoint_requested_at: Option<CommitNumber>,
 }
 
-/// The strangers that are there.
+/// The connected rogue clients.
 #[derive(Debug)]
 pub(crate) struct RogueClients {
     random: Random,
@@ -156,7 +157,7 @@ impl RogueClients {
         }
     }
 
-    /// The leader says something; noted for those to strangers.
+    /// Records a message from the leader if `connection` belongs to a rogue client.
     pub(crate) fn on_reply(&mut self, connection: ConnectionId, message: &ToStation) {
         if let Some(client) = self.clients.get_mut(&connection) {
             if let ToStation::Welcome(welcome) = message {
@@ -166,7 +167,8 @@ impl RogueClients {
         }
     }
 
-    /// The newest commit when a stranger on this connection asked for a checkpoint.
+    /// Returns the latest commit at the time when the rogue client on `connection` requested a
+    /// checkpoint.
     pub(crate) fn checkpoint_requested_at(&self, connection: ConnectionId) -> Option<CommitNumber> {
         self.clients.get(&connection)?.checkpoint_requested_at
     }
@@ -177,7 +179,7 @@ impl RogueClients {
 }
 
 impl World {
-    /// A stranger connects and says the first that it has to say.
+    /// Connects a new rogue client and sends its first message.
     pub(crate) fn connect_rogue_client(&mut self) -> Result<(), Violation> {
         let Some(status) = self.status() else {
             return Ok(());
@@ -185,7 +187,7 @@ impl World {
         let probe = Probe::draw(&mut self.rogue_clients.random);
         let connection = self.network.connect(Endpoints::RogueClient);
         self.note(format_args!(
-            "a stranger comes as {connection:?}: {probe:?}"
+            "a rogue client connects on {connection:?}: {probe:?}"
         ));
         let client = RogueClient {
             probe,
@@ -204,7 +206,7 @@ impl World {
                 let length = self.rogue_clients.random.within(1..64);
                 let random = &mut self.rogue_clients.random;
                 let bytes: Vec<u8> = (0..length).map(|_| random.below(256) as u8).collect();
-                let text = format_args!("{length} bytes that are no message");
+                let text = format_args!("{length} bytes of garbage");
                 self.send_frame(connection, Side::Server, bytes, MessageClass::Session, text);
                 return Ok(());
             }
@@ -232,13 +234,13 @@ impl World {
         Ok(())
     }
 
-    /// What a stranger said reaches the leader; its oracle watches what it does.
+    /// Delivers a rogue client's frame to the leader, and checks the leader's reply and state.
     pub(crate) fn on_frame_from_rogue_client(
         &mut self,
         connection: ConnectionId,
         bytes: &[u8],
     ) -> Result<(), Violation> {
-        // Else that would happen with what the stranger says, and seem to be its doing.
+        // Process expired timeouts first, so that their effects are not attributed to this frame.
         self.tick_leader_now()?;
         let Some(before) = self.status() else {
             return Ok(());
@@ -249,8 +251,8 @@ impl World {
         let message = match frame::decode::<ToLeader>(bytes) {
             Ok(message) => message,
             Err(error) => {
-                // The driver closes such a connection without asking the leader.
-                self.note(format_args!("{connection:?} is no station: {error}"));
+                // The driver closes such a connection without involving the leader.
+                self.note(format_args!("invalid frame on {connection:?}: {error}"));
                 self.stats.rogue_requests_rejected += 1;
                 self.close(connection, Side::Server, false);
                 return Ok(());
@@ -282,7 +284,7 @@ impl World {
         };
         self.on_leader_frame(connection, bytes)?;
         let (Some(after), true) = (self.status(), self.server.process_id == process) else {
-            return Ok(()); // It died of something else.
+            return Ok(()); // The leader exited for an unrelated reason.
         };
         let own = self.rogue_clients.clients.get(&connection);
         let reply = own.and_then(|client| client.last_reply);
@@ -292,7 +294,8 @@ impl World {
         rogue_clients::check_others_unaffected(&before, &after, [own, replaced])
     }
 
-    /// What the leader said reaches a stranger, who goes on if it was welcome.
+    /// Handles the leader's reply at a rogue client, which sends its invalid request after a
+    /// welcome.
     pub(crate) fn on_rogue_client_frame(
         &mut self,
         connection: ConnectionId,

@@ -1,31 +1,31 @@
-//! Makes a failing run smaller: shorter, with fewer stations and fewer faults, as long as the same
-//! oracle objects.
+//! Shrinks a failing run: makes it shorter and removes stations and faults, as long as the same
+//! oracle reports a violation.
 //!
 //! ```text
-//!   failing run --> until: bisection --> stations: one less at a time --> faults: ddmin --> until
+//!   failing run --> bisect length --> drop stations one by one --> ddmin faults --> bisect length
 //! ```
 //!
 //! Source: Zeller, Hildebrandt, "Simplifying and Isolating Failure-Inducing Input", IEEE
-//! Transactions on Software Engineering 28(2), 2002: `ddmin`, whose result is 1-minimal (without any
-//! one of the fault strokes left, the run no longer fails) if the bounds allowed it to end.
+//! Transactions on Software Engineering 28(2), 2002. If `ddmin` runs to completion, its result is
+//! 1-minimal: removing any one of the remaining faults makes the failure disappear.
 
 use crate::mask::{Mask, NumberSet};
 use crate::{Options, Report, run};
 
-/// How far shrinking has come.
+/// Progress of the search for a smaller run.
 #[derive(Debug, Clone, Copy)]
 pub struct Progress<'a> {
-    /// Runs so far.
+    /// Number of runs so far.
     pub runs: u64,
     /// The smallest run that still fails.
     pub smallest: &'a Report,
 }
 
-/// Looks for the smallest run of the seed of `failed` that fails like it. `should_continue` is asked before
-/// each run, and ends the search by answering `false`.
+/// Searches for the smallest run that has the same seed and the same failure as `failed`.
+/// `should_continue` is called before each run, and stops the search by returning `false`.
 ///
 /// # Panics
-/// If `failed` did not fail.
+/// If `failed` has no failure.
 #[must_use]
 pub fn shrink(
     failed: Report,
@@ -48,7 +48,7 @@ fn search(
     run: &mut dyn FnMut(Mask) -> Report,
     should_continue: &mut dyn FnMut(&Progress<'_>) -> bool,
 ) -> Report {
-    assert!(failed.failure.is_some(), "there is nothing to shrink");
+    assert!(failed.failure.is_some(), "cannot shrink a run that passed");
     let mut search = Search {
         events_max: GROWTH_MAX * failed.stats.events,
         best: failed,
@@ -60,18 +60,18 @@ fn search(
     search.truncate();
     search.drop_stations();
     search.minimize_faults();
-    // With fewer stations and faults, the same moment comes after fewer events.
+    // With fewer stations and faults, the failure may now occur after fewer events.
     search.truncate();
     search.best
 }
 
-/// With fewer faults and stations, a run may take so many times the events, and is easier to read
-/// still.
+/// Maximum factor by which the event count may grow. A run with fewer faults and stations is easier
+/// to read even if it is somewhat longer.
 const GROWTH_MAX: u64 = 2;
 
 struct Search<'a> {
     best: Report,
-    /// What takes longer is not smaller, whatever it leaves out.
+    /// A candidate with more events than this is rejected, regardless of what it omits.
     events_max: u64,
     run: &'a mut dyn FnMut(Mask) -> Report,
     runs: u64,
@@ -80,8 +80,8 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Runs with another mask; returns whether it fails alike, in not too many events; it is then
-    /// the best so far.
+    /// Runs with `mask`. If the same failure occurs within `events_max` events, makes that run the
+    /// best so far and returns `true`.
     fn fails(&mut self, mask: Mask) -> bool {
         let progress = Progress {
             runs: self.runs,
@@ -104,7 +104,7 @@ impl Search<'_> {
         is_smaller
     }
 
-    /// Ends the faults as early as a bisection finds.
+    /// Bisects for the earliest event after which fault injection can stop.
     fn truncate(&mut self) {
         let last = self.best.stats.events;
         let until = self.best.mask.until_event.map_or(last, |u| u.min(last));
@@ -125,7 +125,7 @@ impl Search<'_> {
         self.events_max = events_max;
     }
 
-    /// Leaves out every station without which the run fails still.
+    /// Removes every station that the failure does not depend on.
     fn drop_stations(&mut self) {
         for station in (0..self.best.stations as u64).rev() {
             let mut remaining = self.stations();
@@ -148,7 +148,7 @@ impl Search<'_> {
         }
     }
 
-    /// `ddmin`: tries parts of the strokes, then what is left without each part, then smaller parts.
+    /// Runs `ddmin`: tries subsets of the faults, then their complements, then smaller subsets.
     fn minimize_faults(&mut self) {
         if self.fails(self.with_faults(&[])) {
             return;
@@ -162,7 +162,7 @@ impl Search<'_> {
                 let remaining = fault_indices.iter().filter(|index| !subset.contains(index));
                 remaining.copied().collect()
             };
-            // Of two pieces, each is what is left without the other.
+            // With two subsets, each is the complement of the other.
             let several = &subsets[..if subsets.len() > 2 { subsets.len() } else { 0 }];
             let complements: Vec<Vec<u64>> = several.iter().map(complement).collect();
             if let Some(subset) = subsets.iter().find(|p| self.fails(self.with_faults(p))) {
@@ -188,7 +188,7 @@ impl Search<'_> {
         }
     }
 
-    /// The strokes that the best run knows of and does not leave out.
+    /// Returns the indices of the faults that the best run injects.
     fn fault_indices(&self) -> Vec<u64> {
         let all = 0..self.best.fault_count;
         let only = self.best.mask.faults.clone();
@@ -205,8 +205,8 @@ mod tests {
     const STATIONS: usize = 5;
     const FAULTS: u64 = 90;
 
-    /// A run that fails at event 4000 at the latest, if station 2, strokes 3, 17 and 88, and chaos
-    /// until event 1234 are in it.
+    /// Fakes a run of 4000 events. It fails if the mask includes station 2 and faults 3, 17 and 88,
+    /// and fault injection lasts until event 1234.
     fn fake_run(mask: Mask) -> Report {
         let fails = mask.has_station(2)
             && [3, 17, 88].iter().all(|index| mask.has_fault(*index))
@@ -215,7 +215,7 @@ mod tests {
             seed: 1,
             failure: fails.then(|| Failure {
                 oracle: "numbering".to_owned(),
-                message: "two commits are one".to_owned(),
+                message: "duplicate commit number".to_owned(),
                 location: None,
             }),
             trace_hash: String::new(),

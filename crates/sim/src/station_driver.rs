@@ -1,9 +1,9 @@
-//! A station's machine: the process that drives a station as the real library does, and its
-//! connection.
+//! A simulated station machine: its connection, and a process that drives the station state machine
+//! as the real library does.
 //!
 //! ```text
-//!   down --start--> connecting --> connected --+--> crashed: all is lost, a successor is started
-//!                       ^              |       +--> frozen: everything comes late
+//!   down --start--> connecting --> connected --+--> crashed: state is lost, a successor starts
+//!                       ^              |       +--> frozen: events are delayed
 //!                       +--- closed ---+
 //! ```
 
@@ -28,58 +28,59 @@ use crate::trace::{EntryKind, Lane};
 use crate::world::World;
 
 const ORACLE: &str = "station";
-/// So often a station asks for a number that somebody else has before it takes any.
+/// Number of times that a station retries an ID that is in use before it accepts any ID.
 const REJECTIONS_MAX: u32 = 20;
 
-/// One station's machine.
+/// The simulated machine of one station.
 pub(crate) struct Member {
-    /// The process, if it runs scripts on the bare protocol.
+    /// The running process, if the station runs scripts directly on the protocol.
     pub(crate) process: Option<Process>,
-    /// The process, if it runs the library.
+    /// The running process, if the station runs the library.
     pub(crate) library: Option<Library>,
-    /// Counts processes, to tell a dead one's events.
+    /// Incremented when a process starts or ends, so that the timers of earlier processes are
+    /// ignored.
     pub(crate) process_id: u64,
     pub(crate) frozen_until: Time,
     pub(crate) slowdown: Slowdown,
     pub(crate) clock: Clock,
     pub(crate) role: Role,
-    /// The number that its successor asks for, if any.
+    /// The station ID that the next process requests, if any.
     station_id: Option<StationId>,
     pub(crate) random: Random,
-    /// Chance in what its machine does, apart from the program.
+    /// Random stream for the machine's behavior, separate from that of its program.
     pub(crate) machine_rng: Random,
-    /// Transactions begun, over all lives.
+    /// Number of transactions started by all processes of this machine.
     pub(crate) attempts: u64,
-    /// Commits since the faults ended.
+    /// Number of commits since fault injection ended.
     pub(crate) liveness_commits: u32,
 }
 
-/// What a station is for.
+/// How a station joins the cluster and whether it writes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
     Worker,
-    /// It says that it is an observer, but writes like a worker.
+    /// Joins as an observer, but writes like a worker.
     Observer,
     /// An observer that never writes.
     Reader,
 }
 
-/// The running station.
+/// A running station process.
 pub(crate) struct Process {
     pub(crate) station: Station,
     pub(crate) memory: HeapMemory,
     pub(crate) connection: Option<ConnectionId>,
     pub(crate) program: Program,
     pub(crate) session_tracker: SessionTracker,
-    /// The generation of the newest welcome.
+    /// The generation in the latest welcome message.
     pub(crate) generation: Generation,
     tick_at: Option<Time>,
-    /// Whether it asked for a number.
+    /// Whether the process requested a specific station ID.
     requested_id: bool,
     rejections: u32,
-    /// The most pages it has had so far.
+    /// Peak number of cached pages.
     pages_max: usize,
-    /// What it had when its transaction began.
+    /// Cache usage at the start of the current transaction.
     pub(crate) cache_at_begin: CacheUsage,
 }
 
@@ -110,7 +111,7 @@ impl Member {
         self.station_id
     }
 
-    /// The session of its station, while the leader takes it for a member.
+    /// Returns the station state machine while its session is active.
     pub(crate) fn session(&self) -> Option<&Station> {
         let station = self.process.as_ref().map(|process| &process.station);
         station.filter(|station| station.state() == State::Active)
@@ -122,7 +123,7 @@ impl Member {
 }
 
 impl World {
-    /// Starts a station's process; it connects at once.
+    /// Starts a station's process, which connects immediately.
     pub(crate) fn start_member(&mut self, index: usize) -> Result<(), Violation> {
         if self.members[index].is_up() {
             return Ok(());
@@ -161,7 +162,7 @@ impl World {
         Ok(())
     }
 
-    /// Kills a station's process; the leader may or may not hear of its death at once.
+    /// Kills a station's process. The leader may or may not detect the crash immediately.
     pub(crate) fn crash_member(&mut self, index: usize) {
         self.abandon_transaction(index);
         if !self.members[index].is_up() {
@@ -184,7 +185,7 @@ impl World {
         self.on_station_crashed(index);
     }
 
-    /// A station's process ends in order; one comes back in its place.
+    /// Shuts a station's process down gracefully and schedules a successor.
     pub(crate) fn stop_member(&mut self, index: usize) -> Result<(), Violation> {
         self.abandon_transaction(index);
         if let Some(process) = &mut self.members[index].process {
@@ -197,13 +198,13 @@ impl World {
             }
             self.stats.leaves += 1;
             let ended = EntryKind::Ended(Lane::Station(index));
-            self.record(ended, format_args!(" in order"));
+            self.record(ended, format_args!(" gracefully"));
             self.schedule_restart(index);
         }
         Ok(())
     }
 
-    /// After the end of a station's process another one is started later.
+    /// Schedules the start of a successor after a station's process has ended.
     fn schedule_restart(&mut self, index: usize) {
         self.team.forget_log(index);
         let member = &mut self.members[index];
@@ -216,7 +217,7 @@ impl World {
         self.queue.push(self.now + span, Event::StartMember(index));
     }
 
-    /// A station tries to connect.
+    /// Attempts to connect a station to the leader.
     pub(crate) fn connect(&mut self, index: usize) -> Result<(), Violation> {
         if self.server.process.is_none() {
             self.connect_later(index);
@@ -242,8 +243,8 @@ impl World {
         self.drive_station(index)
     }
 
-    /// The leader cannot be reached: the attempt fails at once, or hangs until it times out or the
-    /// network is whole again.
+    /// Simulates a connection attempt across a partition. It fails immediately, or hangs until it
+    /// times out or the partition heals.
     fn fail_connect(&mut self, index: usize, until: Time) {
         self.note_at(
             Lane::Station(index),
@@ -258,7 +259,7 @@ impl World {
     }
 
     pub(crate) fn connect_later(&mut self, index: usize) {
-        // Some are back at once, and some when others have long gone on.
+        // Log-uniform delay: some stations reconnect immediately, others long after the rest.
         let max_us = 3 * self.plan.restart_delay.0 / 1_000;
         let span = self.members[index]
             .machine_rng
@@ -267,7 +268,7 @@ impl World {
         self.schedule_timer(time, Lane::Station(index), Timer::Connect);
     }
 
-    /// A frame has arrived at a station's end.
+    /// Handles a frame that arrived at a station.
     pub(crate) fn on_station_frame(
         &mut self,
         connection: ConnectionId,
@@ -305,7 +306,7 @@ impl World {
             point != Some(CoveragePoint::IncarnationUnknown)
                 || incarnation
                     .is_none_or(|known| !self.oracles.rolled_back_incarnations.contains(&known)),
-            "station {index} is not told that its last commits never were"
+            "station {index} was not notified that its last commits were rolled back"
         );
         if let ToStation::Rejected(SessionRejection::RolledBack { .. }) = message {
             process.session_tracker = SessionTracker::default();
@@ -313,7 +314,7 @@ impl World {
         let result = process.station.handle(now, message);
         demand!(
             result.is_ok(),
-            "station {index} gives up an honest leader: {result:?}"
+            "station {index} rejected a message from a correct leader: {result:?}"
         );
         if let Some(generation) = process.station.generation() {
             process.generation = generation;
@@ -324,7 +325,7 @@ impl World {
         self.drive_station(index)
     }
 
-    /// The leader wants no session with this station.
+    /// Handles the leader's rejection of a station's session.
     fn on_session_rejected(
         &mut self,
         index: usize,
@@ -335,7 +336,7 @@ impl World {
             SessionRejection::Full(limit) => {
                 demand!(
                     limit == self.plan.leader.stations_max,
-                    "the leader says that it is full with {limit} stations"
+                    "the leader reports an incorrect limit of {limit} stations"
                 );
                 self.stats.cluster_full += 1;
             }
@@ -346,19 +347,20 @@ impl World {
                 };
                 demand!(
                     process.requested_id,
-                    "station {index} insists on a number that it never asked for"
+                    "station {index} was denied a station ID that it never requested"
                 );
                 process.rejections += 1;
-                // After a silent crash, the number stays taken for a whole failure timeout.
+                // After a silent crash, the ID stays in use for a whole failure timeout.
                 if process.rejections > REJECTIONS_MAX && self.plan.team.silent.is_none() {
-                    // A stranger has taken the number while this one was away.
+                    // Another station took the ID while this one was down.
                     member.station_id = None;
                     self.crash_member(index);
                     return Ok(());
                 }
             }
             other => {
-                let description = format!("station {index} is honest, and refused: {other}");
+                let description =
+                    format!("station {index} follows the protocol but was rejected: {other}");
                 return Err(Violation::new(ORACLE, description));
             }
         }
@@ -366,7 +368,7 @@ impl World {
         Ok(())
     }
 
-    /// A station closes its connection and makes another one later.
+    /// Closes a station's connection and schedules a new connection attempt.
     fn reconnect(&mut self, index: usize) {
         let member = &mut self.members[index];
         let Some(process) = &mut member.process else {
@@ -380,7 +382,7 @@ impl World {
         }
     }
 
-    /// A station learns that its connection is closed.
+    /// Notifies a station that its connection was closed.
     pub(crate) fn on_station_disconnected(
         &mut self,
         connection: ConnectionId,
@@ -392,14 +394,15 @@ impl World {
         if process.connection == Some(connection) {
             process.connection = None;
             process.station.disconnected();
-            self.note_at(Lane::Station(index), format_args!("is cut off"));
+            self.note_at(Lane::Station(index), format_args!("is disconnected"));
             self.connect_later(index);
             self.drive_station(index)?;
         }
         Ok(())
     }
 
-    /// What is due by a station's clock may be due sooner than was thought.
+    /// Ticks a station immediately, because a change to its clock may have moved a deadline
+    /// forward.
     pub(crate) fn reschedule_station_tick(&mut self, index: usize) {
         let member = &mut self.members[index];
         if let Some(process) = &mut member.process {
@@ -415,19 +418,19 @@ impl World {
             return Ok(());
         };
         if process.tick_at.is_some_and(|tick| tick > self.now) {
-            return Ok(()); // Another one was scheduled since.
+            return Ok(()); // A later tick supersedes this one.
         }
         process.tick_at = None;
         if process.connection.is_some() && process.station.tick(now) {
-            self.note_at(Lane::Station(index), format_args!("gives the leader up"));
+            self.note_at(Lane::Station(index), format_args!("times out the leader"));
             self.stats.cover(CoveragePoint::LeaderTimedOut);
             self.reconnect(index);
         }
         self.drive_station(index)
     }
 
-    /// After anything happened to a station: its program goes on if it can, and what the station
-    /// has to say is sent.
+    /// Advances a station's program and sends its pending requests. Called after every event at the
+    /// station.
     pub(crate) fn drive_station(&mut self, index: usize) -> Result<(), Violation> {
         self.advance_program(index)?;
         self.send_requests(index)?;

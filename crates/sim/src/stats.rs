@@ -1,5 +1,5 @@
-//! What happened in a run, counted: enough to see at a glance whether the edges that the swarm is
-//! after were reached at all.
+//! Counters and coverage points of a run. They show whether the randomized plans reach the
+//! protocol's edge cases.
 
 use std::collections::BTreeMap;
 use std::ops::AddAssign;
@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::named_enum::named;
 
-/// Declares what is counted, and how the counts of several runs are added.
+/// Declares a struct of counters, with an `AddAssign` implementation that sums several runs.
 macro_rules! counts {
     ($(#[$meta:meta])* $type:ident { $($(#[$what:meta])+ $field:ident: $kind:ty,)+ }) => {
         $(#[$meta])*
@@ -25,68 +25,68 @@ macro_rules! counts {
 }
 
 counts! {
-/// What happened, counted.
+/// Event and coverage counters of one or more runs.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
 RunStats {
-    /// Events of the simulation.
+    /// Simulation events processed.
     events: u64,
-    /// Transactions begun.
+    /// Transaction attempts started.
     attempts: u64,
     /// Commits that the leader appended to its log.
     commits: u64,
-    /// Commits whose answer reached its program.
+    /// Commits whose acknowledgment reached the program.
     acknowledged: u64,
     /// Transactions that wrote nothing.
     read_only: u64,
-    /// Transactions refused for a conflict.
+    /// Transactions rejected because of a conflict.
     conflicts: u64,
-    /// Transactions refused for want of room in the log.
+    /// Transactions rejected because the log was full.
     log_full: u64,
     /// Transactions that programs aborted.
     aborts: u64,
     /// Accesses to a missing page.
     misses: u64,
-    /// Transactions run again because the history did not reach back.
+    /// Transactions retried because their snapshot was no longer in the version store.
     too_old: u64,
-    /// Transactions that ended with their incarnation.
+    /// Transactions aborted because their incarnation ended.
     lost: u64,
-    /// Commits that nobody could tell the fate of.
+    /// Commits whose outcome the station could not determine.
     unknown: u64,
-    /// Commits that programs gave up before they were answered.
+    /// Commits that programs abandoned before the reply arrived.
     abandoned: u64,
-    /// Entries of an outbox that were delivered, each time.
+    /// Deliveries of outbox entries, including duplicates.
     delivered: u64,
-    /// Operations on collections that were committed, or only looked, and were not taken back.
+    /// Collection operations in committed or read-only transactions that were not rolled back.
     operations: u64,
     /// Faults of all kinds.
     faults: u64,
     /// Faults of each kind.
     faults_by_kind: BTreeMap<&'static str, u64>,
-    /// Transactions begun by each kind of script.
+    /// Transaction attempts by kind of script.
     scripts: BTreeMap<&'static str, u64>,
-    /// Ends of a leader's process.
+    /// Exits and crashes of a page server process.
     leader_exits: u64,
     /// Crashes of stations.
     crashes: u64,
-    /// Stations that ended in order.
+    /// Graceful shutdowns of stations.
     leaves: u64,
-    /// Sessions refused because there were as many stations as may be.
+    /// Sessions rejected because the cluster had its maximum number of stations.
     cluster_full: u64,
-    /// Flipped bits of the log that a page server noticed.
+    /// Bit flips on disk that a page server detected.
     bit_flips_detected: u64,
-    /// Flipped bits that changed nothing.
+    /// Bit flips on disk that had no effect.
     bit_flips_harmless: u64,
-    /// What strangers said that the leader refused.
+    /// Messages from rogue clients that the leader rejected.
     rogue_requests_rejected: u64,
     /// Bytes sent over all connections.
     bytes: u64,
-    /// Histories for which the black-box check found an order.
+    /// Histories for which the black-box checker found a serial order.
     histories_valid: u64,
-    /// Histories that the black-box check gave up, and which nothing is known of.
+    /// Histories for which the black-box checker reached its step limit without a result.
     histories_undecided: u64,
-    /// Histories that were not judged, because the heap went back.
+    /// Histories that were not checked because the heap was rolled back.
     histories_rolled_back: u64,
-    /// How often each edge was reached.
+    /// Number of hits per coverage point.
     coverage: BTreeMap<CoveragePoint, u64>,
 }
 }
@@ -116,146 +116,148 @@ impl RunStats {
 }
 
 named! {
-/// An edge of the protocol that a run should reach now and then. One that no seed reaches is not
-/// tested, however many seeds pass.
+/// An edge case of the protocol that some runs should reach. A case that no seed reaches is
+/// untested, however many seeds pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum CoveragePoint {
-    /// Those of any cluster.
+    /// The coverage points of a cluster with one page server.
     CLUSTER {
-        /// A batch brought whole lines, because the backlog of deltas had grown too long.
-        BacklogCollapsed = "backlog collapsed to lines",
-        /// A group did not fit into one batch.
+        /// A batch carried whole cache lines because the backlog of deltas had grown too long.
+        BacklogCollapsed = "backlog collapsed",
+        /// A group of updates did not fit into one batch.
         BatchSplit = "group split over batches",
-        /// A batch waited because the connection could take no more.
-        WindowFull = "connection full, batch waits",
-        /// A page was served as of a snapshot older than its newest bytes.
-        OldPageServed = "page served as of the past",
-        /// A transaction ran again because the history did not reach back to its snapshot.
-        SnapshotTooOld = "snapshot too old, run again",
-        /// A station had as many pages as it may have, and gave some up.
-        CacheFull = "cache full, pages given up",
-        /// A transaction needed more pages than its station may have.
-        CacheExceeded = "transaction larger than the cache",
-        /// A connection was lost, and the session went on over another one.
+        /// A batch was delayed because the connection's send window was full.
+        WindowFull = "send window full",
+        /// A page was served at a snapshot older than its latest version.
+        OldPageServed = "old page version served",
+        /// A transaction was retried because its snapshot was no longer in the version store.
+        SnapshotTooOld = "snapshot too old",
+        /// A station reached its cache limit and evicted pages.
+        CacheFull = "cache full, pages evicted",
+        /// A transaction needed more pages than its station's cache limit.
+        CacheExceeded = "transaction larger than cache",
+        /// A session was resumed on a new connection.
         SessionResumed = "session resumed",
-        /// A commit was sent a second time.
-        CommitRetried = "commit sent again",
-        /// A commit was sent a second time when the log had it already, and was answered as committed.
-        RetryAnsweredFromOutcomes = "retry answered from outcomes",
+        /// A commit request was resent.
+        CommitRetried = "commit resent",
+        /// A commit request was resent after it had been logged, and was acknowledged as committed.
+        RetryAnsweredFromOutcomes = "duplicate commit acknowledged",
         /// A station learned that its incarnation was dropped.
         IncarnationUnknown = "incarnation dropped",
         /// A station learned that commits it had seen were lost.
         RolledBack = "station rolled back",
-        /// A station was refused the number of one that is alive.
-        StationIdTaken = "number taken",
-        /// A station gave up a leader that was silent for too long.
-        LeaderTimedOut = "silent leader given up",
+        /// A station was rejected because a live station had the requested ID.
+        StationIdTaken = "station ID taken",
+        /// A station timed out waiting for the leader.
+        LeaderTimedOut = "leader timed out",
         /// A leader found a torn record at the end of its log.
-        TornLog = "torn end of the log",
-        /// A leader began a generation because commits were lost.
+        TornLog = "torn log tail",
+        /// A leader started a new generation because commits were lost.
         GenerationRaised = "generation raised",
-        /// The heap went back to a checkpoint.
-        HeapRolledBack = "heap went back",
-        /// A station was lost with commits that nobody else had seen, and nobody else noticed.
-        UnobservedCommitsLost = "commits lost with their station",
-        /// A station was lost with commits that others had seen a part of.
-        ObservedCommitsLost = "commits lost that others had seen",
-        /// A commit was refused because the log was full.
-        LogFull = "log full, commit refused",
-        /// There was not even room for the record of a member's coming or going.
-        NoSpaceForMembership = "no room for control records",
-        /// A sync in the background was asked for, and told of.
+        /// The heap was rolled back to a checkpoint.
+        HeapRolledBack = "heap rolled back",
+        /// A station failed with commits that no other station had observed, so no other was
+        /// affected.
+        UnobservedCommitsLost = "unobserved commits lost",
+        /// A station failed with commits that other stations had partly observed.
+        ObservedCommitsLost = "observed commits lost",
+        /// A commit was rejected because the log was full.
+        LogFull = "log full, commit rejected",
+        /// The log had no space even for a join or leave record.
+        NoSpaceForMembership = "no space for membership record",
+        /// A background sync was requested, and its completion was reported.
         DurableOnRequest = "durable on request",
-        /// An append or a sync failed, and the leader ended.
+        /// An append or a sync failed, and the leader exited.
         LogFailed = "log failed",
         /// A leader could not start because the disk was full or failing.
         LeaderCannotStart = "leader cannot start",
         /// A checkpoint was taken.
         CheckpointTaken = "checkpoint taken",
-        /// A checkpoint was not taken, for the disk was full or failed.
-        CheckpointFailed = "checkpoint not taken",
-        /// The disk was so full that a checkpoint had to come before the log could grow.
+        /// A checkpoint failed because the disk was full or returned an error.
+        CheckpointFailed = "checkpoint failed",
+        /// Disk space was so low that a checkpoint had to complete before the log could grow.
         LogYielded = "log yielded to a checkpoint",
         /// A page server started from a checkpoint.
         CheckpointRestored = "started from a checkpoint",
-        /// Pages of an old image were carried into a new one.
-        PagesRelocated = "pages carried to a new image",
-        /// A page of an image turned out to be damaged while the page server ran.
-        CheckpointFileDamaged = "damaged image found while running",
+        /// Pages were relocated from an old checkpoint file into a new one.
+        PagesRelocated = "checkpoint pages relocated",
+        /// A running page server found a damaged page in a checkpoint file.
+        CheckpointFileDamaged = "damaged checkpoint file found",
     }
-    /// Those of several page servers.
+    /// The coverage points of replicated page servers.
     SERVERS {
-        /// A page server began to lead.
+        /// A page server was elected leader.
         Elected = "leader elected",
-        /// A page server began anew because another one led.
+        /// A page server restarted its core because another server had become leader.
         Deposed = "leader deposed",
-        /// A log was cut, because it went on otherwise than the leader's.
-        LogTruncated = "log cut",
-        /// A log ended where no other began any more.
-        SnapshotTransferred = "heap copied",
-        /// A page came from another server than the leader.
-        FollowerRead = "page copied",
+        /// A log was truncated because it had diverged from the leader's.
+        LogTruncated = "log truncated",
+        /// A server was too far behind to catch up from the log, and received a snapshot.
+        SnapshotTransferred = "snapshot transferred",
+        /// A page was read from a follower.
+        FollowerRead = "follower read",
     }
-    /// Those of teams alone.
+    /// The coverage points that only teams reach.
     TEAM {
-        /// A page moved to its sole writer.
-        HomeMigrated = "page moved to its writer",
-        /// Changes were sent to a page's home.
-        DiffsSent = "changes sent home",
-        /// A sequential page was asked of a station that did not own it.
-        RequestForwarded = "wish passed on to the owner",
-        /// A sequential page changed its owner.
-        OwnerChanged = "page changed its owner",
-        /// A copy of a sequential page had to go.
-        CopyInvalidated = "copy dropped for a store",
-        /// Somebody had to wait for a page that a worker had just waited for.
-        RequestDeferred = "page kept for a moment",
-        /// Two pages were stored to at once that others wanted as well.
-        PairStored = "two pages stored to at once",
-        /// A lock was wanted by somebody else.
+        /// A page's home migrated to its sole writer.
+        HomeMigrated = "home migrated",
+        /// Diffs were sent to a page's home.
+        DiffsSent = "diffs sent",
+        /// A request for a sequentially consistent page reached a station that was not its owner.
+        RequestForwarded = "request forwarded to owner",
+        /// Ownership of a sequentially consistent page was transferred.
+        OwnerChanged = "ownership transferred",
+        /// A cached copy of a sequentially consistent page was invalidated.
+        CopyInvalidated = "copy invalidated",
+        /// A remote request was deferred because a local worker had just faulted the page in.
+        RequestDeferred = "page request deferred",
+        /// A single write spanned two pages that other stations were also requesting.
+        PairStored = "write spanned two pages",
+        /// A lock was revoked because another station requested it.
         LockRevoked = "lock revoked",
-        /// A lock came with pages that others had written.
-        GrantWithWriteNotices = "lock came with pages",
-        /// The turn of a station was over, and the locks that it had used went on together.
-        HoldWindowEnded = "turn passed on",
-        /// What was stored without a lock was read by one who had learnt of it under a lock.
-        UnlockedWriteObserved = "announcement heeded",
-        /// A worker went on because a flag was raised.
+        /// A lock grant carried write notices.
+        GrantWithWriteNotices = "grant with write notices",
+        /// A station's hold window ended, and the locks that it had used were transferred together.
+        HoldWindowEnded = "hold window ended",
+        /// A worker read data that was written outside a lock, after learning of the write under a
+        /// lock.
+        UnlockedWriteObserved = "unlocked write observed",
+        /// A worker resumed because a flag was set.
         FlagSeen = "flag seen",
-        /// A page was asked for by one who had left a barrier, from one who had not.
-        FetchBeforeRelease = "page asked for too early",
-        /// A page shall be sent anew, unasked, when it is out of date.
+        /// A station that had left a barrier requested a page from a station that had not.
+        FetchBeforeRelease = "fetch before barrier release",
+        /// A station subscribed to update pushes for a page.
         PageSubscribed = "page subscribed to",
-        /// It came before its reader had left the barrier.
-        PushBeforeRelease = "page sent anew too early",
-        /// A team lost a member, and another one began.
-        TeamReformed = "team began again",
-        /// The workers of a station stayed where they were.
-        WorkersNotRolledBack = "workers stayed",
-        /// What a worker had stored was taken from its log.
-        WriteReplayed = "stored again",
-        /// Its history had a lock in the order that was logged.
-        LockOrderReplayed = "order followed",
-        /// A team went on from a recovery line.
-        TeamCheckpointRestored = "team went on from a line",
-        /// All parts of a recovery line came together.
-        TeamCheckpointTaken = "line taken",
-        /// A part of a recovery line was refused.
-        ShardRejected = "part of a line refused",
-        /// Pages of a recovery line were loaded.
-        TeamCheckpointPagesLoaded = "pages of a line loaded",
-        /// The page server had heard all pages that a station named pass between stations.
-        PagesSnooped = "pages of a line overheard",
-        /// A page that went as a datagram had to be sent again.
-        DatagramLost = "datagram sent again",
-        /// A data race was named.
-        RaceDetected = "race named",
+        /// An update push arrived before its reader had left the barrier.
+        PushBeforeRelease = "push before barrier release",
+        /// A team re-formed after a station failed.
+        TeamReformed = "team re-formed",
+        /// The workers of a surviving station kept their state during recovery.
+        WorkersNotRolledBack = "workers not rolled back",
+        /// A worker's write was replayed from the message log.
+        WriteReplayed = "write replayed",
+        /// A lock was acquired in the logged order during replay.
+        LockOrderReplayed = "lock order replayed",
+        /// A team resumed from a checkpoint.
+        TeamCheckpointRestored = "team checkpoint restored",
+        /// All shards of a team checkpoint were received.
+        TeamCheckpointTaken = "team checkpoint taken",
+        /// A shard of a team checkpoint was rejected.
+        ShardRejected = "checkpoint shard rejected",
+        /// Pages of a team checkpoint were loaded.
+        TeamCheckpointPagesLoaded = "team checkpoint pages loaded",
+        /// The page server had snooped all pages that a station referenced in its shard.
+        PagesSnooped = "checkpoint pages snooped",
+        /// A page that was sent as a datagram had to be retransmitted.
+        DatagramLost = "datagram retransmitted",
+        /// A data race was reported.
+        RaceDetected = "data race detected",
         /// A station left its team because the cluster had removed a peer.
         PeerDeclaredFailed = "peer declared failed",
         /// A station found that the cluster had removed it.
         StationFenced = "station fenced",
-        /// A station gave up a silent link to a reachable peer.
+        /// A station abandoned a silent link to a reachable peer.
         LinkStalled = "link stalled",
         /// A station left the cluster because it could not reach a peer.
         StationExcluded = "station excluded",

@@ -1,12 +1,12 @@
-//! What happened, event by event. Every event goes into a hash, so that two runs can be compared;
-//! it becomes text only if somebody wants to read it.
+//! The event trace of a run. Every event is hashed, so that two runs can be compared. Events are
+//! formatted as text only when they are printed or retained.
 //!
 //! ```text
-//!   World --tell(kind, text)--> Trace --> digest       always: of the kind, and of a frame's bytes
-//!                                 |
-//!                                 +-----> recorder     if asked for: prints, keeps the last entries
-//!                                              |
-//!                                              +--> the tail of a failure report, the chart
+//!   World --record(kind, text)--> Trace --> digest     always: the kind, and the bytes of frames
+//!                                   |
+//!                                   +-----> recorder   optional: prints, retains the last entries
+//!                                                |
+//!                                                +--> tail of a failure report, sequence chart
 //! ```
 
 use std::collections::VecDeque;
@@ -18,13 +18,13 @@ use plurix_wire::{CommitId, CommitNumber, Generation, Incarnation, PageNumber};
 
 use rustc_hash::FxHasher;
 
-/// Who something happens to.
+/// The process that an event belongs to, which is one lane of the sequence chart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Lane {
     Leader,
-    /// The station of this index.
+    /// The station with this index.
     Station(usize),
-    /// Whoever is no station.
+    /// Any client that is not a station.
     RogueClient,
 }
 
@@ -33,12 +33,12 @@ impl fmt::Display for Lane {
         match self {
             Self::Leader => f.write_str("leader"),
             Self::Station(index) => write!(f, "station {index}"),
-            Self::RogueClient => f.write_str("stranger"),
+            Self::RogueClient => f.write_str("rogue client"),
         }
     }
 }
 
-/// An incarnation as its two halves: the term that gave it, and its count in that.
+/// Displays an incarnation as the term that assigned it and its counter within that term.
 pub(crate) struct ShortIncarnation(pub(crate) Incarnation);
 
 impl fmt::Display for ShortIncarnation {
@@ -47,34 +47,34 @@ impl fmt::Display for ShortIncarnation {
     }
 }
 
-/// What a message is about, for the eye.
+/// The category of a message, which determines its style in the chart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum MessageClass {
-    /// The beginning and the end of sessions.
+    /// Session setup and teardown.
     Session,
-    /// Commits, and their answers.
+    /// Commit requests and replies.
     Commit,
-    /// Pages, asked for and served.
+    /// Page requests and replies.
     Page,
-    /// What others changed.
+    /// Updates made by other stations.
     Stream,
-    /// A sign of life.
+    /// Heartbeats.
     Heartbeat,
 }
 
-/// How one run of a transaction ended.
+/// The result of one transaction attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum AttemptResult {
     Committed(CommitNumber),
-    /// A line that it read on this page had been written since.
+    /// A cache line that the attempt read on this page was written after its snapshot.
     Conflict(PageNumber),
     LogFull,
     Aborted,
     ReadOnly,
     TooOld,
-    /// The incarnation ended with it.
+    /// The incarnation ended during the attempt.
     Lost,
-    /// Nobody can tell; the log has it under this number, or not at all.
+    /// The station cannot determine the outcome. Holds the commit number if the commit was logged.
     Unknown(Option<CommitNumber>),
 }
 
@@ -82,26 +82,27 @@ impl fmt::Display for AttemptResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Committed(number) => write!(f, "committed {number}"),
-            Self::Conflict(page) => write!(f, "refused, in conflict on {page}"),
-            Self::LogFull => f.write_str("refused, the log is full"),
+            Self::Conflict(page) => write!(f, "rejected, conflict on {page}"),
+            Self::LogFull => f.write_str("rejected, log full"),
             Self::Aborted => f.write_str("aborted"),
-            Self::ReadOnly => f.write_str("only read"),
+            Self::ReadOnly => f.write_str("read-only"),
             Self::TooOld => f.write_str("snapshot too old"),
-            Self::Lost => f.write_str("lost with its incarnation"),
-            Self::Unknown(Some(number)) => write!(f, "does not know; the log has {number}"),
-            Self::Unknown(None) => f.write_str("does not know; the log does not have it"),
+            Self::Lost => f.write_str("aborted, incarnation ended"),
+            Self::Unknown(Some(number)) => write!(f, "outcome unknown, logged as {number}"),
+            Self::Unknown(None) => f.write_str("outcome unknown, not logged"),
         }
     }
 }
 
-/// What happened. Everything that tells two runs apart is here or in the bytes of frames.
+/// The structured part of a trace entry. Any difference between two runs appears here or in the
+/// bytes of a frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum EntryKind {
-    /// Nothing that has a kind of its own.
+    /// A free-form event.
     Note,
-    /// The same, and whom it happened to.
+    /// A free-form event of one process.
     Remark(Lane),
-    /// A message left; without a frame, there was no connection that would take it.
+    /// A message was sent. `frame` is `None` if no connection accepted it.
     Sent {
         frame: Option<u64>,
         from: Lane,
@@ -110,17 +111,17 @@ pub(crate) enum EntryKind {
     },
     /// A message arrived.
     Delivered { frame: u64, to: Lane },
-    /// A message that was under way vanished with its connection.
+    /// A message in flight was lost with its connection.
     Dropped { frame: u64 },
-    /// A fault struck.
+    /// A fault was injected.
     Fault { index: u64 },
-    /// The faults are over.
+    /// Fault injection ended.
     Healed,
-    /// A process began.
+    /// A process started.
     Started(Lane),
     /// A process ended.
     Ended(Lane),
-    /// A process notices nothing until then.
+    /// A process handles no events until the given time.
     Frozen { lane: Lane, until: Time },
     /// A transaction began at this snapshot.
     Began {
@@ -128,7 +129,7 @@ pub(crate) enum EntryKind {
         generation: Generation,
         snapshot: CommitNumber,
     },
-    /// A transaction was over.
+    /// A transaction attempt ended.
     Finished {
         station: usize,
         result: AttemptResult,
@@ -141,12 +142,12 @@ pub(crate) enum EntryKind {
     },
 }
 
-/// An event that is kept.
+/// A retained trace event.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) time: Time,
     pub(crate) kind: EntryKind,
-    /// What the kind leaves out.
+    /// Human-readable details.
     pub(crate) text: String,
 }
 
@@ -164,7 +165,7 @@ impl fmt::Display for Entry {
                 to,
                 ..
             } => write!(f, "{from} -> {to} [{frame}]: {text}"),
-            EntryKind::Sent { from, to, .. } => write!(f, "{from} -> {to} [never left]: {text}"),
+            EntryKind::Sent { from, to, .. } => write!(f, "{from} -> {to} [not sent]: {text}"),
             EntryKind::Delivered { frame, to } => write!(f, "{to} <- [{frame}]"),
             EntryKind::Dropped { frame } => write!(f, "[{frame}] is lost"),
             EntryKind::Fault { index } => write!(f, "FAULT {index}: {text}"),
@@ -196,21 +197,20 @@ impl fmt::Display for Entry {
     }
 }
 
-/// What to do with the trace beside hashing it.
+/// What to do with trace entries in addition to hashing them.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TraceOptions {
-    /// Print each line as it happens.
+    /// Print each entry as it is recorded.
     pub(crate) print: bool,
-    /// Keep so many entries, the last ones.
+    /// Number of most recent entries to retain.
     pub(crate) keep: usize,
 }
 
-/// The hash of a trace: equal for two runs that were the same, and cheap, because every event of every
-/// run goes into it.
+/// The running hash of a trace. It must be cheap, because it covers every event of every run.
 #[derive(Default)]
 struct Digest(FxHasher);
 
-/// Text goes in without ever being put together.
+/// Hashes formatted text without allocating a string.
 impl fmt::Write for Digest {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         self.0.write(text.as_bytes());
@@ -223,7 +223,7 @@ pub(crate) struct Trace {
     digest: Digest,
     options: TraceOptions,
     entries: VecDeque<Entry>,
-    /// Entries so far.
+    /// Number of entries recorded so far.
     length: u64,
 }
 
@@ -237,15 +237,15 @@ impl Trace {
         }
     }
 
-    /// Something without a kind of its own happened: the text tells runs apart.
+    /// Records a free-form event. Its text is hashed, because it has no other content.
     pub(crate) fn note(&mut self, now: Time, text: fmt::Arguments<'_>) {
-        // A digest takes any text.
+        // Writing to a digest cannot fail.
         let _ = self.digest.write_fmt(text);
         self.record(now, EntryKind::Note, text);
     }
 
-    /// Something happened. The text only explains it: it is not part of the hash, and not even put
-    /// together unless it is kept.
+    /// Records an event. The text is not hashed, and is formatted only if the entry is printed or
+    /// retained.
     pub(crate) fn record(&mut self, now: Time, kind: EntryKind, text: fmt::Arguments<'_>) {
         self.digest.0.write_u64(now.0);
         kind.hash(&mut self.digest.0);
@@ -269,7 +269,7 @@ impl Trace {
         }
     }
 
-    /// The bytes of a frame, which the text of its message only summarises.
+    /// Adds the bytes of a frame to the hash. The entry's text only summarizes the message.
     pub(crate) fn hash_frame(&mut self, bytes: &[u8]) {
         self.digest.0.write(bytes);
     }
@@ -278,12 +278,12 @@ impl Trace {
         self.digest.0.finish()
     }
 
-    /// Events so far, kept or not.
+    /// Returns the number of entries recorded, including those that were not retained.
     pub(crate) fn length(&self) -> u64 {
         self.length
     }
 
-    /// The entries that were kept.
+    /// Returns the retained entries.
     pub(crate) fn into_entries(self) -> Vec<Entry> {
         self.entries.into()
     }

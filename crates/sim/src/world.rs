@@ -1,13 +1,13 @@
-//! The whole cluster: takes one event after the other, in virtual time, and hands each to the
-//! machine that it happens to.
+//! The simulated cluster and its event loop, which dispatches events to machines in the order of
+//! virtual time.
 //!
 //! ```text
-//!   Chaos: faults, random programs  --heal-->  Duties: no faults, everybody must commit
+//!   Chaos: faults, random programs  --heal-->  Liveness: no faults, every station must commit
 //!                                                        |
-//!                             converged?  <-----------  Rest: nobody begins anything
+//!                     check convergence  <-----------  Quiesce: no new transactions
 //! ```
 //!
-//! If the stations are a [team](crate::team), the run ends when that has done its work.
+//! If the stations form a [team](crate::team), the run ends when the team has finished its work.
 
 use std::fmt;
 
@@ -35,18 +35,19 @@ use crate::stats::RunStats;
 use crate::team::Team;
 use crate::trace::{EntryKind, Lane, MessageClass, Trace, TraceOptions};
 
-/// Commits that each station must get done once the faults are over.
+/// Number of commits that each station must complete after fault injection ends.
 pub(crate) const LIVENESS_COMMITS: u32 = 3;
-/// How long that may take, in virtual time.
+/// Time limit of the liveness phase, in virtual time.
 const LIVENESS_TIMEOUT: Span = Span::from_millis(30_000);
-/// How long nothing is begun before everybody is looked at.
+/// Idle time before the convergence check.
 const QUIESCE_TIME: Span = Span::from_millis(2_000);
-/// How long whoever has input to read hears nothing of the end of its connection.
+/// Delay before a close notification is retried while the receiver still has unread input.
 const CLOSE_RETRY_DELAY: Span = Span::from_micros(100);
-/// From one look at shared memory to the next. If that took no time, two who are awake could speak for ever at one moment.
+/// Interval between two polls of a shared-memory ring. If it were zero, two active ends could
+/// exchange messages forever without virtual time advancing.
 const SHM_POLL_DELAY: Span = Span(100);
 
-/// Where a run stands.
+/// The phase of a simulation run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
     Chaos,
@@ -54,13 +55,13 @@ pub(crate) enum Phase {
     Quiesce,
 }
 
-/// A clock as the plan has it.
+/// Creates a clock with a random offset and a rate from the plan's range.
 fn random_clock(plan: &Plan, random: &mut Random) -> Clock {
     let reading = Time(random.below(1 << 50));
     Clock::new(reading, random.within(plan.clock_permille.clone()))
 }
 
-/// The cluster.
+/// The complete state of a simulated cluster.
 pub(crate) struct World {
     pub(crate) seed: u64,
     pub(crate) mask: Mask,
@@ -72,13 +73,15 @@ pub(crate) struct World {
     pub(crate) members: Vec<Member>,
     pub(crate) team: Team,
     pub(crate) oracles: Oracles,
-    /// Collected in some seeds, until it is judged.
+    /// The history for the black-box checker. `None` if this seed collects none, or after the
+    /// check.
     pub(crate) history: Option<History>,
-    /// What happens by chance and is nobody's in particular; during a fault, what it does.
+    /// General-purpose random stream. While a fault is injected, that fault's own stream replaces
+    /// it.
     pub(crate) rng: Random,
-    /// When faults strike.
+    /// Random stream for the times of faults.
     pub(crate) fault_schedule_rng: Random,
-    /// Faults that have struck or were masked out.
+    /// Number of faults that became due, including those that the mask omitted.
     pub(crate) fault_count: u64,
     pub(crate) disk_rng: Random,
     pub(crate) audit_rng: Random,
@@ -89,16 +92,16 @@ pub(crate) struct World {
     pub(crate) trace: Trace,
     pub(crate) stats: RunStats,
     pub(crate) phase: Phase,
-    /// Whether faults still strike.
+    /// Whether faults are still being injected.
     pub(crate) faults_enabled: bool,
-    /// Faults go on until there have been so many commits.
+    /// Fault injection continues until at least this many commits have been logged.
     pub(crate) min_commits: u64,
-    /// Whether syncs fail at present.
+    /// Whether disk syncs or writes currently fail.
     pub(crate) disk_fails: bool,
-    /// Counts what commits cost, if that is measured.
+    /// Measures the cost of commits in the scalability experiment.
     pub(crate) meter: Option<Meter>,
     phase_deadline: Time,
-    /// Events at this moment.
+    /// Number of events processed at the current virtual time.
     events_at_instant: u32,
 }
 
@@ -114,7 +117,7 @@ impl World {
         Self::from_plan(plan, seed, options, recording)
     }
 
-    /// The cluster of a plan.
+    /// Creates the cluster that `plan` describes.
     pub(crate) fn from_plan(
         plan: Plan,
         seed: u64,
@@ -172,7 +175,7 @@ impl World {
         }
     }
 
-    /// Runs to the end, or to the first violation.
+    /// Runs to completion or to the first violation.
     pub(crate) fn run(&mut self) -> Result<(), Violation> {
         self.start_cluster();
         while self.advance_time()? {
@@ -187,12 +190,12 @@ impl World {
         Err(progress::deadlock())
     }
 
-    /// Starts everybody, and lets faults strike from now on.
+    /// Schedules the start of all processes and the first faults.
     pub(crate) fn start_cluster(&mut self) {
         self.queue.push(self.now, Event::StartLeader);
         for member in 0..self.members.len() {
             let span = self.rng.around(Span::from_millis(5));
-            // Of a team, who is left out still comes to its barriers.
+            // In a team, a masked station must still take part in barriers.
             if self.has_team() || self.mask.has_station(member) {
                 self.queue.push(self.now + span, Event::StartMember(member));
             }
@@ -205,7 +208,7 @@ impl World {
             .push(self.now + self.plan.chaos_duration, Event::Heal);
     }
 
-    /// Lets the next thing happen; returns whether there was one.
+    /// Processes the next event. Returns `false` if the queue is empty.
     pub(crate) fn advance_time(&mut self) -> Result<bool, Violation> {
         while let Some((time, event)) = self.queue.pop() {
             if let Some(later) = self.deferred_until(time, &event) {
@@ -229,7 +232,7 @@ impl World {
         Ok(false)
     }
 
-    /// Whether the run has come to its end, which is judged then.
+    /// Returns whether the run is complete, and if so performs the final checks.
     fn check_finished(&mut self) -> Result<bool, Violation> {
         if self.has_team() {
             return self.is_team_done();
@@ -246,23 +249,24 @@ impl World {
         self.trace.note(self.now, text);
     }
 
-    /// Tells the trace what happened; the text is put together only if somebody reads it.
+    /// Records a trace entry. The text is formatted only if it is printed or retained.
     pub(crate) fn record(&mut self, kind: EntryKind, text: fmt::Arguments<'_>) {
         self.trace.record(self.now, kind, text);
     }
 
-    /// Tells the trace what happens to somebody.
+    /// Records a free-form trace entry for one process.
     pub(crate) fn note_at(&mut self, lane: Lane, text: fmt::Arguments<'_>) {
         self.record(EntryKind::Remark(lane), text);
     }
 
-    /// A process will notice that something is due, if it lives then.
+    /// Sets a timer for the current process of `lane`. The timer is ignored if that process has
+    /// ended.
     pub(crate) fn schedule_timer(&mut self, time: Time, lane: Lane, timer: Timer) {
         let process_id = self.process_id(lane);
         self.queue.push(time, Event::Timer(lane, process_id, timer));
     }
 
-    /// Counts the processes of a machine.
+    /// Returns the ID of the current process of `lane`.
     fn process_id(&self, lane: Lane) -> u64 {
         match lane {
             Lane::Leader => self.server.process_id,
@@ -307,7 +311,7 @@ impl World {
         }
     }
 
-    /// One end closes a connection; the other one will learn it.
+    /// Closes one end of a connection and schedules the notification of the other end.
     pub(crate) fn close(&mut self, connection: ConnectionId, side: Side, lossy: bool) {
         if let Some(when) = self.network.close(self.now, connection, side, lossy) {
             self.queue
@@ -344,7 +348,7 @@ impl World {
         Ok(())
     }
 
-    /// What a living process waits for has come.
+    /// Handles an expired timer of a running process.
     fn on_timer(&mut self, lane: Lane, timer: Timer) -> Result<(), Violation> {
         let Lane::Station(member) = lane else {
             return match timer {
@@ -367,7 +371,7 @@ impl World {
         }
     }
 
-    /// The process that the event happens to: until when it is frozen, and how slow it is.
+    /// Returns the end of the freeze and the slowdown of the process that handles `event`.
     fn target_process(&mut self, event: &Event) -> Option<(Time, &mut Slowdown)> {
         let lane = match *event {
             Event::Deliver(connection, side) | Event::Closed(connection, side) => {
@@ -386,7 +390,8 @@ impl World {
         }
     }
 
-    /// When the process that the event happens to will notice it, if it is not now.
+    /// Returns the time to which `event` must be postponed because of a partition, a freeze or a
+    /// slowdown.
     fn deferred_until(&mut self, now: Time, event: &Event) -> Option<Time> {
         if let Event::Deliver(connection, side) = *event
             && let Some(later) = self.network.held_until(now, connection, side)
@@ -455,7 +460,7 @@ impl World {
             return Ok(());
         };
         if self.network.has_input(connection, side) {
-            // It is about to look, or frozen until then.
+            // The receiver must read its remaining input first. It is about to poll, or is frozen.
             let later = self.now + CLOSE_RETRY_DELAY;
             self.queue.push(later, Event::Closed(connection, side));
             return Ok(());
@@ -467,7 +472,7 @@ impl World {
             (_, Endpoints::Team(stations)) if self.has_silent_faults() => {
                 self.leave_team(stations[side as usize], "a link was closed")?;
             }
-            // Whoever ends a team takes all of its connections away.
+            // Ending a team removes all of its connections, so there is nothing to do.
             (_, Endpoints::Team(_)) => {}
             (Side::Server, _) => self.dispatch_to_leader(leader::Event::Closed {
                 connection,
@@ -487,13 +492,13 @@ impl World {
         Ok(())
     }
 
-    /// From here on, everybody has duties.
+    /// Starts the phase in which every station must make progress.
     pub(crate) fn begin_liveness_phase(&mut self) {
         self.phase = Phase::Liveness;
         self.phase_deadline = self.now + LIVENESS_TIMEOUT;
     }
 
-    /// The members whose stations are not masked out.
+    /// Returns the members that the mask includes.
     fn participants(&self) -> impl Iterator<Item = &Member> {
         let members = self.members.iter().enumerate();
         members
@@ -501,14 +506,14 @@ impl World {
             .map(|(_, member)| member)
     }
 
-    /// Moves on to the next phase when it is time; returns whether the last one is over.
+    /// Enters the next phase when it is due. Returns whether the last phase has ended.
     fn advance_phase(&mut self) -> Result<bool, Violation> {
         match self.phase {
             Phase::Chaos => {}
             Phase::Liveness => {
                 let done: Vec<u32> = self.participants().map(|m| m.liveness_commits).collect();
                 if done.iter().all(|done| *done >= LIVENESS_COMMITS) {
-                    self.note(format_args!("everybody has done its duty"));
+                    self.note(format_args!("all stations have made progress"));
                     self.phase = Phase::Quiesce;
                     self.phase_deadline = self.now + QUIESCE_TIME;
                 }
@@ -521,7 +526,7 @@ impl World {
         Ok(false)
     }
 
-    /// Everything has come to rest: all must see the same.
+    /// Checks that the leader and all stations have the same heap after the cluster has quiesced.
     fn check_convergence(&mut self) -> Result<(), Violation> {
         let Some(process) = &self.server.process else {
             return Err(progress::no_leader());

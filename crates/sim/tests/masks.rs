@@ -1,5 +1,5 @@
-//! A run with parts left out is a run like any other: it repeats exactly, and what is left of a
-//! failing one fails.
+//! Tests of masks, which omit stations, faults or events from a run. A masked run is deterministic
+//! like any other, and a shrunk failing run still fails.
 
 use std::collections::BTreeMap;
 
@@ -46,7 +46,7 @@ fn masking_faults_does_not_affect_the_remaining_faults() {
         .filter(|full| full.fault_count > 30)
         .take(3)
         .collect();
-    assert_eq!(faulty.len(), 3, "of 30 seeds, so many have faults");
+    assert_eq!(faulty.len(), 3, "too few seeds have enough faults");
     for full in faulty {
         let (even, odd): (Vec<u64>, Vec<u64>) = (0..full.fault_count).partition(|s| s % 2 == 0);
         let mut sum: BTreeMap<&str, u64> = BTreeMap::new();
@@ -63,7 +63,7 @@ fn masking_faults_does_not_affect_the_remaining_faults() {
     }
 }
 
-/// Only a build with bugs to plant has a run that fails.
+/// This test needs a failing run, and mutants exist only in builds with debug assertions.
 #[cfg(debug_assertions)]
 #[test]
 fn shrunk_run_is_smaller_and_fails_the_same_way() {
@@ -76,7 +76,7 @@ fn shrunk_run_is_smaller_and_fails_the_same_way() {
     let mut reports = (1..).map(|seed| run(seed, &options));
     let failed = reports
         .find(|report| report.failure.is_some() && report.stats.events > 300)
-        .expect("seeds do not end");
+        .expect("the seed range is unbounded");
     let (seed, before) = (failed.seed, failed.clone());
     let shrunk = shrink(failed, &options, &mut |progress| progress.runs < 60);
     let again = Options {

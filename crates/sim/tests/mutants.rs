@@ -1,11 +1,12 @@
-//! Bugs planted on purpose must be found. `cargo xtask canaries` plants each; here is what else is wanted of them.
+//! Additional checks of the mutants (injected bugs). `cargo xtask mutants` verifies that the
+//! simulator detects each of them.
 #![cfg(debug_assertions)]
 
 use plurix_sim::{Mutant, Options, run};
 
 const SEEDS: u64 = 300;
 
-/// What the black-box check finds by itself is found without faith in commit numbers.
+/// The black-box checker detects these mutants without relying on commit numbers.
 #[test]
 #[ignore = "takes minutes"]
 fn black_box_checker_alone_detects_mutants() {
@@ -26,7 +27,7 @@ fn black_box_checker_alone_detects_mutants() {
             let failure = run(seed, &options).failure;
             failure.is_some_and(|failure| failure.oracle == "black box")
         });
-        assert!(found, "{mutant:?} was not found in {SEEDS} seeds");
+        assert!(found, "{mutant:?} was not detected in {SEEDS} seeds");
     }
 }
 

@@ -1,10 +1,10 @@
-//! Seeds that must pass, of clusters and of teams; one long run under faults; and a hundred thousand commits
-//! judged after the run.
+//! Seeds that must pass for clusters and teams, one long run under faults, and an offline check of
+//! 100,000 commits.
 //!
-//! What a seed does changes with every change of the plan, so a seed is a weak memory. The bugs that
-//! seeds have found so far are remembered by tests of the machines themselves:
-//! `crates/protocol/tests/leader_and_station.rs`, `team.rs` and `leader/update_stream.rs` have those of session, stream, cache and
-//! team, `crates/store/tests/crash.rs` that of the generation that was begun twice.
+//! Any change to plan generation changes what a seed does, so seeds make poor regression tests.
+//! Bugs that seeds have found are covered by tests of the state machines instead: session, stream,
+//! cache and team bugs in `crates/protocol/tests/leader_and_station.rs`, `team.rs` and `leader/update_stream.rs`, and
+//! the generation that was started twice in `crates/store/tests/crash.rs`.
 
 use plurix_sim::oracle::{Attempt, CommitPoint, Model, opacity, serializability};
 use plurix_sim::{CoveragePoint, Mask, Options, Report, RunStats, Target, run};
@@ -42,7 +42,7 @@ fn untouched_page_is_held_for_the_waiting_worker() {
 #[test]
 fn team_seeds_pass_and_cover_all_edge_cases() {
     let mut tally = RunStats::default();
-    // As many as it takes to lose a line that a team went on from, which is seldom.
+    // This many seeds are needed to hit the rare loss of a checkpoint that a team restarted from.
     for seed in 1000..4000 {
         tally += &passes(Target::Team, seed, Mask::default()).stats;
     }
@@ -50,7 +50,11 @@ fn team_seeds_pass_and_cover_all_edge_cases() {
         .iter()
         .chain(&[CoveragePoint::CheckpointTaken])
     {
-        assert!(tally.coverage.contains_key(mark), "never: {}", mark.name());
+        assert!(
+            tally.coverage.contains_key(mark),
+            "never reached: {}",
+            mark.name()
+        );
     }
     for fault in [
         "crash-station",
@@ -67,7 +71,10 @@ fn team_seeds_pass_and_cover_all_edge_cases() {
         "partition-peers",
         "partition-peers-one-way",
     ] {
-        assert!(tally.faults_by_kind.contains_key(fault), "never: {fault}");
+        assert!(
+            tally.faults_by_kind.contains_key(fault),
+            "never injected: {fault}"
+        );
     }
 }
 
@@ -78,7 +85,11 @@ fn replicated_server_seeds_pass_and_cover_all_edge_cases() {
         tally += &passes(Target::Servers, seed, Mask::default()).stats;
     }
     for mark in CoveragePoint::SERVERS {
-        assert!(tally.coverage.contains_key(mark), "never: {}", mark.name());
+        assert!(
+            tally.coverage.contains_key(mark),
+            "never reached: {}",
+            mark.name()
+        );
     }
 }
 
@@ -114,7 +125,7 @@ fn masked_team_seeds_pass() {
     }
 }
 
-/// CI runs ten times as many, in an optimised build.
+/// CI runs ten times as many commits, in an optimized build.
 #[test]
 fn ten_thousand_commits_under_faults() {
     let options = Options {
@@ -127,7 +138,7 @@ fn ten_thousand_commits_under_faults() {
     assert!(report.stats.faults > 0);
 }
 
-/// All of one register: each reads what the one before it wrote, and is judged when all are known.
+/// Each commit reads the previous commit's write to one register. All are checked afterward.
 #[test]
 fn oracles_check_a_hundred_thousand_commits_offline() {
     let at = |number| CommitPoint::new(Generation(0), CommitNumber(number));

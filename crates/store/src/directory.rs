@@ -1,5 +1,5 @@
-//! The store's directory when it is opened: whether it is a store, a new one, or something else
-//! that must be left alone.
+//! Validates and initializes the data directory. Distinguishes an existing store, a new store, and
+//! an unrelated directory that must not be modified.
 
 use std::io;
 
@@ -13,21 +13,20 @@ use crate::options::Options;
 use crate::preamble::DecodeError;
 use crate::{hard_state, segment};
 
-/// A file that replaces another one, or becomes a segment, has this at the end of its name until
-/// it is on disk.
+/// Suffix of a file that is still being written. The file is renamed after it has been synced.
 pub(crate) const TEMP_SUFFIX: &str = ".new";
-/// Where a copy of another server's heap is made.
+/// Subdirectory that receives a snapshot from another page server.
 pub(crate) const INCOMING_DIR: &str = "incoming";
 /// The file in which backups record the timeline of the data directory.
 pub const TIMELINE_FILE: &str = "timeline";
-/// The file that is locked.
+/// The lock file, which gives one process exclusive access to the directory.
 pub(crate) const LOCK_FILE: &str = "lock";
 
-/// Longer than an identity of any version.
+/// Upper bound on the size of an identity file in any format version.
 const IDENTITY_BYTES_MAX: u64 = 4096;
 
-/// The entries of the store's directory, none if it is yet to be made; refuses what is no store
-/// before anything is written there.
+/// Lists the data directory, or returns an empty list if it does not exist. Rejects a directory
+/// that contains unrelated files, before anything is written to it.
 pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, OpenError> {
     let path = directory.path("");
     let entries = directory.list("");
@@ -44,9 +43,9 @@ pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, 
         file_format::DIRECTORY,
         INCOMING_DIR,
         TIMELINE_FILE,
-        // What outlives the heap of one of several page servers.
+        // A replicated page server keeps its hard state when its heap is removed.
         hard_state::NAME,
-        // One of several page servers listens there before it has a heap.
+        // A replicated page server listens on this socket before it has a heap.
         "socket",
         "lost+found",
     ];
@@ -62,12 +61,12 @@ pub(crate) fn checked_entries(directory: &dyn Directory) -> Result<Vec<String>, 
     }
 }
 
-/// Whether a directory with these entries says whose store it is.
+/// Returns whether `entries` contains the identity file.
 pub(crate) fn is_store(entries: &[String]) -> bool {
     entries.iter().any(|entry| entry == identity::NAME)
 }
 
-/// Refuses a directory that is no store yet.
+/// Returns an error unless `directory` contains an initialized store.
 pub(crate) fn check_existing(directory: &dyn Directory) -> Result<(), InspectError> {
     match is_store(&checked_entries(directory)?) {
         true => Ok(()),
@@ -77,7 +76,7 @@ pub(crate) fn check_existing(directory: &dyn Directory) -> Result<(), InspectErr
     }
 }
 
-/// Keeps other processes from writing there.
+/// Takes the exclusive lock on the data directory.
 pub(crate) fn lock(disk: &mut impl Disk) -> Result<(), OpenError> {
     let directory = disk.directory();
     disk.lock().map_err(|error| match error {
@@ -104,14 +103,14 @@ pub(crate) fn open_identity(
     Ok(identity)
 }
 
-/// Whose store it is.
+/// Reads and validates the identity file.
 pub(crate) fn read_identity(directory: &dyn Directory) -> Result<Identity, OpenError> {
     let file = directory.path(identity::NAME);
     let length = directory.length(identity::NAME)?;
     if length > IDENTITY_BYTES_MAX {
         return Err(OpenError::IdentityDamaged {
             file,
-            reason: "it is too long",
+            reason: "the file is too long",
         });
     }
     let mut bytes = Vec::new();
@@ -131,7 +130,8 @@ pub(crate) fn read_identity(directory: &dyn Directory) -> Result<Identity, OpenE
     })
 }
 
-/// Writes the identity before the first segment, so that a log without one is never a new store.
+/// Creates the identity file. It is written before the first segment, so a WAL without an identity
+/// file is never mistaken for a new store.
 pub(crate) fn create_identity(
     directory: &dyn Directory,
     options: &Options,
@@ -152,8 +152,8 @@ pub(crate) fn create_identity(
     Ok(identity)
 }
 
-/// Removes segments and images whose creation a crash interrupted; returns how many whole segments
-/// there are.
+/// Removes the temporary segments and checkpoint files left by a crash. Returns the number of
+/// complete segments.
 pub(crate) fn remove_temp_files(directory: &dyn Directory) -> Result<usize, OpenError> {
     let segments = directory.list(segment::DIRECTORY)?;
     let checkpoint_files = directory.list(file_format::DIRECTORY)?;
@@ -170,7 +170,7 @@ pub(crate) fn remove_temp_files(directory: &dyn Directory) -> Result<usize, Open
     Ok(indices.count())
 }
 
-/// Creates the first segment.
+/// Creates the first WAL segment.
 pub(crate) fn create_log(disk: &mut impl Disk, first: NewSegment) -> Result<(), OpenError> {
     let (name, bytes, directory) = (first.name.clone(), first.bytes, disk.directory());
     let created = disk.create(first).map(drop);

@@ -1,8 +1,9 @@
-//! What the store asks of a disk, so that the same logic runs on a real directory and on a
-//! simulated one that crashes.
+//! The disk abstraction, which lets the same store logic run on a real directory and on a simulated
+//! disk that crashes.
 //!
-//! Names are relative to the store's directory and use `/`. Every operation but the stores to a
-//! [`SegmentFile`] is atomic and on disk when it returns: the store's rules for crashes rest on it.
+//! File names are relative to the data directory and use `/` as the separator. Except for writes to
+//! a [`SegmentFile`], every operation is atomic and durable when it returns. Crash recovery relies
+//! on this.
 
 use std::io;
 use std::ops::Range;
@@ -12,38 +13,40 @@ use std::time::Duration;
 
 use crate::error::FileError;
 
-/// The files of one store, for whoever looks at them or replaces one, on any thread and also while the disk
-/// does something else.
+/// Reads, replaces and removes the files of one store. Usable from any thread, concurrently with
+/// other disk operations.
 pub trait Directory: Send + Sync {
-    /// How `name` is called in messages; the directory itself for the empty name.
+    /// Returns the path of `name` for use in messages. An empty name refers to the directory
+    /// itself.
     fn path(&self, name: &str) -> PathBuf;
 
-    /// Names of the entries of `directory`, in any order; none if there is no such directory.
+    /// Returns the entry names of `directory` in any order, or an empty list if it does not exist.
     fn list(&self, directory: &str) -> Result<Vec<String>, FileError>;
 
     /// Length of a file in bytes.
     fn length(&self, name: &str) -> Result<u64, FileError>;
 
-    /// Replaces `buffer` by the file's bytes; zeros stand for those of `skip`, which are not read, and
-    /// zeros at the end may be left out.
+    /// Replaces the contents of `buffer` with the file's bytes. The range `skip` is filled with
+    /// zeros instead of being read, and trailing zeros may be omitted.
     fn read(&self, name: &str, skip: Range<u64>, buffer: &mut Vec<u8>) -> Result<(), FileError>;
 
-    /// Fills `buffer` with the bytes at `offset` of a file that does not change any more.
+    /// Fills `buffer` with the bytes at `offset` of an immutable file.
     fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError>;
 
-    /// Replaces a small file, or creates it: after a crash it is the old one or the new one.
+    /// Atomically creates or replaces a small file. A crash leaves either the old or the new
+    /// contents.
     ///
     /// # Errors
-    /// Whatever the file system reports; which of the two is there is then unknown.
+    /// Returns any file system error. The file may then have either the old or the new contents.
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), FileError>;
 
     /// Removes a file.
     fn remove(&self, name: &str) -> Result<(), FileError>;
 
-    /// The time since 1970, for people to read.
+    /// Returns the time since the Unix epoch. Used for display only.
     fn now(&self) -> Duration;
 
-    /// `operation` something with the file `name` failed.
+    /// Builds the error for a failed `operation` on the file `name`.
     fn file_error(&self, operation: &'static str, name: &str, source: io::Error) -> FileError {
         FileError {
             operation,
@@ -53,138 +56,142 @@ pub trait Directory: Send + Sync {
     }
 }
 
-/// One process's hold of a store.
+/// One process's handle to the storage of a store.
 pub trait Disk {
-    /// A segment of the log, open for appending.
+    /// A WAL segment that is open for appending.
     type File: SegmentFile;
 
-    /// The files.
+    /// Returns a shared handle to the data directory.
     fn directory(&self) -> Arc<dyn Directory>;
 
-    /// Makes the directory if there is none and locks it until the disk is dropped.
+    /// Creates the directory if necessary and locks it until the disk is dropped.
     fn lock(&mut self) -> Result<(), LockError>;
 
-    /// Opens an existing segment of `bytes` bytes for appending at `offset` and makes sure that all its
-    /// blocks are allocated. `cold` says that no process wrote it since the kernel started.
+    /// Opens an existing segment of length `bytes` for appending at `offset`, and ensures that all
+    /// of its blocks are allocated. `cold` means that no process has written the segment since
+    /// boot.
     fn open(&mut self, name: &str, bytes: u64, offset: u64, cold: bool) -> io::Result<Self::File>;
 
-    /// Writes again what the kernel's cache has of a segment, and returns when it is on disk.
+    /// Rewrites a range of a segment from the page cache and waits until it is durable.
     fn rewrite(&mut self, part: &UnsyncedRange) -> io::Result<()>;
 
-    /// Bytes that new files may take, if that is known.
+    /// Returns the free disk space in bytes, if known.
     fn free_bytes(&self) -> Option<u64>;
 
-    /// Creates a segment, and returns when it is ready.
+    /// Creates a segment and waits until it is ready.
     fn create(&mut self, segment: NewSegment) -> io::Result<Self::File>;
 
-    /// Begins to create a segment and returns at once. One at a time.
+    /// Starts creating a segment in the background. Only one creation may be in progress.
     fn start_create(&mut self, segment: NewSegment);
 
-    /// The outcome of the last [`start_create`](Self::start_create), once.
+    /// Takes the result of the last [`start_create`](Self::start_create), if it has completed.
     fn poll_create(&mut self) -> Option<io::Result<Self::File>>;
 
-    /// Takes a segment that is appended to no more, syncs it in the background and closes it.
+    /// Syncs and closes a segment in the background after its last append.
     fn retire(&mut self, file: Self::File);
 
-    /// Begins to bring on disk what is stored in `file` so far and in every retired segment, and to
-    /// [write](Self::rewrite) the parts `earlier` again; returns at once. One at a time.
+    /// Starts a background sync of the current contents of `file` and of all retired segments, and
+    /// [rewrites](Self::rewrite) the ranges in `earlier`. Only one sync may be in progress.
     fn start_sync(&mut self, file: &Self::File, earlier: Vec<UnsyncedRange>);
 
-    /// The outcome of the last [`start_sync`](Self::start_sync), once. A retired segment that
-    /// could not be synced since is a failure, too.
+    /// Takes the result of the last [`start_sync`](Self::start_sync), if it has completed. A
+    /// failure to sync a retired segment is reported here as well.
     fn poll_sync(&mut self) -> Option<io::Result<()>>;
 
-    /// Waits until every retired segment is on disk and no sync is under way. The outcome of one
-    /// that was can still be asked for.
+    /// Waits until all retired segments are durable and no sync is in progress. The result of a
+    /// background sync remains available from [`poll_sync`](Self::poll_sync).
     fn finish_syncs(&mut self) -> io::Result<()>;
 
-    /// Has `job` done in the background, after those that were started before it.
+    /// Queues `job` for execution in the background. Jobs run in FIFO order.
     fn start_job(&mut self, job: Job);
 
-    /// Lets the background work go on, where it does not do so by itself.
+    /// Drives background jobs, for implementations that have no thread to run them.
     fn poll_jobs(&mut self);
 
-    /// Waits until all background work is done.
+    /// Waits until all background jobs have finished.
     fn drain(&mut self);
 }
 
-/// Work on files that nobody waits for. What comes of it, it stores where its creator finds it.
+/// A background file operation. It reports its result through state shared with its creator.
 pub type Job = Box<dyn FnOnce(&mut dyn Files) + Send>;
 
-/// The files as a [`Job`] sees them, one of which it may write piece by piece.
+/// File access for a background [`Job`], which can write one file at a time sequentially.
 pub trait Files {
-    /// All of them.
+    /// Returns a shared handle to the data directory.
     fn directory(&self) -> Arc<dyn Directory>;
 
-    /// Begins a file that will be called `name`; one that was begun before is given up.
+    /// Opens a temporary file that will be renamed to `name`. Discards any unfinished file.
     fn create(&mut self, name: &str) -> io::Result<()>;
 
-    /// Appends to the file begun. What was appended may reach the disk at any time until
+    /// Appends to the open file. The data may reach the disk at any time up to
     /// [`finish`](Self::finish).
     fn append(&mut self, bytes: &[u8]) -> io::Result<()>;
 
-    /// Brings the file begun on disk and gives it its name.
+    /// Syncs the open file and renames it to its final name.
     fn finish(&mut self) -> io::Result<()>;
 
-    /// Removes the file begun, if there is one.
+    /// Removes the unfinished file, if any.
     fn abort(&mut self);
 }
 
-/// One segment, written by stores that cannot fail: its blocks are allocated.
+/// A WAL segment. Writes cannot fail, because all of its blocks are preallocated.
 pub trait SegmentFile {
-    /// Stores `bytes` at `offset`; they survive the death of the process from then on.
+    /// Writes `bytes` at `offset`. They survive a process crash as soon as this returns.
     fn write(&mut self, offset: u64, bytes: &[u8]);
 
-    /// Stores `word`, little-endian, in one piece, after everything written before it.
+    /// Atomically writes `word` in little-endian order, after all preceding writes.
     fn publish(&mut self, offset: u64, word: u64);
 
-    /// Returns when everything stored is on disk.
+    /// Waits until all written bytes are durable.
     ///
     /// # Errors
-    /// Whatever the file system reports; the bytes stored since the last success may be lost.
+    /// Returns any file system error. Bytes written since the last successful sync may then be
+    /// lost.
     fn sync(&mut self) -> io::Result<()>;
 }
 
-/// Bytes of a segment that an earlier process stored, and that may be in the kernel's cache alone. To
-/// sync them is not enough: once a sync has failed, the kernel takes what it could not write for written,
-/// and the next one succeeds without it.
+/// A range of a segment that an earlier process wrote and that may exist only in the page cache.
+///
+/// The range must be rewritten, not just synced: after a failed `fsync`, the kernel marks the
+/// affected pages clean, and the next `fsync` succeeds without writing them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UnsyncedRange {
-    /// The segment.
+    /// File name of the segment.
     pub name: String,
-    /// Which of its bytes; those of its head are meant as well.
+    /// Byte range within the segment. The segment header is implicitly included.
     pub bytes: Range<u64>,
 }
 
-/// A segment to be created.
+/// Parameters for creating a segment.
 #[derive(Debug, Clone)]
 pub struct NewSegment {
-    /// Its name.
+    /// File name of the segment.
     pub name: String,
-    /// Its length.
+    /// Length of the file in bytes.
     pub bytes: u64,
-    /// The bytes it begins with; the others are zero.
+    /// Initial bytes of the file. The remainder is zero.
     pub header: Vec<u8>,
-    /// Whether every block is written once, so that a later sync has no metadata to change.
+    /// Whether to write zeros to every block up front, so that later syncs need no metadata
+    /// updates.
     pub zero_fill: bool,
 }
 
-/// Why a directory could not be locked.
+/// Failure to lock a data directory.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LockError {
-    /// Somebody else has it.
+    /// Another process holds the lock.
     #[error("already locked")]
     Held {
-        /// The process that says it has it.
+        /// Process id recorded in the lock file.
         pid: Option<u32>,
     },
-    /// The lock could not be tried.
+    /// An I/O error prevented the lock attempt.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
-/// An outcome to be told twice.
+/// Duplicates an I/O result, preserving the error's kind and message.
 pub(crate) fn clone_result(outcome: &io::Result<()>) -> io::Result<()> {
     match outcome {
         Ok(()) => Ok(()),

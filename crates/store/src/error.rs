@@ -1,5 +1,4 @@
-//! Why the store could not do what it was asked, one type an operation; each error says what was
-//! wrong, where, and what to do.
+//! Error types, one per operation. Each message states what failed, where, and what to do.
 
 use std::io;
 use std::path::PathBuf;
@@ -8,125 +7,127 @@ use std::sync::Arc;
 use plurix_wire::{CheckpointId, CommitNumber};
 use rustix::io::Errno;
 
-/// What the file system refused.
+/// A failed file system operation.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("cannot {operation} {}: {source}", path.display())]
 pub struct FileError {
-    /// What was tried.
+    /// The attempted operation, as a verb such as "read".
     pub operation: &'static str,
-    /// On which file.
+    /// The affected file.
     pub path: PathBuf,
-    /// What the file system said.
+    /// The underlying I/O error.
     pub source: Arc<io::Error>,
 }
 
-/// A file that a newer Plurix wrote.
+/// A file was written by a newer version of Plurix.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error(
-    "{} has format version {found}, this program reads up to {supported}; use a newer one",
+    "{} has format version {found}, but this build supports up to {supported}; upgrade Plurix",
     file.display()
 )]
 pub struct NewerVersion {
-    /// The file.
+    /// Path of the file.
     pub file: PathBuf,
-    /// The version it states.
+    /// Format version of the file.
     pub found: u32,
-    /// The newest that is understood.
+    /// Newest format version that this build can read.
     pub supported: u32,
 }
 
-/// Why a store could not be opened.
+/// Failure to open a store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum OpenError {
-    /// Another page server uses the directory.
+    /// Another page server has locked the directory.
     #[error(
         "{} is in use by {}; stop it, or choose another directory",
         directory.display(), holder(*pid)
     )]
     Locked {
-        /// The store's directory.
+        /// The data directory.
         directory: PathBuf,
-        /// The process that holds it, if it could be learnt.
+        /// The process that holds the lock, if known.
         pid: Option<u32>,
     },
-    /// The path is something else than a directory.
-    #[error("{} is not a directory; name one, or a path where one can be made", path.display())]
+    /// The path does not refer to a directory.
+    #[error("{} is not a directory; specify a directory, or a path where one can be created", path.display())]
     NotADirectory {
-        /// The path.
+        /// The offending path.
         path: PathBuf,
     },
-    /// The directory holds something else.
+    /// The directory contains files that do not belong to a store.
     #[error(
-        "{} is no store of a page server, for it holds {entry:?}; choose an empty directory",
+        "{} is not a page server data directory: it contains {entry:?}; choose an empty directory",
         directory.display()
     )]
     Foreign {
-        /// The directory.
+        /// The rejected directory.
         directory: PathBuf,
-        /// An entry that no store has.
+        /// Name of an unexpected entry.
         entry: String,
     },
-    /// There is a log, but the file that says whose it is is gone.
+    /// The directory contains a WAL but no identity file.
     #[error(
-        "{} is missing although there is a log beside it; restore it, or choose an empty directory",
+        "{} is missing, but the directory contains a write-ahead log; restore the file, or choose \
+         an empty directory",
         file.display()
     )]
     IdentityMissing {
-        /// The identity file.
+        /// Path of the identity file.
         file: PathBuf,
     },
-    /// The file that says whose the log is cannot be trusted.
-    #[error("{} is damaged or foreign: {reason}; restore it from a copy", file.display())]
+    /// The identity file or the hard state file is invalid.
+    #[error("{} is damaged or not a Plurix file: {reason}; restore it from a backup", file.display())]
     IdentityDamaged {
-        /// The identity file.
+        /// Path of the file.
         file: PathBuf,
-        /// What is wrong.
+        /// Description of the damage.
         reason: &'static str,
     },
-    /// A newer Plurix wrote the store.
+    /// A newer version of Plurix wrote the store.
     #[error(transparent)]
     NewerVersion(#[from] NewerVersion),
-    /// The file that names the checkpoints cannot be trusted.
-    #[error("{reason}; restore it from a copy")]
+    /// No valid checkpoint manifest was found.
+    #[error("{reason}; restore it from a backup")]
     ManifestDamaged {
-        /// Which one, and what is wrong.
+        /// The manifest's path and a description of the damage.
         reason: String,
     },
-    /// The store's heap has another size.
+    /// The requested heap size differs from the size of the stored heap.
     #[error(
-        "{} holds a heap of {existing} bytes, not of {requested}; ask for {existing}, or choose \
-         another directory", directory.display()
+        "{} holds a heap of {existing} bytes, but {requested} were requested; set the heap size to \
+         {existing}, or choose another directory", directory.display()
     )]
     HeapSizeMismatch {
-        /// The store's directory.
+        /// The data directory.
         directory: PathBuf,
-        /// The size on disk.
+        /// Size of the stored heap in bytes.
         existing: u64,
-        /// The size asked for.
+        /// Requested heap size in bytes.
         requested: u64,
     },
-    /// The options contradict each other.
-    #[error("segment_bytes is {segment_bytes}, but must be a multiple of 4096 in {min}..={max}")]
+    /// The WAL segment size is misaligned or out of range.
+    #[error("invalid segment_bytes {segment_bytes}: expected a multiple of 4096 in {min}..={max}")]
     InvalidSegmentSize {
-        /// What was asked for.
+        /// Requested segment size in bytes.
         segment_bytes: u64,
-        /// The least that holds the largest commit.
+        /// Smallest segment size that fits the largest commit.
         min: u64,
-        /// The most a segment may have.
+        /// Largest supported segment size.
         max: u64,
     },
-    /// The first segment does not fit.
-    #[error("{} has no room for a log segment of {bytes} bytes; free some, or choose another directory", directory.display())]
+    /// The disk is too full to create the first WAL segment.
+    #[error("not enough space in {} for a log segment of {bytes} bytes; free some disk space, or \
+         choose another directory", directory.display())]
     NoSpace {
-        /// The store's directory.
+        /// The data directory.
         directory: PathBuf,
-        /// Bytes wanted.
+        /// Size of the segment in bytes.
         bytes: u64,
-        /// What the file system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// The file system refused.
+    /// A file system operation failed.
     #[error(transparent)]
     Io(#[from] FileError),
 }
@@ -135,101 +136,106 @@ fn holder(pid: Option<u32>) -> String {
     pid.map_or("another process".into(), |pid| format!("process {pid}"))
 }
 
-/// Why the log could not be replayed. Whatever was handed out before must be thrown away.
+/// Failure to replay the WAL. The caller must discard the records that it has already applied.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReplayError {
-    /// Bytes that were promised are not there, or not those that were written.
+    /// Data that should be durable is missing or corrupt.
     #[error(
-        "the log is damaged in {} at byte {offset}, after commit {last_commit}: {reason}; nothing was loaded; \
-         restore the file from a copy", file.display()
+        "the log is damaged in {} at byte {offset}, after commit {last_commit}: {reason}; nothing \
+         was loaded; restore the file from a backup", file.display()
     )]
     Damaged {
-        /// The segment.
+        /// Path of the segment.
         file: PathBuf,
-        /// Offset in it, in bytes.
+        /// Byte offset of the damage in the segment.
         offset: u64,
-        /// The last whole commit before it.
+        /// Last intact commit before the damage.
         last_commit: CommitNumber,
-        /// What is wrong.
+        /// Description of the damage.
         reason: String,
     },
-    /// A segment is not there.
-    #[error("the log lacks {}, after commit {last_commit}; nothing was loaded; restore the file", file.display())]
+    /// A WAL segment is missing.
+    #[error("log segment {} is missing after commit {last_commit}; nothing was loaded; restore \
+         the file", file.display())]
     Missing {
-        /// The segment.
+        /// Path of the missing segment.
         file: PathBuf,
-        /// The last commit before it, zero if it is not known.
+        /// Last commit before the missing segment, or zero if unknown.
         last_commit: CommitNumber,
     },
-    /// The log goes on with commits whose bytes stayed with the stations that wrote them. The heap can
-    /// [go back](crate::Store::roll_back_to_newest_usable) to the newest checkpoint.
-    #[error("what was committed after commit {last_commit} was with stations alone")]
+    /// The WAL contains commits whose data was held only by the writing stations (invalidate mode).
+    /// The heap can be [rolled back](crate::Store::roll_back_to_newest_usable) to the newest
+    /// checkpoint.
+    #[error("the data of the commits after commit {last_commit} was held only by stations")]
     RetainedCommit {
-        /// The last commit before them.
+        /// Last commit that can be replayed.
         last_commit: CommitNumber,
     },
-    /// No checkpoint can be used, and the log does not reach back to the empty heap.
+    /// No checkpoint is usable, and the WAL no longer starts at the empty heap.
     #[error(
-        "no checkpoint can be used: {reason}; nothing was loaded; restore the files from a copy"
+        "no checkpoint can be used: {reason}; nothing was loaded; restore the files from \
+         a backup"
     )]
     NoCheckpoint {
-        /// What is wrong with each, the newest first.
+        /// The error of each checkpoint, newest first.
         reason: String,
     },
-    /// The heap went back to a checkpoint that cannot be used any more; what is older leads elsewhere.
+    /// The checkpoint that the heap was rolled back to is unusable. Older checkpoints cannot
+    /// replace it, because the current WAL does not continue from them.
     #[error(
-        "the checkpoint that the heap went back to cannot be used: {reason}; nothing was loaded; restore \
-         the file from a copy, or go back to another checkpoint"
+        "the checkpoint that the heap was rolled back to cannot be used: {reason}; nothing was \
+         loaded; restore the file from a backup, or roll back to another checkpoint"
     )]
     RollbackTargetUnusable {
-        /// What is wrong with it, and with newer ones, the newest first.
+        /// The errors of that checkpoint and all newer ones, newest first.
         reason: String,
     },
-    /// A segment has a length that it was not given.
+    /// A segment file has an unexpected length.
     #[error(
-        "{} has {found} bytes instead of {expected}; nothing was loaded; restore the file from a copy",
+        "{} has {found} bytes instead of {expected}; nothing was loaded; restore the file from a \
+         backup",
         file.display()
     )]
     Length {
-        /// The segment.
+        /// Path of the segment.
         file: PathBuf,
-        /// Its length as written in it, or the least or most possible one, in bytes.
+        /// Length recorded in the header, or the minimum or maximum valid length, in bytes.
         expected: u64,
-        /// Its length, in bytes.
+        /// Actual length in bytes.
         found: u64,
     },
-    /// A newer Plurix wrote the segment, or an image of the checkpoint.
+    /// A newer version of Plurix wrote the segment or a checkpoint file.
     #[error(transparent)]
     NewerVersion(#[from] NewerVersion),
-    /// The segment belongs elsewhere.
+    /// The segment belongs to another cluster, or its index does not match its file name.
     #[error(
-        "{} is not the segment that its name says: {reason}; nothing was loaded; put the right one \
-         there", file.display()
+        "{} is not the expected log segment: {reason}; nothing was loaded; restore the \
+         correct file", file.display()
     )]
     Foreign {
-        /// The segment.
+        /// Path of the segment.
         file: PathBuf,
-        /// How one can tell.
+        /// Description of the mismatch.
         reason: String,
     },
-    /// The caller could not apply a whole record.
+    /// The caller failed to apply a valid record.
     #[error("the record in {} at byte {offset} cannot be applied: {source}", file.display())]
     Apply {
-        /// The segment.
+        /// Path of the segment.
         file: PathBuf,
-        /// Offset of the record in it, in bytes.
+        /// Byte offset of the record in the segment.
         offset: u64,
-        /// What the caller said.
+        /// The error returned by the caller.
         source: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The file system refused.
+    /// A file system operation failed.
     #[error(transparent)]
     Io(#[from] FileError),
 }
 
 impl ReplayError {
-    /// Whether the files are damaged, so that a copy of them would help.
+    /// Returns whether the files are damaged, so that restoring them from a backup would help.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -245,215 +251,219 @@ impl ReplayError {
     }
 }
 
-/// Why nothing was appended, or nothing more was brought on disk.
+/// Failure to append to or sync the WAL.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum AppendError {
-    /// A write failed once in space that was reserved; commits since the last sync are unknown.
-    #[error("the log takes no more records: {0}; restart the page server")]
+    /// A write to preallocated space failed. Commits since the last sync may not be durable.
+    #[error("the write-ahead log has failed: {0}; restart the page server")]
     Failed(FileError),
-    /// The reserve for control records is used up.
-    #[error("no room for a record of {bytes} bytes, {available} are left; free some disk space")]
+    /// The space reserved for control records is exhausted.
+    #[error(
+        "not enough log space for a record of {bytes} bytes ({available} available); \
+         free some disk space"
+    )]
     NoSpace {
-        /// Bytes wanted.
+        /// Size of the record in bytes.
         bytes: u64,
-        /// Bytes there are.
+        /// Available log space in bytes.
         available: u64,
     },
-    /// The identity file could not be replaced; the old one is still in force.
+    /// The identity file could not be replaced. The previous identity remains in effect.
     #[error("the new term could not be recorded: {0}; free some disk space or repair the disk")]
     Identity(FileError),
 }
 
-/// Why an image cannot be used.
+/// Failure to read or validate a checkpoint file.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CheckpointFileError {
-    /// The file is not there.
-    #[error("{} is missing; restore it from a copy", file.display())]
+    /// The file does not exist.
+    #[error("{} is missing; restore it from a backup", file.display())]
     Missing {
-        /// The image or manifest.
+        /// Path of the checkpoint file or manifest.
         file: PathBuf,
     },
-    /// Its bytes are not those that were written.
-    #[error("{} is damaged at byte {offset}: {reason}; restore it from a copy", file.display())]
+    /// The contents of the file are corrupt.
+    #[error("{} is damaged at byte {offset}: {reason}; restore it from a backup", file.display())]
     Damaged {
-        /// The image or manifest.
+        /// Path of the checkpoint file or manifest.
         file: PathBuf,
-        /// Offset in it, in bytes.
+        /// Byte offset of the damage.
         offset: u64,
-        /// What is wrong.
+        /// Description of the damage.
         reason: String,
     },
-    /// A newer Plurix wrote it.
+    /// A newer version of Plurix wrote the file.
     #[error(transparent)]
     NewerVersion(#[from] NewerVersion),
-    /// The file system refused.
+    /// A file system operation failed.
     #[error(transparent)]
     Io(#[from] FileError),
 }
 
-/// A page that an image no longer holds as it was written.
+/// Failure to read a page from a checkpoint file.
 #[derive(Debug, thiserror::Error)]
 #[error("{source}")]
 pub struct UnreadablePage {
-    /// The image.
+    /// Id of the checkpoint file that holds the page.
     pub file_id: CheckpointId,
-    /// What is wrong with it.
+    /// The underlying error.
     pub source: CheckpointFileError,
 }
 
-/// Why a checkpoint could not be taken. The ones before it, and the log, are as they were.
+/// Failure to take a checkpoint. Earlier checkpoints and the WAL are unaffected.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum CheckpointError {
     /// The disk is full.
-    #[error("no room for {}; free some disk space", path.display())]
+    #[error("not enough space for {}; free some disk space", path.display())]
     NoSpace {
-        /// The image or manifest.
+        /// Path of the checkpoint file or manifest.
         path: PathBuf,
     },
-    /// The file system refused.
+    /// A file system operation failed.
     #[error(transparent)]
     Io(FileError),
-    /// A page of an earlier image that is needed is damaged.
+    /// A required page in an earlier checkpoint file is damaged.
     #[error(transparent)]
     File(#[from] CheckpointFileError),
-    /// The log cannot be folded, for it does not say what was written.
+    /// The checkpoint cannot be built from the WAL, because the WAL is damaged.
     #[error("the log is damaged in {} at byte {offset}: {reason}; restart the page server", file.display())]
     DamagedLog {
-        /// The segment.
+        /// Path of the segment.
         file: PathBuf,
-        /// Offset in it, in bytes.
+        /// Byte offset of the damage in the segment.
         offset: u64,
-        /// What is wrong.
+        /// Description of the damage.
         reason: String,
     },
 }
 
-/// There is no such checkpoint.
+/// The requested checkpoint does not exist.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NoSuchCheckpoint {
-    /// There is none at all.
-    #[error("there is no checkpoint yet; 'plurix checkpoint now' has a page server take one")]
+    /// The store has no checkpoints.
+    #[error("there is no checkpoint yet; run 'plurix checkpoint now' to take one")]
     None,
-    /// There is none of this number.
-    #[error("there is no checkpoint {}; there are {}", id.0, ids(known))]
+    /// No checkpoint has the requested id.
+    #[error("there is no checkpoint {}; available checkpoints: {}", id.0, ids(known))]
     Unknown {
-        /// The number.
+        /// The requested id.
         id: CheckpointId,
-        /// Those that there are, ascending.
+        /// Ids of the existing checkpoints, in ascending order.
         known: Vec<CheckpointId>,
     },
 }
 
-/// Numbers as people write them.
+/// Formats `ids` as a comma-separated list.
 fn ids(ids: &[CheckpointId]) -> String {
     let ids: Vec<_> = ids.iter().map(|id| id.0.to_string()).collect();
     ids.join(", ")
 }
 
-/// Why the heap did not go back to a checkpoint; it is as it was.
+/// Failure to roll back to a checkpoint. The heap is unchanged.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RestoreError {
-    /// There is no such checkpoint.
+    /// The checkpoint does not exist.
     #[error(transparent)]
     NotFound(#[from] NoSuchCheckpoint),
-    /// It is not what was written.
+    /// A file of the checkpoint is missing or unreadable.
     #[error("checkpoint {} cannot be used: {source}; choose another one", id.0)]
     Unusable {
-        /// The checkpoint.
+        /// Id of the checkpoint.
         id: CheckpointId,
-        /// What is wrong.
+        /// The underlying error.
         source: CheckpointFileError,
     },
-    /// What it takes could not be written.
+    /// The files required for the rollback could not be written.
     #[error(transparent)]
     Write(#[from] CheckpointError),
-    /// The generation that follows could not be recorded.
+    /// The new generation could not be written to the identity file.
     #[error(
         "the new generation could not be recorded: {0}; free some disk space or repair the disk"
     )]
     Identity(FileError),
 }
 
-/// Why the checkpoints of a store could not be looked at.
+/// Failure to inspect, export or prune the checkpoints of a store.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum InspectError {
-    /// There is no store.
-    #[error("{} is no store of a page server; name the directory of one", directory.display())]
+    /// The directory does not contain a store.
+    #[error("{} is not a page server data directory; check the path", directory.display())]
     NoStore {
-        /// The directory.
+        /// The rejected directory.
         directory: PathBuf,
     },
     /// The store cannot be read.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// There is no such checkpoint.
+    /// The checkpoint does not exist.
     #[error(transparent)]
     NotFound(#[from] NoSuchCheckpoint),
-    /// The page server has removed it meanwhile, since there were newer ones.
+    /// The page server removed the checkpoint during the operation, because newer ones replaced it.
     #[error(
-        "checkpoint {} was removed by the page server meanwhile; take a newer one, or raise its --keep",
+        "checkpoint {} was removed by the page server during the operation; use a newer one, or \
+         increase the server's --keep-checkpoints",
         id.0
     )]
     Removed {
-        /// The checkpoint.
+        /// Id of the checkpoint.
         id: CheckpointId,
     },
-    /// It is not what was written.
+    /// A file of the checkpoint is missing or unreadable.
     #[error("checkpoint {} cannot be used: {source}", id.0)]
     Unusable {
-        /// The checkpoint.
+        /// Id of the checkpoint.
         id: CheckpointId,
-        /// What is wrong.
+        /// The underlying error.
         source: CheckpointFileError,
     },
-    /// What was to be written could not be.
+    /// Writing a file failed.
     #[error(transparent)]
     Write(#[from] CheckpointError),
-    /// There is a file of this name.
-    #[error("{} exists; choose another name, or say --force to replace it", file.display())]
+    /// The output file already exists.
+    #[error("{} exists; choose another name, or pass --force to replace it", file.display())]
     Exists {
-        /// The file.
+        /// Path of the output file.
         file: PathBuf,
     },
-    /// The name is none for a file.
-    #[error("{} is no name of a file that can be written here", file.display())]
+    /// The output path is not a valid file name.
+    #[error("{} is not a valid output file name", file.display())]
     BadName {
-        /// The name.
+        /// The offending path.
         file: PathBuf,
     },
 }
 
-/// Why a file was not imported. Nothing of it is left.
+/// Failure to import a checkpoint. Partially imported files have been removed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
-    /// The file is not what was exported.
+    /// The file to import is missing or damaged.
     #[error(transparent)]
     File(#[from] CheckpointFileError),
-    /// The directory holds something.
-    #[error("{} holds {entry:?} already; choose an empty directory, or one that can be made", directory.display())]
+    /// The target directory is not empty.
+    #[error("{} already contains {entry:?}; choose an empty or new directory", directory.display())]
     NotEmpty {
-        /// The directory.
+        /// The target directory.
         directory: PathBuf,
-        /// What is there.
+        /// Name of an existing entry.
         entry: String,
     },
-    /// The directory cannot be used.
+    /// The target directory cannot be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
-    /// What it takes could not be written.
+    /// The files of the new store could not be written.
     #[error(transparent)]
     Write(#[from] CheckpointError),
-    /// The system does not say what it must.
-    #[error("the system refuses: {source}")]
+    /// The operating system failed to provide required information.
+    #[error("operating system error: {source}")]
     System {
-        /// What it said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }

@@ -1,13 +1,14 @@
-//! How numbers and ids stand in the files of a store: little-endian and one behind the other, each with a fixed
-//! length. [`layout!`] says once, for writing and for reading, how a struct stands there.
+//! Fixed-width little-endian encoding of the numbers and ids in a store's files. [`layout!`]
+//! derives both the encoder and the decoder of a struct from one field list.
 
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CheckpointId, ClusterId, CommitNumber, Generation, PageNumber, Term};
 
-/// What has a fixed length in a file.
+/// A value with a fixed-width on-disk encoding.
 pub(crate) trait Field: Sized {
     fn put(&self, out: &mut Vec<u8>);
-    /// Takes it from the front of `input`; `None` if that is too short, or nothing that is ever written.
+    /// Decodes a value from the front of `input`. Returns `None` if `input` is too short or
+    /// invalid.
     fn take(input: &mut &[u8]) -> Option<Self>;
 }
 
@@ -71,7 +72,8 @@ macro_rules! ids {
     )*};
 }
 
-/// The fields of a struct in the order of the file. After `field [N]` stand N bytes of zero.
+/// Implements [`Field`] for a struct, given its fields in on-disk order. `field [N]` adds `N` bytes
+/// of zero padding after the field.
 macro_rules! layout {
     ($type:ident { $($field:ident $([$zeros:literal])?),* $(,)? }) => {
         impl $crate::fields::Field for $type {
@@ -100,13 +102,13 @@ numbers!(u16 u32 u64);
 ids!(CheckpointId ClusterId CommitNumber Generation PageNumber Term);
 layout!(Stamp { generation [4], term, number });
 
-/// Passes over bytes that are zero.
+/// Consumes `N` bytes of padding. Returns `None` unless all of them are zero.
 #[inline]
 pub(crate) fn zeros<const N: usize>(input: &mut &[u8]) -> Option<()> {
     (<[u8; N]>::take(input)? == [0; N]).then_some(())
 }
 
-/// The `N` bytes at `offset`, which the caller knows to be there.
+/// Returns the `N` bytes at `offset`. Panics if they are out of bounds.
 pub(crate) fn array<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
     bytes[offset..offset + N]
         .try_into()

@@ -1,16 +1,16 @@
-//! The file `hard_state`: what one of several page servers must not forget, whatever becomes of its log. Where there is one
-//! page server, there is no such file.
+//! Persists the Raft hard state of a replicated page server in the file `hard_state`, independently of
+//! the WAL. A standalone page server has no such file.
 //!
 //! ```text
-//!  0          8         12      16       24     32          40       48       56      59      64
-//! +----------+---------+-------+--------+------+-----------+--------+--------+-------+------+
-//! | PLURIXBA | version | crc32 | server | term | voted for | cut    | synced | flags | zero |
-//! | u8 × 8   | u32     | u32   | u64    | u64  | u64       | u64    | u64    | u8 × 3| × 5  |
-//! +----------+---------+-------+--------+------+-----------+--------+--------+-------+------+
+//!  0          8         12      16       24     32          40            48       56      59     64
+//! +----------+---------+-------+--------+------+-----------+-------------+--------+-------+------+
+//! | PLURIXBA | version | crc32 | server | term | voted for | truncate to | synced | flags | zero |
+//! | u8 × 8   | u32     | u32   | u64    | u64  | u64       | u64         | u64    | u8 × 3| × 5  |
+//! +----------+---------+-------+--------+------+-----------+-------------+--------+-------+------+
 //! ```
 //!
-//! `truncate_to` and `synced` are numbers of records plus one, or zero for none. The flags, one byte each: it has voted, it
-//! founded the cluster, it is in doubt.
+//! `truncate to` and `synced` hold a record count plus one, or zero for `None`. The flags take one
+//! byte each: has voted, is the cluster's founder, is recovering.
 
 use plurix_wire::server_membership::HardState;
 use plurix_wire::{ServerId, Term};
@@ -25,7 +25,7 @@ pub(crate) const NAME: &str = "ballot";
 const MAGIC: &[u8; 8] = b"PLURIXBA";
 const BYTES: usize = 64;
 
-/// As it stands in the file.
+/// On-disk representation of the hard state.
 struct OnDisk {
     id: ServerId,
     term: Term,
@@ -65,10 +65,12 @@ pub(crate) fn encode(hard_state: &HardState) -> Vec<u8> {
 }
 
 fn decode(bytes: &[u8]) -> Result<HardState, DecodeError> {
-    let bad_magic = "it does not begin with PLURIXBA";
+    let bad_magic = "expected magic bytes PLURIXBA";
     let layout: OnDisk = preamble::decode(bytes, MAGIC, FORMAT_VERSION, bad_magic)?;
     if bytes.len() != BYTES {
-        return Err(DecodeError::Damaged("its length does not fit its version"));
+        return Err(DecodeError::Damaged(
+            "unexpected length for this format version",
+        ));
     }
     Ok(HardState {
         id: layout.id,
@@ -81,7 +83,7 @@ fn decode(bytes: &[u8]) -> Result<HardState, DecodeError> {
     })
 }
 
-/// The ballot in `directory`, if there is one.
+/// Reads the hard state from `directory`. Returns `None` if the file does not exist.
 pub(crate) fn load(directory: &dyn Directory) -> Result<Option<HardState>, OpenError> {
     if !directory.list("")?.iter().any(|entry| entry == NAME) {
         return Ok(None);

@@ -1,5 +1,5 @@
-//! The file `cluster`: whose store this is, and what its last leadership promised. It is replaced
-//! as a whole, so it is always the one of before or the one of after.
+//! The identity file `cluster`, which records the store's cluster and the term, boot id and
+//! durability mode of its last leader. The file is always replaced atomically.
 //!
 //! ```text
 //!  0          8         12        16           32       40     48        64           68     69
@@ -15,43 +15,44 @@ use plurix_wire::{ClusterId, Durability, Generation, Term};
 use crate::fields::{Field, ids, layout};
 use crate::preamble::{self, DecodeError};
 
-/// Version of identity and log that this program writes; images and manifests have one of their own. Since
-/// version 2 the pages of recovery lines are in the log, and since version 3 who the page servers are.
+/// Format version of the identity file and the WAL. Checkpoint files and manifests are versioned
+/// separately. Version 2 added team checkpoint pages to the WAL, and version 3 added the page
+/// server membership.
 pub const FORMAT_VERSION: u32 = 3;
 
 pub(crate) const NAME: &str = "cluster";
 const MAGIC: &[u8; 8] = b"PLURIXID";
 const BYTES: usize = 96;
 
-/// Names one run of the kernel: what was in its cache is gone in the next.
+/// Identifies one boot of the kernel. The page cache does not survive a change of boot id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct BootId(pub [u8; 16]);
 
 impl BootId {
-    /// No run of the kernel: that of a store which nobody has led yet, though it has a term.
+    /// Placeholder for a store that has a term but has never had a leader, such as an imported one.
     pub(crate) const NONE: Self = Self([0; 16]);
 }
 
-/// What the file says.
+/// Contents of the identity file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Identity {
-    /// The cluster.
+    /// The cluster that the store belongs to.
     pub(crate) cluster: ClusterId,
-    /// Size of the heap.
+    /// Size of the heap in bytes.
     pub(crate) heap_bytes: u64,
-    /// The newest leadership that may have said anything, here or where the store was imported from;
-    /// zero if there was none.
+    /// Newest term in which a leader may have sent messages, here or at the source of an import.
+    /// Zero if there was none.
     pub(crate) term: Term,
-    /// The boot of that leadership; [`BootId::NONE`] if it was elsewhere.
+    /// Boot id during `term`, or [`BootId::NONE`] if that term belongs to the source of an import.
     pub(crate) boot: BootId,
-    /// The newest generation that was, or had to be, begun.
+    /// Newest generation that was started or is due to start.
     pub(crate) generation: Generation,
-    /// What that leadership promised.
+    /// Durability mode in effect during `term`.
     pub(crate) durability: Durability,
 }
 
 impl Identity {
-    /// Whether there was a leadership that may have answered commits.
+    /// Returns whether a leader may have acknowledged commits from this store.
     pub(crate) fn had_leader(&self) -> bool {
         self.term != Term(0) && self.boot != BootId::NONE
     }
@@ -61,10 +62,12 @@ impl Identity {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let bad_magic = "it does not begin with PLURIXID";
+        let bad_magic = "expected magic bytes PLURIXID";
         let identity: Self = preamble::decode(bytes, MAGIC, FORMAT_VERSION, bad_magic)?;
         if bytes.len() != BYTES {
-            return Err(DecodeError::Damaged("its length does not fit its version"));
+            return Err(DecodeError::Damaged(
+                "unexpected length for this format version",
+            ));
         }
         let stamp = Stamp {
             generation: identity.generation,
@@ -74,7 +77,9 @@ impl Identity {
         let has_successor = stamp.has_successor();
         has_successor
             .then_some(identity)
-            .ok_or(DecodeError::Damaged("its term or generation is impossible"))
+            .ok_or(DecodeError::Damaged(
+                "the term or generation is out of range",
+            ))
     }
 }
 

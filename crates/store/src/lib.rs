@@ -1,5 +1,5 @@
-//! A page server's disk: its directory, lock, identity and commit log, so that what was answered
-//! is still there after the failures that the durability promises to survive.
+//! Persistent storage of a page server: data directory, lock, identity file, write-ahead log (WAL)
+//! and checkpoints. Acknowledged commits survive the failures that the durability mode covers.
 //!
 //! ```text
 //!          create_or_open            replay             append(Term)
@@ -7,18 +7,18 @@
 //!                                                            append · maintain · sync
 //! ```
 //!
-//! A [`Store`] is generic over its [`Disk`]: [`RealDisk`] is a directory of a file system,
-//! [`simulated`] one in memory that crashes, fills up and decays on demand. Above that trait
-//! nothing knows a clock, randomness or the environment: boot id, cluster id and time are passed in.
+//! A [`Store`] is generic over its [`Disk`]. [`RealDisk`] uses a file system directory, and
+//! [`simulated`] provides an in-memory disk that can crash, fill up and corrupt data on demand. The
+//! code above that trait is deterministic: the caller supplies the boot id, cluster id and time.
 //!
-//! A log record reaches its segment by plain stores into a mapped, preallocated file, its first
-//! word last. So it survives `kill -9` the moment [`Store::append`] returns, takes no system call,
-//! and cannot meet a full disk; [`Store::maintain`] meets it early, in the background. The formats
-//! are drawn in `docs/file-format.md`.
+//! WAL records are copied into a preallocated, memory-mapped segment, with the first word written
+//! last. A record therefore survives `kill -9` as soon as [`Store::append`] returns, needs no
+//! system call, and cannot fail on a full disk. [`Store::maintain`] allocates space ahead of time
+//! in the background. See `docs/file-format.md` for the file formats.
 //!
-//! **Invariant**: what a replay hands out is a prefix of what was appended, in order, and contains
-//! every commit that the last successful [`Store::sync`] reported; anything else is an error that
-//! names file and byte.
+//! **Invariant**: replay yields a prefix of the appended records, in append order, that contains
+//! every commit reported by the last successful [`Store::sync`]. Otherwise replay fails with an
+//! error that names the file and byte offset.
 
 mod checkpoint;
 mod checkpoint_file;

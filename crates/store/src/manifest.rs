@@ -1,8 +1,9 @@
-//! The manifest: which checkpoints there are, of which images each is made, and where the log goes on
-//! behind it. A checkpoint exists from the moment in which a manifest that names it is on disk.
+//! The manifest lists the checkpoints, the checkpoint files of each, and the WAL position at which
+//! replay resumes. A checkpoint exists once a manifest that lists it is durable.
 //!
-//! There are two files, written in turn; the one with the higher sequence counts. If it is damaged,
-//! the other still names the checkpoint before, and what that needs is kept.
+//! Two manifest files are written alternately, and the one with the higher sequence number is
+//! current. If it is damaged, the other still lists the previous checkpoint, whose files are
+//! retained.
 
 use plurix_wire::message::CheckpointStatus;
 use plurix_wire::mutant::{self, Mutant};
@@ -16,22 +17,22 @@ use crate::fields::{Field, layout, zeros};
 use crate::preamble::{self, DecodeError, INVALID_CONTENTS};
 use crate::segment;
 
-/// The two files.
+/// Names of the two manifest files.
 pub(crate) const NAMES: [&str; 2] = ["manifest.0", "manifest.1"];
-/// Longer than any manifest that was written.
+/// Upper bound on the size of a valid manifest.
 pub(crate) const BYTES_MAX: u64 = 64 << 20;
 
 const MAGIC: &[u8; 8] = b"PLURIXMF";
 const HEADER_BYTES: usize = 64;
 
-/// How a checkpoint came to be.
+/// How a checkpoint was created.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// It was taken here.
+    /// Taken by this page server with the given strategy.
     Taken(CheckpointStrategy),
-    /// It is an earlier one, to which the heap went back.
+    /// Created by a rollback, as a duplicate of an earlier checkpoint.
     Restored,
-    /// It came from a file.
+    /// Imported from an exported file, a backup or a snapshot.
     Imported,
 }
 
@@ -51,7 +52,7 @@ impl Origin {
         Self::Taken(CheckpointStrategy::Independent),
     ];
 
-    /// Its name.
+    /// Returns the name shown to users.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -61,17 +62,18 @@ impl Origin {
         }
     }
 
-    /// Whether the log behind it is a new one, which no older checkpoint leads to.
+    /// Returns whether a new WAL starts at this checkpoint, so that it cannot be reached by replay
+    /// from an older checkpoint.
     pub(crate) fn starts_new_log(self) -> bool {
         matches!(self, Self::Restored | Self::Imported)
     }
 }
 
-/// Its place among all of them.
+/// Encoded as the index in `Origin::ALL`.
 impl Field for Origin {
     fn put(&self, out: &mut Vec<u8>) {
         let index = Self::ALL.iter().position(|origin| origin == self);
-        out.push(index.expect("all of them are there") as u8);
+        out.push(index.expect("ALL lists every origin") as u8);
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
@@ -80,14 +82,14 @@ impl Field for Origin {
     }
 }
 
-/// A place between two records of the log.
+/// A position between two WAL records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) struct LogPosition {
-    /// The segment; zero if the log does not lead on from here.
+    /// Segment index, or zero if no WAL continues from this position.
     pub(crate) segment: u64,
-    /// Where the next record stands, or would.
+    /// Offset of the next record, whether or not it has been written.
     pub(crate) offset: u64,
-    /// Where the record before stands; zero if there is none in this segment.
+    /// Offset of the previous record, or zero if this segment has none.
     pub(crate) last_offset: u64,
 }
 
@@ -98,7 +100,7 @@ layout!(LogPosition {
 });
 
 impl LogPosition {
-    /// Before the first record of a segment.
+    /// Returns the position before the first record of `segment`.
     pub(crate) fn segment_start(segment: u64) -> Self {
         Self {
             segment,
@@ -124,37 +126,38 @@ impl LogPosition {
     }
 }
 
-/// A durable image of the heap at a cut.
+/// A durable snapshot of the heap as of one commit.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Checkpoint {
-    /// Its number, and that of the image written for it.
+    /// Id of the checkpoint and of the checkpoint file written for it.
     pub id: CheckpointId,
-    /// The stamp of the newest commit in it: the cut.
+    /// Stamp of the newest commit that the checkpoint includes.
     pub stamp: Stamp,
-    /// How it came to be.
+    /// How the checkpoint was created.
     pub origin: Origin,
-    /// When it was complete, in milliseconds since 1970.
+    /// Completion time in milliseconds since the Unix epoch.
     pub taken_at_ms: u64,
-    /// From the cut to its completion, in microseconds.
+    /// Time from start to completion in microseconds.
     pub duration_us: u64,
-    /// Pages of the heap that it holds with the images before it.
+    /// Number of heap pages in the checkpoint, across all of its files.
     pub pages: u64,
-    /// Pages written because they had changed.
+    /// Number of pages written because they had changed.
     pub changed: u64,
-    /// Pages written because the images that held them are being emptied.
+    /// Number of unchanged pages that compaction copied from older checkpoint files.
     pub compacted: u64,
-    /// Of the changed pages, so many per cent were not asked of stations that had kept them; nothing if none can keep any.
+    /// Percentage of the changed pages that did not have to be fetched from the stations that owned
+    /// them. `None` if stations cannot own dirty pages.
     pub snooped_percent: Option<u8>,
-    /// Length of its image, in bytes.
+    /// Size in bytes of the checkpoint file written for this checkpoint.
     pub bytes: u64,
-    /// The images that it is made of, ascending; the last is its own.
+    /// Ids of the files that make up the checkpoint, in ascending order. The last is its own.
     pub files: Vec<CheckpointId>,
-    /// Where the log goes on.
+    /// WAL position at which replay resumes.
     pub(crate) position: LogPosition,
 }
 
 impl Checkpoint {
-    /// What people are told of it.
+    /// Returns the summary that is reported to users.
     #[must_use]
     pub fn status(&self) -> CheckpointStatus {
         CheckpointStatus {
@@ -175,44 +178,44 @@ impl Checkpoint {
     }
 }
 
-/// An image that a checkpoint is made of.
+/// Manifest entry for a checkpoint file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct FileRecord {
     pub(crate) id: CheckpointId,
-    /// Length of the file.
+    /// Length of the file in bytes.
     pub(crate) bytes: u64,
-    /// Pages in it.
+    /// Number of pages in the file.
     pub(crate) entries: u64,
     pub(crate) footer_crc: u32,
-    /// It was found damaged: no checkpoint made of it is to be used.
+    /// Set if damage was detected in the file. Checkpoints that depend on it must not be used.
     pub(crate) damaged: bool,
 }
 
 layout!(FileRecord { id, footer_crc, bytes, entries, damaged [7] });
 
-/// What stands before the lists of a manifest.
+/// Fixed-size header that precedes the file and checkpoint lists.
 struct Header {
     cluster: ClusterId,
     sequence: u64,
     newest_id: CheckpointId,
-    /// How many there are.
+    /// Number of checkpoints in the manifest.
     checkpoints: u32,
     files: u32,
 }
 
 layout!(Header { cluster, sequence, newest_id [4], checkpoints, files });
 
-/// What a manifest says.
+/// Contents of a manifest file.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(crate) struct Manifest {
     pub(crate) cluster: ClusterId,
-    /// Rises with each manifest written.
+    /// Incremented each time a manifest is written.
     pub(crate) sequence: u64,
-    /// Numbers up to here were given.
+    /// Highest checkpoint id assigned so far.
     pub(crate) newest_id: CheckpointId,
-    /// Ascending by number.
+    /// Sorted by id.
     pub(crate) checkpoints: Vec<Checkpoint>,
-    /// Ascending by number; those that a checkpoint is made of.
+    /// The files that the checkpoints use, sorted by id.
     pub(crate) files: Vec<FileRecord>,
 }
 
@@ -222,7 +225,7 @@ impl Manifest {
         index.ok().map(|index| &self.files[index])
     }
 
-    /// The checkpoint `id`, or the newest.
+    /// Returns checkpoint `id`, or the newest checkpoint if `id` is `None`.
     pub(crate) fn checkpoint(
         &self,
         id: Option<CheckpointId>,
@@ -238,14 +241,14 @@ impl Manifest {
         })
     }
 
-    /// Drops all checkpoints but the newest `count`, with what only they are made of.
+    /// Drops all but the newest `count` checkpoints, and the files that only the dropped ones use.
     pub(crate) fn retain_newest(&mut self, count: usize) {
         let surplus = self.checkpoints.len().saturating_sub(count);
         self.checkpoints.drain(..surplus);
         self.drop_unused_files();
     }
 
-    /// Drops the records of images that no checkpoint is made of.
+    /// Drops the records of files that no checkpoint uses.
     pub(crate) fn drop_unused_files(&mut self) {
         let checkpoints = &self.checkpoints;
         self.files.retain(|file| {
@@ -255,9 +258,11 @@ impl Manifest {
         });
     }
 
-    /// The first segment of the log that is needed: behind the second newest checkpoint, so that the
-    /// newest may turn out to be damaged and nothing is lost. Where the heap went back, what is older
-    /// leads elsewhere, and the log behind it tells what has not happened.
+    /// Returns the index of the oldest WAL segment that must be retained.
+    ///
+    /// The WAL is kept from the second newest checkpoint, so that nothing is lost if the newest
+    /// turns out to be damaged. If the newest checkpoint starts a new WAL, older segments describe
+    /// an abandoned history and are not needed.
     pub(crate) fn first_needed_segment(&self) -> u64 {
         if let Some(newest) = self.checkpoints.last()
             && newest.origin.starts_new_log()
@@ -271,14 +276,14 @@ impl Manifest {
             .map_or(0, |second| second.position.segment)
     }
 
-    /// Writes it behind the one before, in the other file.
+    /// Increments the sequence number and overwrites the older of the two manifest files.
     pub(crate) fn write(&mut self, directory: &dyn Directory) -> Result<(), FileError> {
         self.sequence += 1;
         let name = NAMES[(self.sequence % 2) as usize];
         directory.replace(name, &self.encode())
     }
 
-    /// Writes it into both files, so that no damage to one of them alone leads back to what was before.
+    /// Writes both manifest files, so that damage to one of them cannot revive the previous state.
     pub(crate) fn write_both(&mut self, directory: &dyn Directory) -> Result<(), FileError> {
         self.write(directory)?;
         self.write(directory)
@@ -301,7 +306,7 @@ impl Manifest {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let bad_magic = "it does not begin with PLURIXMF";
+        let bad_magic = "expected magic bytes PLURIXMF";
         let header: Header = preamble::decode(bytes, MAGIC, CHECKPOINT_FILE_VERSION, bad_magic)?;
         let mut input = bytes.get(HEADER_BYTES..).ok_or(INVALID_CONTENTS)?;
         let manifest = Self {
@@ -317,8 +322,8 @@ impl Manifest {
         }
     }
 
-    /// Whether numbers ascend and have successors, and every checkpoint is made of images that there
-    /// are and leads on to a place that a segment can have.
+    /// Returns whether the ids ascend and can be incremented, and every checkpoint refers to listed
+    /// files and to a valid WAL position.
     fn is_consistent(&self) -> bool {
         let files_ascend = self.files.windows(2).all(|pair| pair[0].id < pair[1].id)
             && self.files.first().is_none_or(|file| file.id.0 > 0);
@@ -342,7 +347,7 @@ impl Manifest {
     }
 }
 
-/// So many of a kind.
+/// Decodes `count` consecutive values.
 fn take_list<T: Field>(input: &mut &[u8], count: u32) -> Option<Vec<T>> {
     (0..count).map(|_| T::take(input)).collect()
 }
@@ -365,7 +370,7 @@ impl Field for Checkpoint {
         self.files.iter().for_each(|file| file.put(out));
     }
 
-    /// The order is that of the file.
+    /// The struct fields are initialized in on-disk order.
     fn take(input: &mut &[u8]) -> Option<Self> {
         Some(Self {
             id: Field::take(input)?,

@@ -1,4 +1,4 @@
-//! How a store is opened: what its caller decides, and which decisions contradict each other.
+//! Options for opening a store, and their validation.
 
 use plurix_wire::message::COMMIT_BYTES_MAX;
 use plurix_wire::wal_record::RECORD_BYTES_MAX;
@@ -9,35 +9,35 @@ use crate::identity::BootId;
 use crate::segment::SEGMENT_BYTES_MAX;
 use crate::wal::{self, SegmentConfig};
 
-/// The largest commit is allowed so many bytes at least.
+/// Lower bound on the commit size limit, in bytes.
 const COMMIT_LIMIT_MIN: u64 = 16 << 20;
 
-/// How to open a store.
+/// Options for opening a store.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// What this opening promises for an answered commit.
+    /// Durability guarantee for acknowledged commits.
     pub durability: Durability,
-    /// Length of new segments: a multiple of 4096.
+    /// Size of new WAL segments in bytes. Must be a multiple of 4096.
     pub segment_bytes: u64,
-    /// The longest write set of a commit; smaller ones allow for smaller segments.
+    /// Maximum size of a commit's write set in bytes. A lower limit allows smaller segments.
     pub commit_bytes_max: u64,
-    /// Size of the heap, which a store keeps for ever.
+    /// Size of the heap in bytes. It cannot change after the store is created.
     pub heap_bytes: u64,
-    /// The id of the cluster if the store is new.
+    /// Cluster id to assign if the store is new.
     pub cluster: ClusterId,
     /// The kernel's boot id.
     pub boot: BootId,
-    /// Checkpoints that are kept; two at least.
+    /// Number of checkpoints to retain. At least two are always retained.
     pub keep_checkpoints: usize,
-    /// How pages are stored in images.
+    /// Compression of pages in checkpoint files.
     pub compression: Compression,
-    /// There are several page servers. Together they know whether an answered commit is missing, and begin a
-    /// generation if one may be.
+    /// Whether the page server is replicated. If so, the replicas decide together whether an
+    /// acknowledged commit may be lost, and start a new generation in that case.
     pub is_replicated: bool,
 }
 
 impl Options {
-    /// The usual options: memory durability, segments of 64 MiB.
+    /// Returns the default options: memory durability and 64 MiB segments.
     #[must_use]
     pub fn new(heap_bytes: u64, cluster: ClusterId, boot: BootId) -> Self {
         Self {
@@ -53,8 +53,8 @@ impl Options {
         }
     }
 
-    /// With new segments of this length. The largest commit has to fit into one of them; less than 16 MiB it is
-    /// for nobody.
+    /// Sets the size of new segments and adjusts the commit size limit so that a commit fits into
+    /// one segment. The limit is never set below 16 MiB.
     #[must_use]
     pub fn with_segment_size(mut self, bytes: u64) -> Self {
         let overhead =

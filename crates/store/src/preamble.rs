@@ -1,5 +1,5 @@
-//! What everything but the log begins with in a store's directory: the identity, manifests, heads and
-//! footers of images, and heads of exported checkpoints.
+//! The common preamble of the identity file, manifests, checkpoint file headers and footers, and
+//! export headers.
 //!
 //! ```text
 //!  0          8         12      16
@@ -9,26 +9,25 @@
 //! +----------+---------+-------+-----
 //! ```
 //!
-//! The checksum covers all of it but itself, in every version, so that a flipped bit is not taken for
-//! a newer version.
+//! In every format version the checksum covers the whole structure except the checksum field, so a
+//! flipped bit is never mistaken for a newer version.
 
 use crate::fields::{Field, array};
 
-/// Where the checksum stands.
+/// Byte offset of the checksum.
 const CRC_OFFSET: usize = 12;
 const BYTES: usize = 16;
-/// Of what nobody writes, though its checksum is right.
-pub(crate) const INVALID_CONTENTS: DecodeError =
-    DecodeError::Damaged("its contents are impossible");
+/// Error for contents that have a correct checksum but are invalid.
+pub(crate) const INVALID_CONTENTS: DecodeError = DecodeError::Damaged("invalid contents");
 
-/// Why bytes are not what they should be.
+/// Failure to decode a structure that starts with a preamble.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum DecodeError {
     Damaged(&'static str),
     NewerVersion(u32),
 }
 
-/// A preamble with `body` behind it, in so many `bytes`; the rest of them is zero.
+/// Encodes a preamble followed by `body`, zero-padded to a total length of `bytes`.
 pub(crate) fn encode(magic: &[u8; 8], version: u32, body: &impl Field, bytes: usize) -> Vec<u8> {
     let mut out = Vec::with_capacity(bytes);
     magic.put(&mut out);
@@ -40,7 +39,7 @@ pub(crate) fn encode(magic: &[u8; 8], version: u32, body: &impl Field, bytes: us
     out
 }
 
-/// What stands behind a preamble, which is [`check`]ed.
+/// Validates the preamble with [`check`] and decodes the body that follows it.
 pub(crate) fn decode<T: Field>(
     bytes: &[u8],
     magic: &[u8; 8],
@@ -51,14 +50,15 @@ pub(crate) fn decode<T: Field>(
     T::take(&mut &bytes[BYTES..]).ok_or(INVALID_CONTENTS)
 }
 
-/// Puts the checksum into bytes that are complete otherwise.
+/// Computes and stores the checksum of an otherwise complete structure.
 pub(crate) fn write_checksum(bytes: &mut [u8]) {
     let crc = checksum(bytes);
     bytes[CRC_OFFSET..BYTES].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// Checks magic, checksum and version, in the order in which they can be believed. Versions up to
-/// `max_version` are understood; bytes with another magic are what `bad_magic` says.
+/// Validates the magic, then the checksum, then the version, which is only meaningful if the
+/// checksum matches. Accepts versions up to `max_version`. `bad_magic` is the error text for a
+/// wrong magic.
 fn check(
     bytes: &[u8],
     magic: &[u8; 8],
@@ -69,10 +69,10 @@ fn check(
         return Err(DecodeError::Damaged(bad_magic));
     }
     if array(bytes, CRC_OFFSET) != checksum(bytes).to_le_bytes() {
-        return Err(DecodeError::Damaged("a checksum does not match"));
+        return Err(DecodeError::Damaged("checksum mismatch"));
     }
     match u32::from_le_bytes(array(bytes, 8)) {
-        0 => Err(DecodeError::Damaged("its version is zero")),
+        0 => Err(DecodeError::Damaged("invalid format version 0")),
         version if version > max_version => Err(DecodeError::NewerVersion(version)),
         _ => Ok(()),
     }
@@ -85,19 +85,20 @@ fn checksum(bytes: &[u8]) -> u32 {
     hasher.finalize()
 }
 
-/// What must hold of whatever has a preamble.
+/// Assertions shared by the tests of all structures that have a preamble.
 #[cfg(test)]
 pub(crate) mod testing {
     use std::fmt::Debug;
 
     use super::{DecodeError, write_checksum};
 
-    /// Each flipped bit is damage, and each newer version is one.
+    /// Asserts that `decode` reports every single-bit flip as damage and recognizes a newer
+    /// version.
     pub(crate) fn assert_detects_flips_and_versions<T: Debug>(
         bytes: &[u8],
         decode: impl Fn(&[u8]) -> Result<T, DecodeError>,
     ) {
-        decode(bytes).expect("it is whole");
+        decode(bytes).expect("the unmodified bytes decode");
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.to_vec();
             flipped[bit / 8] ^= 1 << (bit % 8);
@@ -108,12 +109,12 @@ pub(crate) mod testing {
         newer[8] = 9;
         write_checksum(&mut newer);
         assert_eq!(
-            decode(&newer).expect_err("unknown"),
+            decode(&newer).expect_err("version 9 is unsupported"),
             DecodeError::NewerVersion(9)
         );
     }
 
-    /// Each beginning is damage.
+    /// Asserts that `decode` reports every proper prefix of `bytes` as damage.
     pub(crate) fn assert_detects_truncation<T: Debug>(
         bytes: &[u8],
         decode: impl Fn(&[u8]) -> Result<T, DecodeError>,

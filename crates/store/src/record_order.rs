@@ -1,40 +1,48 @@
-//! Which record may follow which: checked before a record is written and after it is read, so that
-//! neither a wrong caller nor a stale record makes the log tell two stories.
+//! Rules for the order of WAL records. They are checked on append and on replay, so that neither a
+//! caller's bug nor a stale record can produce an inconsistent log.
 
 use plurix_wire::wal_record::{Body, Record, Stamp};
 
-/// Checks that `record` may follow one with the stamp `last`.
+/// Checks that `record` is a valid successor of the record stamped `last`. Returns the violated
+/// rule otherwise.
 pub(crate) fn check(last: &Stamp, record: &Record) -> Result<(), &'static str> {
     let stamp = record.stamp;
     let generation = (
         stamp.generation == last.generation,
-        "the generation is not the one begun",
+        "the generation differs from the current generation",
     );
-    let term = (stamp.term == last.term, "the term is not the one begun");
+    let term = (
+        stamp.term == last.term,
+        "the term differs from the current term",
+    );
     let number = (
         stamp.number == last.number,
-        "the number is not that of the newest commit",
+        "the commit number differs from the newest commit",
     );
     let rules = match record.body {
         Body::Generation => {
             let increases = stamp.generation > last.generation;
             let is_within_log = stamp.number <= last.number;
             [
-                (increases, "the generation does not rise"),
+                (increases, "the generation does not increase"),
                 term,
                 (
                     is_within_log,
-                    "the generation begins after the newest commit",
+                    "the generation starts after the newest commit",
                 ),
             ]
         }
         Body::Term => {
             let increases = stamp.term > last.term;
-            [generation, (increases, "the term does not rise"), number]
+            [
+                generation,
+                (increases, "the term does not increase"),
+                number,
+            ]
         }
         Body::Commit { .. } | Body::RetainedCommit { .. } | Body::TeamCheckpoint { .. } => {
             let is_next = Some(stamp.number.0) == last.number.0.checked_add(1);
-            let number = (is_next, "the number is not the next one");
+            let number = (is_next, "the commit number is not consecutive");
             [generation, term, number]
         }
         Body::Joined(_)

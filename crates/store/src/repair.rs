@@ -1,14 +1,14 @@
-//! Decides what the place is where a replay stopped, and makes the log end there.
+//! Classifies the position where replay stopped, and truncates the WAL there.
 //!
-//! | the kernel lost nothing since (same boot, or ended in order) | whole records behind | verdict |
+//! | same boot, or clean shutdown | valid records after the position | result |
 //! |---|---|---|
-//! | yes, and nothing was completed at the end | none | the end |
-//! | yes, otherwise | | damage |
-//! | no | one knows a missing commit to have been on disk | damage |
-//! | no | none that does | torn: cut off here |
+//! | yes, and the position holds no completed record | none | end of the log |
+//! | yes, in all other cases | | damage |
+//! | no | one shows that a missing commit was synced | damage |
+//! | no | none shows that | torn tail: truncate |
 //!
-//! On the same boot every first word was stored after the rest of its record, so that a record is
-//! whole or was never completed; a power cut may have lost any word that was not synced.
+//! Within one boot, a record's first word is written after the rest, so a record is either intact
+//! or was never completed. A power failure may lose any word that was not synced.
 
 use plurix_wire::Term;
 
@@ -18,13 +18,13 @@ use crate::replay::{LogReader, Stop, TornTail};
 use crate::segment::{self, SEAL_OFFSET, Seal};
 use crate::wal::LogEnd;
 
-/// What the end of the log is known to be.
+/// Classification of the end of the WAL.
 pub(crate) struct TailState {
     pub(crate) torn: Option<TornTail>,
     pub(crate) ended_clean: bool,
 }
 
-/// Judges where `reader` stopped; `term` is the last leadership's.
+/// Classifies the position at which `reader` stopped. `term` is the term of the last leader.
 pub(crate) fn classify_tail(
     reader: &mut LogReader<'_>,
     stop: Stop,
@@ -64,7 +64,7 @@ pub(crate) fn classify_tail(
         Stop::End | Stop::Limit => (
             reader.end.index,
             reader.end.offset,
-            "nothing is there, but the log goes on behind".into(),
+            "a record is missing, but later records exist".into(),
         ),
     };
     if let Some(synced) = synced_beyond.filter(|&synced| synced > reader.end.last.number) {
@@ -85,12 +85,14 @@ pub(crate) fn classify_tail(
     })
 }
 
-/// Clears what stands behind the end, where the last segment has the bytes `segment`, removes later segments
-/// up to the `newest` one, and returns the last one, open. If the log `hit_limit`, there are whole records behind.
+/// Truncates the WAL at `end` and returns the last segment, open for appending.
 ///
-/// The order bears a crash at any moment: once the last segment ends at `offset` and is not sealed, the
-/// segments behind it say nothing, and they go from the newest down, so that none is ever missing
-/// between two others.
+/// Zeroes the rest of that segment, whose current contents are `segment`, and removes later
+/// segments up to `newest`. `hit_limit` means that replay stopped at its record limit, so valid
+/// records follow `end`.
+///
+/// The order of operations is crash-safe. Once the last segment is truncated and unsealed, replay
+/// ignores later segments. They are removed newest first, so the sequence never has a gap.
 pub(crate) fn truncate<D: Disk>(
     disk: &mut D,
     end: &LogEnd,
@@ -105,13 +107,14 @@ pub(crate) fn truncate<D: Disk>(
     let opened = disk.open(&name, end.bytes, end.offset, !same_boot);
     let mut file = opened.map_err(|error| failed("open", error))?;
     let mut changed = zero_tail(&mut file, segment, end.offset as usize);
-    // An earlier recovery may have unsealed it, and failed to bring that on disk.
+    // An earlier recovery may have unsealed the segment and then failed to sync it.
     if sealed || (!same_boot && newest > end.index) {
         file.publish(SEAL_OFFSET as u64, 0);
         changed = true;
     }
-    // On the same boot only a record that was never completed is cleared, and its remains cannot
-    // be taken for a whole one; otherwise they may hold whole records of old.
+    // On the same boot, only an incomplete record is cleared, and its remains cannot pass for a
+    // valid record. In the other cases the cleared bytes may hold valid stale records, so the zeros
+    // must be synced.
     if changed && (!same_boot || newest > end.index || hit_limit) {
         file.sync().map_err(|error| failed("sync", error))?;
     }
@@ -121,7 +124,7 @@ pub(crate) fn truncate<D: Disk>(
     Ok(file)
 }
 
-/// Clears the blocks behind `from` that are not zero; returns whether there were any.
+/// Zeroes all nonzero blocks from offset `from`. Returns whether any block was changed.
 fn zero_tail(file: &mut impl SegmentFile, segment: &[u8], from: usize) -> bool {
     const BLOCK_BYTES: usize = 4096;
     const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];

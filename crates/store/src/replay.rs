@@ -1,5 +1,5 @@
-//! Reads the log from its first segment to its end, checks every byte that was written, and hands
-//! the records out in order. What to do where the reading stops is [`repair`](crate::repair)'s.
+//! Read side of the WAL. Validates every written byte and yields the records in append order.
+//! [`repair`](crate::repair) handles the position where reading stops.
 
 use std::path::PathBuf;
 use std::{fmt, mem};
@@ -23,34 +23,34 @@ use crate::segment::{
 use crate::sync_frontier::SyncFrontier;
 use crate::wal::LogEnd;
 
-/// What a replay found.
+/// Summary of a WAL replay.
 #[derive(Debug)]
 pub struct Recovered {
-    /// The stamp of the last record; all zero in a new store.
+    /// Stamp of the last record, or all zero for a new store.
     pub last: Stamp,
-    /// Records handed out.
+    /// Number of records replayed.
     pub records: u64,
-    /// Bytes that they take in the log.
+    /// Total size of the replayed records in bytes.
     pub bytes: u64,
-    /// Whether the last leadership ended in order, or there was none.
+    /// Whether the last leader shut down cleanly. Also true if there was no leader.
     pub ended_clean: bool,
-    /// Whether the last leadership ran on this boot, so that the kernel lost nothing of the log.
+    /// Whether the last leader ran during the current boot, so that no cached WAL data was lost.
     pub same_boot: bool,
-    /// What a power cut left unfinished, never promised, and was cut off.
+    /// The torn tail that was truncated after a power failure, if any. It held no synced commits.
     pub torn: Option<TornTail>,
-    /// The generation that must begin before the next commit, because answered commits may be
-    /// missing: their numbers must not be given a second meaning.
+    /// Generation that must start before the next commit, because acknowledged commits may be lost
+    /// and their numbers must not be reused within the same generation.
     pub new_generation: Option<Generation>,
 }
 
-/// The end of a log that a power cut tore.
+/// An incomplete end of the WAL, left by a power failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TornTail {
-    /// The segment.
+    /// Path of the segment.
     pub file: PathBuf,
-    /// Offset of the first byte that was not whole.
+    /// Offset of the first invalid byte.
     pub offset: u64,
-    /// What is wrong there.
+    /// Description of the invalid data.
     pub reason: String,
 }
 
@@ -63,20 +63,20 @@ impl fmt::Display for TornTail {
         } = self;
         write!(
             f,
-            "the log was cut off in {} at byte {offset}: {reason}",
+            "the log was truncated in {} at byte {offset}: {reason}",
             file.display()
         )
     }
 }
 
-/// Where the reading stopped.
+/// The reason why reading stopped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Stop {
-    /// Nothing was completed at the end reached.
+    /// No completed record follows.
     End,
-    /// There are as many records as there shall be.
+    /// The requested number of records has been read.
     Limit,
-    /// Something is there, and it is not what was written.
+    /// The data at this position is invalid.
     Damaged {
         index: u64,
         offset: u64,
@@ -84,30 +84,31 @@ pub(crate) enum Stop {
     },
 }
 
-/// A reading of the log, and how far it came.
+/// Sequential reader of the WAL.
 pub(crate) struct LogReader<'a> {
     pub(crate) directory: &'a dyn Directory,
     cluster: ClusterId,
-    /// The segments there are; they follow each other.
+    /// Index of the first segment to read. All segments from `first` to `newest` exist.
     pub(crate) first: u64,
     pub(crate) newest: u64,
-    /// How far the log is whole.
+    /// End of the prefix that has been validated so far.
     pub(crate) end: LogEnd,
     clean: bool,
     frontier: SyncFrontier,
-    /// So many records are handed out at most.
+    /// Maximum number of records to replay.
     max_records: Option<u64>,
     pub(crate) records: u64,
     pub(crate) bytes: u64,
-    /// A segment as it is on disk, perhaps without zeros at its end.
+    /// Contents of the loaded segment, possibly without trailing zeros.
     buffer: Bytes,
-    /// Its index, zero if there is none, and its length.
+    /// Index of the loaded segment, or zero if none is loaded.
     loaded_index: u64,
     loaded_bytes: u64,
 }
 
 impl<'a> LogReader<'a> {
-    /// Finds the segments from the one on where the log leads on from `base`.
+    /// Creates a reader that starts at the WAL position of `base`, and checks that no segment is
+    /// missing.
     pub(crate) fn new(
         directory: &'a dyn Directory,
         cluster: ClusterId,
@@ -176,12 +177,13 @@ impl<'a> LogReader<'a> {
         })
     }
 
-    /// Whether the log ends with the mark of the leadership `term`, or before the first one.
+    /// Returns whether the WAL ends with the clean-shutdown record of `term`, or no term has
+    /// started.
     pub(crate) fn ended_clean(&self, term: Term) -> bool {
         self.clean && self.end.last.term == term
     }
 
-    /// Hands out the whole records up to where the log stops.
+    /// Calls `apply` for each valid record until the WAL ends.
     pub(crate) fn run<E>(
         &mut self,
         apply: &mut impl FnMut(&Record) -> Result<(), E>,
@@ -191,7 +193,7 @@ impl<'a> LogReader<'a> {
     {
         for index in self.first..=self.newest {
             let starts_mid_segment = index == self.first && self.end.last_offset > 0;
-            // What the checkpoint holds is not read.
+            // Skip the records that the checkpoint already covers.
             self.load_from(
                 index,
                 if starts_mid_segment {
@@ -205,17 +207,21 @@ impl<'a> LogReader<'a> {
                 StartMarker::After(stamp) if stamp == self.end.last => {}
                 StartMarker::Spare if index > self.first => return Ok(Stop::End),
                 StartMarker::Spare => {
-                    return Err(self.damaged(index, START_MARKER_OFFSET, "it is not begun"));
+                    return Err(self.damaged(
+                        index,
+                        START_MARKER_OFFSET,
+                        "the segment has no start marker",
+                    ));
                 }
                 _ if index == self.first => {
                     return Err(self.damaged(
                         index,
                         START_MARKER_OFFSET,
-                        "its beginning is damaged",
+                        "the start marker is damaged",
                     ));
                 }
                 StartMarker::After(_) => {
-                    let reason = "it does not begin where the segment before it ends";
+                    let reason = "the start marker does not match the end of the previous segment";
                     return Ok(damaged_at(index, START_MARKER_OFFSET, reason));
                 }
                 StartMarker::Damaged => {
@@ -239,12 +245,12 @@ impl<'a> LogReader<'a> {
                     return Ok(damaged_at(
                         index,
                         SEAL_OFFSET,
-                        "checksum mismatch of the seal",
+                        "checksum mismatch in the seal",
                     ));
                 }
                 Seal::End(end) if end != self.end.offset => {
                     let reason =
-                        format!("nothing is there, but the segment was sealed at byte {end}");
+                        format!("a record is missing: the segment was sealed at byte {end}");
                     return Ok(damaged_at(index, self.end.offset as usize, reason));
                 }
                 Seal::End(end) => self.frontier.on_segment_end((index, end)),
@@ -257,8 +263,8 @@ impl<'a> LogReader<'a> {
         ))
     }
 
-    /// Hands out the records of the segment in the buffer; returns what is wrong at `self.end.offset`, or
-    /// nothing if no record was completed there.
+    /// Applies the records of the loaded segment. Returns a description of the invalid data at
+    /// `self.end.offset`, or `None` if no completed record is there.
     fn replay_segment<E>(
         &mut self,
         apply: &mut impl FnMut(&Record) -> Result<(), E>,
@@ -284,7 +290,7 @@ impl<'a> LogReader<'a> {
                 return Ok(Some("the padding is not zero".into()));
             }
             if synced > record.stamp.number {
-                return Ok(Some("it knows of commits after it".into()));
+                return Ok(Some("the record reports a later commit as synced".into()));
             }
             if let Err(rule) = record_order::check(&self.end.last, &record) {
                 return Ok(Some(rule.into()));
@@ -312,8 +318,8 @@ impl<'a> LogReader<'a> {
         }
     }
 
-    /// Checks that the log holds the record before which a checkpoint was taken: a log that does not
-    /// reach that far, or is another one, must not be taken for one that ends there.
+    /// Checks that the WAL contains the last record covered by the checkpoint. A WAL that is too
+    /// short or unrelated must not be mistaken for one that ends at the checkpoint.
     fn check_checkpoint_record(&mut self) -> Result<(), ReplayError> {
         let offset = self.end.last_offset as usize;
         let reason = match self.decode(offset) {
@@ -322,22 +328,22 @@ impl<'a> LogReader<'a> {
                     self.clean = matches!(record.body, Body::CleanShutdown);
                     return Ok(());
                 }
-                "it is not the log that the checkpoint was taken of".to_owned()
+                "the log does not match the checkpoint".to_owned()
             }
-            Ok(Decoded::End) => "it ends before the checkpoint was taken".to_owned(),
+            Ok(Decoded::End) => "the log ends before the checkpoint position".to_owned(),
             Err(error) => error.to_string(),
         };
         Err(self.damaged(self.first, offset, reason))
     }
 
-    /// Reads what stands at byte `offset` of the segment in the buffer.
+    /// Decodes the record at `offset` in the loaded segment.
     fn decode(&mut self, offset: usize) -> Result<Decoded, plurix_wire::Error> {
         let word = self.buffer.get(offset..offset + 4).unwrap_or(&[0; 4]);
         let length = u32::from_le_bytes(word.try_into().expect("four bytes")) as usize;
         let end = (offset + length).next_multiple_of(wal_record::ALIGN);
         let is_short = end > self.buffer.len() && end as u64 <= self.loaded_bytes;
         if is_short && length <= wal_record::RECORD_BYTES_MAX {
-            // The zeros at the end of this record were left out.
+            // The read omitted this record's trailing zeros.
             let mut bytes = Vec::from(mem::take(&mut self.buffer));
             bytes.resize(end, 0);
             self.buffer = Bytes::from(bytes);
@@ -345,12 +351,12 @@ impl<'a> LogReader<'a> {
         wal_record::decode(&self.buffer, self.loaded_index, offset)
     }
 
-    /// Looks for whole records behind the end reached; returns the newest commit that one of them
-    /// knew to be on disk, if there is any record or any later segment was begun. The last segment
-    /// begun is then in the buffer.
+    /// Scans for valid records after the position where reading stopped. Returns the newest commit
+    /// that any of them reports as synced, or `None` if there is no such record and no later
+    /// segment was started. Leaves the segment in which reading stopped in the buffer.
     pub(crate) fn scan_past_end(&mut self) -> Result<Option<CommitNumber>, ReplayError> {
         let mut newest = None;
-        // Mostly it is in the buffer now, and need not be read a second time.
+        // The last segment is usually still loaded. Save it to avoid reading it again.
         let last = (self.loaded_index == self.end.index).then(|| self.take_buffer());
         for index in self.end.index + 1..=self.newest {
             self.load(index)?;
@@ -366,17 +372,17 @@ impl<'a> LogReader<'a> {
         Ok(newest.max(self.newest_synced(self.end.offset as usize)))
     }
 
-    /// Empties the buffer; returns the segment that was in it, its length, and its bytes.
+    /// Empties the buffer and returns the index, length and contents of the loaded segment.
     fn take_buffer(&mut self) -> (u64, u64, Bytes) {
         let index = mem::take(&mut self.loaded_index);
         (index, self.loaded_bytes, mem::take(&mut self.buffer))
     }
 
-    /// The newest commit known to be on disk to a whole record at or behind `from` of the segment
-    /// in the buffer.
+    /// Returns the newest commit that a valid record at or after `from` in the loaded segment
+    /// reports as synced.
     ///
-    /// Records are looked for at every aligned position. The fields that are compared before a
-    /// checksum is computed make it improbable that other bytes cost more than a glance.
+    /// Every aligned offset is tried. Header fields are checked before the checksum is computed, so
+    /// offsets that hold no record are almost always rejected cheaply.
     fn newest_synced(&mut self, from: usize) -> Option<CommitNumber> {
         let mut newest = None;
         let mut offset = from;
@@ -391,7 +397,8 @@ impl<'a> LogReader<'a> {
         newest
     }
 
-    /// Whether a record of this log may begin at `offset`, where there are the bytes of a header.
+    /// Returns whether the bytes at `offset` could be a record header of this WAL. The buffer must
+    /// contain a full header there.
     fn may_be_record(&self, offset: usize) -> bool {
         let header = &self.buffer[offset..offset + HEADER_BYTES];
         let field = |offset: usize| u64::from_le_bytes(array(header, offset));
@@ -403,27 +410,26 @@ impl<'a> LogReader<'a> {
             && synced <= number
     }
 
-    /// Where the log ends, and the bytes of its last segment, perhaps without zeros at its end; after a
-    /// [`scan_past_end`](Self::scan_past_end).
+    /// Returns the end of the WAL and the contents of its last segment, possibly without trailing
+    /// zeros. Call this after [`scan_past_end`](Self::scan_past_end).
     pub(crate) fn into_end(self, same_boot: bool) -> (LogEnd, Bytes) {
         let mut end = self.end;
         assert_eq!(self.loaded_index, end.index);
         if same_boot {
             end.unsynced = self.frontier.unsynced((end.index, end.offset));
         } else {
-            // What another boot reads came from the disk.
+            // After a reboot, everything that was read came from the disk.
             end.synced = end.last.number;
         }
         (end, self.buffer)
     }
 
-    /// Reads segment `index` into the buffer, unless it is there, and checks that it is what its
-    /// name says.
+    /// Loads segment `index` into the buffer if necessary, and validates its header.
     fn load(&mut self, index: u64) -> Result<(), ReplayError> {
         self.load_from(index, 0)
     }
 
-    /// As [`load`](Self::load), but zeros stand between the head and byte `from`.
+    /// Like [`load`](Self::load), but leaves the bytes between the header and offset `from` zero.
     fn load_from(&mut self, index: u64, from: u64) -> Result<(), ReplayError> {
         if self.loaded_index == index {
             return Ok(());
@@ -439,7 +445,7 @@ impl<'a> LogReader<'a> {
             });
         }
         self.loaded_index = 0;
-        // The buffer is used again unless a record that was handed out still shares it.
+        // Reuse the buffer unless a replayed record still shares it.
         let buffer = mem::take(&mut self.buffer);
         let mut bytes = if buffer.is_unique() {
             Vec::from(buffer)
@@ -456,7 +462,7 @@ impl<'a> LogReader<'a> {
         Ok(())
     }
 
-    /// Checks the head of the segment in the buffer, whose file has `found` bytes.
+    /// Validates the header of the loaded segment, whose file is `found` bytes long.
     fn check_header(&self, index: u64, found: u64) -> Result<(), ReplayError> {
         let file = self.directory.path(&segment::name(index));
         if self.buffer.len() < SEGMENT_HEADER_BYTES {
@@ -480,13 +486,16 @@ impl<'a> LogReader<'a> {
             }
         };
         if header.cluster != self.cluster {
-            let reason = format!("it is of cluster {}, not {}", header.cluster, self.cluster);
+            let reason = format!(
+                "it belongs to cluster {}, not {}",
+                header.cluster, self.cluster
+            );
             return Err(ReplayError::Foreign { file, reason });
         }
         if header.index != index {
             return Err(ReplayError::Foreign {
                 file,
-                reason: format!("it is number {}", header.index),
+                reason: format!("its header has index {}", header.index),
             });
         }
         if header.bytes != found {
@@ -529,8 +538,8 @@ fn missing(directory: &dyn Directory, index: u64, last_commit: CommitNumber) -> 
     }
 }
 
-/// Whether the bytes between the record at `offset` and the `next` one are zero: no checksum covers
-/// them.
+/// Returns whether the padding between the record at `offset` and the `next` record is zero. No
+/// checksum covers the padding.
 fn padding_is_zero(segment: &[u8], offset: usize, next: usize) -> bool {
     let length = u32::from_le_bytes(array(segment, offset)) as usize;
     let padding = segment.get(offset + length..next);

@@ -1,4 +1,4 @@
-//! The head of a log segment: what it is, after which record it begins, and where it was sealed.
+//! The header of a WAL segment: a static part, a start marker and a seal.
 //!
 //! ```text
 //!   0          8         12      16      24      32           48
@@ -14,10 +14,11 @@
 //! 128: records
 //! ```
 //!
-//! The **beginning** (64..120) repeats the stamp of the last record of the segment before; its
-//! first word is stored last, and zero means a spare segment that holds nothing yet. The **seal**
-//! is one word, stored into a segment before the next one is begun: where its records end. Since
-//! the next file is on disk before, a sealed segment without a next one has lost it.
+//! The **start marker** (64..120) repeats the stamp of the last record in the previous segment. Its
+//! first word is written last, and is zero in a spare segment that has no records yet. The **seal**
+//! is a single word that holds the end offset of the records. It is written before the next segment
+//! is started. The next segment's file is already durable at that point, so a sealed segment
+//! without a successor means that a file was lost.
 
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{ClusterId, CommitNumber};
@@ -27,32 +28,30 @@ use crate::identity::FORMAT_VERSION;
 use crate::preamble::{self, DecodeError};
 
 pub(crate) const DIRECTORY: &str = "log";
-/// Where the records begin.
+/// Size of the header, and thus the offset of the first record.
 pub(crate) const SEGMENT_HEADER_BYTES: usize = 128;
-/// Where the beginning is.
 pub(crate) const START_MARKER_OFFSET: usize = 64;
-/// Where the seal is.
 pub(crate) const SEAL_OFFSET: usize = 120;
-/// The longest segment; its offsets fit the seal's 32 bits.
+/// Maximum segment size. Offsets must fit into the seal's 32 bits.
 pub(crate) const SEGMENT_BYTES_MAX: u64 = 1 << 30;
 
 const MAGIC: &[u8; 8] = b"PLURIXLG";
 const STATIC_HEADER_BYTES: usize = 64;
 const START_MARKER_BYTES: usize = SEAL_OFFSET - START_MARKER_OFFSET;
 
-/// The name of segment `index`.
+/// Returns the file name of segment `index`.
 pub(crate) fn name(index: u64) -> String {
     format!("{DIRECTORY}/{index:016}.log")
 }
 
-/// The index in the name of an entry of the log's directory, if it is a segment.
+/// Parses the index from a file name in the WAL directory. Returns `None` for other files.
 pub(crate) fn index_of(entry: &str) -> Option<u64> {
     let digits = entry.strip_suffix(".log")?;
     let index = digits.parse().ok()?;
     (format!("{index:016}") == digits).then_some(index)
 }
 
-/// What never changes in a segment.
+/// The part of the segment header that is written at creation and never changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StaticHeader {
     pub(crate) index: u64,
@@ -67,34 +66,34 @@ layout!(StaticHeader {
 });
 
 impl StaticHeader {
-    /// The head of a spare segment.
+    /// Encodes the full header of a spare segment.
     pub(crate) fn encode(&self) -> Vec<u8> {
         let mut out = preamble::encode(MAGIC, FORMAT_VERSION, self, STATIC_HEADER_BYTES);
         out.resize(SEGMENT_HEADER_BYTES, 0);
         out
     }
 
-    /// What the head of a segment says, of which all is there.
+    /// Decodes the static header. `segment` must contain the full header.
     pub(crate) fn decode(segment: &[u8]) -> Result<Self, DecodeError> {
         let (header, bad_magic) = (
             &segment[..STATIC_HEADER_BYTES],
-            "it does not begin with PLURIXLG",
+            "expected magic bytes PLURIXLG",
         );
         preamble::decode(header, MAGIC, FORMAT_VERSION, bad_magic)
     }
 }
 
-/// What stands where a segment's beginning is.
+/// Decoded start marker of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum StartMarker {
-    /// Nothing was appended yet.
+    /// The segment has not been started.
     Spare,
     /// The stamp of the last record before the segment.
     After(Stamp),
     Damaged,
 }
 
-/// The beginning of segment `index` after a record stamped `last`.
+/// Encodes the start marker of segment `index`, which follows the record stamped `last`.
 pub(crate) fn encode_start_marker(index: u64, last: Stamp, synced: CommitNumber) -> Vec<u8> {
     let mut out = Vec::with_capacity(START_MARKER_BYTES);
     (START_MARKER_BYTES as u32).put(&mut out);
@@ -107,7 +106,7 @@ pub(crate) fn encode_start_marker(index: u64, last: Stamp, synced: CommitNumber)
     out
 }
 
-/// Reads the beginning of segment `index`, whose head is complete.
+/// Decodes the start marker of segment `index`. `segment` must contain the full header.
 pub(crate) fn start_marker(segment: &[u8], index: u64) -> StartMarker {
     let bytes = &segment[START_MARKER_OFFSET..SEAL_OFFSET];
     if bytes[..8] == [0; 8] {
@@ -119,22 +118,22 @@ pub(crate) fn start_marker(segment: &[u8], index: u64) -> StartMarker {
     Stamp::take(&mut &bytes[8..]).map_or(StartMarker::Damaged, StartMarker::After)
 }
 
-/// What stands where a segment's seal is.
+/// Decoded seal of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Seal {
     Open,
-    /// The records end here, and the next segment follows.
+    /// The records end at this offset, and the WAL continues in the next segment.
     End(u64),
     Damaged,
 }
 
-/// The seal of segment `index` whose records end at `end`.
+/// Encodes the seal of segment `index`, whose records end at `end`.
 pub(crate) fn encode_seal(index: u64, end: u64) -> u64 {
     let end = u32::try_from(end).expect("a segment is shorter than 4 GiB");
     u64::from(end) | u64::from(seal_checksum(index, end)) << 32
 }
 
-/// Reads the seal of segment `index`, whose head is complete.
+/// Decodes the seal of segment `index`. `segment` must contain the full header.
 pub(crate) fn seal(segment: &[u8], index: u64) -> Seal {
     let end = u32::from_le_bytes(array(segment, SEAL_OFFSET));
     let crc = u32::from_le_bytes(array(segment, SEAL_OFFSET + 4));

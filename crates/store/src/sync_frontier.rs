@@ -1,5 +1,5 @@
-//! How far a log is known to be on disk, found while it is read: each record says which commit its writer
-//! knew to be there.
+//! Determines during replay how much of the WAL is known to be durable. Each record carries the
+//! newest commit that had been synced when the record was written.
 
 use std::collections::VecDeque;
 
@@ -8,24 +8,24 @@ use plurix_wire::CommitNumber;
 use crate::disk::UnsyncedRange;
 use crate::segment;
 
-/// Of so many bytes one place is remembered.
+/// Minimum distance between two sampled record positions within a segment.
 const SAMPLE_INTERVAL_BYTES: u64 = 64 << 10;
 
-/// A place in the log: the segment, and the byte.
+/// A position in the WAL as (segment index, byte offset).
 type LogOffset = (u64, u64);
 
-/// See the module's text.
+/// Tracks the boundary between the durable and the possibly unsynced part of the WAL.
 pub(crate) struct SyncFrontier {
-    /// Everything before this is on disk.
+    /// All records before this position are durable.
     durable_until: LogOffset,
-    /// Places behind it where a record begins, with the newest commit before.
+    /// Sampled record positions after `durable_until`, each with the newest preceding commit.
     samples: VecDeque<(CommitNumber, LogOffset)>,
-    /// Where segments end.
+    /// End positions of the sealed segments.
     segment_ends: VecDeque<LogOffset>,
 }
 
 impl SyncFrontier {
-    /// Before `position` there is a checkpoint, which is on disk with its part of the log.
+    /// Starts at the `position` of a checkpoint, up to which the WAL is durable.
     pub(crate) fn new(position: LogOffset) -> Self {
         Self {
             durable_until: position,
@@ -34,7 +34,8 @@ impl SyncFrontier {
         }
     }
 
-    /// A record begins at `position`, behind commit `previous_commit`, whose writer knew `synced` to be on disk.
+    /// Accounts for a record at `position` that follows `previous_commit` and was written when
+    /// commit `synced` was durable.
     pub(crate) fn on_record(
         &mut self,
         position: LogOffset,
@@ -48,8 +49,8 @@ impl SyncFrontier {
         if position.0 > last.0 || position.1 >= last.1 + SAMPLE_INTERVAL_BYTES {
             self.samples.push_back((previous_commit, position));
         }
-        // A commit goes to the disk with everything before it; of what follows the same commit nothing
-        // is known.
+        // A durable commit implies that all earlier records are durable. It implies nothing about
+        // control records that follow it, hence the strict comparison.
         while let Some(&(previous_commit, position)) = self.samples.front()
             && previous_commit < synced
         {
@@ -58,12 +59,12 @@ impl SyncFrontier {
         }
     }
 
-    /// The records of a segment end at `position`.
+    /// Notes that the records of a segment end at `position`.
     pub(crate) fn on_segment_end(&mut self, position: LogOffset) {
         self.segment_ends.push_back(position);
     }
 
-    /// What is not known to be on disk of a log that ends at `end`.
+    /// Returns the ranges that may not be durable, for a WAL that ends at `end`.
     pub(crate) fn unsynced(&self, end: LogOffset) -> Vec<UnsyncedRange> {
         let (first, from) = self.durable_until;
         let segment_ends = self.segment_ends.iter().chain([&end]);

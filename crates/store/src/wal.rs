@@ -1,20 +1,19 @@
-//! The end of the log that is being written: appends by stores, seals full segments, and has the
-//! next one ready before it is needed.
+//! Write side of the write-ahead log (WAL). Appends records to the mapped tail segment, seals full
+//! segments, and preallocates the next (spare) segment before it is needed.
 //!
 //! ```text
-//!           half full, or too little
-//!           for the largest commit         ready              no room for a record
+//!           half full, or too full
+//!           for the largest commit         ready              record does not fit
 //!  no spare ────────────────────▶ preparing ───▶ spare ready ────────────────────▶ no spare
 //!     ▲                             │ failed
 //!     └────── a second later ───────┘
 //! ```
 //!
-//! A sync in the background covers what was appended before it began. One is under way at a time;
-//! who asks meanwhile is served by the next one.
+//! A background sync covers the records appended before it started. Only one sync runs at a time,
+//! and requests that arrive meanwhile are served by the next one (group commit).
 //!
-//! **Invariant**: nothing here needs disk space that was not allocated before. Where a commit
-//! would leave less than the reserve, [`Wal::commit_capacity`] refuses it, so that members can come and go
-//! while the disk is full.
+//! **Invariant**: appends use only preallocated disk space. [`Wal::commit_capacity`] excludes a
+//! reserve for control records, so members can still join and leave while the disk is full.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,34 +28,34 @@ use crate::manifest::LogPosition;
 use crate::record_order;
 use crate::segment::{self, SEAL_OFFSET, SEGMENT_HEADER_BYTES, START_MARKER_OFFSET};
 
-/// Bytes kept for control records, about 1,600 of them; less in tiny segments.
+/// Space reserved for control records, enough for about 1,600. Very small segments reserve less.
 const RESERVE_BYTES_MAX: u64 = 64 << 10;
-/// How long the disk is left alone after it had no room for a segment.
+/// Delay before retrying a failed segment allocation.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Whether the log can go on once the current segment is full.
+/// Whether the WAL can continue when its current segment is full.
 #[derive(Debug, Clone)]
 pub enum LogSpace {
-    /// The current segment will do for a while, or the next one is ready.
+    /// The current segment has enough free space, or the next segment is ready.
     Available,
     /// The next segment is being prepared; a commit that does not fit may wait for it.
     Preparing,
-    /// The next segment could not be prepared; tried again every second.
+    /// The next segment could not be allocated. Allocation is retried every second.
     DiskFull(Arc<io::Error>),
 }
 
-/// How new segments are made.
+/// Parameters for new segments.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct SegmentConfig {
     pub(crate) cluster: ClusterId,
     pub(crate) segment_bytes: u64,
-    /// The largest record of a commit.
+    /// Maximum size of a commit record in bytes.
     pub(crate) record_bytes_max: u64,
     pub(crate) durability: Durability,
 }
 
 impl SegmentConfig {
-    /// Segment `index`, not begun.
+    /// Describes the spare segment `index`, which has no start marker yet.
     pub(crate) fn segment(&self, index: u64) -> NewSegment {
         let Self {
             cluster,
@@ -77,7 +76,7 @@ impl SegmentConfig {
         }
     }
 
-    /// Segment 1, begun after nothing.
+    /// Describes segment 1, with the start marker of an empty log.
     pub(crate) fn first_segment(&self) -> NewSegment {
         let mut new = self.segment(1);
         let marker = segment::encode_start_marker(1, Stamp::default(), CommitNumber(0));
@@ -91,11 +90,11 @@ impl SegmentConfig {
     }
 }
 
-/// What a segment holds beside its largest record, at most.
+/// Maximum bytes that a segment needs in addition to its largest record.
 pub(crate) const SEGMENT_OVERHEAD_BYTES: u64 =
     SEGMENT_HEADER_BYTES as u64 + RESERVE_BYTES_MAX + 4096;
 
-/// The shortest segment that holds a commit record of `record_bytes_max` and the reserve.
+/// Returns the smallest segment size that fits a record of `record_bytes_max` plus the reserve.
 pub(crate) fn segment_bytes_min(record_bytes_max: u64) -> u64 {
     let used = SEGMENT_HEADER_BYTES as u64 + record_bytes_max;
     (used + RESERVE_BYTES_MAX)
@@ -103,41 +102,40 @@ pub(crate) fn segment_bytes_min(record_bytes_max: u64) -> u64 {
         .next_multiple_of(4096)
 }
 
-/// Where the log ends.
+/// State of the end of the WAL.
 pub(crate) struct LogEnd {
-    /// The last segment.
+    /// Index of the last segment.
     pub(crate) index: u64,
-    /// Its length.
+    /// Length of the last segment in bytes.
     pub(crate) bytes: u64,
-    /// Where the next record goes.
+    /// Offset at which the next record will be written.
     pub(crate) offset: u64,
-    /// Where the record before stands; zero if there is none in this segment.
+    /// Offset of the last record, or zero if the segment is empty.
     pub(crate) last_offset: u64,
     /// The stamp of the last record.
     pub(crate) last: Stamp,
     /// The newest commit known to be on disk.
     pub(crate) synced: CommitNumber,
-    /// What earlier processes may have left in the kernel's cache.
+    /// Ranges written by earlier processes that may exist only in the page cache.
     pub(crate) unsynced: Vec<UnsyncedRange>,
 }
 
-/// The log, open for appending.
+/// The write-ahead log, open for appending.
 pub(crate) struct Wal<F> {
-    /// The last segment.
+    /// The segment that is being appended to.
     file: F,
     end: LogEnd,
     config: SegmentConfig,
     spare: Option<F>,
     space: LogSpace,
-    /// The earliest time to try for a spare segment again.
+    /// Earliest time at which to retry allocating a spare segment.
     retry_at: Duration,
     scratch: Vec<u8>,
-    /// The newest commit that the sync in the background covers, and where the log ended when it
-    /// began.
+    /// Newest commit and WAL position that the running background sync covers.
     syncing: Option<(CommitNumber, LogPosition)>,
-    /// Everything before this was brought on disk by this process.
+    /// This process has synced all records before this position.
     synced_position: LogPosition,
-    /// Whether another one is wanted when it has ended.
+    /// Whether to start another background sync when the current one completes.
     sync_queued: bool,
     failed: Option<FileError>,
 }
@@ -177,7 +175,7 @@ impl<F: SegmentFile> Wal<F> {
         self.synced_position >= position
     }
 
-    /// Where the log ends.
+    /// Returns the position after the last record.
     pub(crate) fn position(&self) -> LogPosition {
         LogPosition {
             segment: self.end.index,
@@ -186,7 +184,7 @@ impl<F: SegmentFile> Wal<F> {
         }
     }
 
-    /// Segments before `index` are removed.
+    /// Forgets the unsynced ranges of the segments before `index`, which are being removed.
     pub(crate) fn forget_before(&mut self, index: u64) {
         let first = segment::name(index);
         self.end.unsynced.retain(|range| range.name >= first);
@@ -196,7 +194,7 @@ impl<F: SegmentFile> Wal<F> {
         &self.space
     }
 
-    /// Bytes that the next control record may take.
+    /// Returns the maximum size in bytes of the next control record.
     pub(crate) fn control_capacity(&self) -> u64 {
         let remaining = self.end.bytes - self.end.offset;
         let spare = self.spare.as_ref().map_or(0, |_| {
@@ -205,13 +203,13 @@ impl<F: SegmentFile> Wal<F> {
         remaining.max(spare)
     }
 
-    /// Bytes that the next commit may take.
+    /// Returns the maximum size in bytes of the next commit record.
     pub(crate) fn commit_capacity(&self) -> u64 {
         self.control_capacity()
             .saturating_sub(self.config.reserve())
     }
 
-    /// Stores `record` behind the last one.
+    /// Appends `record`, switching to the spare segment if necessary.
     pub(crate) fn append(
         &mut self,
         disk: &mut impl Disk<File = F>,
@@ -227,11 +225,11 @@ impl<F: SegmentFile> Wal<F> {
         let bytes = record.encoded_bytes();
         assert!(
             bytes <= RECORD_BYTES_MAX,
-            "a record of {bytes} bytes could not be read again"
+            "a record of {bytes} bytes exceeds the maximum size that replay accepts"
         );
         assert!(
             bytes as u64 <= self.control_capacity(),
-            "room is reserved before a record is appended"
+            "the caller must check the log capacity before appending"
         );
         if bytes as u64 > self.end.bytes - self.end.offset {
             self.rotate(disk);
@@ -251,10 +249,13 @@ impl<F: SegmentFile> Wal<F> {
         Ok(())
     }
 
-    /// Seals the current segment and goes on in the spare one. The seal comes first: a reader that
-    /// finds a segment begun, but none sealed before it, knows that something is missing.
+    /// Seals the current segment and switches to the spare. The seal is written first, so a started
+    /// segment whose predecessor is unsealed indicates lost data.
     fn rotate(&mut self, disk: &mut impl Disk<File = F>) {
-        let mut next = self.spare.take().expect("free() counted the spare segment");
+        let mut next = self
+            .spare
+            .take()
+            .expect("control_capacity() counted the spare segment");
         let LogEnd {
             index,
             offset,
@@ -273,7 +274,7 @@ impl<F: SegmentFile> Wal<F> {
         self.end.last_offset = 0;
     }
 
-    /// Has the next segment prepared in time.
+    /// Preallocates the next segment in the background when the current one is filling up.
     pub(crate) fn maintain(&mut self, disk: &mut impl Disk<File = F>, now: Duration) -> &LogSpace {
         match &self.space {
             LogSpace::Preparing => match disk.poll_create() {
@@ -297,7 +298,7 @@ impl<F: SegmentFile> Wal<F> {
         &self.space
     }
 
-    /// Whether [`maintain`](Self::maintain) would begin to prepare a segment.
+    /// Returns whether [`maintain`](Self::maintain) would start preparing a segment.
     pub(crate) fn should_prepare_segment(&self, now: Duration) -> bool {
         let is_preparing = matches!(self.space, LogSpace::Preparing);
         self.needs_spare() && !is_preparing && now >= self.retry_at && self.failed.is_none()
@@ -309,8 +310,8 @@ impl<F: SegmentFile> Wal<F> {
         self.spare.is_none() && remaining < needed.max(self.end.bytes / 2)
     }
 
-    /// Prepares the next segment at once if control records might not fit the current one. A full
-    /// disk is no failure yet.
+    /// Creates the next segment synchronously if the current one has only the reserve left. A full
+    /// disk is recorded but is not an error yet.
     pub(crate) fn ensure_reserve(&mut self, disk: &mut impl Disk<File = F>) {
         if self.commit_capacity() > 0 {
             return;
@@ -321,7 +322,7 @@ impl<F: SegmentFile> Wal<F> {
         }
     }
 
-    /// Brings everything appended on disk.
+    /// Syncs all appended records and returns the newest durable commit.
     pub(crate) fn sync(
         &mut self,
         disk: &mut impl Disk<File = F>,
@@ -333,7 +334,8 @@ impl<F: SegmentFile> Wal<F> {
         Ok(self.mark_synced(self.end.last.number, self.position()))
     }
 
-    /// A sync under way is waited for, since the kernel tells a failure to one of two alone.
+    /// Syncs all segments. Waits for a running background sync first, because the kernel reports a
+    /// write-back error to only one of two concurrent syncs.
     fn sync_files(&mut self, disk: &mut impl Disk<File = F>) -> Result<(), FileError> {
         let directory = disk.directory();
         let failed = |name: &str, error| directory.file_error("sync", name, error);
@@ -347,7 +349,7 @@ impl<F: SegmentFile> Wal<F> {
         synced.map_err(|error| failed(&segment::name(self.end.index), error))
     }
 
-    /// Begins to bring everything appended on disk.
+    /// Starts a background sync of all appended records, or queues one if a sync is running.
     pub(crate) fn start_sync(&mut self, disk: &mut impl Disk<File = F>) -> Result<(), AppendError> {
         self.check_not_failed()?;
         if self.syncing.is_some() {
@@ -359,7 +361,8 @@ impl<F: SegmentFile> Wal<F> {
         Ok(())
     }
 
-    /// How the sync in the background ended, if it has; begins the next one if it is wanted.
+    /// Takes the result of the background sync if it has completed, and starts the queued sync, if
+    /// any.
     pub(crate) fn poll_sync(
         &mut self,
         disk: &mut impl Disk<File = F>,
@@ -383,7 +386,8 @@ impl<F: SegmentFile> Wal<F> {
         Some(Ok(self.mark_synced(number, position)))
     }
 
-    /// The newest commit known to be on disk, now that `number` is, and all before `position`.
+    /// Records that commit `number` and all records before `position` are durable. Returns the
+    /// newest durable commit.
     fn mark_synced(&mut self, number: CommitNumber, position: LogPosition) -> CommitNumber {
         self.synced_position = self.synced_position.max(position);
         self.end.unsynced.clear();
@@ -391,7 +395,7 @@ impl<F: SegmentFile> Wal<F> {
         self.end.synced
     }
 
-    /// From now on nothing is appended: what of the log is on disk is unknown.
+    /// Marks the WAL as failed. Further appends are rejected, because its on-disk state is unknown.
     fn fail(&mut self, error: FileError) -> AppendError {
         self.failed = Some(error.clone());
         AppendError::Failed(error)
@@ -403,7 +407,8 @@ impl<F: SegmentFile> Wal<F> {
     }
 }
 
-/// Stores `bytes`, of which the first word tells a reader that the others are there.
+/// Writes `bytes` with the first word last, so that a reader that sees the first word also sees the
+/// rest.
 pub(crate) fn write_first_word_last(file: &mut impl SegmentFile, offset: u64, bytes: &[u8]) {
     let (word, rest) = bytes.split_at(8);
     file.write(offset + 8, rest);

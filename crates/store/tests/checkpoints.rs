@@ -1,5 +1,5 @@
-//! Checkpoints: what is restored from images and log is the heap at the newest commit, byte for byte,
-//! whatever happened to the process, the power and the files meanwhile.
+//! Recovery from checkpoint files and the WAL reproduces the heap at the newest commit byte for
+//! byte, despite process crashes, power failures and damaged files.
 
 use plurix_store::simulated::{Granularity, Machine};
 use plurix_store::{CheckpointError, Origin, RealDisk};
@@ -16,7 +16,7 @@ const STRATEGIES: [CheckpointStrategy; 3] = [
     CheckpointStrategy::Log,
 ];
 
-/// The heap after each commit, and what was certain when the run ended.
+/// The expected heap after each commit, and the numbers of completed appends and checkpoints.
 #[derive(Default)]
 struct RunResult {
     heaps: Vec<Heap>,
@@ -24,7 +24,7 @@ struct RunResult {
     checkpoints: usize,
 }
 
-/// Leads a while with checkpoints under way, until the machine dies.
+/// Appends `commits` commits with concurrent checkpoints. Stops early if the process is killed.
 fn run_workload(
     machine: &Machine,
     durability: Durability,
@@ -43,7 +43,7 @@ fn run_workload(
     };
     for round in 0..commits {
         let record = leader.next_commit();
-        // The commit may be in the log although the process died while it was appended.
+        // The commit may be in the WAL even if the process was killed during the append.
         let mut next = leader.nonzero_pages();
         common::test_leader::apply(&mut next, &mut StagedTeamCheckpoint::default(), &record);
         next.retain(|_, bytes| bytes.iter().any(|byte| *byte != 0));
@@ -58,7 +58,7 @@ fn run_workload(
         if let Some(outcome) = leader.poll() {
             match outcome {
                 Ok(_) => run.checkpoints += 1,
-                Err(_) => assert!(machine.is_killed(), "nothing else fails here"),
+                Err(_) => assert!(machine.is_killed(), "a checkpoint failed without a kill"),
             }
         }
         if machine.is_killed() {
@@ -84,7 +84,7 @@ fn restores_heap_from_checkpoint_files_and_wal() {
             restored.records
         );
         let position = u64::from_le_bytes(restored.state.try_into().unwrap());
-        assert!(position > 80, "cut at {position}");
+        assert!(position > 80, "checkpoint at commit {position}");
         assert!(restored.heap == run.heaps[120], "{strategy:?}");
     }
 }
@@ -106,7 +106,7 @@ fn disk_usage_stays_bounded() {
             .iter()
             .filter(|name| name.starts_with("images/"))
             .count();
-        assert!(files <= 40, "{files} images");
+        assert!(files <= 40, "{files} checkpoint files");
     }
     assert!(
         max_bytes < 4 << 20,
@@ -114,7 +114,7 @@ fn disk_usage_stays_bounded() {
     );
 }
 
-/// Kills and power cuts after every so many steps of a run.
+/// Injects a kill or power failure at every `stride`-th operation of a run and checks recovery.
 fn check_crash_recovery(
     durability: Durability,
     strategy: CheckpointStrategy,
@@ -153,14 +153,14 @@ fn check_crash_recovery(
         if let Some(heap) = run.heaps.get(number) {
             assert!(
                 restored.heap == *heap,
-                "{context}: the heap of {number} differs"
+                "{context}: the heap at commit {number} differs"
             );
         }
         drop(restored);
-        // What is there can be led on.
+        // The recovered store accepts new commits and checkpoints.
         machine.kill();
         let restored = reopen(&machine, durability, boot).expect(&context);
-        let mut leader = TestLeader::start(restored, 3).expect("the machine lives");
+        let mut leader = TestLeader::start(restored, 3).expect("the process was not killed");
         leader.append_commits(5);
         leader
             .checkpoint(strategy)
@@ -215,7 +215,10 @@ fn disk_error_fails_only_the_running_checkpoint() {
         }
     }
     let has_temp_file = machine.names().iter().any(|name| name.ends_with(".new"));
-    assert!(!has_temp_file, "a failed image is removed");
+    assert!(
+        !has_temp_file,
+        "a failed checkpoint left its temporary file"
+    );
     let heap = leader.nonzero_pages();
     drop(leader);
     machine.kill();
@@ -248,8 +251,8 @@ fn bit_flip_causes_fallback_or_error() {
             }
         }
     }
-    assert!(skipped > 20, "{skipped} were passed over");
-    assert!(rejected > 20, "{rejected} were refused");
+    assert!(skipped > 20, "only {skipped} bit flips caused a fallback");
+    assert!(rejected > 20, "only {rejected} bit flips caused an error");
 }
 
 #[test]

@@ -1,5 +1,5 @@
-//! Kills and power cuts, at every step of a run and in every mixture: what was promised is there
-//! afterwards, in order, and nothing else is.
+//! Injects kills and power failures at every operation and in random combinations. Afterwards the
+//! WAL must contain all durable records in append order, and no record that was never appended.
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
@@ -15,18 +15,18 @@ use crate::common::{
     options, try_open_leader,
 };
 
-/// What a run did before it died.
+/// Progress of a run up to the crash.
 #[derive(Default)]
 struct RunResult {
-    /// Every record given to the store, the last one perhaps in vain.
+    /// Every record passed to the store. The last append may not have completed.
     records: Vec<Record>,
-    /// How many of them were appended for certain.
+    /// Number of records whose append completed.
     appended: usize,
-    /// How many of them were on disk for certain.
+    /// Number of records known to be durable.
     durable: usize,
 }
 
-/// Opens, writes over three segments with a sync now and then, and closes in order.
+/// Opens a store, writes more than three segments with occasional syncs, and shuts down cleanly.
 fn run(machine: &Machine, durability: Durability) -> RunResult {
     let mut result = RunResult::default();
     let Ok(OpenStore { mut store, .. }) = try_open_leader(machine.disk(), options(durability, 1))
@@ -45,10 +45,13 @@ fn run(machine: &Machine, durability: Durability) -> RunResult {
         };
         result.records.push(record.clone());
         if store.control_capacity() < record.encoded_bytes() as u64 {
-            assert!(machine.is_killed(), "only a dead process finds no room");
+            assert!(
+                machine.is_killed(),
+                "the log is full although the process was not killed"
+            );
             return result;
         }
-        store.append(&record).expect("a store cannot fail");
+        store.append(&record).expect("append succeeds");
         if machine.is_killed() {
             return result;
         }
@@ -63,7 +66,7 @@ fn run(machine: &Machine, durability: Durability) -> RunResult {
             Some(Ok(_)) => {
                 result.durable = result
                     .durable
-                    .max(sync_covers.take().expect("one was begun"))
+                    .max(sync_covers.take().expect("a sync was started"))
             }
             Some(Err(_)) => return result,
             None => {}
@@ -112,7 +115,7 @@ fn kill_at_any_step_loses_no_records() {
                 (result.appended..=result.appended + 1).contains(&count),
                 "step {step}: {count}"
             );
-            // Before the first record, the term may be in doubt.
+            // If the kill preceded the first record, the term record may or may not exist.
             if !result.records.is_empty() {
                 assert_eq!(records, result.records[..count], "step {step}");
             }
@@ -156,11 +159,11 @@ fn power_failure_at_any_step_preserves_synced_records() {
             }
             torn += usize::from(recovered.torn.is_some());
         }
-        assert!(torn > 10, "the cuts tear something: {torn}");
+        assert!(torn > 10, "only {torn} power failures left a torn tail");
     }
 }
 
-/// One thing that happens to a page server.
+/// An operation on, or a failure of, a page server.
 #[derive(Debug, Clone)]
 enum Event {
     Commit(usize),
@@ -169,16 +172,16 @@ enum Event {
     StartSync,
     PollSync,
     Maintain,
-    /// The process ends with a sync that fails.
+    /// A sync fails and the process exits.
     FailSync,
     Kill,
     CloseClean,
-    /// Half-way through the recovery there may be another one, after so many steps.
+    /// A power failure. A second one interrupts recovery after `again_after` operations, if set.
     PowerCut {
         granularity: Granularity,
         seed: u64,
         again_after: Option<u64>,
-        /// The disk fails during the first recovery.
+        /// Whether syncs fail during the first recovery.
         fails: bool,
     },
 }
@@ -208,7 +211,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// What must be true of a store, kept in plain lists.
+/// Reference model of a store.
 struct Model {
     machine: Machine,
     durability: Durability,
@@ -216,9 +219,9 @@ struct Model {
     store: Option<Store<SimulatedDisk>>,
     records: Vec<Record>,
     durable: usize,
-    /// How much the sync in the background covers, and the one that is to follow it.
+    /// Number of records covered by the running background sync and by the queued one.
     syncing: VecDeque<usize>,
-    /// What was ever answered under a generation and a number.
+    /// The write set of every acknowledged commit, by generation and commit number.
     acknowledged: BTreeMap<(Generation, u64), WriteSet>,
 }
 
@@ -252,15 +255,12 @@ impl Model {
                 self.append(record);
             }
             Event::Sync => {
-                assert_eq!(
-                    store.sync().expect("the disk is sound"),
-                    store.last().number
-                );
+                assert_eq!(store.sync().expect("sync succeeds"), store.last().number);
                 self.durable = self.records.len();
                 self.acknowledge_all();
             }
             Event::StartSync => {
-                store.start_sync().expect("the disk is sound");
+                store.start_sync().expect("sync succeeds");
                 self.syncing.truncate(1);
                 self.syncing.push_back(self.records.len());
             }
@@ -268,15 +268,15 @@ impl Model {
             Event::Maintain => drop(store.maintain(Duration::ZERO).clone()),
             Event::FailSync => {
                 self.machine.fail_syncs(true);
-                store.sync().expect_err("the disk fails");
+                store.sync().expect_err("sync fails");
                 self.machine.fail_syncs(false);
                 self.kill();
             }
             Event::Kill => self.kill(),
             Event::CloseClean => {
                 let stamp = store.last();
-                let store = self.store.take().expect("it was there");
-                common::close_clean(store).expect("the disk is sound");
+                let store = self.store.take().expect("the store is open");
+                common::close_clean(store).expect("sync succeeds");
                 self.records.push(control(stamp, Body::CleanShutdown));
                 self.durable = self.records.len();
                 self.acknowledge_all();
@@ -307,12 +307,12 @@ impl Model {
     }
 
     fn poll_sync(&mut self) {
-        let store = self.store.as_mut().expect("it is open");
+        let store = self.store.as_mut().expect("the store is open");
         if let Some(synced) = store.poll_sync() {
-            assert_eq!(synced.expect("the disk is sound"), store.synced());
-            let covered = self.syncing.pop_front().expect("one was begun");
+            assert_eq!(synced.expect("sync succeeds"), store.synced());
+            let covered = self.syncing.pop_front().expect("a sync was started");
             self.durable = self.durable.max(covered);
-            // The next one begins only now, and covers what was appended meanwhile.
+            // The queued sync starts now, so it also covers the records appended in the meantime.
             let expect_all = self.records.len();
             self.syncing.iter_mut().for_each(|next| *next = expect_all);
             self.acknowledge_through(self.durable);
@@ -326,8 +326,8 @@ impl Model {
     }
 
     fn append(&mut self, record: Record) {
-        let store = self.store.as_mut().expect("it is open");
-        store.append(&record).expect("there is room");
+        let store = self.store.as_mut().expect("the store is open");
+        store.append(&record).expect("enough space is available");
         self.records.push(record);
         if self.durability == Memory {
             self.acknowledge_all();
@@ -345,7 +345,8 @@ impl Model {
         self.acknowledge_through(self.records.len());
     }
 
-    /// Notes every commit among the first `count` records as answered, once and for all.
+    /// Marks the commits among the first `count` records as acknowledged, and checks that no commit
+    /// number is reused.
     fn acknowledge_through(&mut self, count: usize) {
         for record in &self.records[..count] {
             if let Body::Commit { writes, .. } = &record.body {
@@ -353,7 +354,7 @@ impl Model {
                 let before = self.acknowledged.insert(key, writes.clone());
                 assert!(
                     before.is_none_or(|before| before == *writes),
-                    "{key:?} means one thing"
+                    "{key:?} was acknowledged with two different write sets"
                 );
             }
         }
@@ -363,7 +364,8 @@ impl Model {
         try_open_leader(self.machine.disk(), options(self.durability, self.boot))
     }
 
-    /// Opens again; `all` says that nothing may be missing.
+    /// Reopens the store and compares it with the model. If `expect_all` is set, no record may be
+    /// lost.
     fn reopen(&mut self, expect_all: bool) {
         self.syncing.clear();
         let leader = self.open().unwrap_or_else(|error| panic!("{error:?}"));
@@ -372,7 +374,7 @@ impl Model {
         } else {
             self.durable
         };
-        // A recovery that was itself interrupted may have left records of its own at the end.
+        // An interrupted recovery may have appended its own term and generation records.
         let matching = leader
             .records
             .iter()
@@ -388,7 +390,7 @@ impl Model {
             leader.records[matching..]
                 .iter()
                 .all(|r| matches!(r.body, Body::Term | Body::Generation)),
-            "nothing is invented"
+            "replay returned a record that was never appended"
         );
         assert!(self.durability == Memory || leader.recovered.new_generation.is_none());
         assert!(!expect_all || leader.recovered.torn.is_none());
@@ -434,21 +436,22 @@ fn lost_generation_is_not_reused() {
     let machine = Machine::new();
     fill(&mut open_leader(&machine, Memory, 1).store, 3, 10);
     machine.power_cut(Granularity::Word, |_, _| false);
-    // The second leadership dies between its term and its generation.
-    let mut store = Store::create_or_open(machine.disk(), options(Memory, 2)).expect("opens");
-    let (recovered, _) = common::replay(&mut store).expect("replays");
+    // The second leader crashes between its term record and its generation record.
+    let mut store =
+        Store::create_or_open(machine.disk(), options(Memory, 2)).expect("open succeeds");
+    let (recovered, _) = common::replay(&mut store).expect("replay succeeds");
     assert_eq!(recovered.new_generation, Some(Generation(1)));
-    common::start_term(&mut store, None).expect("begins");
+    common::start_term(&mut store, None).expect("the term starts");
     drop(store);
     machine.kill();
     let pending_generation = |leader: OpenStore<SimulatedDisk>| leader.recovered.new_generation;
-    // On this boot it is still due.
+    // Generation 1 is still pending on the same boot.
     assert_eq!(
         pending_generation(open_leader(&machine, Memory, 2)),
         Some(Generation(1))
     );
     machine.power_cut(Granularity::Word, |_, _| false);
-    // Number 1 was begun.
+    // Generation 1 was started, so it must not be reused.
     assert_eq!(
         pending_generation(open_leader(&machine, Memory, 3)),
         Some(Generation(2))
@@ -460,13 +463,14 @@ fn clean_shutdown_record_does_not_cover_later_term() {
     let machine = Machine::new();
     let mut first = open_leader(&machine, Memory, 1);
     fill(&mut first.store, 3, 10);
-    common::close_clean(first.store).expect("closes");
+    common::close_clean(first.store).expect("close succeeds");
     machine.power_cut(Granularity::Word, |_, _| false);
     let second = open_leader(&machine, Memory, 2);
     assert!(second.recovered.ended_clean && second.recovered.new_generation.is_none());
     assert_eq!(second.records.len(), 5);
     drop(second);
-    // Everything of the second leadership is lost, and the log ends with the mark of the first.
+    // All records of the second term are lost, so the WAL ends with the first term's clean-shutdown
+    // record.
     machine.power_cut(Granularity::Word, |_, _| false);
     let third = open_leader(&machine, Memory, 3);
     assert!(!third.recovered.ended_clean);
@@ -483,7 +487,7 @@ fn failed_sync_fails_store_until_restart() {
     machine.fail_syncs(false);
     assert!(
         matches!(store.sync(), Err(AppendError::Failed(_))),
-        "it stays failed"
+        "the failure is permanent"
     );
     let record = commit(store.last(), 1, 1);
     assert!(matches!(store.append(&record), Err(AppendError::Failed(_))));
@@ -492,7 +496,7 @@ fn failed_sync_fails_store_until_restart() {
     assert_eq!(
         open_leader(&machine, Durable, 1).records.len(),
         3,
-        "a restart goes on"
+        "the store works again after a restart"
     );
 }
 
@@ -509,11 +513,11 @@ fn restart_rewrites_data_left_cached_by_failed_sync() {
 
         let mut store = open_leader(&machine, durability, 1).store;
         if in_background {
-            store.start_sync().expect("the disk is sound");
-            let synced = store.poll_sync().expect("it has ended");
-            assert_eq!(synced.expect("the disk is sound").0, before as u64);
+            store.start_sync().expect("sync succeeds");
+            let synced = store.poll_sync().expect("the sync has completed");
+            assert_eq!(synced.expect("sync succeeds").0, before as u64);
         } else if durability == Memory {
-            store.sync().expect("the disk is sound");
+            store.sync().expect("sync succeeds");
         }
         drop(store);
         machine.power_cut(Granularity::Word, |_, _| false);
@@ -528,17 +532,24 @@ fn background_sync_covers_records_appended_before_it() {
     machine.set_sync_polls(2);
     let OpenStore { mut store, .. } = open_leader(&machine, Memory, 1);
     let before = fill(&mut store, 20, 500).len();
-    store.start_sync().expect("the disk is sound");
+    store.start_sync().expect("sync succeeds");
     fill(&mut store, 3, 500);
     assert!(store.poll_sync().is_none() && store.poll_sync().is_none());
     assert_eq!(store.synced().0, 0);
-    let synced = store.poll_sync().expect("it has ended");
-    assert_eq!(synced.expect("the disk is sound").0, before as u64);
-    assert!(store.poll_sync().is_none(), "it is told once");
+    let synced = store.poll_sync().expect("the sync has completed");
+    assert_eq!(synced.expect("sync succeeds").0, before as u64);
+    assert!(
+        store.poll_sync().is_none(),
+        "the result is returned only once"
+    );
     drop(store);
     machine.power_cut(Granularity::Word, |_, _| false);
     let records = open_leader(&machine, Memory, 2).records;
-    assert_eq!(records.len(), before + 1, "and the term");
+    assert_eq!(
+        records.len(),
+        before + 1,
+        "the synced commits plus the term record"
+    );
 }
 
 #[test]
@@ -548,11 +559,11 @@ fn sync_requested_during_another_is_queued() {
     let OpenStore { mut store, .. } = open_leader(&machine, Memory, 1);
     for _ in 0..3 {
         fill(&mut store, 1, 10);
-        store.start_sync().expect("the disk is sound");
+        store.start_sync().expect("sync succeeds");
     }
     let outcomes: Vec<u64> = (0..10)
         .filter_map(|_| store.poll_sync())
-        .map(|synced| synced.expect("the disk is sound").0)
+        .map(|synced| synced.expect("sync succeeds").0)
         .collect();
     assert_eq!(outcomes, [1, 3]);
 }
@@ -564,7 +575,7 @@ fn failed_background_sync_fails_store() {
     let OpenStore { mut store, .. } = open_leader(&machine, Memory, 1);
     fill(&mut store, 2, 10);
     machine.fail_syncs(true);
-    store.start_sync().expect("it only begins");
+    store.start_sync().expect("starting a sync succeeds");
     assert!(store.poll_sync().is_none());
     assert_matches!(store.poll_sync(), Some(Err(AppendError::Failed(_))));
     machine.fail_syncs(false);
@@ -579,12 +590,18 @@ fn sync_waits_for_background_sync_and_shares_its_result() {
     machine.set_sync_polls(1000);
     let OpenStore { mut store, .. } = open_leader(&machine, Memory, 1);
     fill(&mut store, 2, 10);
-    store.start_sync().expect("it only begins");
+    store.start_sync().expect("starting a sync succeeds");
     fill(&mut store, 2, 10);
-    assert_eq!(store.sync().expect("the disk is sound").0, 4);
-    let ended = store.poll_sync().expect("it was waited for");
-    assert_eq!(ended.expect("the disk is sound").0, 4, "never goes back");
-    store.start_sync().expect("it only begins");
+    assert_eq!(store.sync().expect("sync succeeds").0, 4);
+    let ended = store
+        .poll_sync()
+        .expect("sync() waited for the background sync");
+    assert_eq!(
+        ended.expect("sync succeeds").0,
+        4,
+        "the synced commit never decreases"
+    );
+    store.start_sync().expect("starting a sync succeeds");
     machine.fail_syncs(true);
     assert!(matches!(store.sync(), Err(AppendError::Failed(_))));
     assert_matches!(store.poll_sync(), Some(Err(AppendError::Failed(_))));

@@ -1,5 +1,6 @@
-//! Flipped bits, truncated, missing, foreign and newer files, and garbage: each is reported with
-//! its place, or was never promised and is cut off; none is loaded, none panics.
+//! Tests with bit flips, garbage, and truncated, missing, foreign or newer files. Damage is
+//! reported with its location, or truncated if it affects only unsynced records. It is never loaded
+//! and never causes a panic.
 
 use plurix_store::simulated::{Granularity, Machine};
 use plurix_store::{FORMAT_VERSION, NewerVersion, OpenError, ReplayError, Store};
@@ -14,23 +15,23 @@ use crate::common::{
 
 const SECOND: &str = "log/0000000000000002.log";
 
-/// A machine with a log of two segments, and its records. The last few were never synced, if
-/// anything was.
+/// Returns a machine with a two-segment WAL, and its records. If `durable` is set, all but the last
+/// few records are synced.
 fn small_log(durable: bool) -> (Machine, Vec<Record>) {
     let machine = Machine::new();
     let OpenStore { mut store, .. } =
         open_leader(&machine, if durable { Durable } else { Memory }, 1);
     fill(&mut store, 10, 700);
     if durable {
-        store.sync().expect("the disk is sound");
+        store.sync().expect("sync succeeds");
     }
     store
         .append(&left_record(store.last()))
-        .expect("there is room");
+        .expect("enough space is available");
     fill(&mut store, 4, 50);
     drop(store);
     machine.kill();
-    let (_, records) = read(&machine, 1).expect("nothing is wrong yet");
+    let (_, records) = read(&machine, 1).expect("the log is undamaged");
     assert_eq!(records.len(), 16);
     (machine, records)
 }
@@ -41,7 +42,7 @@ fn read(machine: &Machine, boot: u8) -> Result<(plurix_store::Recovered, Vec<Rec
     replay(&mut store).map_err(Error::Replay)
 }
 
-/// Whether the error names `file`, and for damage in a segment a place that is not behind `bit`.
+/// Returns whether `error` names `file` and, for a segment, an offset at or before `bit`.
 fn locates_damage(error: &Error, file: &str, bit: u64) -> bool {
     let path = std::path::Path::new("simulated:").join(file);
     match error {
@@ -53,16 +54,16 @@ fn locates_damage(error: &Error, file: &str, bit: u64) -> bool {
     }
 }
 
-/// The bytes of a file in which every bit means something: the file without its zero tail.
+/// Returns the length of `file` without trailing zeros. Every bit in that prefix is significant.
 fn used_bytes(machine: &Machine, file: &str) -> u64 {
-    let bytes = machine.bytes(file).expect("the file is there");
+    let bytes = machine.bytes(file).expect("the file exists");
     bytes
         .iter()
         .rposition(|&byte| byte != 0)
         .map_or(0, |last| last as u64 + 1)
 }
 
-/// A version that this program does not know.
+/// A format version that this build does not support.
 const NEWER: u32 = FORMAT_VERSION + 1;
 
 #[test]
@@ -78,8 +79,8 @@ fn same_boot_bit_flip_is_reported_with_location() {
                     locates_damage(&error, file, bit),
                     "{file} bit {bit}: {error:?}"
                 ),
-                // The head of a segment has a few bytes that no version has used.
-                Ok((_, read)) => panic!("{file} bit {bit} was not noticed: {}", read == records),
+                // Even the unused bytes of the segment header must be checked.
+                Ok((_, read)) => panic!("{file} bit {bit} was not detected: {}", read == records),
             }
         }
     }
@@ -100,7 +101,7 @@ fn bit_flip_after_reboot_is_reported_or_truncates_unsynced_tail() {
                     "{file} bit {bit}: {error:?}"
                 ),
                 Ok((recovered, read)) => {
-                    let torn = recovered.torn.expect("a flipped bit is noticed");
+                    let torn = recovered.torn.expect("the bit flip is detected");
                     assert_eq!(torn.file, std::path::Path::new("simulated:").join(file));
                     assert!(read.len() >= durable, "{file} bit {bit}: {}", read.len());
                     assert_eq!(read, records[..read.len()]);
@@ -123,12 +124,12 @@ fn bit_flip_past_end_of_log_is_harmless_or_reported() {
             Err(error) => assert!(locates_damage(&error, SECOND, bit), "bit {bit}: {error:?}"),
             Ok((_, read)) => assert_eq!(read, records),
         }
-        // What was there is cleared, so that the log can go on over it.
+        // Recovery clears the flipped bit, so new records can be appended over it.
         if let Ok(OpenStore { mut store, .. }) = try_open_leader(machine.disk(), options(Memory, 1))
         {
             let more = fill(&mut store, 2, 5);
             drop(store);
-            let (_, read) = read(&machine, 1).expect("nothing is left of the flipped bit");
+            let (_, read) = read(&machine, 1).expect("the flipped bit was cleared");
             assert_eq!(read[records.len() + 1..], more);
         }
     }
@@ -137,7 +138,7 @@ fn bit_flip_past_end_of_log_is_harmless_or_reported() {
 #[test]
 fn lost_synced_block_is_reported_on_every_boot() {
     let (machine, _) = small_log(true);
-    let mut bytes = machine.bytes(FIRST_SEGMENT).expect("it is there");
+    let mut bytes = machine.bytes(FIRST_SEGMENT).expect("the file exists");
     bytes[4096..].fill(0);
     machine.put(FIRST_SEGMENT, bytes);
     for boot in [1, 2] {
@@ -152,10 +153,10 @@ fn lost_synced_block_is_reported_on_every_boot() {
 #[test]
 fn started_segment_after_unsealed_segment_is_reported() {
     let (machine, _) = small_log(false);
-    let mut first = machine.bytes(FIRST_SEGMENT).expect("it is there");
+    let mut first = machine.bytes(FIRST_SEGMENT).expect("the file exists");
     first[120..128].fill(0);
     machine.put(FIRST_SEGMENT, first);
-    let mut second = machine.bytes(SECOND).expect("it is there");
+    let mut second = machine.bytes(SECOND).expect("the file exists");
     second[128..].fill(0);
     machine.put(SECOND, second);
     let error = read(&machine, 1).err();
@@ -167,7 +168,7 @@ fn every_truncation_is_reported() {
     let (machine, _) = small_log(true);
     for boot in [1, 2] {
         for file in [FIRST_SEGMENT, SECOND, "cluster"] {
-            let intact = machine.bytes(file).expect("it is there");
+            let intact = machine.bytes(file).expect("the file exists");
             for length in (0..intact.len()).step_by(if file == "cluster" { 1 } else { 61 }) {
                 let machine = clone_machine(&machine);
                 machine.put(file, intact[..length].to_vec());
@@ -189,13 +190,13 @@ fn every_truncation_is_reported() {
 fn missing_file_is_reported() {
     let (machine, _) = small_log(true);
     for boot in [1, 2] {
-        // Also the last one: the segment before it says that it was sealed.
+        // A missing last segment is detected too, because its predecessor is sealed.
         for file in [FIRST_SEGMENT, SECOND] {
             let machine = clone_machine(&machine);
             machine.remove(file);
             let Err(Error::Replay(ReplayError::Missing { file: named, .. })) = read(&machine, boot)
             else {
-                panic!("{file} is missing unnoticed");
+                panic!("the absence of {file} was not detected");
             };
             assert_eq!(named, std::path::Path::new("simulated:").join(file));
         }
@@ -213,7 +214,7 @@ fn missing_file_is_reported() {
 #[test]
 fn misplaced_segment_is_reported() {
     let (machine, _) = small_log(true);
-    let second = machine.bytes(SECOND).expect("it is there");
+    let second = machine.bytes(SECOND).expect("the file exists");
     let duplicated = clone_machine(&machine);
     duplicated.put(FIRST_SEGMENT, second.clone());
     assert_matches!(
@@ -227,7 +228,7 @@ fn misplaced_segment_is_reported() {
     drop(try_open_leader(foreign.disk(), other));
     foreign.put(SECOND, second);
     let error = read(&foreign, 1).err();
-    // Segment 1 is not sealed, so its own end is looked behind.
+    // Segment 1 is unsealed, so the foreign segment is found by the scan past the end of the WAL.
     assert_matches!(error, Some(Error::Replay(ReplayError::Foreign { .. })));
 }
 
@@ -235,7 +236,7 @@ fn misplaced_segment_is_reported() {
 fn newer_version_is_distinguished_from_damage() {
     let (machine, _) = small_log(true);
     let newer = clone_machine(&machine);
-    let mut bytes = newer.bytes(SECOND).expect("it is there");
+    let mut bytes = newer.bytes(SECOND).expect("the file exists");
     bytes[8] = NEWER as u8;
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&bytes[..12]);
@@ -251,7 +252,7 @@ fn newer_version_is_distinguished_from_damage() {
             ..
         })))
     );
-    let mut bytes = machine.bytes("cluster").expect("it is there");
+    let mut bytes = machine.bytes("cluster").expect("the file exists");
     bytes[8] = NEWER as u8;
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&bytes[..12]);
@@ -275,15 +276,15 @@ fn power_failure_during_repair_does_not_change_result() {
         let machine = Machine::new();
         let OpenStore { mut store, .. } = open_leader(&machine, Durable, 1);
         fill(&mut store, 8, 700);
-        store.sync().expect("the disk is sound");
+        store.sync().expect("sync succeeds");
         fill(&mut store, 25, 700);
         drop(store);
         machine.power_cut(Granularity::Word, |_, offset| {
             !mix(seed, offset).is_multiple_of(100)
         });
         let reference = clone_machine(&machine);
-        let (_, intact) = read(&reference, 2).expect("it is only torn");
-        // The last steps remove segments, the many before them clear words.
+        let (_, intact) = read(&reference, 2).expect("a torn tail is recoverable");
+        // The last few operations remove segments, and the many before them zero words.
         for steps_early in (0..8).chain([100, 500, 900]) {
             let machine = clone_machine(&machine);
             machine.kill_after(reference.steps().saturating_sub(steps_early));
@@ -326,7 +327,7 @@ proptest! {
     ) {
         let (machine, records) = small_log(true);
         let file = if second { SECOND } else { FIRST_SEGMENT };
-        let mut bytes = machine.bytes(file).expect("it is there");
+        let mut bytes = machine.bytes(file).expect("the file exists");
         let end = (offset + garbage.len()).min(bytes.len());
         bytes[offset..end].copy_from_slice(&garbage[..end - offset]);
         machine.put(file, bytes);

@@ -1,4 +1,4 @@
-//! Full disks, second openers, and directories that are something else.
+//! Tests with full disks, concurrent opens and directories that do not contain a store.
 use std::time::Duration;
 
 use plurix_store::simulated::Machine;
@@ -22,7 +22,7 @@ fn full_disk_accepts_only_control_records_until_space_is_freed() {
         if record.encoded_bytes() as u64 > store.commit_capacity() {
             break record;
         }
-        store.append(&record).expect("there is room");
+        store.append(&record).expect("enough space is available");
         appended += 1;
     };
     assert!(matches!(
@@ -32,22 +32,22 @@ fn full_disk_accepts_only_control_records_until_space_is_freed() {
     for _ in 0..5 {
         store
             .append(&left_record(store.last()))
-            .expect("the reserve is kept for members");
+            .expect("control records fit into the reserve");
         appended += 1;
     }
-    store.sync().expect("what was accepted can be synced");
+    store.sync().expect("accepted records can be synced");
 
     machine.set_free_bytes(Some(100_000));
     store.maintain(Duration::from_millis(999));
     store.maintain(Duration::from_millis(999));
     assert!(
         matches!(store.space(), LogSpace::DiskFull(_)),
-        "the disk is left alone for a second"
+        "allocation is retried only after a second"
     );
     store.maintain(Duration::from_secs(1));
     assert_matches!(store.maintain(Duration::from_secs(1)), LogSpace::Available);
     assert!(rejected.encoded_bytes() as u64 <= store.commit_capacity());
-    store.append(&rejected).expect("there is room");
+    store.append(&rejected).expect("enough space is available");
     drop(store);
     machine.kill();
     assert_eq!(
@@ -64,14 +64,15 @@ fn log_stays_readable_after_restart_on_full_disk() {
     while store.control_capacity() >= 56 {
         store
             .append(&left_record(store.last()))
-            .expect("there is room");
+            .expect("enough space is available");
     }
     assert_matches!(
         common::close_clean(store),
         Err(AppendError::NoSpace { .. }) | Ok(())
     );
     machine.kill();
-    let mut store = Store::create_or_open(machine.disk(), options(Memory, 1)).expect("opens");
+    let mut store =
+        Store::create_or_open(machine.disk(), options(Memory, 1)).expect("open succeeds");
     let (_, before) = replay(&mut store).expect("the log stays readable");
     assert_matches!(
         common::start_term(&mut store, None),
@@ -87,15 +88,16 @@ fn failed_identity_write_leaves_term_unchanged() {
     let machine = Machine::new();
     let first = open_leader(&machine, Memory, 1).store.last().term;
     machine.kill();
-    let mut store = Store::create_or_open(machine.disk(), options(Memory, 1)).expect("opens");
-    replay(&mut store).expect("replays");
+    let mut store =
+        Store::create_or_open(machine.disk(), options(Memory, 1)).expect("open succeeds");
+    replay(&mut store).expect("replay succeeds");
     machine.fail_writes(true);
     assert_matches!(
         common::start_term(&mut store, None),
         Err(AppendError::Identity(_))
     );
     machine.fail_writes(false);
-    common::start_term(&mut store, None).expect("it can be tried again");
+    common::start_term(&mut store, None).expect("a retry succeeds");
     assert_eq!(store.last().term, first.next());
 }
 
@@ -107,7 +109,7 @@ fn slow_segment_creation_does_not_block() {
     while store.commit_capacity() >= 400 {
         store
             .append(&commit(store.last(), 300, 1))
-            .expect("there is room");
+            .expect("enough space is available");
         store.maintain(Duration::ZERO);
     }
     assert!(matches!(store.space(), LogSpace::Preparing));
@@ -125,7 +127,7 @@ fn open_fails_without_space_for_first_segment() {
     machine.set_free_bytes(None);
     assert!(
         open_leader(&machine, Memory, 1).records.is_empty(),
-        "it can be tried again"
+        "a retry succeeds"
     );
 }
 
@@ -164,7 +166,7 @@ fn heap_size_and_cluster_id_are_fixed_at_creation() {
     other.cluster = plurix_wire::ClusterId([9; 16]);
     assert_eq!(
         try_open_leader(machine.disk(), other)
-            .expect("opens")
+            .expect("open succeeds")
             .store
             .cluster(),
         cluster
@@ -194,7 +196,8 @@ fn segments_must_hold_the_largest_commit() {
 fn apply_error_reports_record_offset() {
     let machine = Machine::new();
     drop(open_leader(&machine, Memory, 1));
-    let mut store = Store::create_or_open(machine.disk(), options(Memory, 1)).expect("opens");
+    let mut store =
+        Store::create_or_open(machine.disk(), options(Memory, 1)).expect("open succeeds");
     let error = store.replay(|_| Err("page beyond the heap")).err();
     assert_matches!(
         error,
@@ -203,18 +206,18 @@ fn apply_error_reports_record_offset() {
 }
 
 #[test]
-#[should_panic(expected = "room is reserved")]
+#[should_panic(expected = "must check the log capacity")]
 fn append_beyond_capacity_panics() {
     let OpenStore { mut store, .. } = open_leader(&Machine::new(), Memory, 1);
     (0..100).for_each(|_| {
         store
             .append(&commit(store.last(), 500, 1))
-            .expect("not failed")
+            .expect("the log has not failed")
     });
 }
 
 #[test]
-#[should_panic(expected = "the number is not the next one")]
+#[should_panic(expected = "the commit number is not consecutive")]
 fn gap_in_commit_numbers_panics() {
     let OpenStore { mut store, .. } = open_leader(&Machine::new(), Memory, 1);
     let mut record = commit(store.last(), 5, 1);

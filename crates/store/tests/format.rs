@@ -1,8 +1,9 @@
-//! Stores that each version of the format left behind: every later version must find the same in them.
+//! Backward compatibility: every later version must read the same contents from a store written in
+//! an earlier format.
 //!
-//! `fixtures/version-N.zst` holds the files of one, `fixtures/version-N.txt` what was in them when they were
-//! written. Both were made by the test that is ignored here; a later version of the format gets a
-//! fixture of its own beside them, and these stay as they are.
+//! `fixtures/version-N.zst` holds the files of a store, and `fixtures/version-N.txt` describes its
+//! expected contents. The ignored test in this file generates both. Add a new fixture for each
+//! format version, and never change existing ones.
 use std::fmt::Write as _;
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -14,9 +15,9 @@ use plurix_wire::{CheckpointStrategy, Compression, Durability};
 use crate::common::options;
 use crate::common::test_leader::{Restored, TestLeader, restore};
 
-/// How the pages of the fixture's images are stored, one run of the page server after the other.
+/// Page compression used by each successive page server run in the fixture.
 const COMPRESSIONS: [Compression; 3] = [Compression::None, Compression::Lz4, Compression::Zstd];
-/// Checkpoints of each run: together so many images that pages of old ones are carried.
+/// Checkpoints per run. The total is high enough to trigger compaction.
 const CHECKPOINTS: usize = 13;
 const STRATEGIES: [CheckpointStrategy; 3] = [
     CheckpointStrategy::NonBlocking,
@@ -36,10 +37,11 @@ fn fixture_options(compression: Compression) -> Options {
     }
 }
 
-/// Everything that a store says of itself when it is opened, for people and for comparison.
+/// Describes a restored store as text, for comparison with the fixture.
 fn describe<D: Disk>(restored: &Restored<D>) -> String {
     let mut text = String::new();
-    let mut line = |entry: String| writeln!(text, "{entry}").expect("a string takes everything");
+    let mut line =
+        |entry: String| writeln!(text, "{entry}").expect("writing to a string cannot fail");
     let last = restored.last;
     let (generation, term, number) = (last.generation.0, last.term.0, last.number.0);
     line(format!(
@@ -67,7 +69,7 @@ fn describe<D: Disk>(restored: &Restored<D>) -> String {
     text
 }
 
-/// A name and bytes, each behind its length.
+/// Packs files into a compressed sequence of length-prefixed names and contents.
 fn pack(files: &[(String, Vec<u8>)]) -> Vec<u8> {
     let mut packed = Vec::new();
     for field in files
@@ -77,7 +79,7 @@ fn pack(files: &[(String, Vec<u8>)]) -> Vec<u8> {
         packed.extend_from_slice(&(field.len() as u32).to_le_bytes());
         packed.extend_from_slice(field);
     }
-    zstd::encode_all(&packed[..], 19).expect("memory takes everything")
+    zstd::encode_all(&packed[..], 19).expect("compressing in memory cannot fail")
 }
 
 fn unpack(packed: &[u8]) -> Vec<(String, Vec<u8>)> {
@@ -91,13 +93,13 @@ fn unpack(packed: &[u8]) -> Vec<(String, Vec<u8>)> {
     };
     let mut files = Vec::new();
     while let Some(name) = next_field() {
-        let name = String::from_utf8(name).expect("a name is text");
-        files.push((name, next_field().expect("a name has bytes behind it")));
+        let name = String::from_utf8(name).expect("file names are UTF-8");
+        files.push((name, next_field().expect("contents follow each name")));
     }
     files
 }
 
-/// A copy of the fixture in a directory of its own.
+/// Unpacks the fixture into a temporary directory.
 fn copy(version: u32) -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     let packed = fs::read(fixture(version, "zst")).unwrap();
@@ -131,7 +133,7 @@ fn check_fixture(version: u32) {
     let restored = open(&directory);
     assert_eq!(restored.skipped, 0);
     assert_eq!(describe(&restored), expected(version));
-    // It can be led on, and read again.
+    // The store accepts new commits and checkpoints, and can be reopened.
     let mut leader = TestLeader::start(restored, 5).unwrap();
     for strategy in STRATEGIES {
         leader.append_commits(1);
@@ -164,7 +166,7 @@ fn fallback_manifest_and_checkpoint_yield_same_heap() {
     }
 }
 
-/// Runs of a page server, one for each compression, that leave a log behind their last checkpoint.
+/// Simulates one page server run per compression, and leaves WAL records after the last checkpoint.
 fn build_fixture() -> Machine {
     let machine = Machine::new();
     for (seed, compression) in (1..).zip(COMPRESSIONS) {
@@ -187,7 +189,7 @@ fn build_fixture() -> Machine {
 }
 
 #[test]
-#[ignore = "writes the fixture of the newest version anew"]
+#[ignore = "regenerates the fixture of the current format version"]
 fn not_a_test_write_the_fixture() {
     let machine = build_fixture();
     let names = machine.names().into_iter();

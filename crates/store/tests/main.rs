@@ -1,6 +1,6 @@
-//! The tests of the store, on a simulated disk and on real ones.
+//! Integration tests of the store, on simulated and real disks.
 
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(clippy::unwrap_used, reason = "a panic is a test failure")]
 
 mod checkpoints;
 mod common;

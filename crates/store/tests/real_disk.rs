@@ -1,4 +1,4 @@
-//! The same store in a directory of a real file system: what only the kernel can answer.
+//! Tests on a real file system, for behavior that depends on the kernel.
 use std::os::fd::OwnedFd;
 use std::path::Path;
 use std::process::Command;
@@ -14,13 +14,13 @@ use crate::common::{
 };
 
 fn directory() -> tempfile::TempDir {
-    tempfile::tempdir().expect("a temporary directory can be made")
+    tempfile::tempdir().expect("create a temporary directory")
 }
 
-/// Waits until the next segment is there, or the disk is full.
+/// Waits until the next segment is ready or the disk is full.
 #[expect(
     clippy::disallowed_methods,
-    reason = "the thread that prepares segments is real"
+    reason = "the test waits for a real background thread"
 )]
 fn wait_for_segment(store: &mut Store<RealDisk>, now: Duration) {
     store.maintain(now);
@@ -34,7 +34,7 @@ fn append_commits(store: &mut Store<RealDisk>, count: usize) {
         wait_for_segment(store, Duration::ZERO);
         store
             .append(&commit(store.last(), 900, 5))
-            .expect("there is room");
+            .expect("enough space is available");
     }
 }
 
@@ -45,21 +45,27 @@ fn appended_records_are_replayed_in_both_modes() {
         let path = directory.path().join("a/b");
         let disk = || RealDisk::new(&path);
         let OpenStore { mut store, .. } =
-            try_open_leader(disk(), options(durability, 1)).expect("leads");
+            try_open_leader(disk(), options(durability, 1)).expect("the store opens as leader");
         append_commits(&mut store, 40);
-        assert_eq!(store.sync().expect("the disk is sound").0, 40);
+        assert_eq!(store.sync().expect("sync succeeds").0, 40);
         append_commits(&mut store, 3);
         drop(store);
 
-        let leader = try_open_leader(disk(), options(durability, 1)).expect("leads");
+        let leader =
+            try_open_leader(disk(), options(durability, 1)).expect("the store opens as leader");
         assert_eq!(leader.recovered.last.number.0, 43);
         assert!(leader.recovered.same_boot && !leader.recovered.ended_clean);
         assert_eq!(leader.recovered.torn, None);
-        common::close_clean(leader.store).expect("closes");
+        common::close_clean(leader.store).expect("close succeeds");
 
-        let leader = try_open_leader(disk(), options(durability, 2)).expect("leads");
+        let leader =
+            try_open_leader(disk(), options(durability, 2)).expect("the store opens as leader");
         assert!(leader.recovered.ended_clean && leader.recovered.new_generation.is_none());
-        assert_eq!(leader.records.len(), 46, "43 commits, 2 terms, 1 end");
+        assert_eq!(
+            leader.records.len(),
+            46,
+            "43 commits, 2 terms, 1 clean shutdown"
+        );
     }
 }
 
@@ -69,23 +75,23 @@ fn background_sync_covers_retired_segments_and_wakes_caller() {
         let directory = directory();
         let (wake, woken) = std::sync::mpsc::channel();
         let disk = RealDisk::new(directory.path().join("s")).on_done(move || {
-            // Nobody listens any more when the store is dropped.
+            // The receiver may be gone by the time the store is dropped.
             let _ = wake.send(());
         });
         let OpenStore { mut store, .. } =
-            try_open_leader(disk, options(durability, 1)).expect("leads");
+            try_open_leader(disk, options(durability, 1)).expect("the store opens as leader");
         append_commits(&mut store, 30);
         store.start_sync().expect("the log is open");
         append_commits(&mut store, 10);
         let synced = loop {
-            woken.recv().expect("every end of a sync wakes");
+            woken.recv().expect("every completed sync sends a wake-up");
             if let Some(synced) = store.poll_sync() {
-                break synced.expect("the disk is sound");
+                break synced.expect("sync succeeds");
             }
         };
         assert_eq!((synced.0, store.synced().0), (30, 30));
         store.start_sync().expect("the log is open");
-        assert_eq!(store.sync().expect("the disk is sound").0, 40);
+        assert_eq!(store.sync().expect("sync succeeds").0, 40);
     }
 }
 
@@ -98,7 +104,8 @@ fn large_commits_fit_the_default_segments() {
         ..options(Memory, 1)
     };
     let OpenStore { store, .. } =
-        try_open_leader(RealDisk::new(directory.path().join("s")), options).expect("leads");
+        try_open_leader(RealDisk::new(directory.path().join("s")), options)
+            .expect("the store opens as leader");
     assert!(store.commit_capacity() > 60 << 20);
 }
 
@@ -106,7 +113,8 @@ fn large_commits_fit_the_default_segments() {
 fn second_open_reports_pid_of_lock_holder() {
     let directory = directory();
     let path = directory.path().join("s");
-    let first = try_open_leader(RealDisk::new(&path), options(Memory, 1)).expect("leads");
+    let first = try_open_leader(RealDisk::new(&path), options(Memory, 1))
+        .expect("the store opens as leader");
     match try_open_leader(RealDisk::new(&path), options(Memory, 1)).err() {
         Some(Error::Open(OpenError::Locked { directory, pid })) => {
             assert_eq!((directory, pid), (path.clone(), Some(std::process::id())));
@@ -115,12 +123,13 @@ fn second_open_reports_pid_of_lock_holder() {
     }
     drop(first);
     try_open_leader(RealDisk::new(&path), options(Memory, 1))
-        .expect("the lock ends with its holder");
+        .expect("dropping the store releases the lock");
 }
 
-/// A copy of the descriptor of an open file, such as a process has that is just being started.
+/// Duplicates the descriptor of the open file `path`, as a child process holds it between `fork`
+/// and `exec`.
 fn inherited(path: &Path) -> rustix::io::Result<OwnedFd> {
-    let open = std::fs::read_dir("/proc/self/fd").expect("procfs is there");
+    let open = std::fs::read_dir("/proc/self/fd").expect("procfs is mounted");
     let number = open
         .filter_map(Result::ok)
         .find(|fd| std::fs::read_link(fd.path()).is_ok_and(|target| target == path))
@@ -130,16 +139,16 @@ fn inherited(path: &Path) -> rustix::io::Result<OwnedFd> {
     pidfd_getfd(own, number, PidfdGetfdFlags::empty())
 }
 
-/// Whoever clears old files away takes such a lock first, and leaves out what is locked.
+/// Temporary-file cleaners try to take this lock and skip directories that are locked.
 #[test]
 fn directory_is_locked_while_store_is_open() {
     let directory = directory();
     let is_free = || {
-        let opened = std::fs::File::open(directory.path()).expect("it is there");
+        let opened = std::fs::File::open(directory.path()).expect("the file exists");
         flock(opened, FlockOperation::NonBlockingLockExclusive).is_ok()
     };
-    let leader =
-        try_open_leader(RealDisk::new(directory.path()), options(Memory, 1)).expect("leads");
+    let leader = try_open_leader(RealDisk::new(directory.path()), options(Memory, 1))
+        .expect("the store opens as leader");
     assert!(!is_free());
     drop(leader);
     assert!(is_free());
@@ -148,22 +157,27 @@ fn directory_is_locked_while_store_is_open() {
 #[test]
 fn lock_is_released_despite_inherited_descriptor() {
     let directory = directory();
-    let path = directory.path().canonicalize().expect("is there").join("s");
-    let first = try_open_leader(RealDisk::new(&path), options(Memory, 1)).expect("leads");
+    let path = directory
+        .path()
+        .canonicalize()
+        .expect("the directory exists")
+        .join("s");
+    let first = try_open_leader(RealDisk::new(&path), options(Memory, 1))
+        .expect("the store opens as leader");
     let Ok(_inherited) = inherited(&path.join("lock")) else {
         plurix_skip::skip("pidfd_getfd", "the system call is not allowed");
         return;
     };
     drop(first);
     try_open_leader(RealDisk::new(&path), options(Memory, 1))
-        .expect("the lock ends with its holder");
+        .expect("dropping the store releases the lock");
 }
 
 #[test]
 fn open_rejects_regular_file() {
     let directory = directory();
     let path = directory.path().join("file");
-    std::fs::write(&path, "text").expect("can be written");
+    std::fs::write(&path, "text").expect("write succeeds");
     for path in [path.clone(), path.join("below")] {
         let error = try_open_leader(RealDisk::new(path), options(Memory, 1)).err();
         assert_matches!(error, Some(Error::Open(OpenError::NotADirectory { .. })));
@@ -174,11 +188,15 @@ fn open_rejects_regular_file() {
 fn open_removes_temp_files_left_by_crash() {
     let directory = directory();
     let path = directory.path().join("s");
-    drop(try_open_leader(RealDisk::new(&path), options(Memory, 1)).expect("leads"));
+    drop(
+        try_open_leader(RealDisk::new(&path), options(Memory, 1))
+            .expect("the store opens as leader"),
+    );
     let temp_file = path.join("log/0000000000000002.log.new");
-    std::fs::write(&temp_file, "half").expect("can be written");
-    std::fs::write(path.join("cluster.new"), "half").expect("can be written");
-    let leader = try_open_leader(RealDisk::new(&path), options(Memory, 1)).expect("leads");
+    std::fs::write(&temp_file, "half").expect("write succeeds");
+    std::fs::write(path.join("cluster.new"), "half").expect("write succeeds");
+    let leader = try_open_leader(RealDisk::new(&path), options(Memory, 1))
+        .expect("the store opens as leader");
     assert_eq!(leader.records.len(), 1);
     assert!(!temp_file.exists());
 }
@@ -189,7 +207,7 @@ fn truncated_segment_is_reported_and_not_mapped() {
     let path = directory.path().join("s");
     fill(
         &mut try_open_leader(RealDisk::new(&path), options(Memory, 1))
-            .expect("leads")
+            .expect("the store opens as leader")
             .store,
         3,
         10,
@@ -198,8 +216,8 @@ fn truncated_segment_is_reported_and_not_mapped() {
     let file = std::fs::OpenOptions::new()
         .write(true)
         .open(file)
-        .expect("opens");
-    file.set_len(4096).expect("can be cut");
+        .expect("open succeeds");
+    file.set_len(4096).expect("truncate succeeds");
     let error = try_open_leader(RealDisk::new(&path), options(Memory, 1)).err();
     assert_matches!(
         error,
@@ -207,11 +225,11 @@ fn truncated_segment_is_reported_and_not_mapped() {
     );
 }
 
-/// A file system of a few blocks, unmounted when dropped.
+/// A small tmpfs that is unmounted when dropped.
 struct Tmpfs(tempfile::TempDir);
 
 impl Tmpfs {
-    /// `None` if this process may not mount.
+    /// Mounts the tmpfs. Returns `None` if this process lacks permission.
     fn new(bytes: u64) -> Option<Self> {
         let directory = directory();
         let status = Command::new("mount")
@@ -243,13 +261,13 @@ fn full_file_system_rejects_commits_until_space_is_freed() {
     };
     let path = tmpfs.0.path().join("s");
     let ballast = tmpfs.0.path().join("ballast");
-    std::fs::write(&ballast, vec![1; 12 << 10]).expect("there is room");
-    let OpenStore { mut store, .. } =
-        try_open_leader(RealDisk::new(&path), options(Durable, 1)).expect("leads");
+    std::fs::write(&ballast, vec![1; 12 << 10]).expect("enough space is available");
+    let OpenStore { mut store, .. } = try_open_leader(RealDisk::new(&path), options(Durable, 1))
+        .expect("the store opens as leader");
     while store.commit_capacity() >= 400 {
         store
             .append(&commit(store.last(), 300, 1))
-            .expect("there is room");
+            .expect("enough space is available");
         wait_for_segment(&mut store, Duration::ZERO);
     }
     assert!(
@@ -257,18 +275,18 @@ fn full_file_system_rejects_commits_until_space_is_freed() {
         "{:?}",
         store.space()
     );
-    let before = store.sync().expect("what was accepted can be synced");
-    std::fs::remove_file(&ballast).expect("can be removed");
+    let before = store.sync().expect("accepted records can be synced");
+    std::fs::remove_file(&ballast).expect("remove succeeds");
     wait_for_segment(&mut store, Duration::from_secs(2));
     store
         .append(&commit(store.last(), 300, 2))
-        .expect("there is room again");
-    assert_eq!(store.sync().expect("can be synced"), before.next());
+        .expect("space was freed");
+    assert_eq!(store.sync().expect("sync succeeds"), before.next());
     drop(store);
     let mut store =
-        Store::create_or_open(RealDisk::new(&path), options(Durable, 1)).expect("opens");
+        Store::create_or_open(RealDisk::new(&path), options(Durable, 1)).expect("open succeeds");
     assert_eq!(
-        replay(&mut store).expect("replays").0.last.number,
+        replay(&mut store).expect("replay succeeds").0.last.number,
         before.next()
     );
 }

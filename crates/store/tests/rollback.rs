@@ -1,5 +1,5 @@
-//! Going back to an earlier checkpoint: the heap is as it was there or as it was before, whatever
-//! happens meanwhile, and what was abandoned never comes back by itself.
+//! Rollback to an earlier checkpoint is atomic under any failure, and the abandoned history never
+//! reappears without another rollback.
 
 use plurix_store::simulated::{Granularity, Machine};
 use plurix_store::{Checkpoint, Disk, Origin, RealDisk, ReplayError, RestoreError, Store};
@@ -9,7 +9,8 @@ use plurix_wire::{CheckpointId, CheckpointStrategy, CommitNumber, Generation};
 use crate::common::test_leader::{Heap, TestLeader, reopen, restore};
 use crate::common::{Error, assert_matches, clone_machine, mix, options};
 
-/// A machine whose store has four checkpoints and some commits behind them, and these.
+/// Builds a store with four checkpoints and a few later commits. Returns the machine, each
+/// checkpoint with its heap, and the final heap.
 fn machine(durability: Durability) -> (Machine, Vec<(Checkpoint, Heap)>, Heap) {
     let machine = Machine::new();
     let restored = reopen(&machine, durability, 1).unwrap();
@@ -53,7 +54,7 @@ fn rollback_restores_checkpoint_and_accepts_new_commits() {
         assert_eq!((rolled_back.last, rolled_back.records), (second.stamp, 0));
         assert_eq!(rolled_back.generation, Some(second.stamp.generation.next()));
         assert_eq!(rolled_back.state, second.stamp.number.0.to_le_bytes());
-        // Nothing of the log that was abandoned is left.
+        // The abandoned WAL is removed completely.
         rolled_back.store.drain();
         let segments = machine.names().into_iter();
         let segments = segments.filter(|name| name.starts_with("log/"));
@@ -85,7 +86,7 @@ fn abandoned_checkpoint_is_a_valid_rollback_target() {
     let rolled_back = reopen(&machine, Memory, 1).unwrap();
     assert!(rolled_back.heap == *heap);
     assert_eq!(rolled_back.last, newest.stamp);
-    // Generation 1 began behind the first checkpoint.
+    // Generation 1 was used after the rollback to the first checkpoint.
     assert_eq!(rolled_back.generation, Some(Generation(2)));
 }
 
@@ -117,14 +118,17 @@ fn rollback_is_atomic_under_crash_at_any_step() {
             let restored = reopen(&machine, Durable, boot);
             let restored = restored.unwrap_or_else(|error| panic!("{context}: {error:?}"));
             let was_rolled_back = restored.last.number == taken[1].0.stamp.number;
-            assert!(was_rolled_back || result.is_err(), "{context}: it said so");
+            assert!(
+                was_rolled_back || result.is_err(),
+                "{context}: a successful rollback was lost"
+            );
             if was_rolled_back {
                 assert!(restored.heap == taken[1].1, "{context}");
                 assert!(
                     restored.generation.is_some(),
-                    "{context}: numbers come again"
+                    "{context}: commit numbers would be reused"
                 );
-                // However it came to this, either manifest alone says so once the log has begun.
+                // Once the new WAL has started, each manifest alone records the rollback.
                 for manifest in ["manifest.0", "manifest.1"] {
                     let damaged = clone_machine(&machine);
                     damaged.flip_bit(manifest, 999);
@@ -136,7 +140,7 @@ fn rollback_is_atomic_under_crash_at_any_step() {
                 assert!(restored.heap == newest, "{context}");
                 old += 1;
             }
-            // Either can be led on.
+            // The store accepts new commits in either state.
             let mut leader = TestLeader::start(restored, 3).expect(&context);
             leader.append_commits(5);
             leader
@@ -158,7 +162,7 @@ fn damage_never_revives_abandoned_history() {
     let (original, taken, _) = machine(Memory);
     roll_back(original.disk(), Memory, Some(2)).unwrap();
     original.kill();
-    // The image that it wrote, and one of those that it is made of.
+    // Remove the file that the rollback wrote, or an older file that the checkpoint depends on.
     for file in ["images/0000000005.image", "images/0000000001.image"] {
         for boot in [1, 2] {
             let machine = clone_machine(&original);
@@ -167,12 +171,12 @@ fn damage_never_revives_abandoned_history() {
             let Err(Error::Replay(ReplayError::RollbackTargetUnusable { reason })) =
                 result.map(drop)
             else {
-                panic!("{file} was not missed");
+                panic!("the absence of {file} was not detected");
             };
             assert!(reason.contains(file), "{reason}");
         }
     }
-    // Either manifest alone says that the heap went back.
+    // Each manifest alone records the rollback.
     for manifest in ["manifest.0", "manifest.1"] {
         for boot in [1, 2] {
             let machine = clone_machine(&original);
@@ -181,7 +185,7 @@ fn damage_never_revives_abandoned_history() {
             assert!(restored.heap == taken[1].1, "{manifest}");
         }
     }
-    // What is newer than it falls back to it, and to the log behind it.
+    // If a newer checkpoint is damaged, recovery falls back to the rollback checkpoint and its WAL.
     let machine = clone_machine(&original);
     let mut leader = TestLeader::start(reopen(&machine, Memory, 1).unwrap(), 8).unwrap();
     let newer = leader.take_checkpoints(1);

@@ -1,4 +1,4 @@
-//! Log and checkpoints on a small disk that nobody looks after.
+//! Space management for the WAL and checkpoints on a small, unattended disk.
 
 use std::time::Duration;
 
@@ -9,9 +9,9 @@ use plurix_wire::Durability::Memory;
 
 use crate::common::test_leader::{TestLeader, reopen};
 
-/// Some thirty segments.
+/// About thirty segments.
 const DISK_BYTES: u64 = 256 << 10;
-/// Commits change so many pages at most.
+/// Upper bound on the pages that the test's commits change.
 const NEXT: CheckpointEstimate = CheckpointEstimate {
     pages: 6,
     log_may_stall: true,
@@ -37,11 +37,11 @@ impl SmallDisk {
         }
     }
 
-    /// Commits until the log has no room; returns how often.
+    /// Commits until the WAL is full. Returns the number of commits.
     fn fill(&mut self, next: CheckpointEstimate) -> usize {
         let mut commits = 0;
         loop {
-            // Once to ask for the next segment, and once to take it.
+            // The first call requests the next segment, and the second receives it.
             self.leader.store.maintain_for(self.now, Some(next));
             self.leader.store.maintain_for(self.now, Some(next));
             let record = self.leader.next_commit();
@@ -95,7 +95,10 @@ fn stall_ends_on_timeout_or_checkpoint_failure() {
     assert!(disk.fill(NEXT) < 10, "small commits may still fit");
     disk.now += Duration::from_secs(1);
     assert!(disk.fill(NEXT) > 10);
-    assert!(!disk.is_full(), "it takes one segment, and waits again");
+    assert!(
+        !disk.is_full(),
+        "the log allocates one segment and stalls again"
+    );
 
     disk.machine.fail_writes(true);
     assert!(disk.leader.checkpoint(NonBlocking).is_err());

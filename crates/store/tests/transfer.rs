@@ -1,5 +1,5 @@
-//! Checkpoints looked at from outside, exported, imported and pruned: what is imported is the heap of
-//! the checkpoint, byte for byte, and of a file that is not what was written nothing is believed.
+//! Tests of checkpoint inspection, export, import and pruning. An import reproduces the
+//! checkpoint's heap byte for byte, and a damaged file is rejected entirely.
 use std::path::{Path, PathBuf};
 
 use plurix_store::simulated::Machine;
@@ -14,14 +14,14 @@ use tempfile::TempDir;
 use crate::common::test_leader::{Heap, Restored, TestLeader, restore};
 use crate::common::{assert_matches, mix, options};
 
-/// Leads what was restored, and takes this many checkpoints.
+/// Becomes leader of the restored store and takes `checkpoints` checkpoints.
 fn take_checkpoints<D: Disk>(restored: Restored<D>, checkpoints: usize) -> Vec<(Checkpoint, Heap)> {
     TestLeader::start(restored, 7)
         .unwrap()
         .take_checkpoints(checkpoints)
 }
 
-/// A machine whose store has so many checkpoints.
+/// Returns a machine whose store has `checkpoints` checkpoints, and each checkpoint with its heap.
 fn machine(checkpoints: usize) -> (Machine, Vec<(Checkpoint, Heap)>) {
     let machine = Machine::new();
     let restored = restore(machine.disk(), options(Memory, 1)).unwrap();
@@ -79,7 +79,8 @@ fn import_reproduces_checkpoint_heap() {
         assert_eq!((restored.last, restored.records), (second.stamp, 0));
         assert_eq!(restored.generation, Some(Generation(1)));
         assert_eq!(restored.state, second.stamp.number.0.to_le_bytes());
-        // It can be led on, and is one whole with what follows.
+        // The imported store accepts new commits and recovers them together with the imported
+        // pages.
         let newer = take_checkpoints(restored, 2);
         copy.kill();
         let second_run = restore(copy.disk(), options(Memory, 1)).unwrap();
@@ -99,7 +100,7 @@ fn import_skips_generations_used_by_source() {
     imported(&file, &copy).unwrap();
     copy.kill();
     let restored = restore(copy.disk(), options(Memory, 1)).unwrap();
-    // The first generation is due in the original.
+    // Generation 1 is already pending in the source store.
     assert_eq!(restored.generation, Some(Generation(2)));
 }
 
@@ -131,7 +132,7 @@ fn import_rejects_corrupt_or_truncated_file() {
     let (directory, file) = exported(&original, 2, Compression::Lz4);
     let intact = std::fs::read(&file).unwrap();
     let damaged = directory.path().join("damaged");
-    // Every byte of the ends, and some of each block between them.
+    // Corrupt every byte near both ends, and a sample of bytes in each block.
     let ends = (0..256).chain(intact.len() - 4096..intact.len());
     let middle = (0..intact.len() as u64)
         .step_by(97)
@@ -143,7 +144,7 @@ fn import_rejects_corrupt_or_truncated_file() {
         let copy = Machine::new();
         let rejected = imported(&damaged, &copy);
         let Err(ImportError::File(error)) = rejected else {
-            panic!("byte {offset} was not missed: {rejected:?}");
+            panic!("corruption of byte {offset} was not detected: {rejected:?}");
         };
         assert!(error.to_string().contains("damaged"), "{error}");
         assert_eq!(copy.names(), [""; 0], "byte {offset}");
@@ -169,7 +170,7 @@ fn import_is_atomic_under_kill() {
         machine.kill();
         match restore(machine.disk(), options(Memory, 1)) {
             Ok(restored) if restored.heap == taken[1].1 => all += 1,
-            // Nothing was there yet, so that it is a new store.
+            // The import had written nothing yet, so the directory opens as a new store.
             Ok(restored) => {
                 assert!(
                     reported.is_err() && restored.heap.is_empty(),
@@ -215,7 +216,7 @@ fn export_is_atomic_and_overwrites_only_on_request() {
     let mut export_options = ExportOptions::default();
     let rejected = inspector.export(None, &file, export_options, &mut |_, _| {});
     assert!(matches!(rejected, Err(InspectError::Exists { .. })));
-    // A page that cannot be read ends it in the middle.
+    // An unreadable page aborts the export partway through.
     original.flip_bit("images/0000000002.image", 8 * 5000);
     export_options.overwrite = true;
     let rejected = inspector.export(None, &file, export_options, &mut |_, _| {});
@@ -275,7 +276,7 @@ fn verify_distinguishes_damaged_from_removed_files() {
     machine.flip_bit("images/0000000002.image", 8 * 5000);
     assert_eq!(states(&inspector), [true, false, true]);
     machine.flip_bit("images/0000000002.image", 8 * 5000);
-    // A page server goes on, and removes what nobody needs.
+    // A page server continues to run and removes obsolete files.
     let restored = restore(machine.disk(), options(Memory, 1)).unwrap();
     let first = taken[0].0.id;
     take_checkpoints(restored, 40);
@@ -318,7 +319,7 @@ fn prune_retains_newest_checkpoints_and_heap() {
     let restored = restore(machine.disk(), options(Memory, 1)).unwrap();
     assert!(restored.heap == taken[3].1);
     drop(restored);
-    // There is nothing to be done any more.
+    // A second prune has nothing to remove.
     let second_run = prune(&mut machine.disk(), 2).unwrap();
     assert_eq!((second_run.removed.len(), second_run.freed_bytes), (0, 0));
     let none = prune(&mut Machine::new().disk(), 2).unwrap_err();

@@ -1,23 +1,26 @@
-//! A set of bytes of the heap, to which ranges are added as a program touches them.
+//! A set of byte ranges that records which parts of the heap a program has accessed.
 
 use std::ops::Range;
 
-/// Fewer ranges than this are kept as they come.
+/// Minimum number of ranges at which an insertion triggers compaction.
 const COMPACT_AT_MIN: usize = 256;
 
-/// Ranges of offsets. They are joined now and then, so that a loop over the same bytes needs no memory.
+/// A set of heap offset ranges.
+///
+/// Ranges are merged periodically, so a loop that accesses the same bytes repeatedly uses bounded
+/// memory.
 #[derive(Debug, Clone, Default)]
 pub struct ByteRanges {
     ranges: Vec<Range<u64>>,
-    /// How many were left when they were last joined.
+    /// Number of ranges after the last compaction.
     compacted_len: usize,
 }
 
 impl ByteRanges {
-    /// Adds these bytes.
+    /// Adds `range` to the set.
     #[inline]
     pub fn add(&mut self, range: Range<u64>) {
-        // Most often rows of an array, one after the other.
+        // Fast path: extend the last range, as in a sequential scan of an array.
         if let Some(last) = self.ranges.last_mut()
             && range.start <= last.end
             && last.start <= range.end
@@ -31,7 +34,8 @@ impl ByteRanges {
         self.ranges.push(range);
     }
 
-    /// All of them, ascending; none is empty, and no two touch.
+    /// Returns the ranges in ascending order. No range is empty, and no two overlap or are
+    /// adjacent.
     #[inline]
     pub fn sorted(&mut self) -> &[Range<u64>] {
         if !self.ranges.is_empty() {
@@ -40,14 +44,14 @@ impl ByteRanges {
         &self.ranges
     }
 
-    /// Forgets all, and keeps its memory.
+    /// Removes all ranges but keeps the allocation.
     #[inline]
     pub fn clear(&mut self) {
         self.ranges.clear();
         self.compacted_len = 0;
     }
 
-    /// Sorts the ranges and joins those that overlap or touch.
+    /// Sorts the ranges and merges those that overlap or are adjacent.
     fn compact(&mut self) {
         self.ranges.retain(|range| !range.is_empty());
         self.ranges.sort_unstable_by_key(|range| range.start);

@@ -1,23 +1,23 @@
-//! The bytes that one station changed in pages of a weak region, in one flat buffer.
+//! Encoding of page diffs for weak consistency, in one flat buffer.
 //!
-//! A difference is built from a page and its twin, byte by byte, and applied to other copies of the
-//! page by stores of exactly the bytes that changed: writers of different bytes merge. Each line
-//! that changed travels whole beside the mask of its changed bytes, which is what a masked vector
-//! store takes. All integers are little-endian; pages ascend.
+//! A diff is computed by comparing a page with its twin byte by byte. Applying it stores only the
+//! changed bytes, so concurrent writes to different bytes of a page merge. Each modified cache line
+//! is encoded in full with a mask of its changed bytes, which is the input of a masked vector
+//! store. All integers are little-endian, and pages are in ascending order.
 //!
 //! ```text
-//! differences = page*
-//!  0        4          12                   12+72·lines
+//! diffs = page*
+//!  0        4          12                   12+72·n
 //! +--------+----------+--------------------+
-//! | page   | lines    | line × lines       |      bit i of `lines`: line i of the page changed
-//! | u32    | u64 mask |                    |      `line` × the bits set, ascending
+//! | page   | modified | cache line × n     |      bit i of `modified`: cache line i changed;
+//! | u32    | u64 mask |                    |      one entry per set bit, ascending
 //! +--------+----------+--------------------+
 //!
-//! line
+//! cache line
 //!  0          8                    72
 //! +----------+--------------------+
-//! | changed  | the line's 64 new  |                bit i of `changed`: byte i of the line changed;
-//! | u64 mask | bytes              |                the other bytes are not to be stored
+//! | changed  | 64 bytes of new    |               bit i of `changed`: byte i changed;
+//! | u64 mask | contents           |               the other bytes must not be stored
 //! +----------+--------------------+
 //! ```
 
@@ -32,12 +32,12 @@ const PAGE_HEADER: usize = 12;
 const CACHE_LINE_HEADER: usize = 8;
 const CACHE_LINE_RECORD: usize = CACHE_LINE_HEADER + CACHE_LINE_BYTES;
 
-/// Validated differences of pages. Cloning shares the buffer.
+/// A validated sequence of page diffs. Clones share the buffer.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct Diffs(Bytes);
 
 impl Diffs {
-    /// Checks `bytes` and takes them as differences.
+    /// Validates `bytes` as encoded page diffs.
     pub fn parse(bytes: Bytes) -> Result<Self, Error> {
         let mut offset = 0;
         let mut previous = None;
@@ -50,19 +50,19 @@ impl Diffs {
         Ok(Self(bytes))
     }
 
-    /// The encoded form.
+    /// Returns the encoded bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// Whether no byte changed.
+    /// Returns `true` if there are no diffs.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The pages that changed, ascending.
+    /// Iterates over the per-page diffs in ascending page order.
     pub fn pages(&self) -> PageDiffs<'_> {
         PageDiffs { rest: &self.0 }
     }
@@ -87,39 +87,39 @@ impl<'a> Iterator for PageDiffs<'a> {
         if self.rest.is_empty() {
             return None;
         }
-        // Validated when the differences were made, so every index below is in bounds.
+        // The buffer was validated on construction, so the indices are in bounds.
         let (encoded, rest) = self.rest.split_at(page_length(self.rest));
         self.rest = rest;
         Some(PageDiff { encoded })
     }
 }
 
-/// The bytes that changed in one page.
+/// The diff of one page.
 #[derive(Clone, Copy)]
 pub struct PageDiff<'a> {
     encoded: &'a [u8],
 }
 
 impl<'a> PageDiff<'a> {
-    /// The page.
+    /// Returns the page number.
     #[must_use]
     pub fn page(&self) -> PageNumber {
         page_of(self.encoded)
     }
 
-    /// Its lines that changed; never empty.
+    /// Returns the modified cache lines. The mask is never empty.
     #[must_use]
     pub fn cache_lines(&self) -> CacheLineMask {
         cache_lines_of(self.encoded)
     }
 
-    /// The page's part as it stands in the buffer.
+    /// Returns the encoded bytes of this page's diff.
     #[must_use]
     pub fn encoded(&self) -> &'a [u8] {
         self.encoded
     }
 
-    /// What changed in each of these lines, ascending.
+    /// Iterates over the diffs of the modified cache lines in ascending order.
     pub fn cache_line_diffs(&self) -> impl Iterator<Item = CacheLineDiff<'a>> + use<'a> {
         let records = self.encoded[PAGE_HEADER..]
             .as_chunks::<CACHE_LINE_RECORD>()
@@ -128,7 +128,9 @@ impl<'a> PageDiff<'a> {
             .indices()
             .zip(records)
             .map(|(line, record)| {
-                let (_, bytes) = record.split_last_chunk().expect("a record holds a line");
+                let (_, bytes) = record
+                    .split_last_chunk()
+                    .expect("a record contains a full cache line");
                 CacheLineDiff {
                     index: line,
                     changed: u64_at(record, 0),
@@ -137,7 +139,7 @@ impl<'a> PageDiff<'a> {
             })
     }
 
-    /// How many bytes changed.
+    /// Returns the number of changed bytes.
     #[must_use]
     pub fn changed_bytes(&self) -> usize {
         let changed = self
@@ -146,12 +148,12 @@ impl<'a> PageDiff<'a> {
         changed.sum::<u32>() as usize
     }
 
-    /// Writes the changed bytes into a copy of the page.
+    /// Writes the changed bytes to `page`.
     pub fn apply(&self, page: &mut PageBytes) {
         for diff in self.cache_line_diffs() {
             let (line, _) = page[diff.index * CACHE_LINE_BYTES..]
                 .split_first_chunk_mut()
-                .expect("a page has 64 lines");
+                .expect("a page has 64 cache lines");
             diff.apply(line);
         }
     }
@@ -167,19 +169,19 @@ impl std::fmt::Debug for PageDiff<'_> {
     }
 }
 
-/// The bytes that changed in one line.
+/// The diff of one cache line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CacheLineDiff<'a> {
-    /// Index of the line in its page, 0 to 63.
+    /// Index of the cache line within its page, 0 to 63.
     pub index: usize,
-    /// The bytes that changed, bit `i` for byte `i`; never zero.
+    /// Mask of the changed bytes, with bit `i` for byte `i`. Never zero.
     pub changed: u64,
-    /// The line as it is now; only the bytes that changed count.
+    /// New contents of the cache line. Only the bytes selected by `changed` are meaningful.
     pub bytes: &'a [u8; CACHE_LINE_BYTES],
 }
 
 impl CacheLineDiff<'_> {
-    /// Writes the changed bytes into a copy of the line.
+    /// Writes the changed bytes to `line`.
     pub fn apply(&self, line: &mut [u8; CACHE_LINE_BYTES]) {
         let mut rest = self.changed;
         while rest != 0 {
@@ -190,26 +192,27 @@ impl CacheLineDiff<'_> {
     }
 }
 
-/// Builds [`Diffs`] page by page, line by line.
+/// Builds [`Diffs`] from cache lines in ascending order.
 #[derive(Debug, Default)]
 pub struct DiffsBuilder {
     encoded: Vec<u8>,
-    /// The page being built, where it begins, and its lines so far.
+    /// The current page, its offset in `encoded`, and the cache lines added to it so far.
     page: Option<(PageNumber, usize, CacheLineMask)>,
 }
 
 impl DiffsBuilder {
-    /// An empty builder.
+    /// Creates an empty builder.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds line `line` of `page`, of which the bytes in `changed` differ; adds nothing if none do.
+    /// Appends cache line `line` of `page`, with `changed` as the mask of its changed bytes. Does
+    /// nothing if the mask is zero.
     ///
     /// # Panics
-    /// If pages or lines do not ascend, or `line` is no line of a page: differences built wrongly
-    /// would corrupt every copy of the page.
+    /// If pages or cache lines are not in ascending order, or if `line` is out of range. A
+    /// malformed diff would corrupt every copy of the page.
     pub fn push_cache_line(
         &mut self,
         page: PageNumber,
@@ -217,7 +220,10 @@ impl DiffsBuilder {
         changed: u64,
         bytes: &[u8; CACHE_LINE_BYTES],
     ) {
-        assert!(line < CACHE_LINES_PER_PAGE, "a page has no line {line}");
+        assert!(
+            line < CACHE_LINES_PER_PAGE,
+            "cache line index {line} is out of range"
+        );
         if changed == 0 {
             return;
         }
@@ -225,20 +231,20 @@ impl DiffsBuilder {
             self.open_page(page);
         }
         let (_, start, lines) = self.page.as_mut().expect("just opened");
-        assert!(lines.0 >> line == 0, "lines must ascend");
+        assert!(lines.0 >> line == 0, "cache lines must ascend");
         lines.0 |= 1 << line;
         self.encoded[*start + 4..*start + PAGE_HEADER].copy_from_slice(&lines.0.to_le_bytes());
         self.encoded.extend_from_slice(&changed.to_le_bytes());
         self.encoded.extend_from_slice(bytes);
     }
 
-    /// Bytes encoded so far, for whoever sends pieces of a bounded size.
+    /// Returns the number of bytes encoded so far, so that callers can bound their message size.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
         self.encoded.len()
     }
 
-    /// The differences pushed; the builder is empty again.
+    /// Returns the accumulated diffs and resets the builder.
     pub fn finish(&mut self) -> Diffs {
         self.page = None;
         Diffs(Bytes::from(std::mem::take(&mut self.encoded)))
@@ -255,25 +261,25 @@ impl DiffsBuilder {
     }
 }
 
-/// Checks the page at the start of `bytes`; returns its length.
+/// Validates the page diff at the start of `bytes` and returns its length.
 fn check_page(bytes: &[u8], previous: Option<PageNumber>) -> Result<usize, &'static str> {
     const { assert!(CACHE_LINES_PER_PAGE == 64 && CACHE_LINE_BYTES == 64 && PAGE_BYTES == 4096) };
     if bytes.len() < PAGE_HEADER {
         return Err("truncated page header");
     }
     if previous.is_some_and(|previous| previous >= page_of(bytes)) {
-        return Err("pages do not ascend");
+        return Err("pages are not in ascending order");
     }
     if cache_lines_of(bytes).0 == 0 {
-        return Err("page without lines");
+        return Err("page has no cache lines");
     }
     let length = page_length(bytes);
     if bytes.len() < length {
-        return Err("truncated lines");
+        return Err("truncated cache lines");
     }
     let (records, _) = bytes[PAGE_HEADER..length].as_chunks::<CACHE_LINE_RECORD>();
     if records.iter().any(|record| u64_at(record, 0) == 0) {
-        return Err("line without changed bytes");
+        return Err("cache line has no changed bytes");
     }
     Ok(length)
 }
@@ -383,18 +389,24 @@ mod tests {
         let error = |offset, reason| Error::Diffs { offset, reason };
         assert_eq!(
             parse_corrupted(second, &[3, 0, 0, 0]),
-            error(second, "pages do not ascend")
+            error(second, "pages are not in ascending order")
         );
-        assert_eq!(parse_corrupted(4, &[0; 8]), error(0, "page without lines"));
+        assert_eq!(
+            parse_corrupted(4, &[0; 8]),
+            error(0, "page has no cache lines")
+        );
         assert_eq!(
             parse_corrupted(12, &[0; 8]),
-            error(0, "line without changed bytes")
+            error(0, "cache line has no changed bytes")
         );
-        assert_eq!(parse_corrupted(4, &[0xff; 8]), error(0, "truncated lines"));
+        assert_eq!(
+            parse_corrupted(4, &[0xff; 8]),
+            error(0, "truncated cache lines")
+        );
     }
 
     #[test]
-    #[should_panic(expected = "lines must ascend")]
+    #[should_panic(expected = "cache lines must ascend")]
     fn unordered_cache_lines_panic() {
         let mut builder = DiffsBuilder::new();
         builder.push_cache_line(PageNumber(1), 2, 1, &[1; CACHE_LINE_BYTES]);

@@ -1,4 +1,4 @@
-//! What names the bytes of a page to somebody who may have them already.
+//! Content hashes of pages, used to avoid sending a page that the receiver already has.
 
 use std::fmt;
 
@@ -6,12 +6,15 @@ use serde::{Deserialize, Serialize};
 
 use crate::ids::PageBytes;
 
-/// SHA-256 of the bytes of a page (FIPS 180-4). Nobody can make other bytes with the same one, so whoever finds some that
-/// have it has the page, wherever they are from.
+/// The SHA-256 hash of a page (FIPS 180-4).
+///
+/// The hash is collision-resistant, so bytes with a matching digest can be trusted regardless of
+/// their source.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Digest(pub [u8; 32]);
 
-/// Computes digests. Whoever drives a state machine brings it along, for the protocol links no cryptography.
+/// A function that computes a page's digest. The driver supplies it, because the protocol crates do
+/// not link a cryptography library.
 pub type DigestFn = fn(&PageBytes) -> Digest;
 
 impl fmt::Debug for Digest {

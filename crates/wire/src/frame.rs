@@ -1,17 +1,19 @@
-//! How a message becomes bytes on a stream: a little-endian `u32` length, the message in
-//! [postcard](https://postcard.jamesmunns.com/wire-format.html), and then the byte strings that it
-//! carries: pages and write sets.
+//! Length-prefixed message framing for byte streams.
+//!
+//! A frame consists of a little-endian `u32` length, the message in
+//! [postcard](https://postcard.jamesmunns.com/wire-format.html) encoding, and the message's
+//! attachments, such as pages and write sets.
 //!
 //! ```text
 //!  0          4                                                        4 + length
-//! +----------+------------------+--------------------------------+-----+
-//! | length   | postcard message | bytes (varint) | that many     | ... |
-//! | u32      |                  |                | bytes         |     |
-//! +----------+------------------+--------------------------------+-----+
+//! +----------+------------------+----------------+---------------+-----+
+//! | length   | postcard message | attachment     | attachment    | ... |
+//! | u32      |                  | length, varint | bytes         |     |
+//! +----------+------------------+----------------+---------------+-----+
 //! ```
 //!
-//! The byte strings stand apart because they are most of the traffic: a sender can send them from
-//! where they are, and a receiver takes all of a frame into one piece of memory and shares that.
+//! Attachments make up most of the traffic, so they bypass serde. The sender can transmit them
+//! without copying, and the receiver shares one buffer among all attachments of a frame.
 
 use bytes::{Buf, Bytes};
 use postcard::ser_flavors::Flavor;
@@ -20,47 +22,47 @@ use serde::de::DeserializeOwned;
 
 use crate::Error;
 
-/// Bytes before a frame's message.
+/// Size of the frame header, in bytes.
 pub const HEADER_BYTES: usize = 4;
-/// The longest frame between members, in bytes; commits and batches stay below it.
+/// Maximum frame length between cluster members, in bytes. Commits and batches stay below it.
 pub const FRAME_BYTES_MAX: usize = 48 << 20;
-/// The longest frame taken from a peer that has not proved itself yet, in bytes.
+/// Maximum frame length accepted from an unauthenticated peer, in bytes.
 pub const HANDSHAKE_BYTES_MAX: usize = 8 << 10;
 
-/// What a frame can carry: what serde makes of it, and its byte strings, which serde skips.
+/// A message that can be framed: a serde body, plus attachments (byte strings) that serde skips.
 pub trait Message: Serialize {
-    /// Calls `visit` with each byte string, in the order in which [`attach`](Self::attach) takes
-    /// them.
+    /// Calls `visit` with each attachment, in the order that [`attach`](Self::attach) expects.
     fn attachments<'a>(&'a self, visit: impl FnMut(&'a [u8])) {
         let _ = visit;
     }
 
-    /// Sets the byte strings, which are empty, to what `take` returns in turn.
+    /// Fills in the attachments of a deserialized message, calling `take` once for each.
     fn attach(&mut self, take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
         let _ = take;
         Ok(())
     }
 }
 
-/// Bytes of a message that are sent from where they are.
+/// An attachment that was not copied to the output buffer.
 #[derive(Debug, Clone, Copy)]
 pub struct BorrowedAttachment<'a> {
-    /// They belong into the output before its byte of this index.
+    /// Offset in the output buffer at which the attachment must be inserted.
     pub at: usize,
-    /// The bytes.
+    /// The attachment's contents.
     pub bytes: &'a [u8],
 }
 
 /// Appends `message` to `out` as one frame.
 ///
 /// # Errors
-/// [`Error::FrameTooLong`] if the message exceeds [`FRAME_BYTES_MAX`]; `out` is then as before.
+/// Returns [`Error::FrameTooLong`] and leaves `out` unchanged if the message exceeds
+/// [`FRAME_BYTES_MAX`].
 pub fn encode<M: Message>(message: &M, out: &mut Vec<u8>) -> Result<(), Error> {
     encode_vectored(message, out, |_| false).map(drop)
 }
 
-/// [`encode`] without a copy of those byte strings for which `should_borrow` holds: they are left out of
-/// `out`, and the answer tells where they belong.
+/// Like [`encode`], but does not copy the attachments for which `should_borrow` returns `true`.
+/// Returns those attachments with their offsets in `out`.
 pub fn encode_vectored<'a, M: Message>(
     message: &'a M,
     out: &mut Vec<u8>,
@@ -95,7 +97,7 @@ pub fn encode_vectored<'a, M: Message>(
     Ok(borrowed)
 }
 
-/// Appends the length of a byte string as postcard does: seven bits a byte, the lowest first.
+/// Appends `length` as a postcard varint: seven bits per byte, least significant first.
 fn append_length(mut length: usize, out: &mut Vec<u8>) {
     while length >= 0x80 {
         out.push(length as u8 | 0x80);
@@ -104,7 +106,7 @@ fn append_length(mut length: usize, out: &mut Vec<u8>) {
     out.push(length as u8);
 }
 
-/// Serializes to the end of a buffer.
+/// A postcard flavor that appends to an existing buffer.
 struct Append<'a>(&'a mut Vec<u8>);
 
 impl Flavor for Append<'_> {
@@ -127,11 +129,12 @@ impl Flavor for Append<'_> {
     }
 }
 
-/// The length of the whole first frame in `bytes`, header included, once its header has arrived.
+/// Returns the length of the first frame in `bytes`, including its header, or `None` if the header
+/// is incomplete.
 ///
 /// # Errors
-/// [`Error::FrameTooLong`] as soon as the header announces more than `limit`, so that a stranger
-/// cannot make a member buffer it.
+/// Returns [`Error::FrameTooLong`] as soon as the header declares more than `limit` bytes, so that
+/// an untrusted peer cannot make the receiver buffer the frame.
 pub fn length(bytes: &[u8], limit: usize) -> Result<Option<usize>, Error> {
     let Some(header) = bytes.first_chunk::<HEADER_BYTES>() else {
         return Ok(None);
@@ -143,41 +146,43 @@ pub fn length(bytes: &[u8], limit: usize) -> Result<Option<usize>, Error> {
     Ok(Some(HEADER_BYTES + length))
 }
 
-/// Decodes the message of a whole frame, header included; every byte must belong to it. Its byte
-/// strings share one piece of memory.
+/// Decodes exactly one frame, including its header. The attachments are copied into one shared
+/// buffer.
 pub fn decode<M: Message + DeserializeOwned>(frame: &[u8]) -> Result<M, Error> {
     let (message, rest) = decode_body(frame)?;
     attach(message, Bytes::copy_from_slice(rest))
 }
 
-/// [`decode`] whose byte strings are parts of `frame`, which stays in memory as long as they do.
+/// Like [`decode`], but without copying. The attachments are slices of `frame` and keep it alive.
 pub fn decode_shared<M: Message + DeserializeOwned>(frame: &Bytes) -> Result<M, Error> {
     let (message, rest) = decode_body(frame)?;
     attach(message, frame.slice(frame.len() - rest.len()..))
 }
 
-/// The message without its byte strings, and the bytes behind it.
+/// Deserializes the message without its attachments, and returns it with the remaining bytes.
 fn decode_body<M: DeserializeOwned>(frame: &[u8]) -> Result<(M, &[u8]), Error> {
     let body = frame
         .get(HEADER_BYTES..)
-        .ok_or(Error::Invalid("frame without header"))?;
+        .ok_or(Error::Invalid("truncated frame header"))?;
     postcard::take_from_bytes::<M>(body).map_err(Error::Message)
 }
 
 fn attach<M: Message>(mut message: M, mut rest: Bytes) -> Result<M, Error> {
     message.attach(|| take_attachment(&mut rest))?;
     if !rest.is_empty() {
-        return Err(Error::Invalid("bytes after the message"));
+        return Err(Error::Invalid("trailing bytes after the message"));
     }
     Ok(message)
 }
 
-/// Takes the next byte string.
+/// Splits the next length-prefixed attachment off `rest`.
 fn take_attachment(rest: &mut Bytes) -> Result<Bytes, Error> {
     let (length, after) = postcard::take_from_bytes::<u32>(rest).map_err(Error::Message)?;
     let (prefix_len, length) = (rest.len() - after.len(), length as usize);
     if length > after.len() {
-        return Err(Error::Invalid("a byte string goes beyond its frame"));
+        return Err(Error::Invalid(
+            "attachment extends past the end of the frame",
+        ));
     }
     rest.advance(prefix_len);
     Ok(rest.split_to(length))
@@ -188,7 +193,7 @@ mod tests {
     use super::*;
     use serde::Deserialize;
 
-    /// A message with byte strings.
+    /// A message with attachments.
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
     struct TestMessage(u32, #[serde(skip)] Vec<Bytes>, usize);
 

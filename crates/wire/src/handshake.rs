@@ -1,27 +1,27 @@
-//! The first words on a connection, before either side trusts the other.
+//! The connection handshake: version check and mutual authentication.
 //!
 //! ```text
 //! station                                   page server
 //!    | -- ClientHello (version, nonce) -------> |
 //!    | <------- ServerHello (cluster, proof) -- |   or Rejected
 //!    | -- ClientProof ------------------------> |
-//!    | <------------------------- Accepted ---- |   or Rejected, or Elsewhere
+//!    | <------------------------- Accepted ---- |   or Rejected, or Redirect
 //! ```
 //!
-//! Of several page servers one leads, and stations are sent there by the others. These are let in as what
-//! they are.
+//! With several page servers, followers redirect stations to the leader. Page servers identify
+//! themselves to each other as [`ClientKind::Server`] and are not redirected.
 //!
-//! On one host a client may ask for shared memory. If it gets some, a descriptor comes with the
-//! `Accepted`, and everything after that goes through the memory.
+//! A client on the same host may request the shared-memory transport. If the server agrees, it
+//! passes a file descriptor with `Accepted`, and all further traffic uses that memory.
 //!
-//! A proof is HMAC-SHA256 (RFC 2104) under the shared secret over the side's name, both nonces,
-//! the cluster id and the channel, so neither side reveals the secret and no proof can be replayed. It
-//! authenticates the beginning of the connection only; it neither encrypts nor protects what follows.
-//! TLS does that, beneath all of this; the channel is then what the two ends of one TLS connection know
-//! (RFC 9266), so that no proof can be passed on to another connection.
+//! A proof is an HMAC-SHA256 (RFC 2104), keyed with the shared secret, over the sender's side, both
+//! nonces, the cluster id and the channel binding. It does not reveal the secret and cannot be
+//! replayed. It authenticates only the start of the connection, and provides neither encryption nor
+//! integrity for later traffic. TLS provides those when the handshake runs over it. The TLS channel
+//! binding (RFC 9266) then prevents a proof from being relayed to another connection.
 //!
-//! Two versions understand each other far enough to say that they differ. So these stay as they are
-//! for ever: the framing, magic and version at the front of the hello, and the encoding of
+//! Peers of different versions must be able to report the mismatch. The following must therefore
+//! never change: the framing, the magic and version at the start of the hello, and the encoding of
 //! [`Rejection::Version`].
 
 use serde::{Deserialize, Serialize};
@@ -30,43 +30,43 @@ use crate::Error;
 use crate::frame::{self, HEADER_BYTES, Message};
 use crate::ids::ClusterId;
 
-/// Begins every connection; tells a stranger's protocol from ours.
+/// Identifies the Plurix protocol at the start of every connection.
 pub const MAGIC: [u8; 8] = *b"PLURIX\r\n";
-/// The version of everything in this crate that travels; peers must be equal.
+/// Version of the wire protocol. Both peers must use the same version.
 pub const VERSION: u32 = 22;
 
-/// A number drawn for one connection.
+/// A random value generated for each connection.
 pub type Nonce = [u8; 16];
 /// HMAC-SHA256 of the transcript.
 pub type Proof = [u8; 32];
 
-/// The first frame, from whoever connects.
+/// The client's first frame.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ClientHello {
-    /// [`MAGIC`].
+    /// Must be [`MAGIC`].
     pub magic: [u8; 8],
-    /// [`VERSION`].
+    /// The client's protocol [`VERSION`].
     pub version: u32,
-    /// Fresh for this connection.
+    /// The client's nonce for this connection.
     pub nonce: Nonce,
-    /// The cluster it belongs to, if it knows.
+    /// The cluster that the client expects, if known.
     pub cluster: Option<ClusterId>,
 }
 
-/// What the first frame of a connection turns out to be.
+/// Classification of the first frame received on a connection.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Greeting {
-    /// A hello of this version.
+    /// A hello with the current protocol version.
     Hello(ClientHello),
-    /// A hello of another version, of which no more can be read.
+    /// A hello with another protocol version. Its remaining fields cannot be decoded.
     OtherVersion(u32),
-    /// Not of this protocol.
+    /// The peer does not use the Plurix protocol.
     UnknownProtocol,
 }
 
 impl Greeting {
-    /// Reads the first frame, header included. What a later version says behind its version is not
-    /// looked at, so that its hello may have grown.
+    /// Decodes the first frame, including its header. If the version differs, the fields after it
+    /// are ignored, so later versions can extend the hello.
     pub fn decode(frame: &[u8]) -> Result<Self, Error> {
         let body = frame.get(HEADER_BYTES..).unwrap_or_default();
         match postcard::take_from_bytes::<([u8; 8], u32)>(body) {
@@ -77,34 +77,34 @@ impl Greeting {
     }
 }
 
-/// The page server's frames.
+/// A handshake frame sent by the page server.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ServerFrame {
-    /// Answers the hello.
+    /// The reply to [`ClientHello`].
     Hello {
-        /// [`VERSION`].
+        /// The server's protocol [`VERSION`].
         version: u32,
-        /// The cluster served here.
+        /// The server's cluster.
         cluster: ClusterId,
-        /// Fresh for this connection.
+        /// The server's nonce for this connection.
         nonce: Nonce,
-        /// Present if the server has a secret; the client must then prove itself too.
+        /// Present if the server has a shared secret. The client must then send a proof as well.
         proof: Option<Proof>,
     },
-    /// The session may begin.
+    /// The handshake succeeded.
     Accepted {
-        /// Through the memory whose descriptor comes with this frame.
+        /// Whether further traffic uses the shared memory whose descriptor accompanies this frame.
         shares_memory: bool,
-        /// All page servers, if there are several.
+        /// Addresses of all page servers, if the cluster is replicated.
         servers: Vec<String>,
     },
-    /// The connection ends.
+    /// The handshake failed, and the server closes the connection.
     Rejected(Rejection),
-    /// The connection ends: another page server leads.
+    /// The server is not the leader, and closes the connection.
     Redirect {
-        /// That one, if it is known.
+        /// Address of the leader, if known.
         leader: Option<String>,
-        /// All of them.
+        /// Addresses of all page servers.
         servers: Vec<String>,
     },
 }
@@ -112,54 +112,53 @@ pub enum ServerFrame {
 /// The client's second frame.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ClientProof {
-    /// The proof; absent if the server asked for none.
+    /// The client's proof, or `None` if the server requires none.
     pub proof: Option<Proof>,
-    /// Whether it would like to share memory with the server.
+    /// Whether the client requests the shared-memory transport.
     pub shares_memory: bool,
-    /// What it is.
+    /// The kind of client that is connecting.
     pub kind: ClientKind,
 }
 
-/// What has connected to a page server.
+/// The kind of client that connects to a page server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClientKind {
-    /// A station, or somebody who asks or orders something.
+    /// A station or an administration tool.
     Station,
     /// Another page server.
     Server,
-    /// A station that only reads, and has a snapshot for itself.
+    /// A read-only station with its own fixed snapshot.
     Reader,
 }
 
-/// Why a connection was not accepted.
+/// The reason for a failed handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
-    /// The first bytes are not ours.
+    /// The peer did not start with [`MAGIC`].
     #[error("the peer does not speak the Plurix protocol")]
     NotPlurix,
-    /// The two sides were built from different versions.
+    /// The peers use different protocol versions.
     #[error(
-        "protocol version {offered} here, {expected} there; run the same release on every machine"
+        "protocol version mismatch: {offered} locally, {expected} on the peer; \
+         run the same release on every machine"
     )]
     Version {
-        /// The version of the side that rejects.
+        /// Protocol version of the rejecting side.
         expected: u32,
-        /// The version of the side that is rejected.
+        /// Protocol version of the rejected side.
         offered: u32,
     },
     /// The client belongs to another cluster.
-    #[error("the page server serves cluster {0}, not the one asked for; check the address")]
+    #[error("the page server belongs to a different cluster ({0}); check the address")]
     WrongCluster(ClusterId),
-    /// The proof is missing or wrong.
-    #[error("wrong or missing shared secret; give the file that the page server uses")]
+    /// The proof of the shared secret is missing or wrong.
+    #[error("wrong or missing shared secret; use the same secret file as the page server")]
     BadSecret,
-    /// The client speaks plain on a port where TLS is spoken.
-    #[error("the port is protected by TLS; give this machine's keys (--keys)")]
+    /// The client connected without TLS to a port that requires it.
+    #[error("the port requires TLS; pass this machine's keys with --keys")]
     TlsRequired,
-    /// The client speaks TLS on a port where there is none.
-    #[error(
-        "nobody speaks TLS there; give that machine its keys, too (--keys), or leave them away on both"
-    )]
+    /// The client used TLS on a plaintext port.
+    #[error("the peer does not use TLS; pass --keys on both machines or on neither")]
     TlsUnavailable,
 }
 
@@ -167,9 +166,10 @@ impl Message for ClientHello {}
 impl Message for ServerFrame {}
 impl Message for ClientProof {}
 
-/// The bytes that a proof authenticates. `side` is `b"client"` or `b"server"`, so that one side's
-/// proof can never be reflected as the other's. `channel` is what only the two ends of the connection
-/// know, or nothing.
+/// Returns the bytes that a proof authenticates.
+///
+/// `side` is `b"client"` or `b"server"`, which prevents reflection attacks. `channel` is the TLS
+/// channel binding, or empty without TLS.
 #[must_use]
 pub fn transcript(
     side: &[u8; 6],
@@ -201,7 +201,7 @@ mod tests {
         cluster: Some(ClusterId([5; 16])),
     };
 
-    /// Whatever somebody may say.
+    /// Frames an arbitrary serializable value.
     #[derive(Serialize)]
     struct Raw<T>(T);
 
@@ -225,7 +225,12 @@ mod tests {
     fn other_version_is_detected_regardless_of_trailing_fields() {
         for version in [0, VERSION + 1, u32::MAX] {
             let other = Greeting::OtherVersion(version);
-            let longer = (MAGIC, version, [9u8; 32], "a field of later times");
+            let longer = (
+                MAGIC,
+                version,
+                [9u8; 32],
+                "a field added in a later version",
+            );
             assert_eq!(Greeting::decode(&framed(&longer)), Ok(other.clone()));
             assert_eq!(Greeting::decode(&framed(&(MAGIC, version))), Ok(other));
         }
@@ -243,7 +248,7 @@ mod tests {
         }
     }
 
-    /// What an older or newer peer must be able to read, byte by byte.
+    /// Older and newer peers rely on these exact bytes.
     #[test]
     fn version_negotiation_encoding_is_stable() {
         let hello = framed(&HELLO);
@@ -251,7 +256,7 @@ mod tests {
         assert_eq!(
             u32::from(hello[12]),
             VERSION,
-            "one byte, as long as it is below 128"
+            "a version below 128 is encoded as one byte"
         );
         let rejection = Rejection::Version {
             expected: 1,

@@ -1,20 +1,21 @@
-//! Newtypes for each id, epoch and number of the protocol, and the geometry of the heap, so that
-//! no two integers of different meaning can be swapped.
+//! Newtypes for the protocol's identifiers and sequence numbers, and the page and cache line sizes.
+//!
+//! Distinct types prevent integers with different meanings from being mixed up.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// Bytes in a page, the unit of transfer and of holding.
+/// Page size in bytes. Pages are the granularity of transfer and caching.
 pub const PAGE_BYTES: usize = 4096;
-/// Bytes in a line, the unit of conflict in checked transactions.
+/// Cache line size in bytes. Transaction conflicts are detected per cache line.
 pub const CACHE_LINE_BYTES: usize = 64;
-/// Lines in a page; a page's lines fit one 64-bit mask.
+/// Number of cache lines per page. They fit in one 64-bit mask.
 pub const CACHE_LINES_PER_PAGE: usize = PAGE_BYTES / CACHE_LINE_BYTES;
-/// The largest heap: 2³² pages of 4 KiB, 16 TiB.
+/// Maximum heap size: 2³² pages of 4 KiB, or 16 TiB.
 pub const HEAP_BYTES_MAX: u64 = (PAGE_BYTES as u64) << 32;
 
-/// The bytes of one page.
+/// The contents of one page.
 pub type PageBytes = [u8; PAGE_BYTES];
 
 macro_rules! number {
@@ -27,13 +28,13 @@ macro_rules! number {
         pub struct $name(pub $inner);
 
         impl $name {
-            /// The number that follows this one.
+            /// Returns the next number.
             ///
             /// # Panics
-            /// If the numbers are exhausted, which would silently break every ordering.
+            /// On overflow, because wrapping would silently break ordering.
             #[must_use]
             pub fn next(self) -> Self {
-                Self(self.0.checked_add(1).expect("protocol number exhausted"))
+                Self(self.0.checked_add(1).expect("protocol number overflowed"))
             }
         }
 
@@ -46,75 +47,78 @@ macro_rules! number {
 }
 
 number!(
-    /// Position in the one total order of the heap; dense within a generation. Zero is the empty
-    /// heap, before any commit.
+    /// Position of a commit in the heap's total order, without gaps within a generation. Zero
+    /// denotes the empty heap before any commit.
     CommitNumber(u64), "c"
 );
 number!(
-    /// Raised by each rollback; (generation, commit number) names a commit for ever.
+    /// A counter that each heap rollback increments. A generation and a commit number together
+    /// identify a commit permanently.
     Generation(u32), "g"
 );
 number!(
-    /// One leadership of one page server; on disk before the leader says anything.
+    /// A leader's term, as in Raft. It is persisted before the leader sends any message in it.
     Term(u64), "t"
 );
 number!(
-    /// One life of one member, from its join until its process ends or the leader drops it. Unique
-    /// for the life of the cluster: the upper half is the term that gave it.
+    /// Identifies one run of a station, from its join until it exits or the leader removes it.
+    /// Unique for the lifetime of the cluster, because the upper 32 bits are the term that assigned
+    /// it.
     Incarnation(u64), "i"
 );
 number!(
-    /// The stable small number of a station: its successor after a crash takes it over.
+    /// A station's small, stable number. After a crash, the replacement station reuses it.
     StationId(u32), "s"
 );
 number!(
-    /// A page server, by a number drawn when its directory was made: one that has lost its disk comes back as
-    /// another.
+    /// Identifies a page server. The id is generated randomly with the data directory, so a server
+    /// that loses its disk rejoins with a new id.
     ServerId(u64), "server "
 );
 number!(
-    /// Position of a commit request among those of one incarnation, from 1.
+    /// Sequence number of a commit request within one incarnation, starting at 1.
     CommitSequence(u64), "#"
 );
 number!(
-    /// Position of a batch in the stream from the leader to one session of a station, from 1.
+    /// Sequence number of a batch in the leader's update stream to one session, starting at 1.
     StreamSequence(u64), "b"
 );
 number!(
-    /// A checkpoint of one store, from 1; the image written for it has the same number.
+    /// Identifies a checkpoint within one store, starting at 1. Its checkpoint file has the same
+    /// number.
     CheckpointId(u32), "k"
 );
 number!(
-    /// Page index in the heap: the page's offset divided by [`PAGE_BYTES`].
+    /// Index of a page in the heap: its byte offset divided by [`PAGE_BYTES`].
     PageNumber(u32), "p"
 );
 
 number!(
-    /// A team, by where in the heap its record begins, in bytes.
+    /// Identifies a team by the heap offset of its record, in bytes.
     TeamId(u64), "team "
 );
 number!(
-    /// A station's place in its team, from 0; the first one coordinates.
+    /// A station's index in its team, starting at 0. Rank 0 is the coordinator.
     Rank(u16), "r"
 );
 number!(
-    /// What lies between two barriers of a team, from 0.
+    /// Index of the period between two consecutive barriers of a team, starting at 0.
     Interval(u64), "v"
 );
 number!(
-    /// A lock, flag or counter of a team; programs choose the numbers.
+    /// Identifies a lock, flag or counter of a team. The application chooses the ids.
     SyncId(u32), "y"
 );
 
 impl Incarnation {
-    /// The `count`-th incarnation that `term` gives out.
+    /// Returns the `count`-th incarnation assigned in `term`.
     #[must_use]
     pub fn of(term: Term, count: u32) -> Self {
         debug_assert!(term.0 <= u64::from(u32::MAX));
         Self(term.0 << 32 | u64::from(count))
     }
 
-    /// The leadership that gave it out.
+    /// Returns the term in which this incarnation was assigned.
     #[must_use]
     pub const fn term(self) -> Term {
         Term(self.0 >> 32)
@@ -122,23 +126,26 @@ impl Incarnation {
 }
 
 impl PageNumber {
-    /// The page that holds byte `offset` of the heap.
+    /// Returns the page that contains heap offset `offset`.
     ///
     /// # Panics
-    /// If `offset` lies beyond [`HEAP_BYTES_MAX`].
+    /// If `offset` is not below [`HEAP_BYTES_MAX`].
     #[must_use]
     pub fn containing(offset: u64) -> Self {
-        Self(u32::try_from(offset / PAGE_BYTES as u64).expect("offset beyond the largest heap"))
+        Self(
+            u32::try_from(offset / PAGE_BYTES as u64)
+                .expect("offset exceeds the maximum heap size"),
+        )
     }
 
-    /// The heap offset of the page's first byte.
+    /// Returns the heap offset of the page's first byte.
     #[must_use]
     pub fn offset(self) -> u64 {
         u64::from(self.0) * PAGE_BYTES as u64
     }
 }
 
-/// Line index in the heap: the line's offset divided by [`CACHE_LINE_BYTES`].
+/// Index of a cache line in the heap: its byte offset divided by [`CACHE_LINE_BYTES`].
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
@@ -146,14 +153,15 @@ impl PageNumber {
 pub struct CacheLineNumber(pub u64);
 
 impl CacheLineNumber {
-    /// Line `index` (0 to 63) of `page`.
+    /// Returns cache line `index` (0 to 63) of `page`.
     #[must_use]
     pub fn new(page: PageNumber, index: u32) -> Self {
         debug_assert!((index as usize) < CACHE_LINES_PER_PAGE);
         Self(u64::from(page.0) * CACHE_LINES_PER_PAGE as u64 + u64::from(index))
     }
 
-    /// The page that holds the line, or `None` if the number lies beyond the largest heap.
+    /// Returns the page that contains the cache line, or `None` if it is beyond the maximum heap
+    /// size.
     #[must_use]
     pub fn page(self) -> Option<PageNumber> {
         u32::try_from(self.0 / CACHE_LINES_PER_PAGE as u64)
@@ -161,7 +169,7 @@ impl CacheLineNumber {
             .map(PageNumber)
     }
 
-    /// Index of the line in its page, 0 to 63.
+    /// Returns the index of the cache line within its page, 0 to 63.
     #[must_use]
     pub fn index(self) -> usize {
         (self.0 % CACHE_LINES_PER_PAGE as u64) as usize
@@ -179,16 +187,17 @@ impl fmt::Display for CacheLineNumber {
     }
 }
 
-/// A set of lines of one page, bit `i` for line `i`.
+/// A set of cache lines within one page, with bit `i` for cache line `i`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct CacheLineMask(pub u64);
 
 impl CacheLineMask {
-    /// All lines of the page.
+    /// All cache lines of a page.
     pub const ALL: Self = Self(u64::MAX);
 
-    /// The lines that bytes `offset..offset + length` of a page touch; `length` is at least 1.
+    /// Returns the cache lines that overlap bytes `offset..offset + length` of a page. `length`
+    /// must be at least 1.
     #[must_use]
     pub fn covering(offset: usize, length: usize) -> Self {
         debug_assert!(length > 0 && offset + length <= PAGE_BYTES);
@@ -197,7 +206,7 @@ impl CacheLineMask {
         Self((u64::MAX >> (63 - (last - first))) << first)
     }
 
-    /// The indices of the lines in the set, ascending.
+    /// Iterates over the indices of the cache lines in ascending order.
     pub fn indices(self) -> impl Iterator<Item = usize> {
         let mut rest = self.0;
         std::iter::from_fn(move || {
@@ -210,26 +219,27 @@ impl CacheLineMask {
         })
     }
 
-    /// How many lines the set holds.
+    /// Returns the number of cache lines in the set.
     #[must_use]
     pub fn count(self) -> usize {
         self.0.count_ones() as usize
     }
 }
 
-/// Names one attempt to commit for the life of the cluster; the same id sent twice commits once.
+/// Identifies a commit request for the lifetime of the cluster. A request that is sent twice with
+/// the same id commits only once.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct CommitId {
-    /// The life of the station that asks.
+    /// Incarnation of the requesting station.
     pub incarnation: Incarnation,
-    /// Which of its requests.
+    /// Sequence number of the request within the incarnation.
     pub sequence: CommitSequence,
 }
 
 impl CommitId {
-    /// Request `sequence` of this life.
+    /// Creates the id of request `sequence` of `incarnation`.
     #[must_use]
     pub const fn new(incarnation: Incarnation, sequence: CommitSequence) -> Self {
         Self {
@@ -245,7 +255,8 @@ impl fmt::Display for CommitId {
     }
 }
 
-/// Names a cluster for ever; drawn at random when its page server's directory is created.
+/// Permanent identifier of a cluster, generated randomly when its page server's directory is
+/// created.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct ClusterId(pub [u8; 16]);
 

@@ -1,27 +1,26 @@
-//! How long something took, many times: a histogram of fixed size whose buckets grow with the time
-//! they stand for (as HdrHistogram by Tene does it), so that it can be added to others and costs a few
-//! instructions a value.
+//! A fixed-size latency histogram with log-linear buckets, like Tene's HdrHistogram.
+//!
+//! Histograms can be merged, and recording a sample takes a few instructions.
 //!
 //! ```text
-//!   nanoseconds  0..256 | 256 320 384 448 | 512 640 768 896 | 1024 ...   four buckets to a doubling:
-//!   bucket          0   |  1   2   3   4  |  5   6   7   8  |  9   ...   a value is known to a quarter
+//!   nanoseconds  0..256 | 256 320 384 448 | 512 640 768 896 | 1024 ...   four buckets per doubling:
+//!   bucket          0   |  1   2   3   4  |  5   6   7   8  |  9   ...   at most 25% error
 //! ```
 //!
-//! It comes from peers: what is decoded has no more buckets than there are, and no sum of counts can
-//! overflow.
+//! Histograms are received from peers, so decoding rejects excess buckets and all sums saturate.
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// Buckets to a doubling, as a power of two.
+/// Base-2 logarithm of the number of buckets per doubling.
 const SUB_BUCKET_BITS: u32 = 2;
-/// Times below two to this power, in nanoseconds, are not told apart.
+/// All samples below `2^MIN_EXPONENT` nanoseconds fall into the first bucket.
 const MIN_EXPONENT: u32 = 8;
-/// The last bucket begins below two to this power, in nanoseconds: 69 s.
+/// All samples of at least `2^MAX_EXPONENT` nanoseconds (69 s) fall into the last bucket.
 const MAX_EXPONENT: u32 = 36;
-/// How many buckets there are.
+/// Number of buckets in a histogram.
 pub const BUCKETS: usize = 1 + ((MAX_EXPONENT - MIN_EXPONENT) << SUB_BUCKET_BITS) as usize;
 
-/// A histogram of times.
+/// A histogram of durations.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct LatencyHistogram {
     counts: [u64; BUCKETS],
@@ -29,7 +28,7 @@ pub struct LatencyHistogram {
     max_ns: u64,
 }
 
-/// As it travels: without the empty buckets at its end.
+/// Wire representation of a histogram, which omits trailing empty buckets.
 #[derive(Serialize, Deserialize)]
 struct Packed {
     counts: Vec<u64>,
@@ -37,20 +36,20 @@ struct Packed {
     max_ns: u64,
 }
 
-/// What people read of a histogram, in microseconds.
+/// Summary statistics of a histogram, in microseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Default, Serialize)]
 pub struct Percentiles {
-    /// How many times were measured.
+    /// Number of samples.
     pub count: u64,
-    /// The mean.
+    /// Arithmetic mean.
     pub mean_us: f64,
-    /// Half of them took no longer,
+    /// Median.
     pub p50_us: f64,
-    /// nine of ten,
+    /// 90th percentile.
     pub p90_us: f64,
-    /// and 99 of a hundred.
+    /// 99th percentile.
     pub p99_us: f64,
-    /// The longest.
+    /// Largest sample.
     pub max_us: f64,
 }
 
@@ -65,7 +64,7 @@ impl Default for LatencyHistogram {
 }
 
 impl LatencyHistogram {
-    /// Counts one more, of so many nanoseconds.
+    /// Records a sample of `nanos` nanoseconds.
     #[inline]
     pub fn record(&mut self, nanos: u64) {
         let count = &mut self.counts[bucket(nanos)];
@@ -74,7 +73,7 @@ impl LatencyHistogram {
         self.max_ns = self.max_ns.max(nanos);
     }
 
-    /// Adds what `other` counted.
+    /// Adds the samples of `other` to this histogram.
     pub fn merge(&mut self, other: &Self) {
         for (count, more) in self.counts.iter_mut().zip(&other.counts) {
             *count = count.saturating_add(*more);
@@ -83,8 +82,8 @@ impl LatencyHistogram {
         self.max_ns = self.max_ns.max(other.max_ns);
     }
 
-    /// What was counted since `before`. The longest time is not known of that; it is the longest of
-    /// all.
+    /// Returns the samples recorded since the earlier state `before`. The maximum cannot be
+    /// computed for that period, so the result keeps the overall maximum.
     #[must_use]
     pub fn since(&self, before: &Self) -> Self {
         let mut since = self.clone();
@@ -95,7 +94,7 @@ impl LatencyHistogram {
         since
     }
 
-    /// How many were counted.
+    /// Returns the number of samples.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.counts
@@ -103,20 +102,20 @@ impl LatencyHistogram {
             .fold(0, |sum, count| sum.saturating_add(*count))
     }
 
-    /// All of them together, in nanoseconds.
+    /// Returns the sum of all samples, in nanoseconds.
     #[must_use]
     pub fn sum_ns(&self) -> u64 {
         self.sum_ns
     }
 
-    /// How many took no longer than `limit_ns`, rounded to a bucket.
+    /// Returns the number of samples below `limit_ns`, rounded down to a bucket boundary.
     #[must_use]
     pub fn count_within(&self, limit_ns: u64) -> u64 {
         let within = (0..BUCKETS).take_while(|&at| bucket_end(at) <= limit_ns);
         within.fold(0, |sum: u64, at| sum.saturating_add(self.counts[at]))
     }
 
-    /// The time that so many of a thousand did not exceed, in nanoseconds; zero if nothing was counted.
+    /// Returns the quantile `permille / 1000` in nanoseconds, or zero if the histogram is empty.
     #[must_use]
     pub fn permille(&self, permille: u64) -> u64 {
         let count = u128::from(self.count());
@@ -131,7 +130,7 @@ impl LatencyHistogram {
         0
     }
 
-    /// What people read of it.
+    /// Returns the summary statistics.
     #[must_use]
     pub fn percentiles(&self) -> Percentiles {
         let us = |nanos: u64| nanos as f64 / 1e3;
@@ -150,7 +149,7 @@ impl LatencyHistogram {
     }
 }
 
-/// The bucket of a time.
+/// Returns the index of the bucket that contains `nanos`.
 #[inline]
 fn bucket(nanos: u64) -> usize {
     if nanos < 1 << MIN_EXPONENT {
@@ -164,7 +163,7 @@ fn bucket(nanos: u64) -> usize {
     1 + (((bits - MIN_EXPONENT) << SUB_BUCKET_BITS) as usize) + sub_bucket as usize
 }
 
-/// The first time, in nanoseconds, that is beyond the bucket at `at`.
+/// Returns the exclusive upper bound of bucket `at`, in nanoseconds.
 fn bucket_end(at: usize) -> u64 {
     let steps = at as u64;
     let (bits, sub_bucket) = (
@@ -203,7 +202,7 @@ impl<'de> Deserialize<'de> for LatencyHistogram {
             ..Self::default()
         };
         let into = latencies.counts.get_mut(..packed.counts.len());
-        let into = into.ok_or_else(|| serde::de::Error::custom("more buckets than there are"))?;
+        let into = into.ok_or_else(|| serde::de::Error::custom("too many histogram buckets"))?;
         into.copy_from_slice(&packed.counts);
         Ok(latencies)
     }

@@ -1,26 +1,26 @@
-//! What members say to each other and what the page server writes to disk: identifiers,
-//! messages, log records, and the codec that turns them into bytes and back.
+//! Wire and on-disk formats of Plurix: identifiers, messages, write-ahead log (WAL) records and
+//! their codecs.
 //!
-//! Everything decoded here may come from a stranger or from a damaged file. Decoders therefore
-//! check every length and every number, allocate no more than the bytes they were given justify,
-//! and return a typed [`Error`]; nothing in this crate panics on input. The crate knows no time,
-//! socket, file, thread or randomness (`cargo xtask tidy` checks this).
+//! Input may come from an unauthenticated peer or a corrupt file. Decoders therefore validate every
+//! length and number, bound their allocations by the size of the input, and return a typed
+//! [`Error`] instead of panicking. The crate uses no clocks, sockets, files, threads or randomness
+//! (`cargo xtask tidy` checks this).
 //!
-//! - [`ids`]: newtypes for each id, epoch and number, and the geometry of the heap.
-//! - [`write_set`]: the bytes that one commit changes; the same bytes travel from the writer to
-//!   the leader, into the log, and on to the holders.
-//! - [`diff`]: the bytes that one station changed in pages of a weak region.
-//! - [`byte_ranges`]: which bytes a program has touched.
-//! - [`digest`]: what names the bytes of a page.
-//! - [`message`]: what stations and the leader say.
-//! - [`policy`]: what an owner of a cluster chooses.
-//! - [`rank_set`]: some stations of a team.
-//! - [`wal_record`]: what the commit log holds.
-//! - [`redo`]: what it writes to pages that are not in memory.
-//! - [`server_membership`]: who the page servers of a cluster are.
-//! - [`handshake`]: the first words on a connection.
-//! - [`frame`]: how a message becomes bytes on a stream.
-//! - [`mutant`]: bugs planted on purpose, in builds that ask for them.
+//! - [`ids`]: identifier and sequence number newtypes, and the page and cache line sizes.
+//! - [`write_set`]: the bytes modified by one commit, in the encoding shared by messages and the
+//!   WAL.
+//! - [`diff`]: page diffs for weak consistency.
+//! - [`byte_ranges`]: a set of byte ranges that a program has accessed.
+//! - [`digest`]: content hashes of pages.
+//! - [`message`]: messages between stations and page servers.
+//! - [`policy`]: configuration enums, such as durability and consistency model.
+//! - [`rank_set`]: a bit set of team ranks.
+//! - [`wal_record`]: the WAL record format.
+//! - [`redo`]: deferred redo for pages that are not in memory.
+//! - [`server_membership`]: Raft membership and hard state of the page servers.
+//! - [`handshake`]: version check and authentication at the start of a connection.
+//! - [`frame`]: length-prefixed message framing.
+//! - [`mutant`]: deliberate bugs for mutation testing, available in debug builds.
 
 pub mod byte_ranges;
 pub mod diff;
@@ -50,41 +50,41 @@ pub use policy::{
 pub use rank_set::RankSet;
 pub use write_set::{Extent, Section, Sections, WriteSet, WriteSetBuilder};
 
-/// Why bytes could not be decoded.
+/// An error in encoding or decoding.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A write set breaks its format.
+    /// A write set is malformed.
     #[error("malformed write set at byte {offset}: {reason}")]
     WriteSet {
-        /// Offset in the write set of the section at fault, in bytes.
+        /// Byte offset of the malformed section within the write set.
         offset: usize,
-        /// The rule that is broken.
+        /// The format rule that was violated.
         reason: &'static str,
     },
-    /// Differences of pages break their format.
-    #[error("malformed page differences at byte {offset}: {reason}")]
+    /// A buffer of page diffs is malformed.
+    #[error("malformed page diffs at byte {offset}: {reason}")]
     Diffs {
-        /// Offset of the page at fault in the buffer, in bytes.
+        /// Byte offset of the malformed page diff within the buffer.
         offset: usize,
-        /// The rule that is broken.
+        /// The format rule that was violated.
         reason: &'static str,
     },
-    /// A message does not follow the protocol's encoding.
+    /// A message could not be serialized or deserialized.
     #[error("malformed message: {0}")]
     Message(postcard::Error),
-    /// A message decodes but breaks a rule that its type cannot express.
+    /// A message was deserialized but failed validation.
     #[error("invalid message: {0}")]
     Invalid(&'static str),
-    /// A frame announces more bytes than the limit allows.
+    /// A frame exceeds the size limit.
     #[error("frame of {length} bytes exceeds the limit of {limit}")]
     FrameTooLong {
-        /// The length announced, in bytes.
+        /// Length of the frame, in bytes.
         length: usize,
-        /// The limit in force, in bytes.
+        /// Maximum permitted length, in bytes.
         limit: usize,
     },
-    /// A log record breaks its format.
+    /// A WAL record is malformed.
     #[error("malformed log record: {0}")]
     Record(&'static str),
 }

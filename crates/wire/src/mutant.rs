@@ -1,25 +1,27 @@
-//! Bugs planted on purpose, each by one condition right beside the rule that it breaks, to see that
-//! the oracles notice: mutation testing (DeMillo, Lipton, Sayward, "Hints on test data selection",
-//! Computer 1978), with mutants chosen by hand among the mistakes that a maintainer might make.
+//! Hand-written mutants that check whether the test oracles detect bugs.
 //!
-//! In a release [`triggers`] is the constant `false` and the conditions are gone. A build with debug assertions
-//! can plant one bug at a time on a thread; `cargo xtask canaries` tries them all. This is the lowest crate, so
-//! that every other one reaches it.
+//! Each mutant is a plausible maintainer's mistake, guarded by a condition next to the rule that it
+//! breaks (mutation testing: DeMillo, Lipton, Sayward, "Hints on test data selection", Computer
+//! 1978).
+//!
+//! In release builds, [`triggers`] is the constant `false` and the conditions are optimized out. A
+//! build with debug assertions can enable one mutant at a time per thread; `cargo xtask mutants`
+//! runs them all. The module is in the lowest crate so that all other crates can use it.
 
-/// Declares the canaries: what each breaks, its name, and how seldom it strikes.
+/// Declares the mutants, each with a description, a name and a trigger rate.
 macro_rules! mutants {
     ($($(#[$what:meta])+ $mutant:ident = $name:literal, one in $one_in:literal;)+) => {
-        /// A bug to plant.
+        /// A deliberate bug that a test can enable.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Mutant {
             $($(#[$what])+ $mutant,)+
         }
 
         impl Mutant {
-            /// All of them.
+            /// All mutants.
             pub const ALL: &[Self] = &[$(Self::$mutant),+];
 
-            /// The name by which a command knows it.
+            /// Returns the name used on the command line.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
@@ -27,8 +29,8 @@ macro_rules! mutants {
                 }
             }
 
-            /// A planted bug strikes at one of so many opportunities: a bug that always strikes is
-            /// found by any test.
+            /// Returns `n` such that the mutant triggers on average once per `n` opportunities. A
+            /// bug that always triggers is usually too easy to detect.
             #[must_use]
             pub const fn one_in(self) -> u64 {
                 match self {
@@ -40,163 +42,168 @@ macro_rules! mutants {
 }
 
 mutants! {
-    /// The leader leaves one line read out of the validation.
+    /// The leader omits one cache line of the read set from validation.
     SkipReadValidation = "skip-read-line", one in 20;
-    /// A line opened for writing and left as it was is not among the lines read.
+    /// A cache line that was opened for writing but not modified is omitted from the read set.
     DropSilentStores = "drop-silent-stores", one in 3;
-    /// A station claims the newest snapshot that has arrived, not the one that it read.
+    /// A station commits with the newest snapshot it has received instead of the one it read.
     EarlySnapshot = "early-snapshot", one in 20;
-    /// A page missed is brought to a queued commit, beneath the running transaction.
+    /// A fetched page is installed with changes that are newer than the running transaction's
+    /// snapshot.
     InstallPastSnapshot = "apply-beneath", one in 20;
-    /// A station takes a group of batches for finished before the last one has come.
+    /// A station applies a group of batches before the last batch has arrived.
     ApplyUnfinished = "apply-unfinished", one in 20;
-    /// The history serves a page newer than the snapshot that it is said to be at.
+    /// The version store serves a page that is newer than the reported snapshot.
     ServeNewer = "serve-newer", one in 20;
-    /// In durable mode, a commit counts as logged before it is on disk.
+    /// In durable mode, a commit is treated as logged before it is on disk.
     AckBeforeFsync = "answer-before-log", one in 20;
-    /// A station is told that the newest commit is durable before it is on disk.
+    /// The leader reports the newest commit as durable before it is on disk.
     EarlyDurable = "early-durable", one in 20;
-    /// After a restart that lost answered commits no generation begins: their numbers are used anew.
+    /// A restart that lost acknowledged commits starts no new generation, so commit numbers are
+    /// reused.
     ReuseNumber = "reuse-number", one in 3;
-    /// The leader serves a page and forgets to write down who holds it.
+    /// The leader serves a page without registering the station as a holder.
     ForgetHolder = "forget-holder", one in 20;
-    /// The history keeps everything.
+    /// The version store is never pruned.
     NeverPruneVersions = "keep-history", one in 1;
-    /// A page is served as of a snapshot that does not exist yet.
+    /// The leader serves a page at a snapshot that does not exist yet.
     TrustSnapshot = "trust-snapshot", one in 1;
-    /// The leader declares a member dead, but still hears it when it comes back.
+    /// The leader declares a member failed but accepts its messages when it reconnects.
     KeepFailedIncarnation = "keep-dead-life", one in 3;
-    /// A transaction that began in a life that was dropped goes on in the next one.
+    /// A transaction that began in a removed incarnation continues in the next one.
     AcceptOldIncarnation = "accept-old-life", one in 1;
-    /// A station that has seen the heap before a new generation took commits back is let in with its pages.
+    /// A station that has seen rolled-back commits is admitted with its cached pages.
     StaleGeneration = "stale-generation", one in 1;
-    /// A station whose heap was rolled back keeps its pages in its next life.
+    /// A station keeps its cached pages in its next incarnation after a heap rollback.
     RollbackForgetsCache = "rollback-forgets-cache", one in 1;
-    /// Own bytes that were set aside, while changes of others went beneath, are not put back.
+    /// A station's own writes are not restored after remote changes have been merged.
     LoseMerge = "lose-merge", one in 20;
-    /// A backlog that collapses loses a line.
+    /// Collapsing a backlog loses a cache line.
     LoseCollapsedCacheLine = "lose-collapsed-line", one in 20;
-    /// A batch that is being collapsed at its station keeps changes older than a page served later.
+    /// Collapsing a station's queue keeps changes that are older than a page served later.
     KeepOldChanges = "keep-old-changes", one in 1;
     /// The item that fills a batch is lost.
     DropTail = "drop-tail", one in 20;
-    /// A batch says that it completes the stream while more is queued.
+    /// A batch is marked as the last one although more items are queued.
     EarlyThrough = "early-through", one in 20;
-    /// A commit that was refused is answered as if it were in the heap.
+    /// A rejected commit is acknowledged as committed.
     AcceptRejected = "accept-refused", one in 20;
-    /// A request of a pipeline is ordered although the one that it follows was refused.
+    /// A pipelined request commits although its predecessor was rejected.
     FollowRejected = "follow-refused", one in 3;
-    /// Own commits count as seen by those that follow although somebody else wrote the line before.
+    /// A pipelined commit passes validation although another station wrote a cache line that it
+    /// read.
     SkipPipelineValidation = "see-too-much", one in 1;
-    /// A transaction begins on unanswered changes although somebody else has changed their lines.
+    /// A transaction begins on top of unacknowledged writes that conflict with a remote commit.
     IgnorePipelineConflict = "ignore-clash", one in 1;
-    /// What others change goes over a station's unanswered changes, not beneath them.
+    /// Remote changes overwrite a station's unacknowledged writes.
     OverwritePending = "apply-over", one in 1;
-    /// A commit sent again is answered with the newest number, not its own.
+    /// A retransmitted commit is acknowledged with the newest commit number instead of its own.
     WrongNumber = "wrong-number", one in 1;
-    /// The outcome of a commit is not restored from the log, so the same id can commit again.
+    /// A commit's outcome is not restored from the WAL, so the same id can commit again.
     CommitTwice = "commit-twice", one in 3;
-    /// The answer to an older question for the newest snapshot is taken for that to the last one.
+    /// The reply to an earlier request for the latest snapshot is matched to the newest request.
     StaleLatest = "stale-latest", one in 2;
-    /// A station that begins to wait for a change passes over those that are queued already.
+    /// A station that starts to wait for a change ignores changes that are already queued.
     LoseWakeUp = "lose-wake-up", one in 1;
-    /// Commits of others do not wait for the holder of the token.
+    /// Other stations' commits do not wait for the holder of the commit token.
     SkipToken = "skip-token", one in 1;
-    /// A record of the log is believed although its checksum fails.
+    /// A WAL record is accepted despite a checksum mismatch.
     IgnoreChecksum = "ignore-checksum", one in 1;
-    /// An abort leaves a line as the transaction changed it.
+    /// An abort fails to restore a modified cache line.
     ForgetUndo = "forget-undo", one in 20;
-    /// An activity's results are put into the heap although its claim has passed to somebody else.
+    /// A task's results are committed although another station has taken over its claim.
     RunTwice = "run-twice", one in 1;
-    /// An entry of an outbox is delivered before it is durable.
+    /// An outbox entry is delivered before it is durable.
     DeliverEarly = "deliver-early", one in 1;
-    /// A block is handed out and not marked, so that it is handed out again.
+    /// The allocator does not mark a block as used, so the block is allocated twice.
     DoubleAlloc = "double-alloc", one in 20;
-    /// A page about to change is not copied although a checkpoint has yet to collect it.
+    /// Copy-on-write is skipped for a page that a checkpoint has not collected yet.
     ForgetCopy = "forget-copy", one in 20;
-    /// A checkpoint is named in the manifest before its image is on disk.
+    /// A checkpoint is added to the manifest before its file is on disk.
     ManifestBeforeFsync = "manifest-before-fsync", one in 3;
-    /// The log behind the older of the two newest checkpoints is removed.
+    /// The WAL that follows the second-newest checkpoint is deleted.
     DropLogEarly = "drop-log-early", one in 1;
-    /// What a leader has written counts as being on a majority.
+    /// The leader treats records that it has only written locally as replicated to a quorum.
     EarlyQuorum = "early-majority", one in 20;
-    /// A page server forgets whom it has voted for when its process ends.
+    /// A page server does not persist its vote across a restart.
     ForgetVote = "forget-vote", one in 1;
-    /// A leader answers although another one may have been elected.
+    /// The leader replies without a valid lease, although another leader may have been elected.
     IgnoreLease = "ignore-lease", one in 1;
-    /// A checkpoint is published although its cut may be taken back.
+    /// A checkpoint is published although its log position is not committed yet.
     UncommittedCheckpoint = "uncommitted-checkpoint", one in 1;
-    /// Bytes of a page that another server has are taken, whenever they are from.
+    /// A page read from a follower is accepted without checking its version.
     TrustFollowerRead = "trust-copies", one in 1;
-    /// A station does not hear that its copy of a page is out of date.
+    /// A station does not receive the invalidation of a cached page.
     LoseInvalidation = "lose-invalidation", one in 5;
-    /// A page whose newest bytes are with a station is served as it was.
+    /// The leader serves its stale version of a page that is dirty at a station.
     ServeStale = "serve-stale", one in 1;
-    /// Commits are undone with their station although others have seen a part of them.
+    /// A failed station's commits are undone although other stations have seen some of them.
     UndoSeen = "undo-seen", one in 1;
-    /// What a station had sent for other stations when its connection broke is not sent again.
+    /// A station does not retransmit unacknowledged write-backs after reconnecting.
     ForgetWriteBack = "forget-changes", one in 1;
-    /// A home acknowledges the changes of a page without making them.
+    /// A home acknowledges a diff without applying it.
     LoseDiff = "lose-diff", one in 20;
-    /// A station does not tell of the last page that it wrote.
+    /// A station omits the write notice for the last page that it wrote.
     DropWriteNotice = "drop-notice", one in 10;
-    /// A lock is granted although somebody has it.
+    /// A lock is granted while it is still held.
     GrantTwice = "grant-twice", one in 5;
-    /// A barrier is released although somebody has not come.
+    /// A barrier is released before all stations have arrived.
     ReleaseEarly = "release-early", one in 10;
-    /// A barrier opens although changes are still under way.
+    /// Workers leave a barrier while diffs are still in flight.
     OpenEarly = "open-early", one in 5;
-    /// A page is opened to stores before its twin is kept.
+    /// A page becomes writable before its twin is created.
     LateTwin = "late-twin", one in 20;
-    /// A member does not hear that a page has moved.
+    /// A station is not notified that a page's home has migrated.
     StaleHome = "stale-home", one in 5;
-    /// A home forgets who has a copy.
+    /// A home omits a reader from a page's copyset.
     ForgetReader = "forget-reader", one in 20;
-    /// A home answers a fetch of an interval that has not begun there.
+    /// A home serves a fetch for an interval that it has not entered yet.
     ServeEarly = "serve-early", one in 2;
-    /// A home does not send a page anew to who awaits it.
+    /// A home does not push an updated page to a subscriber.
     SkipPush = "skip-push", one in 5;
-    /// A sequential page is opened to stores although somebody may have a copy.
+    /// A sequentially consistent page becomes writable while read copies may still exist.
     StoreEarly = "store-early", one in 5;
-    /// A station says that its copy of a sequential page is gone, and keeps it.
+    /// A station acknowledges the invalidation of a sequentially consistent page but keeps its
+    /// copy.
     KeepCopy = "keep-copy", one in 5;
-    /// A page that a recovery line has yet to collect changes, and is not copied before.
+    /// Copy-on-write is skipped for a page that a team checkpoint has not collected yet.
     SkipCheckpointCopy = "forget-line-copy", one in 5;
-    /// What others change behind a barrier is in the line that is cut there.
+    /// A team checkpoint includes diffs that were made after its barrier.
     LateCheckpointBarrier = "cut-late", one in 1;
-    /// A page that has moved here is not among those that have changed since the last line.
+    /// A page that migrated to a station is not marked as modified since the last team checkpoint.
     ForgetMigrated = "forget-moved", one in 5;
-    /// A station comes to a barrier while a flag that it has raised is still on its way.
+    /// A station arrives at a barrier while one of its flag updates is still in flight.
     LateFlag = "late-flag", one in 1;
-    /// Parts of a team that has ended are taken as a line, although another one has begun.
+    /// Shards from an old membership epoch form a team checkpoint after a new epoch has begun.
     AcceptOldEpoch = "old-formation", one in 1;
-    /// The leader forgets which line was given up, so that others wait for its missing part.
+    /// The leader forgets that a team checkpoint was aborted, so stations wait for the missing
+    /// shard.
     ForgetAbortedCheckpoint = "forget-given-up", one in 1;
-    /// A page of a recovery line is missing in the log.
+    /// A page of a team checkpoint is omitted from the WAL.
     DropCheckpointPage = "forget-line-page", one in 5;
-    /// A part that was begun on a connection that broke is gone on with on the next one.
+    /// A shard upload that was interrupted by a disconnect continues on the next connection.
     ResumeShard = "resume-part", one in 1;
-    /// What was asked of a line and has not come is not asked again on the next connection.
+    /// Outstanding loads from a team checkpoint are not requested again after reconnecting.
     ForgetLoad = "forget-load", one in 1;
-    /// Nobody is told that a part which broke off does not come.
+    /// A station does not report that its interrupted shard upload was aborted.
     ForgetShardAbort = "forget-withdrawal", one in 1;
-    /// A line that follows one that was given up leaves out what was in that.
+    /// A team checkpoint omits the pages of the preceding, aborted checkpoint.
     IgnoreFailedCheckpoint = "forget-lost-line", one in 1;
-    /// A page that was overheard is taken by its number, though it may be older than the line.
+    /// A snooped page is matched by page number only, although it may predate the team checkpoint.
     TrustSnoopedPage = "trust-number", one in 1;
-    /// A worker races, and the log does not say so.
+    /// A worker's data race is not recorded in the message log.
     UnloggedRace = "log-race", one in 1;
-    /// A worker that repeats a phase takes a lock as soon as it is free, and not in the order that was logged.
+    /// A replaying worker acquires a lock as soon as it is free instead of in the logged order.
     ReplayOutOfOrder = "receive-out-of-order", one in 1;
-    /// A lock goes back before the coordinator is told who has had it.
+    /// A lock is returned to the coordinator before the determinants of its acquisitions are sent.
     LateDeterminant = "note-late", one in 1;
-    /// A station gets a lock, and is not told who has had it before.
+    /// A station is granted a lock without the determinants of its earlier acquisitions.
     GrantWithoutDeterminants = "grant-untold", one in 1;
-    /// What a worker has stored since it last met others is forgotten when a station is lost.
+    /// A worker's writes since its last synchronization are not logged when a station fails.
     ForgetLastStores = "forget-last-stores", one in 1;
-    /// Bytes that were lent are logged although their page has not come.
+    /// Borrowed bytes are logged although their page has not been fetched.
     LogAbsentPage = "log-absent-page", one in 1;
-    /// Workers that have stayed go on while their memory is in the past.
+    /// Surviving workers resume before replay has restored their memory.
     LiftReplayGuardEarly = "lift-early", one in 1;
     /// A team ignores that the cluster has removed one of its stations.
     IgnoreMembership = "ignore-membership", one in 1;
@@ -209,7 +216,7 @@ mutants! {
 }
 
 impl Mutant {
-    /// Whether it breaks what several page servers have of each other.
+    /// Returns `true` if the mutant affects replication between page servers.
     #[must_use]
     pub const fn affects_replication(self) -> bool {
         matches!(
@@ -222,7 +229,7 @@ impl Mutant {
         )
     }
 
-    /// Whether it breaks what stations of one team have of each other, or their recovery lines.
+    /// Returns `true` if the mutant affects the team protocols or team checkpoints.
     #[must_use]
     pub const fn affects_teams(self) -> bool {
         matches!(
@@ -265,7 +272,7 @@ impl Mutant {
         )
     }
 
-    /// The canary called `name`.
+    /// Looks up a mutant by its [name](Self::name).
     #[must_use]
     pub fn from_name(name: &str) -> Option<Self> {
         let mut all = Self::ALL.iter().copied();
@@ -273,10 +280,10 @@ impl Mutant {
     }
 }
 
-/// Whether canaries can be planted in this build.
+/// Whether mutants can be enabled in this build.
 pub const AVAILABLE: bool = cfg!(debug_assertions);
 
-/// Whether the bug is planted and strikes at this opportunity.
+/// Always returns `false`, because mutants require debug assertions.
 #[cfg(not(debug_assertions))]
 #[inline(always)]
 #[must_use]
@@ -295,16 +302,16 @@ mod active {
     use super::Mutant;
 
     thread_local! {
-        /// The bug planted on this thread, and the state of its generator.
+        /// The mutant enabled on this thread, and the state of its random number generator.
         static ACTIVE_MUTANT: Cell<Option<(Mutant, u64)>> = const { Cell::new(None) };
     }
 
-    /// A bug is planted on this thread for as long as this lives.
+    /// Disables the current thread's mutant when dropped.
     #[derive(Debug)]
     #[must_use]
     pub struct MutantGuard(PhantomData<*const ()>);
 
-    /// Plants a bug on this thread; `seed` decides at which opportunities it strikes.
+    /// Enables `mutant` on this thread. `seed` determines the opportunities at which it triggers.
     pub fn enable(mutant: Mutant, seed: u64) -> MutantGuard {
         ACTIVE_MUTANT.set(Some((mutant, seed)));
         MutantGuard(PhantomData)
@@ -316,7 +323,7 @@ mod active {
         }
     }
 
-    /// Whether the bug is planted and strikes at this opportunity.
+    /// Returns `true` if `mutant` is enabled on this thread and triggers at this opportunity.
     #[must_use]
     pub fn triggers(mutant: Mutant) -> bool {
         let Some((_, state)) = ACTIVE_MUTANT
@@ -363,7 +370,7 @@ mod tests {
         assert_eq!(first, hits());
         assert!(
             (0..1000).all(|_| !triggers(Mutant::SkipReadValidation)),
-            "uprooted"
+            "dropping the guard must disable the mutant"
         );
     }
 }

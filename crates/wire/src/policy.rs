@@ -1,27 +1,27 @@
-//! What an owner of a cluster chooses: what a commit survives, how checkpoints are taken, how their pages
-//! are stored, what stations see of each other's stores. The leader, the store and the commands share these types.
+//! Configuration enums shared by the leader, the store and the CLI: durability, checkpoint
+//! strategy, coherence, snooping, compression and consistency model.
 
 use std::fmt;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// A text names none of the values there are.
+/// The error returned when a string matches no variant of a configuration enum.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("'{found}' is none of {names}")]
+#[error("invalid value '{found}': expected one of {names}")]
 pub struct UnknownChoice {
     found: String,
     names: String,
 }
 
-/// Gives each value the name that command lines and output use.
+/// Implements `Display` and `FromStr` for an enum from the names of its variants.
 macro_rules! choice {
     ($type:ident { $($value:ident = $name:literal,)+ }) => {
         impl $type {
-            /// All values.
+            /// All variants.
             pub const ALL: &'static [Self] = &[$(Self::$value),+];
 
-            /// The name on command lines and in output.
+            /// Returns the name used on the command line and in output.
             #[must_use]
             pub fn name(self) -> &'static str {
                 match self {
@@ -50,13 +50,14 @@ macro_rules! choice {
     };
 }
 
-/// What an answered commit survives.
+/// The failures that an acknowledged commit survives.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Durability {
-    /// The death of every process; a power cut leads to a new generation.
+    /// Commits survive process crashes. A power failure may lose commits and starts a new
+    /// generation.
     #[default]
     Memory,
-    /// A power cut as well.
+    /// Commits survive both process crashes and power failures.
     Durable,
 }
 
@@ -68,19 +69,21 @@ choice!(Durability {
 /// How the pages of a checkpoint are collected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub enum CheckpointStrategy {
-    /// Nobody commits until it is on disk.
+    /// All commits are blocked until the checkpoint is on disk.
     Blocking,
-    /// Nobody waits: pages about to change are copied first.
+    /// Commits continue, and pages are preserved by copy-on-write.
     #[default]
     NonBlocking,
-    /// Nobody waits, and no page is collected: the log is folded into images.
+    /// Commits continue, and checkpoint files are built from the WAL instead of the leader's
+    /// memory.
     Log,
-    /// As [`Log`](Self::Log), and several page servers take turns: each writes its share.
+    /// Like [`Log`](Self::Log), but the page servers write checkpoints in rotation.
     Independent,
 }
 
 impl CheckpointStrategy {
-    /// Whether the leader hands over pages; if not, they come from the log.
+    /// Returns `true` if the pages come from the leader's memory, and `false` if they come from the
+    /// WAL.
     #[must_use]
     pub const fn collects_pages(self) -> bool {
         matches!(self, Self::Blocking | Self::NonBlocking)
@@ -94,15 +97,18 @@ choice!(CheckpointStrategy {
     Independent = "independent",
 });
 
-/// Where the bytes that a commit changes are.
+/// The cache coherence protocol of the heap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub enum Coherence {
-    /// The page server has them, and sends them to whoever has a copy of the page.
+    /// Write-update: the page server receives the modified bytes and forwards them to all stations
+    /// that cache the page.
     #[default]
     Update,
-    /// The station that has written them, until somebody needs them: others only hear that their copies are out of
-    /// date. If it dies before, they are lost: see [`StationCheckpoints`]. That is how the operating system
-    /// Plurix did it (Schoettner and others, University of Ulm).
+    /// Write-invalidate: the writing station retains the modified bytes until they are needed, and
+    /// other stations only receive invalidations.
+    ///
+    /// The bytes are lost if the station fails first; see [`StationCheckpoints`]. The Plurix
+    /// operating system used this protocol (Schoettner et al., University of Ulm).
     Invalidate,
 }
 
@@ -111,17 +117,19 @@ choice!(Coherence {
     Invalidate = "invalidate",
 });
 
-/// When a station hands over what it has kept, in a heap of [`Coherence::Invalidate`]: that is its own checkpoint.
+/// When a station writes back its dirty pages under [`Coherence::Invalidate`]. The write-back acts
+/// as the station's checkpoint.
 ///
-/// Named after Elnozahy, Alvisi, Wang and Johnson, "A survey of rollback-recovery protocols in message-passing systems",
-/// ACM Computing Surveys 34(3), 2002.
+/// The terms follow Elnozahy, Alvisi, Wang and Johnson, "A survey of rollback-recovery protocols in
+/// message-passing systems", ACM Computing Surveys 34(3), 2002.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub enum StationCheckpoints {
-    /// Page by page, as others need them. If it dies when others have seen a part of what is lost, all go back to the
-    /// newest checkpoint of the heap.
+    /// Pages are written back individually on demand. If the station fails after others have seen
+    /// part of a lost commit, the whole cluster rolls back to the latest heap checkpoint.
     Independent,
-    /// All at once, before others see any of it. So nobody can depend on what may be lost, and its death takes nobody
-    /// back.
+    /// Communication-induced: all dirty pages are written back before another station sees any of
+    /// them. No station can depend on data that may be lost, so a failure rolls back no other
+    /// station.
     #[default]
     Induced,
 }
@@ -131,25 +139,25 @@ choice!(StationCheckpoints {
     Induced = "induced",
 });
 
-/// How the page server hears the pages that stations of a team send each other, so that it need not be sent them again
-/// for a recovery line.
+/// How the page server snoops on page transfers within a team. Snooped pages need not be uploaded
+/// again for a team checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub enum Snooping {
-    /// Not at all.
+    /// Snooping is disabled.
     #[default]
     Off,
-    /// Stations send pages by UDP to this group, to which it belongs as well.
+    /// Stations send pages to this UDP multicast group, which the page server also joins.
     Multicast(UdpAddress),
-    /// Stations send pages by UDP to each other, and it takes them from the wire.
+    /// Stations send pages to each other by UDP unicast, and the page server captures the packets.
     Capture,
 }
 
-/// Where datagrams go: a host or a group of IPv4, and a port.
+/// An IPv4 unicast or multicast address with a UDP port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct UdpAddress {
-    /// From the first byte on, as it is written.
+    /// The IPv4 address, in network byte order.
     pub host: [u8; 4],
-    /// The port.
+    /// The UDP port.
     pub port: u16,
 }
 
@@ -160,15 +168,15 @@ impl fmt::Display for UdpAddress {
     }
 }
 
-/// How pages are stored in checkpoints.
+/// Compression of pages in checkpoint files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub enum Compression {
-    /// As they are, but for those that are all zero.
+    /// No compression, except that all-zero pages are not stored in full.
     #[default]
     None,
-    /// By LZ4: fast.
+    /// LZ4, which is faster than Zstandard.
     Lz4,
-    /// By Zstandard: smaller.
+    /// Zstandard, which compresses better than LZ4.
     Zstd,
 }
 
@@ -178,23 +186,34 @@ choice!(Compression {
     Zstd = "zstd",
 });
 
-/// What is seen of what others store to a region.
+/// The memory consistency model of a region.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Consistency {
-    /// What was stored before a barrier is seen behind it, and what was stored under a lock, or before a flag was
-    /// raised, by whoever has the lock or sees the flag next. Stations may store to one page at a time.
+    /// Weak consistency, implemented as home-based release consistency (HLRC).
+    ///
+    /// Writes before a barrier are visible after it. Writes made under a lock, or before setting a
+    /// flag, are visible to the next worker that acquires the lock or observes the flag. Several
+    /// stations may write to one page concurrently.
     #[default]
     Weak,
-    /// Each load finds the last store to its bytes, whoever made it: all take turns on one memory (Lamport, "How
-    /// to make a multiprocessor computer that correctly executes multiprocess programs", IEEE Transactions on
-    /// Computers C-28(9), 1979). A page that several stations store to goes back and forth between them.
+    /// Sequential consistency: every load returns the latest store to its bytes by any worker
+    /// (Lamport, "How to make a multiprocessor computer that correctly executes multiprocess
+    /// programs", IEEE Transactions on Computers C-28(9), 1979).
+    ///
+    /// A page with several writers moves back and forth between their stations.
     Sequential,
-    /// What a worker stores in a phase is seen when the phase has ended, as a whole; one that has read what others
-    /// changed meanwhile runs again. No protocol between stations: the pages are those of the heap.
+    /// Transactional consistency: a worker's writes become visible atomically at the end of the
+    /// phase.
+    ///
+    /// A worker that read data which was modified concurrently repeats the phase. The pages are
+    /// ordinary heap pages, so there is no protocol between stations.
     Transactional,
-    /// As sequential, but a load may find what was there up to a millisecond ago, until its worker waits for anything:
-    /// what threads see on x86 (Sewell et al., "x86-TSO", CACM 53(7), 2010), without its fences. So a worker may go on
-    /// reading a page that another one stores to.
+    /// Total store order as on x86 (Sewell et al., "x86-TSO", CACM 53(7), 2010), but without
+    /// fences.
+    ///
+    /// Like sequential consistency, except that a load may return a value that is up to a
+    /// millisecond stale, until the worker next blocks. A worker can therefore keep reading a page
+    /// while another worker writes to it.
     TotalStoreOrder,
 }
 

@@ -1,4 +1,4 @@
-//! A set of the stations of a team, as bits.
+//! A bit set of team ranks.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,23 +6,23 @@ use crate::ids::Rank;
 
 const WORD_BITS: usize = u64::BITS as usize;
 
-/// Some ranks. A team of up to 64 stations allocates nothing for it.
+/// A set of ranks. It does not allocate for teams of up to 64 stations.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct RankSet {
     first: u64,
-    /// The words behind it; no operation leaves a zero at the end.
+    /// Words for ranks from 64 up. No operation leaves a trailing zero word.
     more: Vec<u64>,
 }
 
 impl RankSet {
-    /// Whether it has this one.
+    /// Returns `true` if the set contains `rank`.
     #[must_use]
     pub fn contains(&self, rank: Rank) -> bool {
         let (word, bit) = word_and_bit(rank);
         self.words().nth(word).is_some_and(|word| word & bit != 0)
     }
 
-    /// Adds one.
+    /// Adds `rank` to the set.
     pub fn insert(&mut self, rank: Rank) {
         match word_and_bit(rank) {
             (0, bit) => self.first |= bit,
@@ -33,7 +33,7 @@ impl RankSet {
         }
     }
 
-    /// Takes one out; returns whether it was there.
+    /// Removes `rank` and returns whether it was present.
     pub fn remove(&mut self, rank: Rank) -> bool {
         let was_present = self.contains(rank);
         match word_and_bit(rank) {
@@ -45,19 +45,19 @@ impl RankSet {
         was_present
     }
 
-    /// How many it has.
+    /// Returns the number of ranks in the set.
     #[must_use]
     pub fn len(&self) -> u64 {
         self.words().map(|word| u64::from(word.count_ones())).sum()
     }
 
-    /// Whether it has none.
+    /// Returns `true` if the set contains no ranks.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.words().all(|word| word == 0)
     }
 
-    /// How many it has that `other` lacks.
+    /// Returns the number of ranks that are in `self` but not in `other`.
     #[must_use]
     pub fn difference_len(&self, other: &Self) -> u64 {
         let pairs = self.words().zip(other.words().chain(std::iter::repeat(0)));
@@ -65,13 +65,14 @@ impl RankSet {
         left.sum()
     }
 
-    /// Whether all are ranks of a team of `size`. To be asked of a set that was received.
+    /// Returns `true` if all ranks are less than `size`. Use this to validate a set received from a
+    /// peer.
     #[must_use]
     pub fn is_within(&self, size: u16) -> bool {
         self.bits().all(|bit| bit < usize::from(size))
     }
 
-    /// The ranks, ascending.
+    /// Iterates over the ranks in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = Rank> {
         self.bits().map(|bit| Rank(bit as u16))
     }
@@ -97,7 +98,7 @@ impl FromIterator<Rank> for RankSet {
     }
 }
 
-/// Which word has a rank, and its bit there.
+/// Returns the word index and bit mask of `rank`.
 fn word_and_bit(rank: Rank) -> (usize, u64) {
     let rank = usize::from(rank.0);
     (rank / WORD_BITS, 1 << (rank % WORD_BITS))

@@ -1,50 +1,51 @@
-//! What a log writes to pages that are not in memory, kept until each of them is.
+//! Deferred redo: buffers logged writes to pages that are not in memory.
 //!
-//! Whoever reads a log then waits neither for the pages nor for memory: it only appends to an arena, and
-//! a page is brought up to date, all at once, when it is used or written. A page with very many writes,
-//! or one that comes when the arena is full, is to be brought up to date before more is kept.
+//! WAL replay only appends to an arena, so it waits neither for page reads nor for free memory. A
+//! page's buffered writes are applied together when the page is used or written out. If a page has
+//! too many writes or the arena is full, the caller must bring the page up to date instead of
+//! buffering more.
 //!
 //! ```text
-//!   chain.newest ──▶ before | offset | length | bytes ──before──▶ … ──before──▶ 0
-//!                    u32      u16      u16
+//!   chain.newest ──▶ previous | offset | length | bytes ──previous──▶ … ──previous──▶ 0
+//!                    u32        u16      u16
 //! ```
 //!
-//! Source: Graefe, Guy and Sauer, "Instant recovery with write-ahead logging", 2014: redo on demand, page
-//! by page, by means of the chain of each page's log records.
+//! This is on-demand single-page redo with per-page log chains (Graefe, Guy and Sauer, "Instant
+//! recovery with write-ahead logging", 2014).
 
 use crate::{PageBytes, Section};
 
-/// A page has no more writes than these, so that nobody waits long for it.
+/// Maximum number of buffered writes per page, which bounds the latency of redo.
 const WRITES_MAX: u16 = 1024;
 const HEADER_BYTES: usize = 8;
 
-/// The writes that a page still needs.
+/// The linked list of one page's pending writes in a [`RedoBuffer`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct RedoChain {
-    /// One more than where the newest stands in the arena; zero if there is none.
+    /// Arena offset of the newest write plus one, or zero if the chain is empty.
     newest: u32,
     writes: u16,
 }
 
 impl RedoChain {
-    /// Whether the page needs none.
+    /// Returns `true` if the page has no pending writes.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.newest == 0
     }
 }
 
-/// The writes of all chains.
+/// An arena that stores the pending writes of all pages.
 #[derive(Debug, Clone, Hash)]
 pub struct RedoBuffer {
     arena: Vec<u8>,
     bytes_max: usize,
-    /// Chains that are not empty.
+    /// Number of non-empty chains.
     chains: u64,
 }
 
 impl RedoBuffer {
-    /// Keeps at most so many bytes, headers included.
+    /// Creates a buffer that holds at most `bytes_max` bytes, including headers.
     #[must_use]
     pub fn new(bytes_max: usize) -> Self {
         Self {
@@ -54,8 +55,8 @@ impl RedoBuffer {
         }
     }
 
-    /// Adds what a section writes to the page of `chain`; returns whether it did. If not, the page
-    /// must be brought up to date now.
+    /// Appends the writes of `section` to `chain`. Returns `false` if a limit would be exceeded, in
+    /// which case the caller must bring the page up to date now.
     pub fn push(&mut self, chain: &mut RedoChain, section: &Section<'_>) -> bool {
         let extents = section.extents();
         let (count, bytes) = extents.fold((0, 0), |(count, bytes), extent| {
@@ -79,7 +80,7 @@ impl RedoBuffer {
         true
     }
 
-    /// Writes what `chain` holds to `page`, the oldest first.
+    /// Applies the writes in `chain` to `page`, oldest first.
     pub fn apply(&self, chain: RedoChain, page: &mut PageBytes) {
         let mut offsets = Vec::with_capacity(usize::from(chain.writes));
         let mut next = chain.newest;
@@ -97,10 +98,13 @@ impl RedoBuffer {
     }
 
     fn header<const N: usize>(&self, at: usize) -> [u8; N] {
-        self.arena[at..at + N].try_into().expect("of this length")
+        self.arena[at..at + N]
+            .try_into()
+            .expect("the slice has N bytes")
     }
 
-    /// Empties `chain`: its page was brought up to date. With the last one, the arena goes.
+    /// Clears `chain` after its page has been brought up to date. Releasing the last chain frees
+    /// the arena.
     pub fn release(&mut self, chain: &mut RedoChain) {
         if std::mem::take(chain).is_empty() {
             return;

@@ -1,42 +1,43 @@
-//! Who the page servers of a cluster are. The list is in the log, so that all of them agree on who counts for a
-//! majority.
+//! Raft membership and hard state of the page servers.
+//!
+//! The membership is stored in the log, so that all servers agree on what forms a quorum.
 //!
 //! ```text
-//!            has the log          counts, too          the others know
-//!   learner ────────────► joining ───────────► voter ────────────────► leaving ──► (gone)
+//!            caught up            change committed       removal requested
+//!   learner ───────────► joining ────────────────► voter ─────────────────► leaving ──► (removed)
 //! ```
 //!
-//! While somebody joins or leaves, whatever is decided needs a majority of those before and a majority of those
-//! after: joint consensus (Ongaro, Ousterhout, "In Search of an Understandable Consensus Algorithm", USENIX ATC
-//! 2014, section 6).
+//! While a server joins or leaves, every decision needs a quorum of both the old and the new
+//! configuration. This is joint consensus (Ongaro, Ousterhout, "In Search of an Understandable
+//! Consensus Algorithm", USENIX ATC 2014, section 6).
 
 use crate::ids::{ServerId, Term};
 
-/// Most page servers of one cluster.
+/// Maximum number of page servers in a cluster.
 pub const SERVERS_MAX: usize = 16;
-/// The longest address, in bytes.
+/// Maximum length of a server address, in bytes.
 pub const ADDRESS_BYTES_MAX: usize = 255;
 
-/// How much a page server counts.
+/// A page server's voting status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Role {
-    /// It is sent the log, and does not count yet.
+    /// Receives the log but does not vote.
     Learner,
-    /// It counts in the majority after the change under way.
+    /// Votes only in the new configuration of a membership change.
     Joining,
-    /// It counts.
+    /// A full voting member.
     Voter,
-    /// It counts in the majority before the change under way.
+    /// Votes only in the old configuration of a membership change.
     Leaving,
 }
 
-/// What stands in the place of a role for an address that is invited.
+/// Role code that marks an invited address in the encoding.
 const INVITED: usize = Role::ALL.len();
 
 impl Role {
     const ALL: [Self; 4] = [Self::Learner, Self::Joining, Self::Voter, Self::Leaving];
 
-    /// The name in output.
+    /// Returns the name used in output.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -48,61 +49,63 @@ impl Role {
     }
 }
 
-/// One page server.
+/// A page server's entry in the membership.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Server {
-    /// Its number.
+    /// The server's id.
     pub id: ServerId,
-    /// How much it counts.
+    /// The server's voting status.
     pub role: Role,
-    /// Where the others reach it.
+    /// The address at which other servers connect to this server.
     pub address: String,
 }
 
-/// What one of several page servers must not forget, whatever becomes of its log: on disk before anybody hears of
-/// it.
+/// A replica's Raft hard state, which is stored independently of its log. It must be persisted
+/// before any message that depends on it is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct HardState {
-    /// Its number.
+    /// This server's id.
     pub id: ServerId,
-    /// The newest term that it has heard of,
+    /// The latest term that this server has seen.
     pub term: Term,
-    /// and for whom it has voted in that.
+    /// The candidate that this server voted for in `term`, if any.
     pub voted_for: Option<ServerId>,
-    /// It was the first of its cluster, and alone until others joined.
+    /// Whether this server bootstrapped the cluster as its only member.
     pub is_founder: bool,
-    /// Its machine has lost power, and perhaps records that it had confirmed.
+    /// Set after a power failure, which may have lost records that this server had acknowledged.
     pub is_recovering: bool,
-    /// The log is to end after so many records: what follows is not what the others have.
+    /// If set, the log must be truncated to this number of records, because the rest diverges from
+    /// the other replicas.
     pub truncate_to: Option<u64>,
-    /// The process ended in order, with so many records on disk.
+    /// Set after a clean shutdown to the number of records on disk.
     pub synced: Option<u64>,
 }
 
-/// The page servers of a cluster; empty where there is one, which needs no others.
+/// The membership of a replicated cluster's page servers. Empty for a standalone server.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub struct Servers {
-    /// Those that there are.
+    /// The current members.
     pub all: Vec<Server>,
-    /// The addresses at which a server may join: those of all that are to stay, and of newcomers that are expected.
+    /// Addresses that are allowed to join: those of the members that will remain, and of expected
+    /// new members.
     pub invited: Vec<String>,
 }
 
 impl Servers {
-    /// The server with this number.
+    /// Returns the member with the given id.
     #[must_use]
     pub fn get(&self, id: ServerId) -> Option<&Server> {
         self.all.iter().find(|server| server.id == id)
     }
 
-    /// Whether somebody joins or leaves.
+    /// Returns `true` if a membership change is in progress.
     #[must_use]
     pub fn is_changing(&self) -> bool {
         let mut roles = self.all.iter().map(|server| server.role);
         roles.any(|role| matches!(role, Role::Joining | Role::Leaving))
     }
 
-    /// The list once the change under way is over.
+    /// Returns the membership that results from completing the current change.
     #[must_use]
     pub fn after_change(&self) -> Self {
         let remaining = self
@@ -128,8 +131,10 @@ impl Servers {
         addresses.map(|address| 10 + address.len()).sum()
     }
 
-    /// Appends the list as the log has it: for each server its number (u64), its role and the length of its
-    /// address (a byte each), and the address. Those who are invited have the number zero and a role of their own.
+    /// Appends the log encoding of the membership to `out`.
+    ///
+    /// Each entry consists of the id (u64), the role (u8), the address length (u8) and the address.
+    /// Invited addresses have id zero and a special role code.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let mut append = |id: ServerId, role: usize, address: &str| {
             debug_assert!(address.len() <= ADDRESS_BYTES_MAX);
@@ -140,7 +145,7 @@ impl Servers {
         };
         for server in &self.all {
             let role = Role::ALL.iter().position(|role| *role == server.role);
-            let role = role.expect("all of them are there");
+            let role = role.expect("`Role::ALL` lists every role");
             append(server.id, role, &server.address);
         }
         for address in &self.invited {
@@ -148,7 +153,8 @@ impl Servers {
         }
     }
 
-    /// Takes what [`encode`](Self::encode) has appended, and nothing else: a list has one encoding.
+    /// Decodes the output of [`encode`](Self::encode). The encoding is canonical, and any other
+    /// input returns `None`.
     #[must_use]
     pub fn decode(mut bytes: &[u8]) -> Option<Self> {
         let mut servers = Self::default();

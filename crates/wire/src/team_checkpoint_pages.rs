@@ -1,17 +1,20 @@
-//! Pages of a recovery line in the log. They are more than one record takes, so they come in pieces, which change
-//! nothing until the record of the line itself says that all of them are there.
+//! Storage of a team checkpoint's pages in the WAL.
+//!
+//! The pages do not fit in one record, so they are logged in chunks. The chunks take effect only
+//! when the final `TeamCheckpoint` record confirms that all of them are present.
 //!
 //! ```text
-//!   LinePages 0 ─ LinePages 1 ─ (commits of others) ─ LinePages 2 ─ RecoveryLine of 3 pieces
-//!   LinePages 0 ─ LinePages 1 ─ a crash, or a station lost ─ …        forgotten
+//!   chunk 0 ─ chunk 1 ─ (other commits) ─ chunk 2 ─ TeamCheckpoint of 3 chunks    applied
+//!   chunk 0 ─ chunk 1 ─ crash or station failure ─ …                              discarded
 //! ```
 //!
-//! One line is written at a time. A section holds a whole page, but for the zeros at its end.
+//! Only one team checkpoint is written at a time. Each write set section holds a full page without
+//! its trailing zeros.
 
 use crate::ids::{PAGE_BYTES, PageBytes, PageNumber, TeamId};
 use crate::write_set::{WriteSet, WriteSetBuilder};
 
-/// The pages as they are written into the log; they ascend.
+/// Encodes `pages`, which must be in ascending order, as one chunk.
 pub fn encode<'a>(pages: impl IntoIterator<Item = (PageNumber, &'a PageBytes)>) -> WriteSet {
     let mut writes = WriteSetBuilder::new();
     for (page, bytes) in pages {
@@ -21,7 +24,7 @@ pub fn encode<'a>(pages: impl IntoIterator<Item = (PageNumber, &'a PageBytes)>) 
     writes.finish()
 }
 
-/// What a reader of the log has seen of a line that is not complete.
+/// The chunks of an incomplete team checkpoint that a WAL reader has collected so far.
 #[derive(Debug, Clone, Default, Hash)]
 pub struct StagedTeamCheckpoint {
     team: TeamId,
@@ -29,8 +32,8 @@ pub struct StagedTeamCheckpoint {
 }
 
 impl StagedTeamCheckpoint {
-    /// Takes the next piece. The first one of a line takes the place of another line, which has come to
-    /// nothing.
+    /// Adds the next chunk. The first chunk of a checkpoint discards any previously staged
+    /// checkpoint, which must have been aborted.
     pub fn add(&mut self, team: TeamId, chunk: u32, writes: &WriteSet) {
         if chunk == 0 || team != self.team || chunk as usize != self.chunks.len() {
             *self = Self::default();
@@ -41,18 +44,18 @@ impl StagedTeamCheckpoint {
         }
     }
 
-    /// Whether there are pieces of a line that is not complete.
+    /// Returns `true` if chunks of an incomplete checkpoint are staged.
     #[must_use]
     pub fn is_in_progress(&self) -> bool {
         !self.chunks.is_empty()
     }
 
-    /// The pages of a line that is complete with this many pieces; `None` if they are not there. Nothing is
-    /// staged any more.
+    /// Clears the staged chunks and returns their pages. Returns `None` unless exactly `chunks`
+    /// chunks of `team` were staged. A checkpoint with zero chunks is always complete.
     pub fn take(&mut self, team: TeamId, chunks: u32) -> Option<TeamCheckpointPages> {
         let mut staged = std::mem::take(self);
         if chunks == 0 {
-            // What was staged is of another one.
+            // Any staged chunks belong to a different checkpoint.
             staged = Self {
                 team,
                 ..Self::default()
@@ -63,12 +66,12 @@ impl StagedTeamCheckpoint {
     }
 }
 
-/// All pages of a line.
+/// The pages of a complete team checkpoint.
 #[derive(Debug)]
 pub struct TeamCheckpointPages(Vec<WriteSet>);
 
 impl TeamCheckpointPages {
-    /// Each page, with all of its bytes.
+    /// Iterates over the pages with their full contents.
     pub fn iter(&self) -> impl Iterator<Item = (PageNumber, PageBytes)> + '_ {
         let sections = self.0.iter().flat_map(WriteSet::sections);
         sections.map(|section| {
@@ -108,16 +111,16 @@ mod tests {
     fn checkpoint_is_taken_only_when_complete() {
         let mut staged = StagedTeamCheckpoint::default();
         staged.add(TEAM, 0, &chunk(1, 7));
-        // It came to nothing.
+        // A new first chunk replaces the aborted checkpoint.
         staged.add(TEAM, 0, &chunk(1, 8));
         staged.add(TEAM, 1, &chunk(5, 9));
         let expected = vec![(1, 8), (2, 0), (5, 9), (6, 0)];
         assert_eq!(pages(&mut staged.clone(), 2), Some(expected));
         assert_eq!(pages(&mut staged.clone(), 3), None);
-        assert_eq!(staged.take(TeamId(4), 2).map(drop), None, "another team's");
-        assert_eq!(pages(&mut staged, 2), None, "it is taken once");
+        assert_eq!(staged.take(TeamId(4), 2).map(drop), None, "wrong team");
+        assert_eq!(pages(&mut staged, 2), None, "already taken");
         staged.add(TEAM, 1, &chunk(5, 9));
-        assert_eq!(pages(&mut staged, 1), None, "the first piece is missing");
+        assert_eq!(pages(&mut staged, 1), None, "the first chunk is missing");
         assert_eq!(pages(&mut staged, 0), Some(Vec::new()));
     }
 }

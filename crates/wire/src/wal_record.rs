@@ -1,9 +1,10 @@
-//! What the commit log holds: self-checking records, each ready to be replayed on its own.
+//! Record format of the write-ahead log (WAL). Each record is checksummed and can be replayed on
+//! its own.
 //!
-//! All integers are little-endian. A record begins at a multiple of 8 bytes; the word that holds
-//! its length and checksum is stored last, so that in a mapped segment a record either has a zero
-//! first word (never completed) or is whole. A checksum that fails is damage, not a torn tail,
-//! unless a power cut may have lost the bytes.
+//! All integers are little-endian, and records are aligned to 8 bytes. The word with the length and
+//! checksum is stored last, so in a mapped segment a record is either complete or has a zero first
+//! word. A checksum mismatch therefore means corruption rather than a torn write, unless a power
+//! failure may have lost the bytes.
 //!
 //! ```text
 //!  0        4        8     9      12           16     24       32       40
@@ -13,12 +14,13 @@
 //! +--------+--------+-----+------+------------+------+--------+--------+---------+-----+
 //! ```
 //!
-//! - `length`: bytes from the record's start to the end of its payload, without padding.
-//! - `crc32` (IEEE 802.3): over the segment's index (u64), then bytes 0..4 and 8..length, so that
-//!   a record copied from another segment is not taken for one of this.
-//! - `number`: the own number of a commit or recovery line; for other kinds the newest commit before it.
-//! - `synced`: the newest commit known to be on disk when this one was written. Damage at or below
-//!   it loses promised bytes.
+//! - `length`: size of the header and payload in bytes, without padding.
+//! - `crc32` (IEEE 802.3): covers the segment index (u64), then bytes 0..4 and 8..length. A record
+//!   copied from another segment therefore fails the check.
+//! - `number`: the commit number of a commit or team checkpoint. For other kinds, the number of the
+//!   latest preceding commit.
+//! - `synced`: the latest commit known to be on disk when the record was written. Corruption at or
+//!   below this commit loses data that was acknowledged as durable.
 
 use bytes::Bytes;
 
@@ -31,29 +33,30 @@ use crate::mutant::{self, Mutant};
 use crate::server_membership::Servers;
 use crate::write_set::WriteSet;
 
-/// Bytes before a record's payload.
+/// Size of the record header, in bytes.
 pub const HEADER_BYTES: usize = 40;
-/// Records begin at multiples of this.
+/// Alignment of records within a segment, in bytes.
 pub const ALIGN: usize = 8;
-/// The longest record, in bytes: the largest commit with its header.
+/// Maximum record size in bytes: the largest commit plus its header.
 pub const RECORD_BYTES_MAX: usize = crate::message::COMMIT_BYTES_MAX + 128;
 
 const COMMIT_PREFIX: usize = 24;
 const TEAM_CHECKPOINT_PREFIX: usize = 12;
 
-/// Where and when a record was written.
+/// The generation, term and commit number at which a record was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct Stamp {
     /// The generation of the heap.
     pub generation: Generation,
-    /// The leadership that wrote it.
+    /// Term of the leader that wrote the record.
     pub term: Term,
-    /// The commit's number, or the newest one before this record.
+    /// The record's commit number, or that of the latest preceding commit if the record is not a
+    /// commit.
     pub number: CommitNumber,
 }
 
 impl Stamp {
-    /// These three.
+    /// Creates a stamp.
     #[must_use]
     pub const fn new(generation: Generation, term: Term, number: CommitNumber) -> Self {
         Self {
@@ -63,9 +66,10 @@ impl Stamp {
         }
     }
 
-    /// Whether there are a term, a generation and a number after these. No log comes to their end,
-    /// so a stamp that has reached one of them was never written; an incarnation leaves 32 bits for
-    /// the term.
+    /// Returns `true` if the term, generation and commit number can all be incremented.
+    ///
+    /// No real log exhausts them, so a stamp without a successor is invalid. The term is limited to
+    /// 32 bits because it is embedded in [`Incarnation`].
     #[must_use]
     pub fn has_successor(&self) -> bool {
         self.term.0 < u64::from(u32::MAX)
@@ -74,63 +78,65 @@ impl Stamp {
     }
 }
 
-/// One entry of the log.
+/// A WAL record.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub struct Record {
-    /// Where it stands.
+    /// The record's generation, term and commit number.
     pub stamp: Stamp,
-    /// What happened.
+    /// The logged event.
     pub body: Body,
 }
 
-/// What happened.
+/// The event that a WAL record describes.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub enum Body {
     /// A transaction was committed.
     Commit {
-        /// Who asked, to answer the same id again with the same number.
+        /// Id of the request, logged so that a retry receives the same commit number.
         id: CommitId,
-        /// Outcomes up to here are needed no more.
+        /// The station no longer needs the outcomes of its requests up to this sequence number.
         acknowledged: CommitSequence,
-        /// The bytes changed.
+        /// The modified bytes.
         writes: WriteSet,
     },
-    /// A transaction was committed whose bytes stayed with its station: who reads the log cannot go beyond it.
+    /// A transaction was committed in invalidate mode, and its station retained the modified bytes.
+    /// Replay cannot continue past this record.
     RetainedCommit {
-        /// Who asked.
+        /// Id of the request.
         id: CommitId,
-        /// Outcomes up to here are needed no more.
+        /// The station no longer needs the outcomes of its requests up to this sequence number.
         acknowledged: CommitSequence,
     },
-    /// Some pages of a recovery line that may follow: see [`line_pages`](crate::line_pages).
+    /// Pages of a team checkpoint that is not complete yet. See
+    /// [`team_checkpoint_pages`](crate::team_checkpoint_pages).
     TeamCheckpointChunk {
-        /// Whose.
+        /// The team that is being checkpointed.
         team: TeamId,
-        /// Which piece of the line this is, from zero on.
+        /// Index of this chunk within the checkpoint, starting at 0.
         chunk: u32,
-        /// The pages.
+        /// The page contents.
         writes: WriteSet,
     },
-    /// The weak pages of a team were replaced by those of a recovery line, as one commit.
+    /// A team checkpoint was completed. Its chunks are applied to the heap as one commit.
     TeamCheckpoint {
-        /// Whose.
+        /// The team that was checkpointed.
         team: TeamId,
-        /// How many pieces its pages came in.
+        /// Number of preceding chunks that hold the checkpoint's pages.
         chunks: u32,
-        /// What the team's coordinator said of it.
+        /// Encoded state of the team's coordinator.
         state: Bytes,
     },
-    /// A member joined.
+    /// A station joined the cluster.
     Joined(Member),
-    /// A member ended or was dropped.
+    /// A station left the cluster or was removed.
     Left(Incarnation),
-    /// A leadership began.
+    /// A new term began.
     Term,
-    /// The heap went back to the stamp's number, and this generation began.
+    /// The heap was rolled back to the stamp's commit number, which started the stamp's generation.
     Generation,
-    /// The log ended in order; nothing is missing behind it.
+    /// The page server shut down cleanly, so no records are missing from the end of the log.
     CleanShutdown,
-    /// From here on these are the page servers.
+    /// The page server membership changed to this configuration.
     Servers(Servers),
 }
 
@@ -167,7 +173,7 @@ impl Body {
 }
 
 impl Record {
-    /// The record with which `term` begins behind one that is stamped `last`.
+    /// Returns the first record of `term`, given the stamp `last` of the preceding record.
     #[must_use]
     pub fn term_start(term: Term, last: Stamp) -> Self {
         Self {
@@ -176,20 +182,20 @@ impl Record {
         }
     }
 
-    /// Bytes that the record of a commit with these `writes` takes in a segment.
+    /// Returns the encoded size of a commit record for `writes`, including padding.
     #[must_use]
     pub fn commit_bytes(writes: &WriteSet) -> usize {
         padded(HEADER_BYTES + COMMIT_PREFIX + writes.as_bytes().len())
     }
 
-    /// Bytes the record takes in a segment, padding included.
+    /// Returns the encoded size of the record, including padding.
     #[must_use]
     pub fn encoded_bytes(&self) -> usize {
         padded(HEADER_BYTES + self.body.payload_bytes())
     }
 
-    /// Appends the record to `out`, which begins at a multiple of [`ALIGN`] of segment `segment`.
-    /// `synced` is the newest commit known to be on disk.
+    /// Appends the record to `out`, which must start at a multiple of [`ALIGN`] within the segment
+    /// with index `segment`. `synced` is the latest commit known to be on disk.
     pub fn encode(&self, segment: u64, synced: CommitNumber, out: &mut Vec<u8>) {
         let start = out.len();
         let length = HEADER_BYTES + self.body.payload_bytes();
@@ -252,23 +258,23 @@ impl Record {
     }
 }
 
-/// What stands at a position of a segment.
+/// The result of decoding at one offset of a segment.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Decoded {
-    /// A whole record.
+    /// A complete record.
     Record {
-        /// The record, sharing the segment's buffer.
+        /// The record, which shares the segment's buffer.
         record: Record,
-        /// The newest commit that was on disk when it was written.
+        /// The latest commit that was on disk when the record was written.
         synced: CommitNumber,
-        /// Where the next one begins.
+        /// Offset of the next record.
         next: usize,
     },
-    /// Nothing was completed here.
+    /// No record was completed at this offset.
     End,
 }
 
-/// Reads the record at byte `at` of segment number `index`, whose bytes are `segment`.
+/// Decodes the record at byte offset `at` of `segment`, whose segment index is `index`.
 pub fn decode(segment: &Bytes, index: u64, at: usize) -> Result<Decoded, Error> {
     let rest = segment.get(at..).unwrap_or_default();
     if rest.len() < 8 || rest[..8] == [0; 8] {
@@ -276,7 +282,7 @@ pub fn decode(segment: &Bytes, index: u64, at: usize) -> Result<Decoded, Error> 
     }
     let length = u32_at(rest, 0) as usize;
     if !(HEADER_BYTES..=RECORD_BYTES_MAX).contains(&length) || rest.len() < length {
-        return Err(Error::Record("impossible length"));
+        return Err(Error::Record("record length out of range"));
     }
     let is_intact = checksum(index, &rest[..length]) == u32_at(rest, 4);
     if !is_intact && !mutant::triggers(Mutant::IgnoreChecksum) {
@@ -288,7 +294,9 @@ pub fn decode(segment: &Bytes, index: u64, at: usize) -> Result<Decoded, Error> 
         CommitNumber(u64_at(rest, 24)),
     );
     if !stamp.has_successor() {
-        return Err(Error::Record("impossible term, generation or number"));
+        return Err(Error::Record(
+            "term, generation or commit number out of range",
+        ));
     }
     let body = decode_body(rest[8], &segment.slice(at + HEADER_BYTES..at + length))?;
     Ok(Decoded::Record {
@@ -302,7 +310,7 @@ fn decode_body(kind: u8, payload: &Bytes) -> Result<Body, Error> {
     let expect = |bytes: usize| {
         (payload.len() == bytes)
             .then_some(())
-            .ok_or(Error::Record("payload of the wrong length"))
+            .ok_or(Error::Record("wrong payload length"))
     };
     match kind {
         1 if payload.len() >= COMMIT_PREFIX => Ok(Body::Commit {
@@ -325,7 +333,8 @@ fn decode_body(kind: u8, payload: &Bytes) -> Result<Body, Error> {
         4 => expect(0).map(|()| Body::Term),
         5 => expect(0).map(|()| Body::Generation),
         6 => expect(0).map(|()| Body::CleanShutdown),
-        // A recovery line of version 1, whose pages were not in the log: a commit that changes nothing.
+        // A team checkpoint of format version 1, which did not log its pages. Treat it as an empty
+        // commit.
         7 => expect(8).map(|()| Body::Commit {
             id: CommitId::default(),
             acknowledged: CommitSequence(0),
@@ -351,11 +360,11 @@ fn decode_body(kind: u8, payload: &Bytes) -> Result<Body, Error> {
                 acknowledged: CommitSequence(u64_at(payload, 16)),
             })
         }
-        _ => Err(Error::Record("unknown kind")),
+        _ => Err(Error::Record("unknown record kind")),
     }
 }
 
-/// Who asked for a commit, at the beginning of its payload.
+/// Reads the commit id at the start of a commit's payload.
 fn id_at(payload: &[u8]) -> CommitId {
     CommitId::new(
         Incarnation(u64_at(payload, 0)),
@@ -363,7 +372,7 @@ fn id_at(payload: &[u8]) -> CommitId {
     )
 }
 
-/// The checksum of a whole, unpadded record of segment `index`; its own field is left out.
+/// Computes the checksum of an unpadded record in segment `index`, skipping the checksum field.
 fn checksum(index: u64, record: &[u8]) -> u32 {
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&index.to_le_bytes());
@@ -453,7 +462,7 @@ mod tests {
                 next,
             } = decode(&encoded, 4, at).unwrap()
             else {
-                panic!("the log ends early");
+                panic!("unexpected end of log");
             };
             assert_eq!((&record, synced), (expected, CommitNumber(70)));
             assert_eq!(next - at, expected.encoded_bytes());
@@ -472,7 +481,7 @@ mod tests {
         encoded[4..8].copy_from_slice(&crc.to_le_bytes());
         let decoded = decode(&Bytes::from(encoded), 4, 0).unwrap();
         let Decoded::Record { record, .. } = decoded else {
-            panic!("it is whole");
+            panic!("expected a complete record");
         };
         assert!(matches!(record.body, Body::Commit { writes, .. } if writes.is_empty()));
     }

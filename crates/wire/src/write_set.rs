@@ -1,15 +1,16 @@
-//! The bytes that one commit changes, in one flat buffer.
+//! Encoding of a write set: the bytes that one commit modifies, in one flat buffer.
 //!
-//! A write set is built once, by the station that commits. The same bytes are validated by the
-//! leader, appended to the log, and cut by page (without copying) for the stations that hold those
-//! pages. All integers are little-endian; sections ascend by page, runs ascend and never overlap.
+//! The committing station builds the write set once. The leader validates the same bytes, appends
+//! them to the WAL, and slices them by page, without copying, for the stations that cache those
+//! pages. All integers are little-endian. There is one section per page, in ascending order. Within
+//! a section, extents ascend and never overlap.
 //!
 //! ```text
 //! write set = section*
-//!  0        4        6           8                     8+4·runs            8+4·runs+payload
+//!  0        4        6           8                     8+4·n               8+4·n+payload
 //! +--------+--------+-----------+---------------------+-------------------+
-//! | page   | runs   | payload   | (offset u16,        | the new bytes of  |
-//! | u32    | u16    | u16       |  length u16) × runs | the runs, in turn |
+//! | page   | n      | payload   | n extents:          | new bytes of all  |
+//! | u32    | u16    | u16       | offset, length: u16 | extents, in order |
 //! +--------+--------+-----------+---------------------+-------------------+
 //! ```
 
@@ -20,22 +21,22 @@ use crate::ids::{CacheLineMask, PAGE_BYTES, PageBytes, PageNumber};
 
 const SECTION_HEADER: usize = 8;
 const EXTENT_HEADER: usize = 4;
-/// A write set up to here is copied out of its builder: one allocation, where a new buffer would
-/// grow in several.
+/// Write sets up to this size are copied out of the builder. The copy takes one allocation, whereas
+/// regrowing the builder's buffer would take several.
 const COPY_BYTES_MAX: usize = 16 << 10;
 
-/// A validated write set. Cloning shares the buffer.
+/// A validated write set. Clones share the buffer.
 #[derive(Clone, Default, PartialEq, Eq, Hash)]
 pub struct WriteSet(Bytes);
 
 impl WriteSet {
-    /// The set that changes nothing.
+    /// The empty write set.
     pub const EMPTY: Self = Self(Bytes::new());
 
-    /// The set that puts `bytes` at `offset` of `page`.
+    /// Creates a write set that writes `bytes` at `offset` of `page`.
     ///
     /// # Panics
-    /// If `bytes` is empty or leaves the page.
+    /// If `bytes` is empty or extends past the end of the page.
     #[must_use]
     pub fn single(page: PageNumber, offset: usize, bytes: &[u8]) -> Self {
         let mut builder = WriteSetBuilder::new();
@@ -43,7 +44,7 @@ impl WriteSet {
         builder.finish()
     }
 
-    /// Checks `bytes` and takes them as a write set.
+    /// Validates `bytes` as an encoded write set.
     pub fn parse(bytes: Bytes) -> Result<Self, Error> {
         let mut offset = 0;
         let mut previous = None;
@@ -56,25 +57,25 @@ impl WriteSet {
         Ok(Self(bytes))
     }
 
-    /// The encoded form.
+    /// Returns the encoded bytes.
     #[must_use]
     pub fn as_bytes(&self) -> &Bytes {
         &self.0
     }
 
-    /// Whether no byte is changed.
+    /// Returns `true` if the write set modifies no bytes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// The sections, ascending by page.
+    /// Iterates over the per-page sections in ascending page order.
     pub fn sections(&self) -> Sections<'_> {
         Sections { rest: &self.0 }
     }
 
-    /// The part that changes pages for which `keep` holds. The buffer is shared if those sections
-    /// are neighbours, which is so for almost every commit.
+    /// Returns the writes to the pages for which `keep` returns `true`. The result shares the
+    /// buffer if their sections are contiguous, which is the case for almost every commit.
     #[must_use]
     pub fn filter_pages(&self, mut keep: impl FnMut(PageNumber) -> bool) -> Self {
         let (mut at, mut shared, mut copied) = (0, 0..0, Vec::new());
@@ -121,7 +122,7 @@ impl<'a> Iterator for Sections<'a> {
         if self.rest.is_empty() {
             return None;
         }
-        // Validated when the set was made, so every index below is in bounds.
+        // The write set was validated on construction, so the indices are in bounds.
         let (encoded, rest) = self.rest.split_at(section_length(self.rest));
         self.rest = rest;
         Some(Section { encoded })
@@ -129,40 +130,40 @@ impl<'a> Iterator for Sections<'a> {
 }
 
 impl<'a> Sections<'a> {
-    /// The sections of bytes that were those of a [`WriteSet`]. They are not checked again: other
-    /// bytes may make the iterator panic.
+    /// Iterates over the encoded bytes of a valid [`WriteSet`]. The bytes are not validated again,
+    /// so other input may make the iterator panic.
     #[must_use]
     pub fn new_unchecked(encoded: &'a [u8]) -> Self {
         Self { rest: encoded }
     }
 }
 
-/// The bytes that one commit changes in one page.
+/// The writes of one commit to one page.
 #[derive(Clone, Copy)]
 pub struct Section<'a> {
     encoded: &'a [u8],
 }
 
 impl<'a> Section<'a> {
-    /// The page changed.
+    /// Returns the page number.
     #[must_use]
     pub fn page(&self) -> PageNumber {
         page_of(self.encoded)
     }
 
-    /// The section as it stands in the write set.
+    /// Returns the encoded bytes of the section.
     #[must_use]
     pub fn encoded(&self) -> &'a [u8] {
         self.encoded
     }
 
-    /// The new bytes of all runs, one run after the other.
+    /// Returns the concatenated bytes of all extents.
     #[must_use]
     pub fn payload(&self) -> &'a [u8] {
         &self.encoded[SECTION_HEADER + EXTENT_HEADER * extent_count(self.encoded)..]
     }
 
-    /// The runs, ascending by offset.
+    /// Iterates over the extents in ascending order of offset.
     pub fn extents(&self) -> impl Iterator<Item = Extent<'a>> + use<'a> {
         let count = extent_count(self.encoded);
         let (headers, mut payload) = self.encoded[SECTION_HEADER..].split_at(EXTENT_HEADER * count);
@@ -176,14 +177,14 @@ impl<'a> Section<'a> {
         })
     }
 
-    /// Writes the new bytes into a copy of the page changed.
+    /// Applies the writes to `page`.
     pub fn apply(&self, page: &mut PageBytes) {
         for extent in self.extents() {
             page[usize::from(extent.offset)..][..extent.bytes.len()].copy_from_slice(extent.bytes);
         }
     }
 
-    /// The lines that the runs touch.
+    /// Returns the cache lines that the extents overlap.
     #[must_use]
     pub fn cache_lines(&self) -> CacheLineMask {
         CacheLineMask(self.extents().fold(0, |mask, extent| {
@@ -204,38 +205,39 @@ impl std::fmt::Debug for Section<'_> {
     }
 }
 
-/// Consecutive changed bytes of one page.
+/// A contiguous range of modified bytes within one page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent<'a> {
-    /// Offset of the first byte in its page.
+    /// Offset of the first byte within the page.
     pub offset: u16,
-    /// The new bytes; never empty.
+    /// The new bytes. Never empty.
     pub bytes: &'a [u8],
 }
 
-/// Builds a [`WriteSet`] page by page, run by run.
+/// Builds a [`WriteSet`] from extents in ascending order.
 #[derive(Debug, Default)]
 pub struct WriteSetBuilder {
     encoded: Vec<u8>,
     page: Option<PageNumber>,
-    /// Runs and payload of the page being built.
+    /// Encoded extent headers of the current page.
     extents: Vec<u8>,
     payload: Vec<u8>,
     extent_end: usize,
 }
 
 impl WriteSetBuilder {
-    /// An empty builder.
+    /// Creates an empty builder.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Adds a run of new bytes at `offset` of `page`.
+    /// Appends a write of `bytes` at `offset` of `page`.
     ///
     /// # Panics
-    /// If pages or runs do not ascend, if runs overlap, if `bytes` is empty or leaves the page: a
-    /// write set built wrongly would corrupt every copy of the page.
+    /// If pages or extents are not in ascending order, if extents overlap, or if `bytes` is empty
+    /// or extends past the end of the page. A malformed write set would corrupt every copy of the
+    /// page.
     pub fn push(&mut self, page: PageNumber, offset: usize, bytes: &[u8]) {
         if self.page != Some(page) {
             assert!(
@@ -248,11 +250,11 @@ impl WriteSetBuilder {
         }
         assert!(
             !bytes.is_empty() && offset >= self.extent_end,
-            "runs must ascend and not overlap"
+            "extents must be non-empty, ascending and disjoint"
         );
         assert!(
             offset + bytes.len() <= PAGE_BYTES,
-            "a run must not leave its page"
+            "extent crosses the end of its page"
         );
         self.extent_end = offset + bytes.len();
         if let Some(last) = self.adjacent_extent(offset) {
@@ -267,11 +269,11 @@ impl WriteSetBuilder {
         self.payload.extend_from_slice(bytes);
     }
 
-    /// The write set of everything pushed; the builder is empty again, its buffers kept.
+    /// Returns the accumulated write set and resets the builder, which keeps its capacity.
     pub fn finish(&mut self) -> WriteSet {
         self.close_page();
         if self.encoded.len() > COPY_BYTES_MAX {
-            // The next one may be as long.
+            // The next write set is likely to have a similar size.
             let next = Vec::with_capacity(self.encoded.len());
             return WriteSet(Bytes::from(std::mem::replace(&mut self.encoded, next)));
         }
@@ -280,7 +282,8 @@ impl WriteSetBuilder {
         WriteSet(exact)
     }
 
-    /// Position in `extents` of the last run, if it ends exactly at `offset`.
+    /// Returns the position of the last header in `extents` if that extent ends exactly at
+    /// `offset`.
     fn adjacent_extent(&self, offset: usize) -> Option<usize> {
         let last = self.extents.len().checked_sub(EXTENT_HEADER)?;
         let end =
@@ -300,17 +303,17 @@ impl WriteSetBuilder {
     }
 }
 
-/// Checks the section at the start of `bytes`; returns its length.
+/// Validates the section at the start of `bytes` and returns its length.
 fn check_section(bytes: &[u8], previous: Option<PageNumber>) -> Result<usize, &'static str> {
     if bytes.len() < SECTION_HEADER {
         return Err("truncated section header");
     }
     if previous.is_some_and(|previous| previous >= page_of(bytes)) {
-        return Err("pages do not ascend");
+        return Err("pages are not in ascending order");
     }
     let count = extent_count(bytes);
     if count == 0 {
-        return Err("section without runs");
+        return Err("section has no extents");
     }
     let length = section_length(bytes);
     if bytes.len() < length {
@@ -325,19 +328,19 @@ fn check_section(bytes: &[u8], previous: Option<PageNumber>) -> Result<usize, &'
             usize::from(u16_at(header, 2)),
         );
         if extent == 0 {
-            return Err("empty run");
+            return Err("empty extent");
         }
         if offset < end {
-            return Err("runs overlap or do not ascend");
+            return Err("extents overlap or are not in ascending order");
         }
         end = offset + extent;
         payload += extent;
     }
     if end > PAGE_BYTES {
-        return Err("run leaves its page");
+        return Err("extent crosses the end of its page");
     }
     if payload != payload_length(bytes) {
-        return Err("payload length differs from the sum of the runs");
+        return Err("payload length differs from the sum of the extent lengths");
     }
     Ok(length)
 }

@@ -1,5 +1,5 @@
-//! A chat: each line is appended to a vector in the heap, and whoever sleeps on its length wakes. The
-//! history needs no code of its own: a vector is read from its beginning.
+//! A chat room. Each message is appended to a vector in the heap, which wakes the transactions that
+//! wait on its length. A new member gets the history by reading the vector from the start.
 
 use std::io::{self, BufRead};
 
@@ -9,33 +9,33 @@ use plurix::collections::{HeapStr, HeapVec};
 use plurix::{Station, plain};
 use plurix_examples::Join;
 
-/// A chat over a shared heap; it lasts as long as the first member.
+/// Chat over a shared heap. The chat ends when the first member exits.
 #[derive(Parser)]
 #[command(after_help = "\
 Examples:
-  chat --name Ada                                         # the first member
-  chat --name Charles --join unix:/tmp/plurix-XXXX/heap/socket # another one, from another terminal
-  printf 'hello\\n' | chat --name Ada                      # lines from a file or another program")]
+  chat --name Ada                                               # start a chat
+  chat --name Charles --join unix:/tmp/plurix-XXXX/heap/socket  # join from another terminal
+  printf 'hello\\n' | chat --name Ada                            # read messages from a pipe")]
 struct Arguments {
-    /// What others call you
+    /// Name shown to the other members
     #[arg(long, env = "USER", default_value = "somebody")]
     name: String,
     #[command(flatten)]
     join: Join,
 }
 
-/// One line of the chat.
+/// A chat message.
 #[plain]
 struct Message {
-    /// The life of the station that said it: names may be the same, lives never are.
+    /// Incarnation of the sender's station, which is unique even if names are not.
     from: u64,
-    /// It is the last one from there.
+    /// 1 if this is the sender's last message, otherwise 0.
     is_last: u64,
     name: HeapStr,
     text: HeapStr,
 }
 
-/// Sends lines on this thread and prints them on another, each with a station of its own.
+/// Sends messages on this thread and prints them on another. Each thread has its own station.
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let heap = arguments.join.open()?;
@@ -59,11 +59,12 @@ fn main() -> Result<()> {
         send(&line?, false)?;
     }
     send("has left", true)?;
-    printer.join().expect("the listener does not panic")?;
+    printer.join().expect("the printer thread panicked")?;
     Ok(())
 }
 
-/// Prints all lines from the first on, each as soon as it is there, until our own farewell.
+/// Prints the history, then each new message as it arrives. Returns after the last message from
+/// `me`.
 fn print_messages(mut station: Station, messages: HeapVec<Message>, me: u64) -> plurix::Result<()> {
     station.latest()?;
     let mut shown = 0;

@@ -1,8 +1,12 @@
-//! The longest Collatz sequence below a number: 27 goes to 82, 41, 124, 62 … and takes 111 steps to 1. A team works on
-//! memory of two kinds. How long each sequence is, its workers write into a weak region, each into its own part. Who
-//! has the longest one so far, all of them change at any time, in a transactional region.
+//! Finds the longest Collatz sequence that starts below a limit. For example, 27 goes to 82, 41,
+//! 124, 62, ... and reaches 1 after 111 steps.
 //!
-//! Kill a station: the team goes back to its last recovery line, with both regions, and finds the same.
+//! The team uses two consistency models. Each worker writes sequence lengths to its own chunk of a
+//! weak region. The current maximum, which any worker may update at any time, is in a transactional
+//! region.
+//!
+//! If a station is killed, both regions roll back to the last checkpoint, and the result is the
+//! same.
 
 use clap::Parser;
 use plurix::plain;
@@ -15,19 +19,18 @@ Examples:
   collatz
   plurix run --stations 2 --kill 1@2s ./collatz --below 100000000")]
 struct Collatz {
-    /// Examine the numbers below this one
+    /// Exclusive upper bound for the starting numbers
     #[arg(long, default_value_t = 3_000_000)]
     below: usize,
 }
 
-/// The team looks at so many numbers between two barriers.
 const NUMBERS_PER_PHASE: usize = 500_000;
 
 #[plain]
 struct Regions {
-    /// By number.
+    /// Sequence length, indexed by starting number.
     steps: Region<u16>,
-    /// Most steps, and the number that takes them.
+    /// The maximum length so far, and its starting number.
     longest: Region<u64>,
 }
 
@@ -71,7 +74,7 @@ impl Program for Collatz {
         drop(steps);
         worker.atomically(0, |worker| {
             let mut longest = worker.write(regions.longest, 0..2)?;
-            // Of two that are as long, the lower number is the record, whoever came first.
+            // Break ties by the lower starting number, so that the result is deterministic.
             if best[0] > longest[0] || best[0] == longest[0] && best[1] < longest[1] {
                 longest.copy_from_slice(&best);
             }

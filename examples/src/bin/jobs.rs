@@ -1,16 +1,16 @@
-//! A job scheduler: numbers of jobs wait in a queue in the heap, a map says how each job is, and workers
-//! in several processes run them.
+//! A job scheduler. The heap holds a queue of job numbers and a map with the state of each job.
+//! Worker processes claim the jobs and run them.
 //!
 //! ```text
-//!             +--- exit code not 0, attempts left ---+
-//!             v                                      |
-//!  submit: waiting --take--> running by a life --record--> done | failed
-//!             ^                   |
-//!             +---- that life is over; whoever is idle sees it
+//!             +--- nonzero exit, attempts left ---+
+//!             v                                   |
+//! submit --> waiting --claim--> running --record--+--> done | failed
+//!             ^                    |
+//!             +--------------------+ worker failed (detected by an idle worker)
 //! ```
 //!
-//! A command may run again, if its worker dies before the result is in the heap; the result is recorded
-//! once.
+//! A command may run more than once if its worker fails before the result is committed, but the
+//! result is recorded exactly once.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Read};
@@ -32,77 +32,78 @@ use serde_json::Value;
 #[derive(Parser)]
 #[command(after_help = "\
 Examples:
-  jobs                                    # eight jobs, of which one kills its worker
+  jobs                                           # demo: eight jobs, one of which kills its worker
   jobs --workers 4 'make -C a' 'make -C b'
-  jobs --file commands.txt --json         # one command a line; - is standard input
-  jobs --join unix:/tmp/plurix-XXXX/heap/socket # one more worker, at the address that the first has named
+  jobs --file commands.txt --json                # one command per line; - is standard input
+  jobs --join unix:/tmp/plurix-XXXX/heap/socket  # add a worker to a running scheduler
 
-A command finds its number in $JOB and its attempt, from 1, in $ATTEMPT.
+Each command gets its job number in $JOB and its attempt number (from 1) in $ATTEMPT.
 
-Exit codes: 0 all jobs succeeded, 1 one failed or the scheduler could not run, 2 wrong usage.")]
+Exit codes: 0 all jobs succeeded, 1 a job or the scheduler failed, 2 usage error.")]
 struct Arguments {
-    /// Commands for the shell
+    /// Shell commands to run
     #[arg(value_name = "COMMAND", conflicts_with = "file")]
     commands: Vec<String>,
-    /// A file of commands, one a line
+    /// Read the commands from a file, one per line
     #[arg(long)]
     file: Option<PathBuf>,
-    /// Worker processes to start
+    /// Number of worker processes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=64))]
     workers: u16,
-    /// How often a job is begun at most, until it succeeds
+    /// Maximum number of attempts per job
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..))]
     attempts: u64,
-    /// Print an array of JSON objects
+    /// Print the results as a JSON array
     #[arg(long)]
     json: bool,
     #[command(flatten)]
     join: Join,
 }
 
-/// The root that is set once no more jobs will come.
+/// Name of the heap root that signals the workers to exit.
 const CLOSED: &str = "closed";
-/// What is kept of a job's output.
+/// Limits on the output that is stored for each job.
 const MAX_OUTPUT_LINES: usize = 5;
 const MAX_OUTPUT_BYTES: u64 = 2048;
-/// An idle worker looks for jobs of the dead this often: no change of the heap tells of a death.
+/// How often an idle worker checks for jobs of failed workers. Polling is necessary because a
+/// station failure does not modify the heap.
 const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// The exit code of a job that has none: it, or its worker, was killed.
+/// Placeholder exit code for a job whose command or worker was killed.
 const KILLED: i64 = -1;
 
-/// How a job is.
+/// Values of `Job::state`.
 const WAITING: u64 = 0;
 const RUNNING: u64 = 1;
 const DONE: u64 = 2;
 const FAILED: u64 = 3;
 
-/// A job, from its submission on.
+/// The heap record of a submitted job.
 #[plain]
 struct Job {
     command: HeapStr,
-    /// The first lines that its last attempt has printed.
+    /// The first lines of output from the latest attempt.
     output: HeapStr,
     state: u64,
-    /// How often it was begun, and how often it may be.
+    /// Number of attempts started so far.
     attempts: u64,
     max_attempts: u64,
-    /// The life of the station that runs it, or was the last to run it.
+    /// Incarnation of the station that runs the job, or that ran it last.
     owner: u64,
-    /// The process of that station.
+    /// Process id of the owner.
     process: u64,
     code: i64,
-    /// How many final results were recorded: one, in the end.
+    /// Number of final results recorded, which must end up as exactly 1.
     results: u64,
 }
 
-/// The two structures in the heap.
+/// Handles to the scheduler's collections in the heap.
 #[derive(Clone, Copy)]
 struct Scheduler {
     waiting: HeapQueue<u64>,
     jobs: HeapMap<u64, Job>,
 }
 
-/// What a worker has taken.
+/// A job that a worker has claimed.
 struct ClaimedJob {
     number: u64,
     attempt: u64,
@@ -115,7 +116,7 @@ enum Next {
     Exit,
 }
 
-/// What the first process tells of a job.
+/// A finished job, copied out of the heap for printing.
 struct JobReport {
     number: u64,
     job: Job,
@@ -145,12 +146,12 @@ fn main() -> Result<ExitCode> {
         tx.set_root(CLOSED, closed)
     })?;
     for supervisor in supervisors {
-        supervisor.join().expect("a supervisor does not panic")?;
+        supervisor.join().expect("a supervisor thread panicked")?;
     }
     print_reports(&reports?, arguments.json)
 }
 
-/// Runs a worker process, and another one whenever it is killed, until one exits.
+/// Runs a worker process until it exits, restarting it whenever it is killed.
 fn supervise(address: &Address) -> Result<()> {
     loop {
         let status = Command::new(std::env::current_exe()?)
@@ -160,7 +161,7 @@ fn supervise(address: &Address) -> Result<()> {
         match status.code() {
             Some(0) => return Ok(()),
             Some(_) => bail!("a worker failed: {status}"),
-            None => eprintln!("a worker was killed; another takes its place"),
+            None => eprintln!("a worker was killed; starting a replacement"),
         }
     }
 }
@@ -183,11 +184,11 @@ fn commands(arguments: &Arguments) -> Result<Vec<String>> {
         None if arguments.commands.is_empty() => demo_commands(),
         None => arguments.commands.clone(),
     };
-    ensure!(!commands.is_empty(), "there is no command to run");
+    ensure!(!commands.is_empty(), "no commands to run");
     Ok(commands)
 }
 
-/// The shell's parent is the worker; so one of these jobs kills the worker that runs it.
+/// Returns the default jobs. The first one kills its worker, which is the shell's parent process.
 fn demo_commands() -> Vec<String> {
     let mut commands = vec!["test $ATTEMPT -gt 1 || kill -9 $PPID; echo survived".to_owned()];
     commands.extend((2..=8).map(|i| format!("sleep 0.1; echo {i} squared is $(({i} * {i}))")));
@@ -207,7 +208,8 @@ impl Scheduler {
         Ok(job.expect("jobs are not removed"))
     }
 
-    /// Takes a job, or waits a while for one, or for the end of all.
+    /// Claims the next job, waiting up to `ORPHAN_CHECK_INTERVAL` for one or for the signal to
+    /// exit.
     fn claim(self, tx: &mut Transaction<'_>) -> plurix::Result<Next> {
         if tx.find_root::<u64>(CLOSED)?.is_some() {
             return Ok(Next::Exit);
@@ -227,7 +229,7 @@ impl Scheduler {
         }))
     }
 
-    /// Ends the attempts whose workers are dead.
+    /// Ends the attempts of running jobs whose workers have failed.
     fn recover_orphans(self, tx: &mut Transaction<'_>) -> plurix::Result<()> {
         let mut orphans = Vec::new();
         for entry in self.jobs.iter(tx)? {
@@ -241,8 +243,8 @@ impl Scheduler {
             .try_for_each(|number| self.end_attempt(tx, number, KILLED, "its worker was killed"))
     }
 
-    /// The worker's last word on a job that it has taken. If it was taken for dead meanwhile, the job is
-    /// another's, and what it has found does not count.
+    /// Records the result of a claimed job. The result is discarded if this worker was declared
+    /// failed in the meantime and no longer owns the job.
     fn record(
         self,
         tx: &mut Transaction<'_>,
@@ -282,7 +284,7 @@ impl Scheduler {
     }
 }
 
-/// All jobs are there at once, or none is.
+/// Submits all jobs atomically.
 fn submit(
     station: &mut Station,
     commands: &[String],
@@ -309,7 +311,7 @@ fn submit(
     })
 }
 
-/// Takes jobs and runs them, until there will be no more.
+/// Claims and runs jobs until the scheduler is closed.
 fn work(station: &mut Station) -> Result<()> {
     let scheduler = station.transaction(Scheduler::open)?;
     loop {
@@ -323,7 +325,8 @@ fn work(station: &mut Station) -> Result<()> {
             Err(error) => Err(error),
         };
         match outcome {
-            // The station was taken for dead and has a new life; what it had taken is an orphan.
+            // The station was declared failed and has rejoined with a new incarnation. Its job is
+            // now an orphan and will be recovered.
             Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => {}
             outcome => outcome?,
         }
@@ -335,12 +338,12 @@ struct CommandResult {
     output: String,
 }
 
-/// Runs a command, and keeps the first lines of what it prints.
+/// Runs a command and captures the first lines of its output.
 fn run(claimed: &ClaimedJob) -> Result<CommandResult> {
     let (output, writer) = io::pipe()?;
-    // Whatever becomes of this process, its end closes the guard's input: then all that the command has
-    // started is killed, for another worker runs it again. The guard is there first, and its group is the
-    // command's.
+    // If this process dies, the guard's stdin closes and the guard kills its process group. The
+    // command runs in that group, so none of its processes survive while another worker retries the
+    // job. The guard must therefore start first.
     let mut guard = Command::new("sh")
         .args(["-c", "read never; kill -9 0"])
         .stdin(Stdio::piped())
@@ -363,7 +366,7 @@ fn run(claimed: &ClaimedJob) -> Result<CommandResult> {
         .by_ref()
         .take(MAX_OUTPUT_BYTES)
         .read_to_end(&mut captured)?;
-    // A command that cannot write would not end as it does elsewhere.
+    // Drain the remaining output, so that the command does not block or get SIGPIPE.
     io::copy(&mut output, &mut io::sink())?;
     let status = child.wait()?;
     guard.kill()?;
@@ -376,7 +379,7 @@ fn run(claimed: &ClaimedJob) -> Result<CommandResult> {
     })
 }
 
-/// Sleeps until all jobs have their result.
+/// Blocks until every job has a final result.
 fn wait_for_results(
     station: &mut Station,
     scheduler: Scheduler,
@@ -415,7 +418,7 @@ fn print_reports(reports: &[JobReport], json: bool) -> Result<ExitCode> {
         .count();
     let retries: u64 = reports.iter().map(|report| report.job.attempts - 1).sum();
     eprintln!(
-        "{} jobs: {} done, {failed} failed; {retries} more attempts than jobs",
+        "{} jobs: {} done, {failed} failed, {retries} retries",
         reports.len(),
         reports.len() - failed
     );

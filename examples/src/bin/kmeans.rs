@@ -17,16 +17,16 @@ Examples:
   kmeans --points data.csv   # two columns, one point per line
   plurix run --stations 3 --kill 2@1s ./kmeans --count 1000000 --rounds 500")]
 struct Arguments {
-    /// A file of points, x,y a line; without it points are made
+    /// CSV file with one x,y point per line; if omitted, random points are generated
     #[arg(long, value_name = "CSV")]
     points: Option<PathBuf>,
-    /// How many points to make
+    /// Number of points to generate
     #[arg(long, default_value_t = 200_000)]
     count: usize,
-    /// What the made points depend on
+    /// Random seed for the generated points
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// Rounds
+    /// Number of iterations
     #[arg(long, default_value_t = 20)]
     rounds: usize,
 }
@@ -35,7 +35,7 @@ type Point = [f64; 2];
 /// The number of clusters.
 const K: usize = 5;
 type Centroids = [Point; K];
-/// For each cluster: sum of x, sum of y, and how many points.
+/// For each cluster: sum of x, sum of y, and number of points.
 type Sums = [[f64; 3]; K];
 const CHUNKS: usize = 16;
 
@@ -96,12 +96,15 @@ fn main() -> Result<()> {
         println!("centroid {x:9.4} {y:9.4}");
     }
     let expected = sequential_kmeans(&done.program.points, rounds);
-    ensure!(done.output == expected, "one thread finds other centroids");
-    println!("the same, bit by bit, as one thread finds");
+    ensure!(
+        done.output == expected,
+        "the centroids differ from the single-threaded result"
+    );
+    println!("bit-identical to the single-threaded result");
     Ok(())
 }
 
-/// The reference: the same on one thread, without a heap.
+/// Single-threaded reference implementation that does not use the heap.
 fn sequential_kmeans(points: &[Point], rounds: usize) -> Centroids {
     (0..rounds).fold(initial_centroids(points), |centroids, _| {
         let sums: Vec<Sums> = chunk_ranges(points.len())
@@ -125,7 +128,7 @@ fn assign(points: &[Point], centroids: &Centroids) -> Sums {
         let distance = |c: &Point| (x - c[0]).powi(2) + (y - c[1]).powi(2);
         let nearest =
             (0..K).min_by(|&a, &b| distance(&centroids[a]).total_cmp(&distance(&centroids[b])));
-        let sum = &mut sums[nearest.expect("there are centroids")];
+        let sum = &mut sums[nearest.expect("K is not zero")];
         *sum = [sum[0] + x, sum[1] + y, sum[2] + 1.0];
     }
     sums
@@ -155,12 +158,13 @@ fn read_or_generate(arguments: &Arguments) -> Result<Vec<Point>> {
             .split_once(',')
             .and_then(|(x, y)| Some([x.trim().parse().ok()?, y.trim().parse().ok()?]));
         let location = format!("{}:{}", path.display(), number + 1);
-        point.with_context(|| format!("{location}: two numbers x,y are needed, not {line:?}"))
+        point.with_context(|| format!("{location}: expected two numbers x,y, got {line:?}"))
     };
     text.lines().enumerate().map(read).collect()
 }
 
-/// A point around one of five places (random numbers: Knuth's 64-bit congruential generator).
+/// Returns a random point near one of `K` centers, using Knuth's 64-bit linear congruential
+/// generator.
 fn random_point(state: &mut u64) -> Point {
     let mut random = || {
         *state = state

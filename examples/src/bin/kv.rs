@@ -1,5 +1,5 @@
-//! A key-value shell: several processes, one ordered map in the heap. Whoever watches a key sleeps
-//! until somebody changes it; nobody polls, and nobody has to signal anything.
+//! A key-value shell in which several processes share one ordered map in the heap. `watch` blocks
+//! until another process changes the key, without polling or explicit notification.
 
 use std::io::{self, BufRead, Write};
 
@@ -9,19 +9,20 @@ use plurix::Station;
 use plurix::collections::{HeapBTreeMap, HeapStr};
 use plurix_examples::Join;
 
-/// A key-value shell on a shared heap; the map lives as long as the first shell.
+/// Key-value shell on a shared heap. The map is deleted when the first shell exits.
 #[derive(Parser)]
 #[command(after_help = "\
 Examples:
-  kv                                       # the first shell, which says how others join
-  kv --join unix:/tmp/plurix-XXXX/heap/socket # another one, on the same map
-  printf 'set a 1\\nlist\\n' | kv            # commands from a file or another program")]
+  kv                                           # start a shell and print its address
+  kv --join unix:/tmp/plurix-XXXX/heap/socket  # open another shell on the same map
+  printf 'set a 1\\nlist\\n' | kv                # read commands from a pipe")]
 struct Arguments {
     #[command(flatten)]
     join: Join,
 }
 
-/// Keys and values are strings in the heap. The map frees its keys; values are ours to free.
+/// Keys and values are strings in the heap. The map frees its keys, but the caller must free the
+/// values.
 type Map = HeapBTreeMap<HeapStr, HeapStr>;
 
 const HELP: &str = "set KEY VALUE | get KEY | del KEY | list [PREFIX] | watch KEY | quit";
@@ -31,14 +32,14 @@ fn main() -> Result<()> {
     shell(heap.station()?)
 }
 
-/// Reads commands and replies to them, line by line.
+/// Reads commands from standard input and executes them.
 fn shell(mut station: Station) -> Result<()> {
     let map = station.transaction(|tx| tx.named::<Map>("kv"))?;
     println!("{HELP}");
     for line in io::stdin().lock().lines() {
         let line = line?;
         let (command, rest) = line.trim().split_once(' ').unwrap_or((line.trim(), ""));
-        // What others have committed before the command was typed is seen by it.
+        // Catch up, so that the command sees everything committed before it was entered.
         station.latest()?;
         match (command, rest) {
             ("quit", _) => break,
@@ -70,7 +71,7 @@ fn show(value: Option<&str>) {
     println!("{}", value.unwrap_or("(none)"));
 }
 
-/// The new string, the change of the map and the end of the old string happen as one.
+/// Allocates the new value, inserts it and frees the old value, all atomically.
 fn set(station: &mut Station, map: Map, key: &str, value: &str) -> plurix::Result<()> {
     station.transaction(|tx| {
         let value = HeapStr::new(tx, value)?;
@@ -88,7 +89,7 @@ fn get(station: &mut Station, map: Map, key: &str) -> plurix::Result<Option<Stri
     })
 }
 
-/// Returns whether there was such a key.
+/// Removes `key` and returns whether it existed.
 fn remove(station: &mut Station, map: Map, key: &str) -> plurix::Result<bool> {
     station.transaction(|tx| match map.remove(tx, key)? {
         Some(value) => value.destroy(tx).map(|()| true),
@@ -96,7 +97,7 @@ fn remove(station: &mut Station, map: Map, key: &str) -> plurix::Result<bool> {
     })
 }
 
-/// All keys with a prefix, as of one moment, in order.
+/// Returns the entries whose keys start with `prefix`, in key order and from one snapshot.
 fn list(station: &mut Station, map: Map, prefix: &str) -> plurix::Result<Vec<(String, String)>> {
     station.transaction(|tx| {
         let mut found = Vec::new();
@@ -112,7 +113,7 @@ fn list(station: &mut Station, map: Map, prefix: &str) -> plurix::Result<Vec<(St
     })
 }
 
-/// Shows the value of a key, and again once it is another.
+/// Prints the value of `key`, waits until it changes, and prints the new value.
 fn watch(station: &mut Station, map: Map, key: &str) -> Result<()> {
     let before = get(station, map, key)?;
     show(before.as_deref());
@@ -122,7 +123,7 @@ fn watch(station: &mut Station, map: Map, key: &str) -> Result<()> {
             None => None,
         };
         if now == before {
-            // Sleeps until something that was read here has changed, then decides anew.
+            // Blocks until data read by this transaction changes, then runs the closure again.
             return Err(tx.wait_for_change());
         }
         Ok(now)

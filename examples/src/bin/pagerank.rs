@@ -1,8 +1,9 @@
-//! PageRank. In each phase the workers compute the next ranks of fixed chunks of the nodes. The sums
-//! of the chunks are combined in order, so the result is bit-identical for any number of workers.
+//! PageRank. In each phase the workers compute the next ranks of fixed chunks of the nodes. The
+//! sums of the chunks are combined in chunk order, so the result is bit-identical for any number of
+//! workers.
 //!
-//! S. Brin, L. Page: The anatomy of a large-scale hypertextual web search engine, Computer Networks 30
-//! (1998). The rank of nodes without a link is spread over all nodes.
+//! S. Brin, L. Page: The anatomy of a large-scale hypertextual web search engine, Computer Networks
+//! 30 (1998). The rank of dangling nodes is distributed over all nodes.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -13,7 +14,7 @@ use anyhow::{Context, Result, ensure};
 use clap::Parser;
 use plurix::team::{self, Phase, Program, Region, Setup, Worker};
 
-/// Ranks the nodes of a graph by the links that lead to them.
+/// Computes the PageRank of the nodes of a graph.
 #[derive(Debug, Parser)]
 #[command(after_help = "\
 Examples:
@@ -21,42 +22,43 @@ Examples:
   pagerank graph.txt --tolerance 1e-6 --json
   plurix run --stations 4 --kill 2@1s ./pagerank web-Google.txt --top 20
 
-A graph is a text file as snap.stanford.edu publishes them: a link a line, as two numbers with white
-space between them; lines that begin with # are comments. A link that comes twice counts twice.")]
+The input is an edge list in SNAP format (snap.stanford.edu): each line has two node ids separated
+by whitespace, and lines that start with # are comments. Duplicate edges count separately.")]
 struct Arguments {
-    /// The graph
+    /// Edge list file
     #[arg(value_name = "FILE")]
     graph: PathBuf,
-    /// Each line is a link in both directions
+    /// Treat each edge as bidirectional
     #[arg(long)]
     undirected: bool,
-    /// How likely a link is followed
+    /// Damping factor: the probability of following a link
     #[arg(long, default_value_t = 0.85, value_parser = parse_fraction)]
     damping: f64,
-    /// Rounds at most
+    /// Maximum number of iterations
     #[arg(long, default_value_t = 100)]
     iterations: usize,
-    /// End when all ranks together change by less in a round
+    /// Stop when the total change of the ranks in one iteration is below this value
     #[arg(long, default_value_t = 1e-10)]
     tolerance: f64,
-    /// How many nodes to print
+    /// Number of top-ranked nodes to print
     #[arg(long, default_value_t = 10)]
     top: usize,
-    /// Print one JSON object
+    /// Print the result as a JSON object
     #[arg(long)]
     json: bool,
 }
 
 const CHUNKS: usize = 16;
 
-/// Who links to whom, with nodes numbered from 0 in the order of their names.
+/// Incoming links in compressed sparse row form. Nodes are indexed from 0 in the order of their ids
+/// in the input (`names`).
 #[derive(Debug)]
 struct Graph {
     names: Vec<u64>,
     /// The links to node `i` are `sources[starts[i]..starts[i + 1]]`.
     starts: Vec<u64>,
     sources: Vec<u32>,
-    /// How many links leave each node.
+    /// Out-degree of each node.
     degrees: Vec<u32>,
 }
 
@@ -157,9 +159,8 @@ fn read_graph(path: &Path, undirected: bool) -> Result<Graph> {
         if line.trim().is_empty() || line.starts_with('#') {
             continue;
         }
-        let (from, to) = parse_edge(&line).with_context(|| {
-            format!("{name}:{number}: two numbers of nodes are needed, not {line:?}")
-        })?;
+        let (from, to) = parse_edge(&line)
+            .with_context(|| format!("{name}:{number}: expected two node ids, got {line:?}"))?;
         edges.push((from, to));
         if undirected && from != to {
             edges.push((to, from));
@@ -191,7 +192,7 @@ impl Graph {
             numbers.extend([(*from, 0), (*to, 0)]);
         }
         for (number, node) in numbers.values_mut().enumerate() {
-            *node = u32::try_from(number).context("a graph has 4294967296 nodes at most")?;
+            *node = u32::try_from(number).context("the graph has more than 4294967296 nodes")?;
         }
         let mut links: Vec<[u32; 2]> = edges
             .iter()
@@ -218,7 +219,7 @@ impl Graph {
 
 fn print_ranking(graph: &Graph, ranking: &Ranking, arguments: &Arguments) {
     let mut order: Vec<usize> = (0..ranking.ranks.len()).collect();
-    // The sort is stable: nodes of the same rank stay in the order of their names.
+    // The sort is stable, so ties stay ordered by node id.
     order.sort_by(|&a, &b| ranking.ranks[b].total_cmp(&ranking.ranks[a]));
     order.truncate(arguments.top);
     let (nodes, links) = (graph.names.len(), graph.sources.len());
@@ -256,6 +257,6 @@ fn checksum(ranks: &[f64]) -> u64 {
 fn parse_fraction(text: &str) -> Result<f64, String> {
     match text.parse() {
         Ok(value) if (0.0..1.0).contains(&value) => Ok(value),
-        _ => Err("a number from 0 to less than 1 is needed".to_owned()),
+        _ => Err("expected a number in the range [0, 1)".to_owned()),
     }
 }

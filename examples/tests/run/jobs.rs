@@ -1,4 +1,4 @@
-//! The scheduler as a user runs it: retries, workers that die with their job, and what it refuses.
+//! End-to-end tests of the `jobs` example: retries, worker crashes and invalid input.
 
 fn jobs(arguments: &[&str]) -> (Option<i32>, String, String) {
     super::run(env!("CARGO_BIN_EXE_jobs"), arguments, "")
@@ -35,7 +35,7 @@ fn a_job_whose_worker_was_killed_is_run_by_another() {
         jobs(&["--workers", "2", "--json", kills_worker, "echo a", "echo b"]);
     assert_eq!(code, Some(0), "{stderr}");
     assert!(
-        stderr.contains("was killed; another takes its place"),
+        stderr.contains("was killed; starting a replacement"),
         "{stderr}"
     );
     let first = stdout.lines().nth(1).unwrap();
@@ -58,7 +58,7 @@ fn child_processes_are_killed_with_their_worker() {
     let processes = std::fs::read_to_string(&file).unwrap();
     assert_eq!(processes.split_whitespace().count(), 2);
     for process in processes.split_whitespace() {
-        // One that nobody has waited for yet has no command line any more.
+        // A zombie process has an empty command line.
         let cmdline = format!("/proc/{process}/cmdline");
         while std::fs::read(&cmdline).is_ok_and(|cmdline| !cmdline.is_empty()) {
             std::thread::yield_now();
@@ -88,5 +88,5 @@ fn invalid_input_is_rejected_at_startup() {
     assert_eq!(code, Some(2));
     let (code, _, stderr) = jobs(&["--file", "/dev/null"]);
     assert_eq!(code, Some(1));
-    assert!(stderr.contains("there is no command to run"), "{stderr}");
+    assert!(stderr.contains("no commands to run"), "{stderr}");
 }

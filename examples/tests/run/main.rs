@@ -1,8 +1,8 @@
-//! Runs each example as a user does.
+//! End-to-end tests of the example binaries.
 
 #![allow(
     clippy::unwrap_used,
-    reason = "clippy does not see that this is a test"
+    reason = "clippy does not recognize helper functions as test code"
 )]
 
 mod jobs;
@@ -18,7 +18,7 @@ fn start(program: &str, arguments: &[&str]) -> Child {
     command.spawn().unwrap()
 }
 
-/// Runs a program; returns its exit code, its output, and what it told beside that.
+/// Runs a program and returns its exit code, stdout and stderr.
 fn run(program: &str, arguments: &[&str], input: &str) -> (Option<i32>, String, String) {
     let mut child = start(program, arguments);
     let mut stdin = child.stdin.take().unwrap();
@@ -33,7 +33,7 @@ fn run(program: &str, arguments: &[&str], input: &str) -> (Option<i32>, String, 
     )
 }
 
-/// The output of a program that succeeds.
+/// Runs a program, asserts that it succeeds, and returns its stdout.
 #[track_caller]
 fn output(program: &str, arguments: &[&str], input: &str) -> String {
     let (code, stdout, stderr) = run(program, arguments, input);
@@ -83,7 +83,7 @@ fn chat_prints_messages_in_order() {
 fn kmeans_matches_single_threaded_result() {
     let arguments = ["--count", "50000"];
     let stdout = output_of_team(env!("CARGO_BIN_EXE_kmeans"), &arguments);
-    assert!(stdout.contains("the same, bit by bit"), "{stdout}");
+    assert!(stdout.contains("bit-identical"), "{stdout}");
 }
 
 #[test]
@@ -117,5 +117,8 @@ fn kmeans_reads_points_from_a_file_and_names_a_bad_line() {
     std::fs::write(&path, points + "7;8\n").unwrap();
     let (code, _, stderr) = run(env!("CARGO_BIN_EXE_kmeans"), &arguments, "");
     assert_eq!(code, Some(1));
-    assert!(stderr.contains("points.csv:51: two numbers"), "{stderr}");
+    assert!(
+        stderr.contains("points.csv:51: expected two numbers"),
+        "{stderr}"
+    );
 }

@@ -1,4 +1,4 @@
-//! PageRank as a user runs it, against a plain one that pushes ranks along the lines of the file.
+//! End-to-end tests of the `pagerank` example against a simple reference implementation.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -10,7 +10,7 @@ fn pagerank(arguments: &[&str]) -> (Option<i32>, String, String) {
     super::run(PROGRAM, arguments, "")
 }
 
-/// The nodes and ranks of the output of `--json`.
+/// Parses the node ranks from the `--json` output.
 fn ranks(json: &str) -> BTreeMap<u64, f64> {
     let entry = |line: &str| {
         let (node, rank) = line.strip_prefix("    {\"node\": ")?.split_once(',')?;
@@ -22,7 +22,7 @@ fn ranks(json: &str) -> BTreeMap<u64, f64> {
     json.lines().filter_map(entry).collect()
 }
 
-/// As many rounds as always suffice, without parts, heap or processes.
+/// Sequential push-based PageRank, with a fixed number of iterations that is enough to converge.
 fn reference_ranks(graph: &str, undirected: bool) -> BTreeMap<u64, f64> {
     let mut out: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
     for line in graph.lines().filter(|line| !line.starts_with('#')) {
@@ -92,7 +92,10 @@ fn malformed_input_is_reported_with_its_line_number() {
         std::fs::write(&path, format!("# a comment\n1 2\n{line}\n")).unwrap();
         let (code, _, stderr) = pagerank(&[path.to_str().unwrap()]);
         assert_eq!(code, Some(1));
-        assert!(stderr.contains("graph.txt:3: two numbers"), "{stderr}");
+        assert!(
+            stderr.contains("graph.txt:3: expected two node ids"),
+            "{stderr}"
+        );
     }
     let (code, ..) = pagerank(&[KARATE, "--damping", "1.5"]);
     assert_eq!(code, Some(2));

@@ -1,8 +1,8 @@
-//! The leader among stations that say whatever they like, honest or not.
+//! Fuzzes the leader with stations that send arbitrary messages, valid or not.
 //!
-//! The harness drives it as the page server does: it carries out every command before it takes a
-//! batch, reports the room of the log, and names no connection that was closed. Whatever happens,
-//! the log must be a history that could have been, and nothing may be told that is not in it.
+//! The harness drives the leader as the page server does: it executes every command before taking a
+//! batch, reports the free WAL space, and never refers to a closed connection. The WAL must always
+//! be a valid history, and the leader must never send anything that is not in the WAL.
 
 mod model;
 mod requests;
@@ -27,18 +27,19 @@ use crate::input::Input;
 use model::{History, Link};
 
 const PAGES: u32 = 12;
-/// Pages behind these, which recovery lines write and no station has.
+/// Number of pages after the first [`PAGES`]. Only team checkpoints write them, and no station
+/// holds them.
 const WEAK_PAGES: u32 = 4;
 const TERM: Term = Term(3);
 const STEPS_MAX: usize = 150;
 const CONNECTIONS_MAX: usize = 5;
-/// A request is repeated so often at most.
+/// Maximum number of times that a request is repeated.
 const REPEAT_MAX: usize = 300;
-/// More batches than this at one moment mean that the leader never comes to rest.
+/// If the leader produces this many batches without time advancing, it is considered livelocked.
 const BATCHES_MAX: usize = 5_000;
-/// What an item costs beside its bytes.
+/// Overhead of one stream item in addition to its payload, in bytes.
 const ITEM_BYTES: usize = 64;
-/// No write set of this target is longer.
+/// Upper bound on the size of the write sets that this target generates.
 const COMMIT_BYTES_MAX: usize = 2_000;
 
 pub(crate) fn check(bytes: &[u8]) {
@@ -63,18 +64,19 @@ struct World {
     connections: u64,
     history: History,
     generation: Generation,
-    /// What the log can surely take.
+    /// Guaranteed free space in the WAL, in bytes.
     log_capacity: u64,
     members: BTreeMap<Incarnation, Member>,
-    /// Who has ended, and at which commit: at an older snapshot they still live.
+    /// Members that have left, each with the commit at which it left. They still appear in older
+    /// snapshots.
     departed: Vec<(u64, Member)>,
-    /// Every life there ever was.
+    /// Every incarnation that has ever joined.
     incarnations: Vec<Incarnation>,
-    /// How the leader has named a team last.
+    /// The membership epoch that the leader last assigned to a team.
     epoch: u64,
-    /// What the sync under way covers.
+    /// The last commit that the running sync covers.
     syncing: Option<CommitNumber>,
-    /// What the leader was told to be on disk.
+    /// The last commit that was reported to the leader as durable.
     durable: CommitNumber,
     stopped: bool,
 }
@@ -173,7 +175,7 @@ impl World {
         input.pick(&open)
     }
 
-    /// Progress of the log: room, or commits that have reached the disk.
+    /// Changes the free space of the WAL, or reports that commits have reached the disk.
     fn advance_log(&mut self, input: &mut Input<'_>) {
         match input.below(3) {
             0 => self.log_capacity = u64::from(input.byte()) << 6,
@@ -202,7 +204,7 @@ impl World {
         self.handle(Event::Message(connection, message));
     }
 
-    /// Says something on some connection, perhaps again and again.
+    /// Sends a generated message on some connection, possibly many times.
     fn send(
         &mut self,
         input: &mut Input<'_>,
@@ -216,7 +218,7 @@ impl World {
             let sequence = commit.sequence;
             self.history.requests.record(id, commit);
             let link = self.links.get_mut(&connection).expect("an open connection");
-            // After a number from nowhere an honest one comes next.
+            // Track only consecutive sequence numbers, so that a valid one follows a bogus one.
             if Some(sequence.0) == link.sequence.checked_add(1) {
                 link.sequence = sequence.0;
             }
@@ -360,10 +362,10 @@ impl World {
                     assert_eq!(self.settings.durability, Durability::Memory);
                     let newest = CommitNumber(self.history.newest());
                     let before = self.syncing.replace(newest);
-                    assert_eq!(before, None, "one sync is under way at a time");
+                    assert_eq!(before, None, "two syncs are running concurrently");
                 }
                 Command::RollBack | Command::CommitsLost { .. } => {
-                    panic!("no bytes were with a station")
+                    panic!("rollback outside invalidate mode")
                 }
                 Command::Load { page } => unreachable!("no checkpoint holds {page}"),
                 Command::BeginCheckpoint { .. }
@@ -387,7 +389,7 @@ impl World {
             let bytes = record.encoded_bytes() as u64;
             assert!(
                 bytes <= self.log_capacity,
-                "only what the log has room for is written"
+                "a record exceeds the free WAL space"
             );
             self.log_capacity -= bytes;
         }
@@ -408,11 +410,11 @@ impl World {
                     self.members.values().map(|member| member.station).collect();
                 assert!(
                     !stations.contains(&member.station),
-                    "a number has one owner"
+                    "a station id is assigned twice"
                 );
                 assert!(
                     !self.incarnations.contains(&member.incarnation),
-                    "a life is lived once"
+                    "an incarnation is reused"
                 );
                 self.incarnations.push(member.incarnation);
                 self.members.insert(member.incarnation, member);
@@ -420,7 +422,7 @@ impl World {
             }
             Body::Left(incarnation) => {
                 let left = self.members.remove(&incarnation);
-                let left = left.expect("only the living leave");
+                let left = left.expect("only members can leave");
                 self.departed.push((stamp.number.0, left));
             }
             Body::Generation => {
@@ -433,7 +435,7 @@ impl World {
                     self.history.logged = stamp.number.0;
                 }
             }
-            Body::RetainedCommit { .. } => panic!("a commit without its bytes"),
+            Body::RetainedCommit { .. } => panic!("retained commit outside invalidate mode"),
             Body::TeamCheckpointChunk { .. }
             | Body::Term
             | Body::CleanShutdown
@@ -451,7 +453,7 @@ impl World {
             ToStation::Welcome(welcome) => {
                 assert!(
                     welcome.through.0 <= self.history.logged,
-                    "nothing above the log"
+                    "the welcome reveals an unlogged commit"
                 );
                 let logged = self.history.logged;
                 let departed = self.departed.iter().filter(|(number, _)| *number > logged);
@@ -464,13 +466,16 @@ impl World {
                 let other = link.member.filter(|id| *id != welcome.incarnation);
                 assert!(
                     other.is_none_or(|other| !self.members.contains_key(&other)),
-                    "a connection has one member"
+                    "two members share a connection"
                 );
                 link.welcome(welcome);
             }
             ToStation::Batch(batch) => {
                 assert_eq!((batch.term, batch.generation), (TERM, self.generation));
-                assert!(batch.durable <= durable, "durable before it is on disk");
+                assert!(
+                    batch.durable <= durable,
+                    "reported as durable before it is on disk"
+                );
                 self.history.check(link, batch);
             }
             ToStation::Rejected(_)
@@ -483,7 +488,7 @@ impl World {
         }
     }
 
-    /// What no loss of power takes back.
+    /// Returns the last commit that would survive a power loss.
     fn durable(&self) -> CommitNumber {
         match self.settings.durability {
             Durability::Memory => self.durable,
@@ -491,7 +496,7 @@ impl World {
         }
     }
 
-    /// Takes batches as the connections can take them.
+    /// Takes and checks batches for all connections that are ready.
     fn flush(&mut self) {
         for _ in 0..BATCHES_MAX {
             let Some(connection) = self.leader.flushable(self.now) else {
@@ -504,11 +509,11 @@ impl World {
                 self.check_message(connection, &batch);
             }
         }
-        panic!("the leader has ever more to send at one moment");
+        panic!("the leader produces batches endlessly");
     }
 
-    /// What the leader keeps for a station stays within its settings, but for one item that takes a
-    /// queue beyond its bound, and for who came and went.
+    /// Checks that each station's backlog stays within the configured limits, allowing for
+    /// membership changes and for the one item that takes a queue over its limit.
     fn check_bounds(&self) {
         let settings = &self.settings;
         let page = PAGE_BYTES + 3 * settings.version_store_bytes_max.max(2 * COMMIT_BYTES_MAX);
@@ -523,12 +528,13 @@ impl World {
             let waiting = station.backlog_bytes;
             assert!(
                 waiting <= limit as u64,
-                "{waiting} bytes wait, {limit} are allowed"
+                "backlog of {waiting} bytes exceeds the limit of {limit}"
             );
         }
     }
 
-    /// Everybody can take everything: the leader comes to rest, with the heap that its log says.
+    /// Makes all connections writable, and checks that the leader becomes idle with the heap that
+    /// its WAL describes.
     fn settle(&mut self) {
         self.history.logged = self.history.newest();
         self.handle(Event::Logged(CommitNumber(self.history.logged)));
@@ -549,7 +555,8 @@ impl World {
     }
 }
 
-/// A run without weak pages: those that would have some begin beyond the heap, or end before them.
+/// Adjusts `range` to exclude the weak pages, by moving it beyond the heap or by ending it before
+/// them.
 fn without_weak_pages(range: PageRange) -> PageRange {
     let end = u64::from(range.first.0) + u64::from(range.count);
     match range.first.0 {
@@ -560,20 +567,20 @@ fn without_weak_pages(range: PageRange) -> PageRange {
 }
 
 pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
-    // Settings, then steps: connect, join, and requests.
+    // The settings, followed by the steps: connect, join, and requests.
     let begin = |settings: u8| vec![settings, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, 1, 0, 1, 0, 1];
     let busy = |settings: u8| {
         let mut bytes = begin(settings);
         (0..8u8).for_each(|n| bytes.extend([3, 0, n % 10, 0, 1, 0, n, 1, 0, 2, n, 9, 0, 0, 1]));
         bytes
     };
-    // A team of one, whose lines are whole as soon as its part is.
+    // A team of one station, whose checkpoint is complete as soon as its only shard is.
     let team_checkpoints = |settings: u8| {
         let mut bytes = begin(settings);
         (0..40u8).for_each(|n| bytes.extend([14, 0, 0, 0, n % 8, 0, 0, n % 5, 0, 0, 0, 0]));
         bytes
     };
-    // Requests that follow each other, faster than they are answered; each third one reads only.
+    // Pipelined requests that arrive faster than they are answered. Every third one is read-only.
     let pipeline = |settings: u8| {
         let mut bytes = begin(settings);
         for n in 0..24u8 {

@@ -1,4 +1,4 @@
-//! What stations may be told: a model of the heap at every commit, and a judge of every batch.
+//! A reference model of the heap at every commit, against which every batch is checked.
 
 use plurix_wire::message::{Batch, Delta, FetchedPage, PageContent, StreamItem, Welcome};
 use plurix_wire::{
@@ -7,13 +7,13 @@ use plurix_wire::{
 
 use super::requests::RequestModel;
 
-/// A station's end of a connection.
+/// The station's side of a connection.
 #[derive(Debug, Default)]
 pub(super) struct Link {
     pub(super) member: Option<Incarnation>,
-    /// It takes no batches now.
+    /// Set while the connection does not accept batches.
     pub(super) is_slow: bool,
-    /// Its newest commit request.
+    /// Sequence number of the latest commit request.
     pub(super) sequence: u64,
     batches: u64,
     through: CommitNumber,
@@ -26,12 +26,12 @@ impl Link {
     }
 }
 
-/// All commits, the first one numbered 1.
+/// All commits, numbered from 1.
 #[derive(Debug, Default)]
 pub(super) struct History {
     commits: Vec<WriteSet>,
     pub(super) requests: RequestModel,
-    /// What may be revealed.
+    /// The last commit that the leader may reveal to stations.
     pub(super) logged: u64,
 }
 
@@ -40,20 +40,20 @@ impl History {
         self.commits.len() as u64
     }
 
-    /// Takes the next commit, if it may be the next.
+    /// Checks that a commit is valid as the next one, and appends it.
     pub(super) fn commit(&mut self, number: CommitNumber, id: CommitId, writes: &WriteSet) {
-        assert_eq!(number.0, self.newest() + 1, "numbers are dense");
+        assert_eq!(number.0, self.newest() + 1, "gap in commit numbers");
         self.requests.commit(id, writes, &self.commits);
         self.commits.push(writes.clone());
     }
 
-    /// Takes a recovery line, which writes pages that no station has.
+    /// Appends a team checkpoint, which only writes pages that no station holds.
     pub(super) fn team_checkpoint(&mut self, number: CommitNumber) {
-        assert_eq!(number.0, self.newest() + 1, "numbers are dense");
+        assert_eq!(number.0, self.newest() + 1, "gap in commit numbers");
         self.commits.push(WriteSet::default());
     }
 
-    /// The bytes of `page` after commit `number`.
+    /// Returns the contents of `page` after commit `number`.
     pub(super) fn page_at(&self, page: PageNumber, number: u64) -> Box<PageBytes> {
         let mut contents = Box::new([0; PAGE_BYTES]);
         for writes in &self.commits[..number as usize] {
@@ -62,16 +62,16 @@ impl History {
         contents
     }
 
-    /// Judges the next batch on a connection.
+    /// Checks the next batch on a connection against the model.
     pub(super) fn check(&mut self, link: &mut Link, batch: &Batch) {
         let member = link.member.expect("only members have a stream");
         link.batches += 1;
-        assert_eq!(batch.sequence.0, link.batches, "a stream has no gaps");
+        assert_eq!(batch.sequence.0, link.batches, "gap in the stream");
         assert!(
             batch.through.0 <= self.logged,
-            "nothing above the log is revealed"
+            "the batch reveals an unlogged commit"
         );
-        assert!(link.through <= batch.through, "a stream never goes back");
+        assert!(link.through <= batch.through, "the stream moved backward");
         link.through = batch.through;
         let mut newest = CommitNumber(0);
         for item in &batch.items {
@@ -102,11 +102,11 @@ impl History {
                         let contents = self.page_at(section.page(), lines.number.0);
                         let mut received = contents.clone();
                         apply_writes(&mut received, section.page(), &lines.writes);
-                        assert_eq!(received, contents, "lines are those of their commit");
+                        assert_eq!(received, contents, "cache lines differ from their commit");
                     }
                 }
                 StreamItem::Invalidated(_) | StreamItem::Recall(_) | StreamItem::WriteBackAck => {
-                    panic!("all bytes are here")
+                    panic!("invalidate-mode item in update mode")
                 }
                 StreamItem::Latest
                 | StreamItem::Token
@@ -121,10 +121,11 @@ impl History {
         assert!(!delta.writes.is_empty());
         let received: Vec<PageNumber> = delta.writes.sections().map(|s| s.page()).collect();
         let expected = commit.filter_pages(|page| received.contains(&page));
-        assert_eq!(delta.writes, expected, "a delta is part of its commit");
+        assert_eq!(delta.writes, expected, "the delta differs from its commit");
     }
 
-    /// A page is that of its base, and its changes lead to the commit from which it is held.
+    /// Checks that a fetched page matches the model at its base commit, and that its deltas lead to
+    /// the commit `held_from`.
     fn check_page(&self, page: &FetchedPage) {
         let (base, end) = (page.base.0, page.held_from.0);
         assert!(base <= end);
@@ -144,11 +145,11 @@ impl History {
             }
             assert_eq!(received, self.page_at(page.page, number));
         }
-        assert!(since.next().is_none(), "changes ascend within their bounds");
+        assert!(since.next().is_none(), "unordered or out-of-range delta");
     }
 }
 
-/// Lays what `writes` says of `page` over its bytes.
+/// Applies the writes that concern `page` to its contents.
 fn apply_writes(contents: &mut PageBytes, page: PageNumber, writes: &WriteSet) {
     let sections = writes.sections().filter(|section| section.page() == page);
     sections.for_each(|section| section.apply(contents));

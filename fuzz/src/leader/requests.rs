@@ -1,8 +1,9 @@
-//! What stations have asked for, and which of it may commit: the rules of conflicts and of pipelines,
-//! written down a second time.
+//! An independent implementation of the conflict and pipelining rules, which decides whether a
+//! request may commit.
 //!
-//! A station may say different things under one id, and the leader decides on the one that came first
-//! when its turn came. So a commit is lawful if it is that of any request of its id.
+//! A station may send different requests under the same id, and the leader processes whichever
+//! comes first once that id is due. A commit is therefore valid if it matches any request with its
+//! id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,15 +12,16 @@ use plurix_wire::{
     CacheLineMask, CommitId, CommitNumber, CommitSequence, Incarnation, PageNumber, WriteSet,
 };
 
-/// All requests, and what became of them.
+/// All commit requests and their outcomes.
 #[derive(Debug, Default)]
 pub(super) struct RequestModel {
     requests: BTreeMap<CommitId, Vec<Commit>>,
     numbers: BTreeMap<CommitId, CommitNumber>,
     rejected: BTreeSet<CommitId>,
-    /// Requests that changed nothing and were not refused.
+    /// Read-only requests that were not rejected.
     read_only: BTreeSet<CommitId>,
-    /// Commits that the next request of a pipeline may have seen, though they are behind its snapshot.
+    /// Commits that the next request of a pipeline may have seen, although they are newer than its
+    /// snapshot.
     seen: BTreeMap<Incarnation, BTreeSet<u64>>,
 }
 
@@ -31,11 +33,11 @@ impl RequestModel {
         }
     }
 
-    /// The request takes the next number, behind all of `commits`.
+    /// Checks that request `id` may commit after all of `commits`, and records its commit number.
     pub(super) fn commit(&mut self, id: CommitId, writes: &WriteSet, commits: &[WriteSet]) {
         assert!(
             !writes.is_empty(),
-            "what changes nothing must take no number"
+            "a read-only request got a commit number"
         );
         let requests = self.requests.get(&id).map_or(&[][..], Vec::as_slice);
         let valid: Vec<_> = requests
@@ -46,7 +48,7 @@ impl RequestModel {
             .collect();
         assert!(
             !valid.is_empty(),
-            "{id:?} follows what did not commit, or read what was written since: {requests:?}"
+            "{id:?} has an uncommitted predecessor or a stale read: {requests:?}"
         );
         let starts_pipeline = valid.iter().all(|request| is_head(request.follows));
         let is_seen = valid.iter().any(|request| {
@@ -61,17 +63,17 @@ impl RequestModel {
             seen.insert(number);
         }
         let before = self.numbers.insert(id, CommitNumber(number));
-        assert_eq!(before, None, "an id commits once");
-        assert!(!self.rejected.contains(&id), "refused is refused");
+        assert_eq!(before, None, "the id committed twice");
+        assert!(!self.rejected.contains(&id), "a rejected request committed");
     }
 
-    /// A station is told that its request has committed.
+    /// Checks a reply that reports request `id` as committed.
     pub(super) fn on_committed(&mut self, id: CommitId, reported: CommitNumber) {
         match self.numbers.get(&id) {
             Some(number) => assert_eq!(*number, reported),
             None => {
-                assert!(self.is_read_only(id), "it has taken no number");
-                assert!(!self.rejected.contains(&id), "refused is refused");
+                assert!(self.is_read_only(id), "the request has no commit number");
+                assert!(!self.rejected.contains(&id), "a rejected request committed");
                 self.read_only.insert(id);
             }
         }
@@ -79,11 +81,11 @@ impl RequestModel {
 
     pub(super) fn on_rejected(&mut self, id: CommitId) {
         let committed = self.numbers.contains_key(&id) || self.read_only.contains(&id);
-        assert!(!committed, "what is refused is not committed");
+        assert!(!committed, "a committed request was rejected");
         self.rejected.insert(id);
     }
 
-    /// Whether what a request follows may have committed.
+    /// Returns whether the request's predecessor in its pipeline may have committed.
     fn may_follow(&self, id: CommitId, follows: Option<CommitSequence>) -> bool {
         let before = follows.map(|sequence| CommitId { sequence, ..id });
         before.is_none_or(|before| {
@@ -92,7 +94,7 @@ impl RequestModel {
         })
     }
 
-    /// Whether there is a request of this id that changes nothing.
+    /// Returns whether any request with this id is read-only.
     fn is_read_only(&self, id: CommitId) -> bool {
         let requests = self.requests.get(&id);
         requests.is_some_and(|requests| requests.iter().any(|request| request.writes.is_empty()))
@@ -115,7 +117,8 @@ impl RequestModel {
         })
     }
 
-    /// Whether these lines have changed since the snapshot, otherwise than by what the request follows.
+    /// Returns whether these cache lines were written after the request's snapshot, other than by
+    /// its predecessors in the pipeline.
     fn is_overwritten(
         &self,
         id: CommitId,
@@ -135,7 +138,8 @@ impl RequestModel {
     }
 }
 
-/// Whether nothing goes before it in its pipeline, if it is in one.
+/// Returns whether a request has no predecessor: it is the first of a pipeline, or is not
+/// pipelined.
 fn is_head(follows: Option<CommitSequence>) -> bool {
     follows.is_none_or(|before| before == CommitSequence(0))
 }

@@ -1,4 +1,4 @@
-//! What members say of recovery lines, in any order and on any connection.
+//! Generates team checkpoint requests in any order and on any connection, and checks the responses.
 
 use bytes::Bytes;
 use plurix_wire::message::peer::Pages;
@@ -79,17 +79,20 @@ impl World {
             }
             TeamCheckpointResponse::Pages(pages) => {
                 let end = u64::from(pages.range.first.0) + u64::from(pages.range.count);
-                assert!(end <= u64::from(PAGES + WEAK_PAGES), "pages of the heap");
+                assert!(
+                    end <= u64::from(PAGES + WEAK_PAGES),
+                    "page outside the heap"
+                );
             }
             TeamCheckpointResponse::Missing(ranges) => {
                 let mut pages = ranges.iter().copied().flat_map(PageRange::pages);
                 assert!(
                     pages.all(|page| page.0 < PAGES + WEAK_PAGES),
-                    "pages of the heap"
+                    "page outside the heap"
                 );
             }
             TeamCheckpointResponse::Committed(number) => {
-                assert!(*number <= newest, "it is in the log")
+                assert!(*number <= newest, "the checkpoint is not in the WAL")
             }
             TeamCheckpointResponse::Rejected(_)
             | TeamCheckpointResponse::Fatal(_)
@@ -99,7 +102,7 @@ impl World {
     }
 }
 
-/// Weak pages, or some beyond the heap.
+/// Returns a range of weak pages, which may extend beyond the heap.
 fn weak_range(input: &mut Input<'_>) -> PageRange {
     let first = u64::from(PAGES) + input.below(WEAK_PAGES as usize) as u64;
     let first = input.near(first) as u32;

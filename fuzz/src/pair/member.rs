@@ -1,4 +1,4 @@
-//! A station's process: a program that reads and writes eight bytes at a time.
+//! A simulated station whose program reads and writes eight bytes at a time.
 
 use std::borrow::{Borrow, BorrowMut};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::wal::Log;
 use crate::input::Input;
 
 const CELL_BYTES: usize = 8;
-/// Accesses of one transaction.
+/// Maximum number of accesses per transaction.
 const ACCESSES_MAX: u8 = 4;
 
 impl Borrow<Station> for Member {
@@ -29,7 +29,7 @@ impl BorrowMut<Station> for Member {
     }
 }
 
-/// Where the program stands.
+/// The state of the program's current transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Progress {
     Idle,
@@ -42,17 +42,18 @@ pub(super) struct Member {
     pub(super) station: Station,
     pub(super) progress: Progress,
     memory: HeapMemory,
-    /// Where the transaction sees the heap.
+    /// The snapshot of the current transaction.
     snapshot: (Generation, CommitNumber),
     accesses: u8,
-    /// The generation of its session, or of the last one.
+    /// The generation of the current or most recent session.
     generation: Generation,
-    /// What it wants to commit, and under which id it has asked.
+    /// The write set that is being committed.
     writes: WriteSet,
     commit_id: Option<CommitId>,
-    /// The generation of the session in which the answer counts.
+    /// The generation in which the commit's outcome applies.
     commit_generation: Generation,
-    /// Cells that it wrote itself, where the log is no judge.
+    /// Offsets that the current transaction has written, whose reads cannot be checked against the
+    /// WAL.
     written: Vec<u64>,
 }
 
@@ -78,12 +79,13 @@ impl Member {
         }
     }
 
-    /// The commit that the next transaction sees, if it began now.
+    /// Returns the snapshot that a transaction would get if it started now.
     pub(super) fn newest(&self) -> CommitNumber {
         self.station.snapshot()
     }
 
-    /// The program goes on; without `input` it only ends what it has begun, and keeps up.
+    /// Advances the program. Without `input`, it only finishes the current transaction and applies
+    /// pending updates.
     pub(super) fn act(&mut self, input: Option<&mut Input<'_>>, log: &mut Log) {
         match (self.progress, input) {
             (Progress::Idle, Some(input)) => {
@@ -131,7 +133,7 @@ impl Member {
             self.snapshot = (generation, number);
             assert!(
                 before.0 != generation || before.1 <= number,
-                "a snapshot never goes back"
+                "the snapshot moved backward"
             );
             self.progress = Progress::Running;
             self.accesses = 0;
@@ -146,7 +148,7 @@ impl Member {
         }
     }
 
-    /// One access, or the end of the transaction.
+    /// Performs one access, or commits the transaction.
     fn run(&mut self, input: &mut Input<'_>, log: &Log) {
         if self.accesses == ACCESSES_MAX || input.rarely(4) {
             return self.commit();
@@ -165,12 +167,12 @@ impl Member {
         };
         match seen {
             Err(AccessError::Missing { page }) => self.progress = Progress::Missing(page),
-            Err(other) => panic!("an access inside of the heap: {other}"),
+            Err(other) => panic!("an access within the heap failed: {other}"),
             Ok(seen) => {
                 let (generation, number) = self.snapshot;
                 if kind < 2 && !self.written.contains(&offset) {
                     let expected = log.bytes(generation, number, offset, CELL_BYTES);
-                    assert_eq!(seen[..], expected, "every access sees one commit");
+                    assert_eq!(seen[..], expected, "a read does not match the snapshot");
                 }
                 if kind > 0 {
                     self.written.push(offset);
@@ -191,18 +193,18 @@ impl Member {
         self.progress = Progress::Committing;
     }
 
-    /// The station has said `message`.
+    /// Observes a message that the station has sent.
     pub(super) fn on_sent(&mut self, message: &ToLeader) {
         if let Some((id, _)) = message.commit() {
             let before = self.commit_id.replace(id);
             assert!(
                 before.is_none_or(|before| before == id),
-                "sent again, it is the same"
+                "a resent commit has a different id"
             );
         }
     }
 
-    /// Notes in which generation the station lives.
+    /// Records the station's current generation.
     pub(super) fn update_generation(&mut self) {
         self.generation = self.station.generation().unwrap_or(self.generation);
         let commit_id = self.commit_id.map(|commit_id| commit_id.incarnation);
@@ -211,13 +213,13 @@ impl Member {
         }
     }
 
-    /// The answer must be what the log says.
+    /// Finishes the commit, and checks its outcome against the WAL.
     fn settle(&mut self, log: &Log) {
         self.update_generation();
         let outcome = self.station.finish_commit(&mut self.memory);
         assert!(
             self.memory.is_idle(),
-            "a settled transaction leaves no trace"
+            "a finished transaction left state behind"
         );
         self.progress = Progress::Idle;
         let commits = log.commits(self.commit_generation);
@@ -228,14 +230,17 @@ impl Member {
             }
             (Outcome::Rejected(_) | Outcome::SessionLost, Some(commit_id)) => {
                 let found = commits.iter().any(|(id, _)| *id == commit_id);
-                assert!(!found, "{commit_id} is said not to be in the heap");
+                assert!(
+                    !found,
+                    "{commit_id} was reported as failed but is in the WAL"
+                );
             }
-            (Outcome::Rejected(_), None) => panic!("nothing was asked"),
+            (Outcome::Rejected(_), None) => panic!("rejection without a request"),
             (Outcome::SessionLost | Outcome::Unknown, _) => {}
         }
     }
 
-    /// Everything that is in memory is what the leader has.
+    /// Checks that every cached page equals the leader's.
     pub(super) fn compare(&mut self, leader: &Leader) {
         for page in self.memory.present_pages().collect::<Vec<_>>() {
             let expected = leader

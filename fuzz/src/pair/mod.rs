@@ -1,15 +1,17 @@
-//! A leader and stations joined by channels that keep order, with every interleaving and every
-//! crash that the bytes ask for: a simulator without time or chance, for a fuzzer that is led by
-//! coverage.
+//! Fuzzes a leader and several stations that are connected by FIFO channels.
+//!
+//! The input selects the interleaving and the crashes. This is a simulator without its own clock or
+//! randomness, suited to a coverage-guided fuzzer.
 //!
 //! ```text
-//!   step: deliver one message | a program goes on | a clock ticks | a connection breaks |
-//!         a station crashes | the leader's process dies, its log whole or cut | ...
-//!   then: everything is delivered and repaired; all are members, nothing is under way, and what
-//!         anybody has in memory is what the leader has
+//!   step: deliver a message | run a program | advance the clock | break a connection |
+//!         crash a station | crash the leader, with its WAL intact or truncated | ...
+//!   end:  deliver all messages and reconnect; all stations must be members, nothing may be
+//!         in flight, and every cached page must equal the leader's
 //! ```
 //!
-//! What the leader appended to its log is the truth; a program sees it at one commit.
+//! The leader's WAL is the reference. Each transaction must see the heap as of exactly one commit
+//! in it.
 
 mod member;
 mod wal;
@@ -28,7 +30,8 @@ use wal::Log;
 const PAGES: u32 = 6;
 const MEMBERS: usize = 3;
 const STEPS_MAX: usize = 400;
-/// So many rounds of everything bring every cluster to rest; a round takes 50 ms.
+/// Maximum number of rounds for the cluster to become quiescent. A round is 50 ms of simulated
+/// time.
 const ROUNDS_MAX: usize = 300;
 
 pub(crate) fn check(bytes: &[u8]) {
@@ -92,13 +95,13 @@ impl World {
         self.drive(index);
     }
 
-    /// A program goes on.
+    /// Advances the program of station `index`.
     fn act(&mut self, index: usize, input: Option<&mut Input<'_>>) {
         self.collect_records();
         self.cluster.stations[index].act(input, &mut self.log);
     }
 
-    /// Takes what the leader has appended.
+    /// Moves the records that the leader has appended into the model of the WAL.
     fn collect_records(&mut self) {
         let records = self.cluster.server.log.drain(..);
         records.for_each(|record| self.log.append(record));
@@ -135,7 +138,7 @@ impl World {
         }
     }
 
-    /// What the library does after anything happened to a station.
+    /// Does what the library does after every event on a station.
     fn drive(&mut self, index: usize) {
         self.cluster.send_from_station(index, Member::on_sent);
         let member = &mut self.cluster.stations[index];
@@ -144,7 +147,10 @@ impl World {
             State::Disconnected => self.cluster.close_station_end(index, false, false),
             State::Rejected(rejection) => {
                 let is_transient = matches!(rejection, SessionRejection::Full(_));
-                assert!(is_transient, "an honest station is refused: {rejection}");
+                assert!(
+                    is_transient,
+                    "a well-behaved station was rejected: {rejection}"
+                );
                 self.cluster.close_station_end(index, false, false);
                 self.cluster.stations[index].station.retry();
             }
@@ -168,7 +174,7 @@ impl World {
         }
     }
 
-    /// The log is brought to disk.
+    /// Syncs the WAL to disk.
     fn sync(&mut self) {
         self.collect_records();
         let through = self.log.sync();
@@ -177,12 +183,13 @@ impl World {
         }
     }
 
-    /// Everything is delivered and repaired until the cluster is at rest; then all agree.
+    /// Delivers all messages and reconnects all stations until the cluster is quiescent, then
+    /// checks that all members agree.
     fn settle(&mut self) {
         let mut rounds = 0;
         while !self.is_quiescent() {
             rounds += 1;
-            assert!(rounds < ROUNDS_MAX, "the cluster does not come to rest");
+            assert!(rounds < ROUNDS_MAX, "the cluster did not become quiescent");
             for index in 0..MEMBERS {
                 if !self.cluster.is_connected(index) {
                     self.connect(index);

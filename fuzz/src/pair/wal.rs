@@ -1,4 +1,4 @@
-//! The log of a leader whose process dies, and the heap at every commit of every generation.
+//! A model of the WAL across leader crashes, and of the heap at every commit of every generation.
 
 use std::collections::BTreeMap;
 
@@ -7,19 +7,20 @@ use plurix_wire::{
     CommitId, CommitNumber, Durability, Generation, PAGE_BYTES, PageNumber, Term, WriteSet,
 };
 
-/// The commits of one generation, from the first of all on.
+/// All commits visible in one generation, including those inherited from earlier generations.
 type Commits = Vec<(CommitId, WriteSet)>;
 
 #[derive(Debug, Default)]
 pub(super) struct Log {
     records: Vec<Record>,
-    /// Records that are on disk.
+    /// Number of records that are on disk.
     synced: usize,
     term: Term,
     pub(super) generation: Generation,
-    /// The commits among the records.
+    /// The commits in `records`.
     commits: Commits,
-    /// What each generation is to those who live in it, also when the log has lost some of it.
+    /// The history that the stations of each generation have seen, including commits that the WAL
+    /// has since lost.
     generations: BTreeMap<Generation, Commits>,
 }
 
@@ -44,7 +45,7 @@ impl Log {
             Body::Commit { id, writes, .. } => {
                 assert_eq!(stamp.generation, self.generation);
                 let is_duplicate = self.commits.iter().any(|(other, _)| other == id);
-                assert!(!is_duplicate, "an id commits once");
+                assert!(!is_duplicate, "the id committed twice");
                 self.commits.push((*id, writes.clone()));
                 let commits = self.generations.entry(self.generation).or_default();
                 commits.push((*id, writes.clone()));
@@ -56,7 +57,7 @@ impl Log {
             }
             _ => {}
         }
-        assert_eq!(stamp.number.0, self.newest(), "numbers are dense");
+        assert_eq!(stamp.number.0, self.newest(), "gap in commit numbers");
         self.records.push(record);
     }
 
@@ -65,20 +66,22 @@ impl Log {
         self.term
     }
 
-    /// A generation that nobody ever lived in.
+    /// Returns a generation that has never been used.
     pub(super) fn next_generation(&self) -> Generation {
         let newest = self.generations.last_key_value();
         newest.map_or(self.generation, |(newest, _)| *newest).next()
     }
 
-    /// Everything is on disk; returns the newest commit.
+    /// Marks all records as synced, and returns the latest commit.
     pub(super) fn sync(&mut self) -> CommitNumber {
         self.synced = self.records.len();
         CommitNumber(self.newest())
     }
 
-    /// The power is cut, and of what was not synced only so much is kept. In memory mode that is
-    /// anything, and a generation is then due; in durable mode nobody has seen what is lost.
+    /// Simulates a power loss, after which `retained` selects how many records survive.
+    ///
+    /// In memory mode, any record may be lost, so a new generation must follow. In durable mode,
+    /// only unsynced records are lost, which no station has seen.
     pub(super) fn lose_power(&mut self, retained: u8, durability: Durability) {
         let minimum = match durability {
             Durability::Memory => 0,
@@ -98,7 +101,7 @@ impl Log {
         }
     }
 
-    /// `length` bytes at `offset` of the heap, at commit `number` of `generation`.
+    /// Returns `length` bytes at heap offset `offset`, as of commit `number` of `generation`.
     pub(super) fn bytes(
         &self,
         generation: Generation,

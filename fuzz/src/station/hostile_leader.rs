@@ -1,4 +1,4 @@
-//! A leader that knows what an honest one would say, and says it only sometimes.
+//! A leader that tracks what a correct leader would send, but only sometimes sends it.
 
 use bytes::Bytes;
 use plurix_protocol::station::Station;
@@ -15,10 +15,10 @@ use plurix_wire::{
 use super::{INCARNATION, PAGES};
 use crate::input::Input;
 
-/// What it remembers of the conversation.
+/// The session state from which plausible messages are generated.
 #[derive(Debug, Default)]
 pub(super) struct HostileLeader {
-    /// Pages that the station asked for.
+    /// Pages that the station has requested.
     pub(super) requested: Vec<PageNumber>,
     batches: u64,
     through: u64,
@@ -122,7 +122,7 @@ impl HostileLeader {
         }
     }
 
-    /// What another page server says of pages, asked for or not.
+    /// Generates a follower's reply, whose pages may or may not have been requested.
     pub(super) fn follower_pages(&self, input: &mut Input<'_>) -> FollowerPages {
         let copy = |input: &mut Input<'_>| FollowerPage {
             page: input.pick(&self.requested).unwrap_or_default(),

@@ -1,5 +1,7 @@
-//! A station and a leader that says whatever it likes. The harness drives the station as the
-//! library does: what the station finds wrong ends the connection, and must have changed nothing.
+//! Fuzzes a station with a leader that sends arbitrary messages.
+//!
+//! The harness drives the station as the library does. A message that the station rejects closes
+//! the connection, and must leave the station's state unchanged.
 
 mod hostile_leader;
 
@@ -15,7 +17,8 @@ use crate::input::Input;
 use hostile_leader::HostileLeader;
 
 const PAGES: u32 = 12;
-/// A larger heap is one that this process cannot map; the library then gives up.
+/// Maximum heap size. A larger heap is treated as impossible to map, which makes the library give
+/// up.
 const HEAP_BYTES_MAX: u64 = 1 << 20;
 const STEPS_MAX: usize = 200;
 
@@ -31,7 +34,7 @@ pub(crate) fn check(bytes: &[u8]) {
     }
 }
 
-/// Where the program stands.
+/// The state of the program's current transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Progress {
     Idle,
@@ -43,11 +46,11 @@ enum Progress {
 struct World {
     now: Time,
     station: Station,
-    /// Made when the leader has told the heap's size.
+    /// Created once the leader has sent the heap size.
     memory: Option<HeapMemory>,
     is_connected: bool,
     progress: Progress,
-    /// What was submitted and has not been settled; the oldest first.
+    /// Submitted commits that have no outcome yet, oldest first.
     submitted: VecDeque<CommitSequence>,
     leader: HostileLeader,
     is_finished: bool,
@@ -91,7 +94,7 @@ impl World {
         }
     }
 
-    /// Another page server appears, answers, or is lost.
+    /// Simulates follower reads: a follower connects, replies or fails.
     fn follower_read(&mut self, input: &mut Input<'_>) {
         let result = match self.station.poll_follower_read() {
             None if input.rarely(4) => self.station.on_follower_disconnected(),
@@ -119,7 +122,7 @@ impl World {
         self.is_connected = false;
     }
 
-    /// The leader says something; what is refused has changed nothing.
+    /// Delivers a message from the leader, and checks that a rejected message changes nothing.
     fn receive(&mut self, input: &mut Input<'_>) {
         if !self.is_connected {
             return self.connect();
@@ -132,7 +135,7 @@ impl World {
         }
     }
 
-    /// What can be seen of the station.
+    /// Returns the station's externally visible state.
     fn observable_state(&self) -> impl PartialEq + std::fmt::Debug + use<> {
         let station = &self.station;
         (
@@ -152,7 +155,7 @@ impl World {
         )
     }
 
-    /// What the library does after anything happened.
+    /// Does what the library does after every event.
     fn drive(&mut self) {
         while let Some(message) = self.station.poll() {
             if let ToLeader::Request(_, Request::Fetch { range, .. }) = message {
@@ -189,18 +192,22 @@ impl World {
         }
         self.station.apply_updates(memory);
         self.drain_outcomes();
-        let memory = self.memory.as_mut().expect("seen above");
+        let memory = self.memory.as_mut().expect("checked above");
         if self.station.can_submit() && self.station.begin(memory).is_some() {
             self.progress = Progress::Running;
         }
         self.drain_outcomes();
     }
 
-    /// Takes what was settled of the submitted, as the library does.
+    /// Consumes the outcomes of submitted commits, as the library does.
     fn drain_outcomes(&mut self) {
         while let Some((sequence, outcome)) = self.station.poll_outcome() {
             let oldest = self.submitted.pop_front();
-            assert_eq!(oldest, Some(sequence), "in the order of submission");
+            assert_eq!(
+                oldest,
+                Some(sequence),
+                "outcomes are not in submission order"
+            );
             if matches!(outcome, Outcome::Rejected(_) | Outcome::SessionLost) {
                 self.submitted.clear();
             }
@@ -208,7 +215,7 @@ impl World {
         assert!(self.station.in_flight() <= self.submitted.len());
     }
 
-    /// The program goes on.
+    /// Advances the program.
     fn act(&mut self, input: &mut Input<'_>) {
         let Some(memory) = &mut self.memory else {
             return;
@@ -229,14 +236,14 @@ impl World {
             },
             Progress::Committing if self.station.has_commit_result() => {
                 self.station.finish_commit(memory);
-                assert!(memory.is_idle(), "a settled transaction leaves no trace");
+                assert!(memory.is_idle(), "a finished transaction left state behind");
                 self.progress = Progress::Idle;
             }
             Progress::Committing => {}
         }
     }
 
-    /// One access, or the end of the transaction.
+    /// Performs one access, or ends the transaction.
     fn run_transaction(&mut self, input: &mut Input<'_>) {
         let memory = self.memory.as_mut().expect("a transaction has memory");
         let offset =
@@ -258,7 +265,7 @@ impl World {
         }
     }
 
-    /// Asks for the running transaction alone, if it changes anything and nothing is in flight.
+    /// Commits the current transaction synchronously, if it has writes and no commit is in flight.
     fn commit(&mut self) {
         let memory = self.memory.as_mut().expect("a transaction has memory");
         let writes = memory.write_set();
@@ -268,8 +275,8 @@ impl World {
         }
     }
 
-    /// Asks for the running transaction and does not wait. One that changes nothing is asked for only if
-    /// something is in flight.
+    /// Submits the current transaction without waiting for its outcome. A read-only transaction is
+    /// submitted only if other commits are in flight.
     fn submit(&mut self) {
         let memory = self.memory.as_mut().expect("a transaction has memory");
         let (reads, writes) = (memory.read_set(), memory.write_set());
@@ -285,7 +292,7 @@ impl World {
         self.progress = Progress::Idle;
     }
 
-    /// Gives up pages between transactions, or the session.
+    /// Evicts pages between transactions, and occasionally leaves the cluster.
     fn between_transactions(&mut self, input: &mut Input<'_>) {
         if let (Progress::Idle, Some(memory)) = (self.progress, &mut self.memory) {
             let chosen = input.byte();
@@ -301,7 +308,7 @@ impl World {
     }
 }
 
-/// The only life that the leader gives, mostly.
+/// The incarnation that the leader usually assigns.
 const INCARNATION: Incarnation = Incarnation(1 << 32 | 1);
 
 pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {

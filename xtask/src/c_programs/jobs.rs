@@ -1,5 +1,5 @@
-//! Programs that were submitted, and outlive every process that was there then: where the heap has all bytes, also the page
-//! server.
+//! Tests that a submitted job survives the failure of all stations. In update mode, where the page
+//! server has all the data, the page server is killed as well.
 
 use std::fs;
 use std::path::Path;
@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
-/// A server and stations must answer within this time.
+/// Maximum time to wait for the cluster to reach an expected state.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The members of a cluster, which are killed when this is dropped.
+/// A group of child processes that are killed on drop.
 struct Processes {
     children: Vec<Child>,
 }
 
 impl Processes {
-    /// Starts `plurix` with each of these arguments.
+    /// Starts one `plurix` process for each argument list.
     fn start(plurix: &Path, commands: &[&[String]]) -> Result<Self> {
         let spawn = |arguments: &&[String]| {
             let quiet = || Stdio::null();
@@ -38,23 +38,23 @@ impl Processes {
 impl Drop for Processes {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // One that has ended by itself is as good.
+            // Ignore errors: the process may already have exited.
             let _ = child.kill();
             let _ = child.wait();
         }
     }
 }
 
-/// Where programs are submitted to.
+/// The configuration of a cluster that jobs are submitted to.
 struct TestCluster<'p> {
     plurix: &'p Path,
-    /// What the page server is started with.
+    /// Command-line arguments of the page server.
     server_arguments: Vec<String>,
     address: String,
 }
 
 impl<'p> TestCluster<'p> {
-    /// An empty heap in `work_dir`.
+    /// Prepares a cluster with an empty heap in `work_dir`.
     fn new(plurix: &'p Path, work_dir: &Path, coherence: &str) -> Result<Self> {
         let heap = work_dir.join("heap");
         if heap.exists() {
@@ -75,13 +75,13 @@ impl<'p> TestCluster<'p> {
         Processes::start(self.plurix, &[&self.server_arguments])
     }
 
-    /// Two of them.
+    /// Starts two stations.
     fn start_stations(&self) -> Result<Processes> {
         let station = ["station", "--join", &self.address].map(str::to_owned);
         Processes::start(self.plurix, &[&station[..]; 2])
     }
 
-    /// Asks the cluster until the answer is right.
+    /// Runs a `plurix` command repeatedly until it succeeds and its output satisfies `predicate`.
     fn wait_for(
         &self,
         what: &str,
@@ -101,13 +101,13 @@ impl<'p> TestCluster<'p> {
             }
             ensure!(
                 started.elapsed() < TIMEOUT,
-                "{what} did not happen: {stdout}"
+                "timed out waiting for {what}: {stdout}"
             );
             sleep(POLL_INTERVAL);
         }
     }
 
-    /// Submits a program, with recovery lines so often; returns its number.
+    /// Submits a job with the given checkpoint interval and returns its id.
     fn submit(&self, interval: &str, program: &Path, arguments: &[&str]) -> Result<String> {
         let program = program.to_string_lossy();
         let submit = ["submit", "--workers=2", "--every", interval, &program];
@@ -115,21 +115,22 @@ impl<'p> TestCluster<'p> {
         Ok(job_id.trim().to_owned())
     }
 
-    /// What a program has printed, once it has ended.
+    /// Waits for a job to finish and returns its output.
     fn output(&self, job_id: &str) -> Result<String> {
         let output = ["output", job_id, "--follow"];
-        self.wait_for("the end of the program", &output, |_| true)
+        self.wait_for("the job to finish", &output, |_| true)
     }
 }
 
-/// Submits the grid, kills all members and everything that they have started, and has others finish it.
+/// Submits the `grid` program, kills the cluster's processes after the first checkpoint, and checks
+/// that new processes finish the job correctly.
 pub(super) fn job_survives_restart(plurix: &Path, work_dir: &Path, coherence: &str) -> Result<()> {
     let cluster = TestCluster::new(plurix, work_dir, coherence)?;
     let arguments = ["-p2", "-n200", "-s6000"];
     let (server, stations) = (cluster.start_server()?, cluster.start_stations()?);
     let job_id = cluster.submit("50ms", &work_dir.join("grid.stations"), &arguments)?;
     let has_checkpoint = |stdout: &str| !stdout.contains("\"lines\": 0");
-    cluster.wait_for("a recovery line", &["programs", "--json"], has_checkpoint)?;
+    cluster.wait_for("a checkpoint", &["programs", "--json"], has_checkpoint)?;
     drop(stations);
     let _server = match coherence {
         "update" => {
@@ -146,14 +147,14 @@ pub(super) fn job_survives_restart(plurix: &Path, work_dir: &Path, coherence: &s
     let expected = String::from_utf8_lossy(&expected.stdout);
     ensure!(
         found == expected,
-        "the submitted program has printed:\n{found}\nand not:\n{expected}"
+        "unexpected job output:\n{found}\nexpected:\n{expected}"
     );
     println!("grid      submitted, {coherence}, and processes killed");
     Ok(())
 }
 
-/// A worker that goes back because another one was lost forgets nothing that it has done in transactions, though the heap
-/// has its commits from it alone.
+/// Checks that a worker that rolls back after another worker's failure keeps its committed
+/// transactions, although in invalidate mode only its own station has their data.
 pub(super) fn commits_survive_rollback(
     plurix: &Path,
     work_dir: &Path,
@@ -165,11 +166,15 @@ pub(super) fn commits_survive_rollback(
         fs::remove_dir(&marker)?;
     }
     let (_server, _stations) = (cluster.start_server()?, cluster.start_stations()?);
-    // So the newest line knows of commits that nobody has wanted to see.
+    // With this short interval, the latest checkpoint depends on commits that no other station has
+    // fetched.
     let job_id = cluster.submit("5ms", ledger, &[&marker.to_string_lossy()])?;
     let found = cluster.output(&job_id)?;
-    ensure!(found == "all rounds\n", "the ledger has printed:\n{found}");
-    ensure!(marker.exists(), "nobody has died");
+    ensure!(
+        found == "all rounds\n",
+        "unexpected output from ledger.c:\n{found}"
+    );
+    ensure!(marker.exists(), "the expected worker failure did not occur");
     println!("ledger.c, submitted");
     Ok(())
 }

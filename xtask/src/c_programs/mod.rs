@@ -1,5 +1,5 @@
-//! Runs the C programs of `crates/capi/tests/programs` on stations, with and without kills, and compares what they print
-//! with the same sources as threads of one process.
+//! Runs the C programs in `crates/capi/tests/programs` on stations, with and without kills, and
+//! compares their output with that of a pthreads build of the same source.
 
 mod jobs;
 mod speed;
@@ -13,17 +13,17 @@ use anyhow::{Context as _, Result, bail, ensure};
 
 use crate::install_c;
 
-/// A program, its arguments, and which models its way to work allows where stations have memory of their own; `P` stands for how
-/// many workers there are.
+/// A test program, its arguments, and the consistency models to test it under when stations do not
+/// share host memory. `P` in an argument stands for the number of workers.
 struct Program {
     name: &'static str,
     arguments: &'static [&'static str],
-    /// Those of a run that is long enough to be killed.
+    /// Arguments for a run that lasts long enough to be hit by the kills.
     long_arguments: &'static [&'static str],
     models: &'static [&'static str],
 }
 
-/// How a program is run.
+/// The configuration of one run.
 struct RunConfig<'w> {
     model: &'w str,
     coherence: &'w str,
@@ -32,10 +32,10 @@ struct RunConfig<'w> {
 }
 
 const WEAK_AND_TSO: &[&str] = &["weak", "tso"];
-/// All stations have the same memory, as by default on one machine.
+/// Pseudo-model in which all stations use host-shared memory, the default on a single machine.
 const HOST_SHARED: &str = "together";
 
-/// What `plurix run` is told of a model, or of that.
+/// Returns the `plurix run` flags that select `model`.
 fn model_flags(model: &str) -> Vec<String> {
     match model {
         HOST_SHARED => Vec::new(),
@@ -78,14 +78,14 @@ const PROGRAMS: [Program; 15] = [
         name: "bodies",
         arguments: &["P", "1000", "3"],
         long_arguments: &["P", "5000", "30"],
-        // Its workers wait for each other's stores without a lock.
+        // The workers spin on each other's stores without a lock, which rules out the weak model.
         models: &["tso", "sequential"],
     },
     Program {
         name: "stars",
         arguments: &["P", "2000", "3"],
         long_arguments: &["P", "4000", "20"],
-        // On sequential memory its stars go back and forth for many seconds.
+        // Under sequential consistency, its pages thrash for many seconds.
         models: &["tso"],
     },
     Program {
@@ -138,11 +138,11 @@ const PROGRAMS: [Program; 15] = [
     },
 ];
 
-/// What `accounts.c` prints,
+/// Expected output of `accounts.c`.
 const ACCOUNTS_OUTPUT: &str = "3 of 3 workers\n1600 in all accounts\n";
-/// `gone.c`,
+/// Expected output of `gone.c`.
 const GONE_OUTPUT: &str = "0 letters found\n";
-/// and `shapes.cc`.
+/// Expected output of `shapes.cc`.
 const SHAPES_OUTPUT: &str = "\
 thrown by the second
 the first one, by a name that is long: 1497753000
@@ -152,23 +152,23 @@ the third: 1500752000
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
-    /// Only these programs.
+    /// Run only the named programs.
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
-    /// With so many stations, each with one worker.
+    /// Station counts to test, with one worker per station.
     #[arg(long, value_name = "N", default_values_t = [1, 2, 4])]
     stations: Vec<u32>,
-    /// Kill nobody.
+    /// Skip the runs that kill processes.
     #[arg(long)]
     without_kills: bool,
-    /// Instead, print how fast they are on two stations against two threads, built with optimisations. The machine should
-    /// have nothing else to do.
+    /// Benchmark release builds on two stations against two threads instead of testing. Use an idle
+    /// machine.
     #[arg(long)]
     speed: bool,
-    /// For that, give stations memory of their own, as if each were on another machine.
+    /// With --speed: disable host-shared memory, as if each station were on a separate machine.
     #[arg(long, requires = "speed")]
     apart: bool,
-    /// For that, run everything so often.
+    /// With --speed: number of repetitions.
     #[arg(long, value_name = "N", default_value_t = 5, requires = "speed")]
     rounds: u32,
 }
@@ -217,15 +217,15 @@ pub(crate) fn check(root: &Path, options: &Options) -> Result<()> {
         }
         runs += 6;
     }
-    ensure!(runs > 0, "there is no such program");
+    ensure!(runs > 0, "no program matches --only");
     println!(
-        "{runs} runs as by threads, in {:.0} s",
+        "{runs} runs produced the expected output in {:.0} s",
         started.elapsed().as_secs_f64()
     );
     Ok(())
 }
 
-/// Where programs are built and run.
+/// Builds and runs the test programs.
 struct Harness {
     source: PathBuf,
     plurix: PathBuf,
@@ -233,7 +233,7 @@ struct Harness {
 }
 
 impl Harness {
-    /// What `input` reads.
+    /// Writes the input files for the `input` program.
     fn write_input(&self) -> Result<()> {
         let values: Vec<String> = (0..2000)
             .map(|at| format!("{:.3}", f64::from(at * 37 % 1000) / 1e3))
@@ -246,7 +246,7 @@ impl Harness {
         Ok(())
     }
 
-    /// Compiles a program for stations, and for threads as `NAME.run_on_threads`.
+    /// Compiles a program as `NAME.stations` for Plurix and as `NAME.run_on_threads` for pthreads.
     fn build(&self, name: &str) -> Result<()> {
         let source = self.source.join(name).with_extension("C");
         for (macros, variant) in [("c.m4", "stations"), ("pthreads.m4", "threads")] {
@@ -256,7 +256,7 @@ impl Harness {
                 .output()?;
             ensure!(
                 expanded.status.success(),
-                "m4 {macros} {}",
+                "m4 {macros} {} failed",
                 source.display()
             );
             let file = self.work_dir.join(format!("{name}.{variant}.c"));
@@ -266,7 +266,7 @@ impl Harness {
                 _ => install_c::flags(&self.work_dir),
             };
             let compiled = Command::new("cc")
-                // Where a short loop begins can make up to 40 % of its time.
+                // The alignment of a short loop can change its run time by up to 40%.
                 .args(["-O2", "-falign-functions=64", "-g", "-w", "-o"])
                 .arg(self.work_dir.join(format!("{name}.{variant}")))
                 .arg(&file)
@@ -278,7 +278,8 @@ impl Harness {
         Ok(())
     }
 
-    /// Compiles a program that calls the functions of `plurix.h`, if there is a compiler.
+    /// Compiles a program that uses `plurix.h` directly. Returns `None` if `compiler` is not
+    /// installed.
     fn build_api_program(&self, compiler: &str, file: &str) -> Result<Option<PathBuf>> {
         if !plurix_skip::require_program(compiler, &["--version"]) {
             return Ok(None);
@@ -293,7 +294,7 @@ impl Harness {
         Ok(Some(program))
     }
 
-    /// Runs such a program, while a station is killed.
+    /// Builds a program that uses `plurix.h`, runs it with one station kill, and checks its output.
     fn run_api_program(&self, compiler: &str, file: &str, expected: &str) -> Result<()> {
         let Some(program) = self.build_api_program(compiler, file)? else {
             return Ok(());
@@ -306,7 +307,10 @@ impl Harness {
             .output()?;
         let found = String::from_utf8_lossy(&run.stdout);
         let stderr = String::from_utf8_lossy(&run.stderr);
-        ensure!(found == expected, "{file} has printed:\n{found}\n{stderr}");
+        ensure!(
+            found == expected,
+            "unexpected output from {file}:\n{found}\n{stderr}"
+        );
         println!("{file}, 3 stations");
         Ok(())
     }
@@ -344,8 +348,8 @@ impl Harness {
                     {
                         let text = |output: &[u8]| String::from_utf8_lossy(output).into_owned();
                         bail!(
-                            "{} {} on {stations} stations, {model}, {coherence}, {}, is not as by threads.\nthreads:\n{}\nstations \
-                             ({}):\n{}\n{}",
+                            "{} {} on {stations} stations ({model}, {coherence}, {}) differs from \
+                             the pthreads run.\nthreads:\n{}\nstations ({}):\n{}\n{}",
                             program.name,
                             arguments.join(" "),
                             if kills { "with kills" } else { "without kills" },
@@ -359,7 +363,7 @@ impl Harness {
                         .matches(" died (")
                         .count();
                     println!(
-                        "{:9} {stations} stations, {model:10} {coherence:10} {failures} deaths {:5.2} s",
+                        "{:9} {stations} stations, {model:10} {coherence:10} {failures} failures {:5.2} s",
                         program.name,
                         started.elapsed().as_secs_f64()
                     );
@@ -371,7 +375,7 @@ impl Harness {
     }
 
     fn input(&self) -> Result<File> {
-        File::open(self.work_dir.join("parameters")).context("the input of the programs")
+        File::open(self.work_dir.join("parameters")).context("cannot open the input file")
     }
 
     fn run_on_threads(&self, name: &str, arguments: &[String]) -> Result<Output> {

@@ -1,5 +1,6 @@
-//! How fast C programs are on two stations, against the same source as two threads of one process. Both run in turn, so that
-//! what else the machine does hurts both alike; the table has the medians, and the ratio of each pair.
+//! Benchmarks C programs on two stations against the same source on two pthreads. The two variants
+//! alternate, so that background load affects both equally. The table shows median times and the
+//! per-pair speed ratio.
 
 use std::fmt;
 use std::path::Path;
@@ -11,14 +12,14 @@ use serde_json::Value;
 
 use super::{HOST_SHARED, Harness, Options, WEAK_AND_TSO, model_flags};
 
-/// What is measured of a program.
+/// One benchmark configuration.
 struct Case {
     program: &'static str,
     arguments: &'static str,
     models: &'static [&'static str],
-    /// Stations, and workers.
+    /// Number of stations, each with one worker.
     stations: u32,
-    /// The speed that it shall have, of that by threads.
+    /// Target speed relative to the pthreads build.
     target: f64,
 }
 
@@ -57,22 +58,23 @@ const CASES: [Case; 14] = [
     case("radix", "2 33554432", WEAK_AND_TSO, 0.5),
 ];
 
-/// So much longer may a program take with a recovery line at each barrier.
+/// Maximum acceptable slowdown factor with a checkpoint at every barrier.
 const MAX_CHECKPOINT_SLOWDOWN: f64 = 1.05;
-/// Arguments of `workload` for rounds of some 25, 100 and 250 ms. 100 MB are shared, and 1 % of the pages change in each.
+/// Arguments of the `workload` program for iterations of about 25, 100 and 250 ms. It shares 100 MB and
+/// modifies 1% of the pages per iteration.
 const CHECKPOINT_WORKLOADS: [&str; 3] = ["2 25600 120 15", "2 25600 45 70", "2 25600 21 200"];
-/// Each barrier is a recovery line.
+/// A checkpoint interval short enough to trigger a checkpoint at every barrier.
 const CHECKPOINT_EVERY_BARRIER: &str = "--every=10ms";
-/// From the death of a worker until all compute again.
+/// Target time from a worker's failure until all workers have resumed, in milliseconds.
 const MAX_RECOVERY_MS: f64 = 100.0;
 
-/// Prints the table, from so many rounds.
+/// Runs the benchmarks and prints the results as Markdown tables.
 pub(super) fn measure(harness: &Harness, options: &Options) -> Result<()> {
     let Options { only, rounds, .. } = options;
     let rounds = *rounds;
     let is_wanted = |name: &str| only.is_empty() || only.iter().any(|only| only == name);
     println!(
-        "| program | arguments | model | threads | stations | speed, of that by threads (least–most) | target | met |"
+        "| program | arguments | model | threads | stations | speed vs. threads (min–max) | target | met |"
     );
     println!("|---|---|---|---|---|---|---|---|");
     for case in CASES.iter().filter(|case| is_wanted(case.program)) {
@@ -111,7 +113,7 @@ pub(super) fn measure(harness: &Harness, options: &Options) -> Result<()> {
     Ok(())
 }
 
-/// How stations share memory.
+/// Returns the models to measure for `case`.
 fn models<'c>(case: &Case, options: &Options) -> &'c [&'static str] {
     match options.apart {
         true => case.models,
@@ -119,10 +121,12 @@ fn models<'c>(case: &Case, options: &Options) -> &'c [&'static str] {
     }
 }
 
-/// What recovery lines cost, and a death.
+/// Measures the checkpoint overhead and the recovery time.
 fn measure_checkpoints(harness: &Harness, options: &Options) -> Result<()> {
     let workload = |arguments| case("cuts", arguments, WEAK_AND_TSO, 0.0);
-    println!("| model | a round | with a line at each barrier | a line costs | target | met |");
+    println!(
+        "| model | iteration | checkpoint at every barrier | checkpoint cost | target | met |"
+    );
     println!("|---|---|---|---|---|---|");
     for model in models(&workload(CHECKPOINT_WORKLOADS[0]), options) {
         for arguments in CHECKPOINT_WORKLOADS {
@@ -146,7 +150,7 @@ fn measure_checkpoints(harness: &Harness, options: &Options) -> Result<()> {
     let marker_file = harness.work_dir.join("death");
     for model in models(&workload(CHECKPOINT_WORKLOADS[0]), options) {
         let times = repeat_after_warmup(options.rounds, || {
-            // There is none the first time.
+            // The file does not exist before the first run.
             let _ = std::fs::remove_file(&marker_file);
             time_on_stations(
                 harness,
@@ -158,31 +162,32 @@ fn measure_checkpoints(harness: &Harness, options: &Options) -> Result<()> {
         })?;
         let time = Summary::of(times.iter().map(|seconds| 1e3 * seconds));
         println!(
-            "- A worker killed, {model}: all compute again after {time:.0} ms, target {MAX_RECOVERY_MS}: {}",
+            "- Recovery from a killed worker, {model}: {time:.0} ms, target {MAX_RECOVERY_MS}: {}",
             format_verdict(time.median <= MAX_RECOVERY_MS)
         );
     }
     Ok(())
 }
 
-/// The results of so many rounds; one before them, which warms up, does not count.
+/// Runs `round` once to warm up, then returns the results of `rounds` more runs.
 fn repeat_after_warmup<T>(rounds: u32, mut round: impl FnMut() -> Result<T>) -> Result<Vec<T>> {
     round()?;
     (0..rounds.max(1)).map(|_| round()).collect()
 }
 
-/// Seconds.
+/// Returns the run time of the pthreads build, in seconds.
 fn time_on_threads(harness: &Harness, case: &Case) -> Result<f64> {
     let started = Instant::now();
     let status = Command::new(harness.work_dir.join(format!("{}.threads", case.program)))
         .args(case.arguments.split(' '))
         .stdout(Stdio::null())
         .status()?;
-    ensure!(status.success(), "{} by threads: {status}", case.program);
+    ensure!(status.success(), "{} on threads: {status}", case.program);
     Ok(started.elapsed().as_secs_f64())
 }
 
-/// Seconds from `main` to its end, or those that the program has printed. `files` are its last arguments.
+/// Returns the run time on stations in seconds: the time that the program prints, or else the
+/// duration of `main`. `files` are appended to the program's arguments.
 fn time_on_stations(
     harness: &Harness,
     case: &Case,
@@ -231,7 +236,7 @@ struct Summary {
 }
 
 impl Summary {
-    /// There is at least one value.
+    /// Computes the median and range of `values`, which must not be empty.
     fn of(values: impl Iterator<Item = f64>) -> Self {
         let mut values: Vec<f64> = values.collect();
         values.sort_by(f64::total_cmp);

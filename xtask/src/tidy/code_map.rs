@@ -1,5 +1,5 @@
-//! ARCHITECTURE.md's code map is where a newcomer starts; it must name every crate and nothing
-//! that is gone.
+//! Checks that the code map in ARCHITECTURE.md lists every crate and mentions only paths that
+//! exist.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use crate::violation::Violation;
 
 const MAP: &str = "ARCHITECTURE.md";
 
-/// Checks the map against the directories.
+/// Compares the code map with the directory tree.
 pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
     let Some(text) = repository.text(MAP) else {
         return vec![Violation::new(
@@ -40,13 +40,13 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
             MAP,
             *line,
             format!("{path} does not exist"),
-            "name what took its place",
+            "update or remove the path",
         )
     });
     missing.chain(stale).collect()
 }
 
-/// The directories of all crates.
+/// Returns the directories of all crates.
 fn crates(repository: &Repository) -> BTreeSet<&str> {
     let manifests = repository
         .files()
@@ -56,7 +56,8 @@ fn crates(repository: &Repository) -> BTreeSet<&str> {
         .collect()
 }
 
-/// The paths of ours that `line` mentions: words that begin with `crates/` or are `xtask`.
+/// Returns the repository paths in `line`: words that start with `crates/` or `xtask/`, or equal
+/// `xtask`.
 fn paths(line: &str) -> impl Iterator<Item = &str> {
     line.split(|c: char| !c.is_ascii_alphanumeric() && !"/_-.".contains(c))
         .map(|word| word.trim_end_matches(['.', '/']))

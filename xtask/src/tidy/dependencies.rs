@@ -1,6 +1,6 @@
-//! The dependency law: which crate of Plurix may know which other, and which foreign crates may
-//! come near the protocol. The law is what keeps the protocol free of sockets and clocks, and so
-//! keeps the simulator's verdict valid for the real thing.
+//! Dependency rules: which workspace crates may depend on each other, and which external crates the
+//! pure (sans-I/O) crates may link. The rules keep sockets and clocks out of the protocol, so that
+//! simulator results hold for the production build.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,16 +10,16 @@ use super::PURE_CRATES;
 use crate::repository::{Repository, line_starting_with};
 use crate::violation::Violation;
 
-/// Each crate, by directory, with the crates it may depend on.
+/// Each crate's directory, with the workspace crates that it may depend on.
 const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
     ("crates/wire", &[]),
     ("crates/protocol", &["wire"]),
-    // The protocol for what it asks of a station's pages.
+    // Implements the protocol's page access traits.
     ("crates/memory", &["wire", "protocol"]),
-    // Memory only for its mapped file: see `sources::store_uses_of_memory`.
+    // Uses `memory` only for mapped files: see `sources::STORE_USES_OF_MEMORY`.
     ("crates/store", &["wire", "memory"]),
     ("crates/backup", &["wire", "store"]),
-    // Memory for the rings through which peers of one host speak.
+    // Uses `memory` for the ring buffers of the shm transport.
     ("crates/net", &["wire", "memory", "net"]),
     (
         "crates/server",
@@ -30,14 +30,14 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
         "crates/plurix",
         &["wire", "derive", "protocol", "memory", "net", "server"],
     ),
-    // What stations and the programs that they run have in common.
+    // Shared by stations and the jobs that they run.
     ("crates/programs", &["plurix"]),
-    // Linked into programs: neither a page server nor a command.
+    // Linked into C programs, so it must not include the page server or the CLI.
     ("crates/capi", &["plurix", "programs"]),
     ("crates/apps", &["plurix", "programs"]),
-    // It plays what was recorded on the protocols alone.
+    // Replays recorded traces directly on the protocol state machines.
     ("crates/estimate", &["plurix", "protocol", "wire"]),
-    // Which runs to make and what follows from them: it starts none.
+    // Plans runs and evaluates their results, but starts no processes.
     ("crates/compare", &["estimate"]),
     (
         "crates/cli",
@@ -45,7 +45,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
             "plurix", "programs", "apps", "backup", "compare", "estimate",
         ],
     ),
-    // What users would write, so with nothing but what users have.
+    // Examples may use only the public API.
     ("examples", &["plurix"]),
     (
         "crates/sim",
@@ -68,13 +68,12 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
     ("xtask", &["skip"]),
 ];
 
-/// What any crate may use in its tests beyond the law: other worlds to run in, and the words of a peer that
-/// means harm.
+/// Crates that any crate may use as dev-dependencies: test harnesses, and the wire protocol for
+/// acting as a malicious peer.
 const ALLOWED_DEV_DEPENDENCIES: [&str; 5] = ["sim", "chaos", "net", "wire", "skip"];
 
-/// The foreign crates that may be linked into a pure crate: they compute and allocate and do
-/// nothing else (`embedded-io` is traits alone). Procedural macros run in the compiler and need no
-/// entry.
+/// External crates that a pure crate may link, because they only compute and allocate
+/// (`embedded-io` contains only traits). Procedural macros run at compile time and need no entry.
 const PURE_EXTERNAL_CRATES: [&str; 11] = [
     "bytes",
     "cfg-if",
@@ -89,7 +88,8 @@ const PURE_EXTERNAL_CRATES: [&str; 11] = [
     "thiserror",
 ];
 
-/// Checks every member's manifest and what is linked into the pure crates.
+/// Checks the direct dependencies of all workspace crates and the transitive dependencies of the
+/// pure crates.
 pub(crate) fn check(repository: &Repository, metadata: &Metadata) -> Vec<Violation> {
     let members: Vec<Member> = metadata
         .workspace_packages()
@@ -112,10 +112,10 @@ pub(crate) fn check(repository: &Repository, metadata: &Metadata) -> Vec<Violati
     violations
 }
 
-/// One crate of the workspace as its manifest states it.
+/// A workspace member, as described by its manifest.
 struct Member {
     name: String,
-    /// Relative to the root.
+    /// Path relative to the workspace root.
     directory: String,
     /// Dependencies on other members: directory and kind.
     uses: Vec<(String, DependencyKind)>,
@@ -151,12 +151,12 @@ fn check_member(member: &Member, repository: &Repository) -> Vec<Violation> {
         .iter()
         .find(|(directory, _)| *directory == member.directory)
     else {
-        let message = format!("{} has no place in the dependency law", member.directory);
+        let message = format!("{} is missing from the dependency rules", member.directory);
         return vec![Violation::new(
             &manifest,
             1,
             message,
-            format!("give it one in {}", file!()),
+            format!("add it to {}", file!()),
         )];
     };
     let forbidden = member.uses.iter().filter(|(used, kind)| {
@@ -171,7 +171,7 @@ fn check_member(member: &Member, repository: &Repository) -> Vec<Violation> {
                 .replace("crates/plurix", "plurix")
                 .replace("crates/", "plurix-");
             let message = format!("{} must not depend on {used}", member.directory);
-            let remedy = "move the code to where the law allows it, or pass the value in";
+            let remedy = "move the code to a crate that may use it, or pass the value in";
             Violation::new(
                 &manifest,
                 line_starting_with(text, &crate_name),
@@ -182,7 +182,7 @@ fn check_member(member: &Member, repository: &Repository) -> Vec<Violation> {
         .collect()
 }
 
-/// What each crate links, by name: normal dependencies, procedural macros left out.
+/// Maps each crate name to its normal dependencies, excluding procedural macros.
 type Links = BTreeMap<String, BTreeSet<String>>;
 
 fn links(metadata: &Metadata) -> Links {
@@ -201,7 +201,7 @@ fn links(metadata: &Metadata) -> Links {
                     .iter()
                     .any(|d| d.kind == DependencyKind::Normal)
         });
-        // Several versions of a crate share a name, and so an entry.
+        // Multiple versions of a crate share one entry.
         let names = links
             .entry(packages[&node.id].name.to_string())
             .or_default();
@@ -232,7 +232,7 @@ fn check_transitive_purity(member: &Member, links: &Links) -> Vec<Violation> {
                 extended.join(" → ")
             );
             let remedy = format!(
-                "remove it, or, if it knows no time, I/O, thread or randomness, list it in {}",
+                "remove it, or list it in {} if it uses no clocks, I/O, threads or randomness",
                 file!()
             );
             violations.push(Violation::new(&manifest, 1, message, remedy));

@@ -1,5 +1,5 @@
-//! The layers of the library: each module uses only those before it, so that it can be read, and
-//! tested, without those behind it.
+//! Checks the layering of the `plurix` crate: a module may use only lower layers, so that it can be
+//! read and tested without the higher ones.
 
 use proc_macro2::TokenStream;
 
@@ -9,12 +9,12 @@ use crate::violation::Violation;
 
 const LIBRARY: &str = "crates/plurix/src/";
 
-/// From the ground up. What is above the station may use it; what is below knows transactions alone.
+/// The top-level modules, lowest first. Modules below `station` work with transactions only.
 const LAYERS: [&str; 15] = [
     "error",
     "plain",
     "ptr",
-    "host",
+    "platform",
     "session",
     "transaction",
     "heap",
@@ -23,12 +23,12 @@ const LAYERS: [&str; 15] = [
     "outbox",
     "admin",
     "team",
-    "activity",
+    "task",
     "cluster",
     "guide",
 ];
 
-/// Checks the paths that begin with `crate::`, but for those of unit tests.
+/// Checks all paths that start with `crate::`, except in unit tests.
 pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
     let mut violations = Vec::new();
     for (path, text) in repository.files_under(LIBRARY, ".rs") {
@@ -39,8 +39,8 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
             continue;
         }
         let Some(own_layer) = layer_index(name) else {
-            let remedy = format!("give it a place in {}", file!());
-            violations.push(Violation::new(path, 1, "no layer of the library", remedy));
+            let remedy = format!("add it to the layers in {}", file!());
+            violations.push(Violation::new(path, 1, "unknown layer", remedy));
             continue;
         };
         let code = text.split("#[cfg(test)]\nmod tests {").next();
@@ -52,7 +52,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
             for used in next_segments(after) {
                 if layer_index(&used).is_some_and(|used| used > own_layer) {
                     let message = format!("{name} uses {used}, which is a layer above it");
-                    let remedy = "move what is used below, or what uses it above";
+                    let remedy = "move the used item down or its user up";
                     violations.push(Violation::new(path, line, message, remedy));
                 }
             }

@@ -1,6 +1,5 @@
-//! Checks of what the compiler cannot see. Each module below holds one family of rules, and the
-//! unit tests of each show the rule refusing a bad sample: a check that cannot fail is worth
-//! nothing.
+//! Repository rules that the compiler cannot enforce. Each submodule implements one group of rules,
+//! with unit tests that show each rule rejecting a bad sample.
 
 mod code_map;
 mod dependencies;
@@ -15,10 +14,10 @@ use crate::markdown;
 use crate::repository::Repository;
 use crate::violation::Violation;
 
-/// The crates that hold the protocol and nothing of the machine it runs on.
+/// The pure (sans-I/O) crates, which must not depend on the operating system.
 const PURE_CRATES: [&str; 2] = ["wire", "protocol"];
 
-/// Every violation in the repository, by path and line.
+/// Returns all violations in the repository, sorted by path and line.
 pub(crate) fn check(repository: &Repository, metadata: &Metadata) -> Vec<Violation> {
     let mut violations = dependencies::check(repository, metadata);
     violations.extend(purity::check(repository));

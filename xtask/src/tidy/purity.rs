@@ -1,6 +1,6 @@
-//! The pure crates know no time, socket, file, thread, environment or randomness: what they need
-//! of the world is passed in, so that one seed repeats a run exactly. The check reads tokens, so
-//! comments and strings may speak of what the code must not touch.
+//! Checks that the pure (sans-I/O) crates use no clocks, sockets, files, threads, environment
+//! variables or randomness, so that a seed reproduces a simulator run exactly. The check works on
+//! tokens and ignores comments and strings.
 
 use proc_macro2::{TokenStream, TokenTree};
 
@@ -9,11 +9,11 @@ use super::tokens::{next_segments, starts_with, walk};
 use crate::repository::Repository;
 use crate::violation::Violation;
 
-/// Modules of the standard library that reach outside the process, or at its threads.
+/// Standard library modules that access the operating system.
 const IMPURE_MODULES: [&str; 8] = ["env", "fs", "io", "net", "os", "process", "thread", "time"];
 
-/// Names that are impure wherever they come from. The standard hash map is seeded at random and
-/// iterates in another order each time.
+/// Identifiers that are forbidden regardless of their path. The standard hash map is randomly
+/// seeded, so its iteration order is nondeterministic.
 const IMPURE_NAMES: [&str; 17] = [
     "HashMap",
     "HashSet",
@@ -34,19 +34,19 @@ const IMPURE_NAMES: [&str; 17] = [
     "tokio",
 ];
 
-/// Macros that write to the process's streams.
+/// Macros that write to stdout or stderr.
 const IMPURE_MACROS: [&str; 5] = ["dbg", "eprint", "eprintln", "print", "println"];
 
-/// What one file may mention all the same. The planted bug of a test is the thread's, so that tests
-/// can run side by side; no other build has it.
+/// Per-file exceptions. The active mutant is thread-local so that tests can run in parallel, and it
+/// exists only in test builds.
 const EXCEPTIONS: [(&str, &str); 1] = [("crates/wire/src/mutant.rs", "thread_local")];
 
-/// The crates that a seed must repeat exactly, though some of them touch files: clippy keeps clocks
-/// and chance out of them, by a list that only a clippy.toml of their own can hold.
+/// Crates that must be deterministic, although some of them do file I/O. Each needs its own
+/// clippy.toml that bans clocks and randomness.
 const DETERMINISTIC_CRATES: [&str; 3] = ["protocol", "store", "sim"];
 
-/// Checks every source file of the pure crates, their tests included, and that clippy watches the
-/// seeded ones.
+/// Checks all source files of the pure crates, including tests, and the clippy configuration of the
+/// deterministic crates.
 pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
     let mut violations: Vec<_> = DETERMINISTIC_CRATES
         .iter()
@@ -59,7 +59,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
                 Err(error) => violations.push(Violation::new(
                     path,
                     error.span().start().line,
-                    format!("not Rust: {error}"),
+                    format!("cannot tokenize the file: {error}"),
                     "make it compile",
                 )),
             }
@@ -75,7 +75,7 @@ fn check_clippy_config(repository: &Repository, name: &str) -> Option<Violation>
         .iter()
         .all(|banned| text.contains(banned));
     (!is_configured).then(|| {
-        let message = "clippy is not told to keep clocks and random order out of this crate";
+        let message = "clippy.toml does not ban clocks and randomly ordered maps in this crate";
         Violation::new(&path, 1, message, "link it to crates/protocol/clippy.toml")
     })
 }
@@ -93,13 +93,13 @@ fn check_file(path: &str, tokens: TokenStream) -> Vec<Violation> {
     violations
 }
 
-/// What is impure about `name`, followed by `after`.
+/// Returns a message if the identifier `name`, followed by the tokens `after`, is forbidden.
 fn impurity(name: &str, after: &[TokenTree]) -> Option<String> {
     if IMPURE_NAMES.contains(&name) {
         return Some(format!("a pure crate mentions {name}"));
     }
     if IMPURE_MACROS.contains(&name) && starts_with(after, "!") {
-        return Some(format!("a pure crate prints by {name}!"));
+        return Some(format!("a pure crate calls {name}!"));
     }
     if !["std", "core", "alloc"].contains(&name) {
         return None;

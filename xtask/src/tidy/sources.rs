@@ -1,5 +1,5 @@
-//! House style that can be counted or read off the tokens: every file says why it exists and stays
-//! readable, unsafe code has one home, and nothing is left for later without an issue.
+//! Source style rules: every file starts with a module doc comment and has a bounded length, unsafe
+//! code is confined to two crates, and every to-do marker references an issue.
 
 use proc_macro2::TokenStream;
 
@@ -7,19 +7,19 @@ use super::tokens::{next_segments, walk};
 use crate::repository::Repository;
 use crate::violation::Violation;
 
-/// The longest source file, in lines.
+/// Maximum number of lines in a source file.
 const MAX_LINES: usize = 600;
 
-/// The only crates that may hold unsafe code: a station's memory, and what C programs call.
+/// The only crates that may contain unsafe code.
 const UNSAFE_CRATES: [&str; 2] = ["crates/memory/", "crates/capi/"];
 
-/// What the store may name of plurix-memory: its mapped file, and how that fails.
+/// The items of plurix-memory that the store may use.
 const STORE_USES_OF_MEMORY: [&str; 2] = ["MappedFile", "Error"];
 
-/// Words that promise later work. Split, so that this file does not break its own rule.
+/// To-do markers, split so that this file does not violate its own rule.
 const TASK_MARKERS: [&str; 2] = [concat!("TO", "DO"), concat!("FIX", "ME")];
 
-/// Where promises are looked for, besides Rust sources.
+/// Suffixes of the non-Rust files that are searched for to-do markers.
 const OTHER_SOURCES: [&str; 4] = [".md", ".toml", ".ci/run", ".sh"];
 
 /// Checks every file.
@@ -52,7 +52,7 @@ fn check_module_doc(path: &str, text: &str) -> Option<Violation> {
             path,
             1,
             message,
-            "begin with a sentence on why the file exists",
+            "start with a comment that describes the file's purpose",
         )
     })
 }
@@ -61,16 +61,12 @@ fn check_length(path: &str, text: &str) -> Option<Violation> {
     let lines = text.lines().count();
     (path.contains("src/") && lines > MAX_LINES).then(|| {
         let message = format!("{lines} lines, more than {MAX_LINES}");
-        Violation::new(
-            path,
-            MAX_LINES + 1,
-            message,
-            "look for the seam and split the file there",
-        )
+        Violation::new(path, MAX_LINES + 1, message, "split the file into modules")
     })
 }
 
-/// Unsafe code outside its home, and what the store does with that crate beyond mapped files.
+/// Reports unsafe code outside `UNSAFE_CRATES`, and uses of plurix-memory in the store other than
+/// for mapped files.
 fn check_unsafe_and_memory_use(path: &str, tokens: TokenStream) -> Vec<Violation> {
     let mut violations = Vec::new();
     walk(tokens, &mut |line, name, after| {
@@ -80,7 +76,7 @@ fn check_unsafe_and_memory_use(path: &str, tokens: TokenStream) -> Vec<Violation
                 .any(|directory| path.starts_with(directory))
         {
             let message = format!("unsafe code outside {}", UNSAFE_CRATES.join(" and "));
-            let remedy = "give plurix-memory a safe function that does it";
+            let remedy = "add a safe wrapper to plurix-memory";
             violations.push(Violation::new(path, line, message, remedy));
         }
         if name == "plurix_memory" && path.starts_with("crates/store/") {
@@ -89,7 +85,7 @@ fn check_unsafe_and_memory_use(path: &str, tokens: TokenStream) -> Vec<Violation
             if used.is_empty() || !used.iter().all(is_allowed) {
                 let message = "the store uses plurix-memory for more than mapped files";
                 let allowed = STORE_USES_OF_MEMORY.join(" and ");
-                let remedy = format!("name nothing of it but {allowed}");
+                let remedy = format!("use only {allowed}");
                 violations.push(Violation::new(path, line, message, remedy));
             }
         }
@@ -105,12 +101,12 @@ fn check_task_markers(path: &str, text: &str) -> Vec<Violation> {
             words.any(|word| TASK_MARKERS.contains(&word)) && !names_an_issue(line)
         })
         .map(|(index, _)| {
-            let message = "work is left for later without an issue";
+            let message = "to-do marker without an issue reference";
             Violation::new(
                 path,
                 index + 1,
                 message,
-                "do it now, or name the issue as `#N`",
+                "resolve it, or reference the issue as `#N`",
             )
         })
         .collect()

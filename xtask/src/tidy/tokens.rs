@@ -1,9 +1,9 @@
-//! Reading Rust as tokens: enough to see what code names, blind to comments and strings, and
-//! indifferent to whether macros expand or the file compiles.
+//! Token-level scanning of Rust source. It ignores comments and strings, and works without
+//! expanding macros or compiling the file.
 
 use proc_macro2::{Delimiter, TokenStream, TokenTree};
 
-/// Calls `visit` for each name, with its line and the tokens behind it to the end of its group.
+/// Calls `visit` for each identifier, with its line number and the remaining tokens of its group.
 pub(super) fn walk(tokens: TokenStream, visit: &mut impl FnMut(usize, &str, &[TokenTree])) {
     let tokens: Vec<_> = tokens.into_iter().collect();
     for (index, token) in tokens.iter().enumerate() {
@@ -18,8 +18,8 @@ pub(super) fn walk(tokens: TokenStream, visit: &mut impl FnMut(usize, &str, &[To
     }
 }
 
-/// What follows `::` at the start of `tokens`: the next segment of the path, or the first segment
-/// of each path in a `use` group; nothing if no path goes on there.
+/// If `tokens` starts with `::`, returns the next path segment, or the first segment of each path
+/// in a `use` group. Otherwise returns an empty vector.
 pub(super) fn next_segments(tokens: &[TokenTree]) -> Vec<String> {
     if !starts_with(tokens, "::") {
         return Vec::new();
@@ -37,7 +37,7 @@ pub(super) fn next_segments(tokens: &[TokenTree]) -> Vec<String> {
     }
 }
 
-/// Whether `tokens` begin with these punctuation characters.
+/// Returns whether `tokens` starts with the given punctuation characters.
 pub(super) fn starts_with(tokens: &[TokenTree], punctuation: &str) -> bool {
     let mut tokens = tokens.iter();
     punctuation.chars().all(

@@ -1,17 +1,17 @@
-//! The bank on the heap: each transfer is a transaction, each teller an activity, and auditors add
-//! up all accounts while the money moves.
+//! Runs the bank on the heap. Each transfer is a transaction and each client is a task. Audits sum
+//! all accounts while transfers are in flight.
 //!
 //! ```text
-//!  root "bank" ─► Books ─┬─► accounts   one a line: only transfers of the same account conflict
-//!                        └─► tellers    one a line: the step that comes next, and some counts
+//!  root "bank" ─► Ledger ─┬─► accounts   one per cache line, so there is no false sharing
+//!                         └─► clients    one per cache line: sequence number and counters
 //! ```
 //!
-//! A transfer changes two accounts and the teller's step together. So a teller that dies leaves its
-//! successor nothing to find out: it begins with the step that it finds. Not even two tellers of
-//! the same number could make a transfer twice.
+//! A transfer updates two accounts and the client's sequence number atomically, so a restarted
+//! client simply continues from the stored number. Even two concurrent instances of one client
+//! cannot execute a transfer twice.
 //!
-//! A bank that is open for a time has a word in the heap that closes it. Each transfer reads it, so
-//! closing conflicts with every transfer under way, and none is made after it.
+//! A time-limited run has a `closed` flag in the heap. Every transfer reads the flag, so setting it
+//! conflicts with all transfers in flight, and none commits afterwards.
 
 use std::time::{Duration, Instant};
 
@@ -23,10 +23,10 @@ use super::{Bank, BankOptions};
 use crate::app::{App, AppError, Progress, Report};
 use crate::run_record::{self, Fingerprint, RunRecord};
 
-/// A teller audits before every so many transfers.
+/// Number of transfers between two audits by a client.
 const AUDIT_INTERVAL: u64 = 1000;
 
-/// Options of the bank.
+/// Options of the `bank` application.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
   plurix run bank --stations 3 --kill 2@1s
@@ -34,22 +34,22 @@ const AUDIT_INTERVAL: u64 = 1000;
   plurix run bank --stations 2 --accounts 100000 --transfers 10000
   plurix run bank --stations 3 --seconds 30")]
 pub struct Options {
-    /// Number of accounts, at least 2; few make many conflicts
+    /// Number of accounts, at least 2; fewer accounts cause more conflicts
     #[arg(long, value_name = "N", default_value_t = 1000,
           value_parser = clap::value_parser!(u64).range(..=1_000_000))]
     pub accounts: u64,
-    /// Number of tellers; each is an activity that one station runs
+    /// Number of concurrent clients, each of which runs as one task
     #[arg(long, value_name = "N", default_value_t = 8,
           value_parser = clap::value_parser!(u64).range(1..=10_000))]
     pub tellers: u64,
-    /// Transfers that each teller makes [default: 50000, unless --seconds is given]
+    /// Number of transfers per client [default: 50000, unless --seconds is given]
     #[arg(long, value_name = "N", conflicts_with = "seconds")]
     pub transfers: Option<u64>,
-    /// Be open for so long instead, from the set up on; a run that is continued is open as long
-    /// again
+    /// Run for this many seconds after setup instead of a fixed number of transfers; the timer
+    /// restarts when a run is resumed
     #[arg(long, value_name = "N", value_parser = parse_seconds)]
     pub seconds: Option<Duration>,
-    /// Largest amount of a transfer; each account begins with 1000
+    /// Maximum amount of a transfer; each account starts with 1000
     #[arg(long, value_name = "N", default_value_t = 100)]
     pub amount_max: u64,
 }
@@ -66,53 +66,53 @@ impl Default for Options {
     }
 }
 
-/// Transfers that each teller makes if nothing was said of it.
+/// Default number of transfers per client.
 const DEFAULT_TRANSFERS: u64 = 50_000;
 
 fn parse_seconds(text: &str) -> Result<Duration, String> {
     let seconds = text.parse().ok().map(Duration::try_from_secs_f64);
     match seconds {
         Some(Ok(time)) if !time.is_zero() => Ok(time),
-        _ => Err("give a number of seconds above zero, like 30 or 2.5".to_owned()),
+        _ => Err("expected a positive number of seconds, such as 30 or 2.5".to_owned()),
     }
 }
 
-/// When the tellers stop.
+/// The termination condition of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum StopAfter {
-    /// After so many transfers each.
+    /// Each client stops after this many transfers.
     Transfers(u64),
-    /// After this time.
+    /// All clients stop after this time.
     Elapsed(Duration),
 }
 
-/// The bank as an application.
+/// The `bank` application.
 #[derive(Debug)]
 pub struct BankApp {
     bank: Bank,
     clients: u64,
     stop_after: StopAfter,
-    /// When this coordinator first found the bank set up.
+    /// When this coordinator first polled the run after setup.
     started: Option<Instant>,
-    /// Audits by the coordinator, and how many found another sum than the bank's.
+    /// Number of audits by the coordinator. `failed_audits` counts those that found a wrong total.
     audits: u64,
     failed_audits: u64,
 }
 
-/// What the heap holds of a run.
+/// The heap record of a run.
 #[plain]
 struct Ledger {
     fingerprint: Fingerprint,
     options: BankOptions,
-    /// Transfers that each teller makes at most.
+    /// Maximum number of transfers per client.
     transfers: u64,
-    /// 1 if the bank closes by the clock; otherwise nobody reads `closed`.
+    /// 1 if the run is time-limited. Otherwise, transfers do not read `closed`.
     is_timed: u64,
-    /// 1 once it is closed.
+    /// Set to 1 to stop a time-limited run.
     closed: Ptr<u64>,
     accounts: Ptr<[Account]>,
     clients: Ptr<[ClientState]>,
-    /// 1 once the accounts are filled and the tellers' activities spawned.
+    /// 1 once the accounts are initialized and the client tasks are spawned.
     is_open: u64,
 }
 
@@ -124,7 +124,7 @@ impl RunRecord for Ledger {
     }
 }
 
-/// An account, alone in its line.
+/// An account, padded to a full cache line.
 #[plain]
 #[repr(C, align(64))]
 struct Account {
@@ -132,29 +132,31 @@ struct Account {
     reserved: [u64; 7],
 }
 
-/// What a teller has done, alone in its line.
+/// A client's progress and counters, padded to a full cache line.
 #[plain]
 #[derive(Default)]
 #[repr(C, align(64))]
 struct ClientState {
-    /// Transfers made or refused, which is the step that comes next.
+    /// Sequence number of the next transfer, which equals the number of executed and rejected
+    /// transfers.
     sequence: u64,
-    /// Transfers refused because the account held too little.
+    /// Number of transfers rejected for insufficient funds.
     rejected: u64,
     audits: u64,
-    /// Attempts that others' commits made vain. A teller that dies takes its last few with it.
+    /// Number of transaction restarts caused by conflicts. The most recent ones are not counted if
+    /// the client fails.
     restarts: u64,
-    /// 1 once it has made its last transfer.
+    /// 1 once the client has finished.
     is_done: u64,
     reserved: [u64; 3],
 }
 
-/// Enables a station to run tellers.
+/// Registers the bank's client task with `station`.
 pub fn register(station: &mut Station) {
     station.register::<ClientTask>();
 }
 
-/// The activity of one teller.
+/// The task that executes the transfers of one client.
 struct ClientTask;
 
 #[plain]
@@ -167,7 +169,7 @@ impl Task for ClientTask {
     const NAME: &'static str = "bank.teller";
     type Argument = ClientArgs;
     type Output = ();
-    // It goes on from where its predecessor died.
+    // Each retry resumes where the failed attempt stopped, which makes a high failure limit safe.
     const STATION_FAILURES_MAX: u16 = 1000;
 
     fn run(mut work: TaskContext<'_, Self>, args: ClientArgs) -> Result<Done<Self>> {
@@ -208,8 +210,8 @@ impl Task for ClientTask {
     }
 }
 
-/// Makes the teller's next transfer, if one is left; returns the step that comes next, or `None` if
-/// the bank is closed.
+/// Executes the client's next transfer, if any remain. Returns the next sequence number, or `None`
+/// if the bank is closed.
 fn transfer(
     tx: &mut Transaction<'_>,
     ledger: &Ledger,
@@ -239,7 +241,7 @@ fn transfer(
     Ok(Some(client.sequence))
 }
 
-/// Adds up all accounts, at one snapshot.
+/// Sums all balances at the transaction's snapshot.
 fn sum(tx: &Transaction<'_>, ledger: &Ledger) -> Result<u128> {
     let accounts = tx.get(ledger.accounts)?;
     Ok(accounts
@@ -248,18 +250,18 @@ fn sum(tx: &Transaction<'_>, ledger: &Ledger) -> Result<u128> {
         .sum())
 }
 
-/// Checks that the accounts hold what the bank began with.
+/// Aborts the transaction if the balances do not sum to the initial total.
 fn audit(tx: &Transaction<'_>, ledger: &Ledger, bank: &Bank) -> Result<()> {
     let (actual, total) = (sum(tx, ledger)?, bank.total());
     if actual == u128::from(total) {
         return Ok(());
     }
     Err(tx.abort(format!(
-        "an audit found {actual} in the accounts, the bank has {total}"
+        "audit failed: the balances sum to {actual}, expected {total}"
     )))
 }
 
-/// Closes the heap's bank, if it is open for a time, before that is over.
+/// Stops a time-limited run, even if its time has not expired.
 pub fn close(station: &mut Station) -> Result<()> {
     station.transaction(|tx| {
         let closed = run_record::find::<Ledger>(tx)?.closed;
@@ -271,7 +273,7 @@ pub fn close(station: &mut Station) -> Result<()> {
 }
 
 impl BankApp {
-    /// Checks that there can be such a bank.
+    /// Validates `options` and creates the application.
     pub fn new(options: Options) -> Result<Self, AppError> {
         let Options {
             accounts,
@@ -303,7 +305,7 @@ impl BankApp {
         run_record::fingerprint([self.bank.options().as_bytes(), counts.as_bytes()])
     }
 
-    /// Of each teller.
+    /// Returns the maximum number of transfers per client.
     fn max_transfers(&self) -> u64 {
         match self.stop_after {
             StopAfter::Transfers(count) => count,
@@ -311,12 +313,13 @@ impl BankApp {
         }
     }
 
-    /// As the heap says it. How long the bank is open is no part of what it is.
+    /// Returns the value of [`Ledger::is_timed`]. The duration itself is not part of the run's
+    /// fingerprint.
     fn is_timed(&self) -> u64 {
         u64::from(matches!(self.stop_after, StopAfter::Elapsed(_)))
     }
 
-    /// Closes the bank when its time is over.
+    /// Closes the bank once `duration` has elapsed.
     fn close_if_expired(
         &mut self,
         station: &mut Station,
@@ -328,7 +331,8 @@ impl BankApp {
         Ok(close(station)?)
     }
 
-    /// How far a bank is that has made `done` transfers, in the unit that it ends by.
+    /// Returns the progress after `done` transfers, in transfers or, for a time-limited run, in
+    /// seconds.
     fn progress_at(&self, done: u64, is_done: bool) -> Progress {
         let (done, total, unit) = match self.stop_after {
             StopAfter::Transfers(count) => (done, self.clients.saturating_mul(count), "transfers"),
@@ -337,7 +341,7 @@ impl BankApp {
                 let elapsed = self
                     .started
                     .map_or(0, |started| started.elapsed().as_secs());
-                // Tellers that are still at their last transfer keep it from being finished.
+                // The run is not finished until every client has completed its last transfer.
                 let done = if is_done {
                     total
                 } else {
@@ -349,7 +353,7 @@ impl BankApp {
         Progress { done, total, unit }
     }
 
-    /// Notes what an audit by the coordinator found.
+    /// Records the result of an audit by the coordinator.
     fn record_audit(&mut self, sum: u128) {
         self.audits += 1;
         self.failed_audits += u64::from(sum != u128::from(self.bank.total()));
@@ -438,7 +442,7 @@ impl App for BankApp {
     }
 }
 
-/// Spawns the tellers, unless that was done.
+/// Spawns the client tasks, unless they were already spawned.
 fn spawn_clients(tx: &mut Transaction<'_>, ledger: Ptr<Ledger>, clients: u64) -> Result<()> {
     if tx.get(ledger)?.is_open != 0 {
         return Ok(());

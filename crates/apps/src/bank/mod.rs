@@ -1,12 +1,12 @@
-//! A bank whose tellers move money between accounts: the program whose result shows at once
-//! whether transactions are what they promise to be.
+//! Bank benchmark: concurrent clients transfer money between accounts, which tests the atomicity
+//! and isolation of transactions.
 //!
-//! Every teller draws its transfers from its own seed, and each transfer is a function of (seed,
-//! teller, step) alone. A teller that died is therefore replaced by one that only needs to know the
-//! step, which lives in the heap and moves with the same transaction as the money. At any commit,
-//! the balances sum to what the bank began with, and none is ever overdrawn.
+//! Each transfer is a pure function of the seed, the client number and the client's sequence
+//! number. The sequence number is stored in the heap and incremented in the same transaction as the
+//! transfer, so a failed client resumes from that number alone. At every commit, the balances sum
+//! to the initial total and no account is overdrawn.
 //!
-//! The rules are here; [`BankApp`] plays them on the shared heap.
+//! This module defines the transfers. [`BankApp`] executes them on the shared heap.
 
 mod app;
 mod splitmix;
@@ -18,17 +18,17 @@ use crate::app::InvalidOption;
 pub use app::{BankApp, Options, close, register};
 pub use splitmix::SplitMix64;
 
-/// What a bank is made of.
+/// The parameters of a bank.
 #[plain]
 #[derive(Debug, PartialEq, Eq)]
 pub struct BankOptions {
-    /// Number of accounts, at least 2. Few accounts mean many conflicts.
+    /// Number of accounts, at least 2. Fewer accounts cause more conflicts.
     pub accounts: u64,
-    /// What each account holds in the beginning.
+    /// Initial balance of each account.
     pub initial_balance: u64,
-    /// The largest amount of one transfer, at least 1.
+    /// Maximum amount of one transfer, at least 1.
     pub max_amount: u64,
-    /// Chooses the transfers.
+    /// Random seed for the transfers.
     pub seed: u64,
 }
 
@@ -43,23 +43,23 @@ impl Default for BankOptions {
     }
 }
 
-/// Money that moves from one account to another.
+/// A transfer between two accounts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Transfer {
-    /// Index of the account that pays.
+    /// Index of the debited account.
     pub from: u64,
-    /// Index of the account that is paid; never `from`.
+    /// Index of the credited account. Never equal to `from`.
     pub to: u64,
-    /// How much; at least 1.
+    /// The amount, at least 1.
     pub amount: u64,
 }
 
-/// A bank that was found possible.
+/// A bank with validated parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bank(BankOptions);
 
 impl Bank {
-    /// Checks `options`.
+    /// Validates `options`.
     pub fn new(options: BankOptions) -> Result<Self, InvalidOption> {
         let (accounts, balance) = (options.accounts, options.initial_balance);
         InvalidOption::check_range("--accounts", accounts, 2..=u64::MAX / balance.max(1))?;
@@ -67,19 +67,19 @@ impl Bank {
         Ok(Self(options))
     }
 
-    /// The options that the bank was made with.
+    /// Returns the bank's parameters.
     #[must_use]
     pub fn options(&self) -> &BankOptions {
         &self.0
     }
 
-    /// The sum of all balances, at any time.
+    /// Returns the sum of all balances, which is invariant.
     #[must_use]
     pub fn total(&self) -> u64 {
         self.0.accounts * self.0.initial_balance
     }
 
-    /// The transfer that `client` makes at its `step`, independent of all others.
+    /// Returns transfer number `sequence` of `client`. Does not depend on any other transfer.
     #[must_use]
     pub fn transfer(&self, client: u64, sequence: u64) -> Transfer {
         let mut generator = SplitMix64::new(self.0.seed);
@@ -98,17 +98,18 @@ impl Bank {
 }
 
 impl Transfer {
-    /// The balances of `from` and `to` after the transfer, or `None` if `from` holds too little.
+    /// Returns the balances of `from` and `to` after the transfer, or `None` if `from` has
+    /// insufficient funds.
     ///
     /// # Panics
-    /// If `to` would hold more than 64 bits: the sum of a [`Bank`] fits, so balances that do not
-    /// are corrupt.
+    /// If the balance of `to` overflows. The total of a [`Bank`] fits in 64 bits, so this indicates
+    /// corrupt balances.
     #[must_use]
     pub fn apply(&self, from_balance: u64, to_balance: u64) -> Option<(u64, u64)> {
         let from_after = from_balance.checked_sub(self.amount)?;
         let to_after = to_balance
             .checked_add(self.amount)
-            .expect("balances exceed the bank's sum");
+            .expect("balance exceeds the bank's total");
         Some((from_after, to_after))
     }
 }

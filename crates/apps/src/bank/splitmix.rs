@@ -1,7 +1,7 @@
-//! A small random number generator of our own, so that the transfers of a seed never change with a
-//! library's version: a run that is repeated after a crash must draw the same numbers.
+//! A small random number generator. It is implemented here so that its output cannot change with a
+//! library version: a run that resumes after a crash must generate the same numbers.
 
-/// What each number adds to the state.
+/// The increment added to the state for each output.
 const GOLDEN_GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
 /// SplitMix64 (Steele, Lea, Flood: *Fast splittable pseudorandom number generators*, OOPSLA 2014).
@@ -11,19 +11,19 @@ pub struct SplitMix64 {
 }
 
 impl SplitMix64 {
-    /// The generator that starts at `seed`.
+    /// Creates a generator from `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         Self { state: seed }
     }
 
-    /// The generator that has drawn `count` numbers more.
+    /// Returns the generator advanced by `count` outputs, in constant time.
     #[must_use]
     pub fn skip(self, count: u64) -> Self {
         Self::new(self.state.wrapping_add(GOLDEN_GAMMA.wrapping_mul(count)))
     }
 
-    /// The next 64 bits.
+    /// Returns the next 64 random bits.
     pub fn next_u64(&mut self) -> u64 {
         self.state = self.state.wrapping_add(GOLDEN_GAMMA);
         let mut z = self.state;
@@ -32,13 +32,13 @@ impl SplitMix64 {
         z ^ (z >> 31)
     }
 
-    /// A number below `bound`, by the upper half of a product (Lemire 2019, without his rejection:
-    /// the bias is below bound / 2⁶⁴).
+    /// Returns a number below `bound`, using the multiply-shift method (Lemire 2019). Omits the
+    /// rejection step, so the bias is below bound / 2⁶⁴.
     ///
     /// # Panics
-    /// If `bound` is zero, because no number is below it.
+    /// If `bound` is zero.
     pub fn next_below(&mut self, bound: u64) -> u64 {
-        assert!(bound > 0, "no number is below zero");
+        assert!(bound > 0, "bound must be positive");
         ((u128::from(self.next_u64()) * u128::from(bound)) >> 64) as u64
     }
 }

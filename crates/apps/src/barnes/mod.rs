@@ -1,19 +1,20 @@
-//! Stars under their own gravity: far groups of them count as one body, by a tree of cubes within cubes.
+//! Barnes-Hut N-body simulation: an octree approximates each distant group of bodies by its center
+//! of mass.
 //!
 //! ```text
-//!   each step   each worker builds the trees of some cubes, of the bodies in them, whose ever they are
+//!   each step   each worker builds the subtrees of some cells, reading all bodies
 //!               ────────────────────────────────────────────────── barrier
-//!               each worker goes through all trees for each of its bodies, and moves them
+//!               each worker traverses the tree for each of its bodies and moves it
 //!               ────────────────────────────────────────────────── barrier
 //! ```
 //!
-//! Which parts of a tree a body needs depends on where it is: of the bodies around it all, and of far cubes little. So
-//! memory is read here and there, and most of it by several workers. Source: Barnes and Hut, *A hierarchical O(N log N)
-//! force-calculation algorithm*, Nature 324, 1986; it is one of the SPLASH-2 programs.
+//! A body needs nearby parts of the tree in full and only the upper levels of distant parts. Reads
+//! are therefore irregular, and most data is read by several workers. See Barnes and Hut, *A
+//! hierarchical O(N log N) force-calculation algorithm*, Nature 324, 1986. Modeled on Barnes from
+//! SPLASH-2.
 //!
-//! The tree follows from the bodies alone, so the result is the same bit for bit for any number of workers. [`octree`]
-//! holds the trees, [`plummer`] where the bodies are at first. The team's [`Program`](plurix::team::Program) is the whole
-//! run.
+//! The tree depends only on the bodies, so the result is bit-identical for any number of workers.
+//! [`octree`] implements the tree and [`plummer`] generates the initial conditions.
 
 pub mod octree;
 pub mod plummer;
@@ -26,25 +27,25 @@ use crate::team::{Checksum, SyntheticProgram};
 
 pub use team::Arrays;
 
-/// A place or a direction.
+/// A three-dimensional position or direction.
 pub type Vector = [f64; 3];
 
-/// What a run computes.
+/// Options of the `barnes` application.
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
   plurix run barnes --stations 2
   plurix run barnes --stations 2 --workers 2 --bodies 100000 --steps 20 --kill 1@1s
 
-The default is the base size of SPLASH-2. If a station dies, the result is the same, bit for bit.")]
+The default is the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct BarnesOptions {
-    /// How many bodies there are
+    /// Number of bodies
     #[arg(long, value_name = "N", default_value_t = Self::default().bodies)]
     pub bodies: u64,
-    /// How often they are moved
+    /// Number of time steps
     #[arg(long, value_name = "N", default_value_t = Self::default().steps)]
     pub steps: u64,
-    /// Chooses where they are at first
+    /// Random seed for the initial conditions
     #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
     pub seed: u64,
 }
@@ -59,7 +60,7 @@ impl Default for BarnesOptions {
     }
 }
 
-/// A run that was found possible.
+/// The Barnes-Hut program with validated options.
 pub type Barnes = Validated<BarnesOptions>;
 
 impl Validate for BarnesOptions {
@@ -68,21 +69,22 @@ impl Validate for BarnesOptions {
     }
 }
 
-/// What a run has found.
+/// The result of a run, or one worker's contribution to it.
 #[plain]
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Of the places of all bodies.
+    /// Checksum of the final positions.
     pub checksum: u64,
-    /// Their kinetic energy, in units of 2⁻⁴⁰: as an integer it does not depend on the order of summation.
+    /// Total kinetic energy in units of 2⁻⁴⁰. Fixed point makes the sum independent of the order of
+    /// addition.
     pub energy: u64,
 }
 
-/// Units of [`Outcome::energy`] in 1.
+/// Fixed-point scale factor of [`Outcome::energy`].
 const ENERGY_SCALE: f64 = (1_u64 << 40) as f64;
 
 impl Outcome {
-    /// That of these bodies and others.
+    /// Combines the results for two disjoint sets of bodies.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {
@@ -93,13 +95,13 @@ impl Outcome {
 }
 
 impl Barnes {
-    /// How many bodies there are.
+    /// Returns the number of bodies.
     #[must_use]
     pub fn bodies(&self) -> usize {
         self.options().bodies as usize
     }
 
-    /// The mass of each.
+    /// Returns the mass of each body.
     #[must_use]
     pub fn mass(&self) -> f64 {
         1.0 / self.bodies() as f64
@@ -109,7 +111,7 @@ impl Barnes {
 impl SyntheticProgram for Barnes {
     const NAME: &'static str = "barnes";
 
-    /// One to begin, two for each step, and one to look at what was found.
+    /// One phase for initialization, two per time step, and one to compute the result.
     fn phases(&self) -> u64 {
         2 * self.options().steps + 2
     }
@@ -153,7 +155,7 @@ mod tests {
             Barnes::new(options).unwrap().serial().energy as f64 / ENERGY_SCALE
         };
         let (first, later) = (run(0), run(20));
-        // By the virial theorem it is a quarter in these units.
+        // By the virial theorem, the kinetic energy is 1/4 in these units.
         assert!((first - 0.25).abs() < 0.02, "{first}");
         assert!((later - first).abs() < 0.02, "{first}, {later}");
     }

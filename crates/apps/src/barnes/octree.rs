@@ -1,62 +1,65 @@
-//! Trees of cubes within cubes, in one array each: a cube, then all that is in it.
+//! Octrees stored in preorder in a flat array, with skip links.
 //!
 //! ```text
 //!   cube A │ body │ cube B │ body │ body │ body │ …
-//!      └────── skip ─────────────────────┘       whoever is far from A goes on behind it
+//!      └────── skip ─────────────────────┘       followed if A is far enough away
 //! ```
 //!
-//! A cube with one thing in it is left out, so a tree has fewer cubes than bodies. What is in which cube is told by the
-//! *code* of a place: the bits of its coordinates in turn, the highest first (Morton, 1966).
+//! Cubes with a single child are omitted, so a tree has fewer cubes than bodies. Bodies are
+//! assigned to cubes by their Morton code, which interleaves the bits of the coordinates (Morton,
+//! 1966).
 
 use plurix::plain;
 
 use super::Vector;
 
-/// A cube is far if it is seen under a smaller angle than this.
+/// Opening angle θ: a cube is treated as a point mass if its size divided by its distance is
+/// smaller than this.
 const OPENING_ANGLE: f64 = 1.0;
-/// Bodies attract each other as if they were this far apart at least.
+/// Gravitational softening length.
 const SOFTENING: f64 = 0.05;
-/// Cubes within cubes: bits of a coordinate in a code.
+/// Maximum depth of the octree, and the number of bits per coordinate in a Morton code.
 const LEVELS: u32 = 21;
-/// Bits of a code that say in which of the [`CELLS`] a place is.
+/// Number of leading bits of a Morton code that select one of the [`CELLS`].
 const CELL_BITS: u32 = 9;
-/// Cubes whose trees are built apart from each other.
+/// Number of cells, which are the cubes whose subtrees are built independently.
 pub const CELLS: usize = 1 << CELL_BITS;
 
-/// A body, or a cube with the sum of what is in it.
+/// An octree node: a body, or a cube that aggregates its contents.
 #[plain]
 #[derive(Debug, Default, PartialEq)]
 pub struct Node {
-    /// Its centre of mass.
+    /// The center of mass.
     pub position: Vector,
-    /// Its mass.
+    /// The total mass.
     pub mass: f64,
-    /// The side of the cube; zero for a body.
+    /// The side length of the cube, or zero for a body.
     pub size: f64,
-    /// The first node behind it and all that is in it.
+    /// Index of the first node after this node's subtree.
     pub skip: u32,
-    /// One more than the number of the cell whose tree it stands for; zero for none.
+    /// One plus the index of the cell whose subtree this node represents, or zero for an ordinary
+    /// node.
     pub cell: u32,
 }
 
-/// What a tree is made of.
+/// A leaf to insert into a tree.
 #[derive(Debug, Clone, Copy)]
 pub struct Item {
-    /// Of its place.
+    /// The Morton code of the leaf's position.
     pub code: u64,
-    /// As it stands in the tree.
+    /// The node to insert.
     pub node: Node,
 }
 
-/// The cube around all bodies.
+/// A cube centered on the origin that encloses all bodies.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct BoundingCube {
-    /// Half of its side, a power of two. The middle is where all coordinates are zero.
+    /// Half the side length, a power of two.
     pub half_side: f64,
 }
 
 impl BoundingCube {
-    /// The smallest one that holds these places.
+    /// Returns the smallest bounding cube that contains `positions`.
     pub fn enclosing<'a>(positions: impl IntoIterator<Item = &'a Vector>) -> Self {
         let coordinates = positions.into_iter().flatten();
         let largest = coordinates.fold(0.0_f64, |largest, component| largest.max(component.abs()));
@@ -67,7 +70,7 @@ impl BoundingCube {
         Self { half_side }
     }
 
-    /// The code of a place.
+    /// Returns the Morton code of `position`.
     #[must_use]
     pub fn morton_code(self, position: &Vector) -> u64 {
         let scale = (1_u64 << LEVELS) as f64 / (2.0 * self.half_side);
@@ -77,7 +80,7 @@ impl BoundingCube {
         bits[0] << 2 | bits[1] << 1 | bits[2]
     }
 
-    /// The tree of some items, which are sorted by their codes.
+    /// Builds the tree of `items`, which must be sorted by Morton code.
     #[must_use]
     pub fn build_tree(self, items: &[Item]) -> Vec<Node> {
         let mut nodes = Vec::with_capacity(2 * items.len());
@@ -92,7 +95,8 @@ impl BoundingCube {
         let (first, last) = (items[0], items[items.len() - 1]);
         nodes.push(first.node);
         if items.len() > 1 {
-            // The highest level where they differ; those of one place are all in the smallest cube.
+            // Split at the highest level at which the codes differ. Items with equal codes share
+            // the smallest cube.
             let level = (first.code ^ last.code)
                 .checked_ilog2()
                 .map_or(0, |bit| bit / 3);
@@ -119,7 +123,7 @@ impl BoundingCube {
     }
 }
 
-/// Puts two zeros behind each bit.
+/// Inserts two zero bits between adjacent bits of `number`.
 fn spread_bits(number: u64) -> u64 {
     let number = (number | number << 32) & 0x1f_0000_0000_ffff;
     let number = (number | number << 16) & 0x1f_0000_ff00_00ff;
@@ -128,19 +132,20 @@ fn spread_bits(number: u64) -> u64 {
     (number | number << 2) & 0x1249_2492_4924_9249
 }
 
-/// The cell of a code.
+/// Returns the index of the cell that contains a Morton code.
 #[must_use]
 pub fn cell(code: u64) -> usize {
     (code >> (3 * LEVELS - CELL_BITS)) as usize
 }
 
-/// The lowest code of a cell.
+/// Returns the lowest Morton code in `cell`.
 #[must_use]
 pub fn first_code(cell: usize) -> u64 {
     (cell as u64) << (3 * LEVELS - CELL_BITS)
 }
 
-/// Adds to `pull` how a tree attracts what is at `position`; `enter` does that for the cells that are too near.
+/// Adds the gravitational acceleration that `tree` causes at `position` to `acceleration`. Calls
+/// `enter` for each cell that is too close to approximate.
 pub fn add_acceleration(
     tree: &[Node],
     position: &Vector,
@@ -149,7 +154,8 @@ pub fn add_acceleration(
 ) {
     let mut at = 0;
     while let Some(node) = tree.get(at) {
-        // Memory may be rubbish after a station was lost: the walk ends whatever it finds.
+        // Memory may contain garbage after a station failure. Always advance, so that the traversal
+        // terminates.
         let next = (node.skip as usize).max(at + 1);
         let ([x, y, z], [from_x, from_y, from_z]) = (node.position, *position);
         let [x, y, z] = [x - from_x, y - from_y, z - from_z];
@@ -193,7 +199,7 @@ mod tests {
     #[test]
     fn tree_contains_each_body_once_in_under_2n_nodes() {
         let mut positions: Vec<Vector> = (0..500).map(|at| sample_body(3, at).0).collect();
-        // Some are at one place, and some very near.
+        // Add coincident and nearly coincident bodies.
         positions.extend([[0.5; 3]; 4]);
         positions.extend([[1e-9, 0.0, 0.0], [2e-9, 0.0, 0.0]]);
         let cube = BoundingCube::enclosing(&positions);
@@ -237,7 +243,7 @@ mod tests {
             let accelerate = |tree: &[Node]| {
                 let mut acceleration = [0.0; 3];
                 add_acceleration(tree, position, &mut acceleration, |_, _| {
-                    unreachable!("there are no cells")
+                    unreachable!("the test tree has no cells")
                 });
                 acceleration
             };

@@ -1,24 +1,24 @@
-//! Where the bodies are at first: a ball of stars in balance, after Plummer, as Aarseth, Hénon and Wielen draw it
-//! (Astronomy and Astrophysics 37, 1974). Its radius, mass and energy are those that such runs are compared by: a mass
-//! of 1, a gravitational constant of 1, an energy of -1/4.
+//! Initial conditions: a Plummer sphere in equilibrium, sampled as in Aarseth, Hénon and Wielen
+//! (Astronomy and Astrophysics 37, 1974). Uses standard N-body units: total mass 1, gravitational
+//! constant 1 and total energy -1/4.
 
 use std::f64::consts::PI;
 
 use super::Vector;
 use crate::bank::SplitMix64;
 
-/// Stars beyond the radius that holds this part of them are drawn again.
+/// The distribution is truncated at the radius that encloses this fraction of the mass.
 const MASS_CUTOFF: f64 = 0.999;
 
-/// Place and velocity of star `number` of a `seed`.
+/// Returns the position and velocity of body `number` for `seed`.
 #[must_use]
 pub fn sample_body(seed: u64, number: u64) -> (Vector, Vector) {
-    // Each has random numbers of its own.
+    // Each body uses its own random stream.
     let mut random = SplitMix64::new(SplitMix64::new(seed).skip(number).next_u64());
     let mut uniform = || (random.next_u64() >> 11) as f64 / (1_u64 << 53) as f64;
     let mass_fraction = MASS_CUTOFF * (1.0 - uniform());
     let root = cube_root(mass_fraction);
-    // Of the mass within radius r there is r³ / (1 + r²)^(3/2).
+    // The mass fraction within radius r is r³ / (1 + r²)^(3/2).
     let radius = root / (1.0 - root * root).sqrt();
     let (speed_ratio, escape) = loop {
         let (ratio, height) = (uniform(), uniform() / 10.0);
@@ -47,7 +47,8 @@ pub fn sample_body(seed: u64, number: u64) -> (Vector, Vector) {
     )
 }
 
-/// The cube root of a number from 0 to 1, by Newton's method: the same bits everywhere.
+/// Computes the cube root of a number in [0, 1] by Newton's method, which gives the same bits on
+/// every platform.
 fn cube_root(number: f64) -> f64 {
     let mut root = 1.0;
     if number <= 0.0 {
@@ -55,7 +56,7 @@ fn cube_root(number: f64) -> f64 {
     }
     loop {
         let next = (2.0 * root + number / (root * root)) / 3.0;
-        // It comes from above, and ends where rounding does.
+        // The iteration decreases monotonically until it reaches the limit of precision.
         if next >= root {
             return root;
         }

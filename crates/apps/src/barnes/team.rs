@@ -1,4 +1,5 @@
-//! The run by a team: a phase to build the trees, and one to move the bodies.
+//! The parallel Barnes-Hut program. Each time step has one phase that builds the tree and one that
+//! moves the bodies.
 
 use plurix::team::{Phase, Program, Region, Setup, Worker};
 use plurix::{Result, plain};
@@ -8,30 +9,30 @@ use super::plummer::sample_body;
 use super::{Barnes, ENERGY_SCALE, Outcome, Vector};
 use crate::team::Checksum;
 
-/// How far the time goes on in a step.
+/// Simulated time per step.
 const TIME_STEP: f64 = 0.025;
 
-/// What the workers share.
+/// The shared regions of the Barnes-Hut program.
 #[plain]
 pub struct Arrays {
     positions: Region<Vector>,
     velocities: Region<Vector>,
-    /// The trees of all cells: a cell has room for twice as many nodes as it has bodies.
+    /// The subtrees of all cells. Each cell has space for two nodes per body.
     nodes: Region<Node>,
     cells: Region<Cell>,
 }
 
-/// The tree of one cell, in a line of its own.
+/// The descriptor of one cell's subtree, padded to a full cache line.
 #[plain]
 #[derive(Debug)]
 #[repr(C, align(64))]
 pub struct Cell {
-    /// Its first node; without mass if there is nothing in it.
+    /// The subtree's root, which has zero mass if the cell is empty.
     root: Node,
-    /// Where its nodes are.
+    /// Index of the subtree's first node in [`Arrays::nodes`].
     first: u32,
     count: u32,
-    /// Half of the side of the cube around all cells.
+    /// Half the side length of the bounding cube of all cells.
     half_side: f64,
 }
 
@@ -70,8 +71,8 @@ impl Program for Barnes {
 }
 
 impl Barnes {
-    /// Sets the worker's bodies to where they are at first. Those that follow each other are near each other, so
-    /// that they need the same parts of the trees.
+    /// Initializes this worker's bodies. Bodies are sorted by Morton code, so that consecutive
+    /// bodies need the same parts of the tree.
     fn initialize(&self, worker: &Worker<'_>, arrays: &Arrays) -> Result<()> {
         let stars =
             (0..self.options().bodies).map(|number| sample_body(self.options().seed, number));
@@ -84,7 +85,8 @@ impl Barnes {
         worker.write_from(arrays.velocities, own.start, &velocities)
     }
 
-    /// Builds the trees of some cells: as many as have the worker's share of all bodies.
+    /// Builds the subtrees of this worker's cells. Cells are assigned so that each worker gets
+    /// about the same number of bodies.
     fn build_subtrees(&self, worker: &Worker<'_>, arrays: &Arrays) -> Result<()> {
         worker.prefetch(arrays.positions, 0..self.bodies())?;
         let positions = worker.read(arrays.positions, 0..self.bodies())?;
@@ -115,7 +117,7 @@ impl Barnes {
             if owner(cell) != worker.index() {
                 continue;
             }
-            // Those of one code remain in their order.
+            // The sort is stable, so bodies with equal codes keep their order.
             items.sort_by_key(|item| item.code);
             let (nodes, first) = (cube.build_tree(&items), 2 * offsets[cell]);
             let cell_of = |root: Option<&Node>| Cell {
@@ -132,13 +134,13 @@ impl Barnes {
         Ok(())
     }
 
-    /// Moves the worker's bodies by how all trees attract them.
+    /// Computes the acceleration of this worker's bodies and advances them by one time step.
     fn advance(&self, worker: &Worker<'_>, arrays: &Arrays) -> Result<()> {
         let own = worker.chunk(self.bodies());
         worker.prefetch(arrays.nodes, 0..arrays.nodes.len())?;
         let cells = worker.read(arrays.cells, 0..CELLS)?;
         let nodes = worker.read(arrays.nodes, 0..arrays.nodes.len())?;
-        // The tree above the cells is small: everybody makes it.
+        // The tree above the cells is small, so every worker builds its own copy.
         let cube = BoundingCube {
             half_side: cells[0].half_side,
         };
@@ -159,7 +161,7 @@ impl Barnes {
                 let Cell { first, count, .. } = cells[cell];
                 let tree = &nodes[first as usize..][..count as usize];
                 add_acceleration(tree, &from, acceleration, |_, _| {
-                    unreachable!("cells have none within")
+                    unreachable!("cells are not nested")
                 });
             });
             *velocity = std::array::from_fn(|axis| velocity[axis] + TIME_STEP * acceleration[axis]);

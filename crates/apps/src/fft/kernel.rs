@@ -1,6 +1,6 @@
-//! What one worker does with a row of complex numbers.
+//! FFT operations on one row of complex numbers.
 
-/// Real and imaginary part.
+/// A complex number as `[real, imaginary]`.
 pub type Complex = [f64; 2];
 
 #[inline]
@@ -8,29 +8,30 @@ fn multiply([a, b]: Complex, [c, d]: Complex) -> Complex {
     [a * c - b * d, a * d + b * c]
 }
 
-/// The roots of unity that a matrix of `side` × `side` numbers is transformed by, where `side` is a power of two.
+/// The roots of unity needed to transform a `side` × `side` matrix, where `side` is a power of two.
 #[derive(Debug, Clone)]
 pub struct Roots {
-    /// Those of order `side`, clockwise,
+    /// All roots of order `side`, in clockwise order.
     coarse: Vec<Complex>,
-    /// and as many of order `side`², from 1 on.
+    /// The first `side` roots of order `side`², starting at 1.
     fine: Vec<Complex>,
 }
 
 impl Roots {
-    /// Those for this side.
+    /// Computes the roots for a matrix with the given side length.
     ///
     /// # Panics
-    /// If it is no power of two.
+    /// If `side` is not a power of two.
     #[must_use]
     pub fn new(side: usize) -> Self {
-        assert!(side.is_power_of_two(), "{side} is no power of two");
+        assert!(side.is_power_of_two(), "{side} is not a power of two");
         let bits = side.trailing_zeros();
-        // The first root of order 2^n, by halving the angle of the one before.
+        // `first[n]` is the principal root of order 2^n, obtained by halving the angle of
+        // `first[n - 1]`.
         let mut first = vec![[1.0, 0.0], [-1.0, 0.0], [0.0, -1.0]];
         for _ in 3..=2 * bits {
             let [cosine, _] = first[first.len() - 1];
-            // Half of an angle up to a right one.
+            // Half-angle formula, for angles of up to 90 degrees.
             let half = ((1.0 + cosine) / 2.0_f64).sqrt();
             let sine = first[first.len() - 1][1] / (2.0 * half);
             first.push([half, sine]);
@@ -50,7 +51,8 @@ impl Roots {
         }
     }
 
-    /// Turns each number of a row by its row times its column, of as many parts of a circle as the matrix has numbers.
+    /// Multiplies each element of `row` by its twiddle factor ω^(row × column), where ω is the
+    /// principal root of order `side`².
     pub fn apply_twiddles(&self, row: usize, numbers: &mut [Complex]) {
         let side = self.coarse.len();
         for (column, number) in numbers.iter_mut().enumerate() {
@@ -63,10 +65,10 @@ impl Roots {
     /// Transforms a row in place (Cooley and Tukey, Mathematics of Computation 19, 1965).
     ///
     /// # Panics
-    /// If it has another length than the side.
+    /// If the row's length is not `side`.
     pub fn transform(&self, numbers: &mut [Complex]) {
         let count = numbers.len();
-        assert_eq!(count, self.coarse.len(), "a row has another length");
+        assert_eq!(count, self.coarse.len(), "wrong row length");
         let shift = usize::BITS - count.trailing_zeros();
         for at in 0..count {
             let other = at.reverse_bits().checked_shr(shift).unwrap_or(0);

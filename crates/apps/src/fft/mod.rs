@@ -1,16 +1,16 @@
-//! The discrete Fourier transform of many numbers, in six steps: the numbers are a square matrix, of which each worker
-//! transforms some rows; and three times everybody sends a part of that to everybody.
+//! Six-step FFT. The input is treated as a square matrix whose rows are distributed among the
+//! workers. Each of the three transposes is an all-to-all exchange.
 //!
 //! ```text
-//!   1 transpose │ 2 transform rows, 3 turn each number │ 4 transpose │ 5 transform rows │ 6 transpose
-//!               barrier                                barrier                          barrier
+//!   1 transpose, 2 row FFTs, 3 twiddle │ 4 transpose, 5 row FFTs │ 6 transpose
+//!                                   barrier                   barrier
 //! ```
 //!
-//! Source: Bailey, *FFTs in external or hierarchical memory*, Journal of Supercomputing 4(1), 1990; it is the FFT of
-//! the SPLASH-2 programs. All roots of unity are made from square roots, sums and products, so that every machine finds
-//! the same bits.
+//! See Bailey, *FFTs in external or hierarchical memory*, Journal of Supercomputing 4(1), 1990.
+//! Modeled on FFT from SPLASH-2. The roots of unity are computed with square roots and basic
+//! arithmetic only, so the result is bit-identical on every machine.
 //!
-//! [`kernel`] is what one worker does with a row. The team's [`Program`](plurix::team::Program) is the whole run.
+//! [`kernel`] contains the operations on a single row.
 
 pub mod kernel;
 mod team;
@@ -22,19 +22,19 @@ use crate::bank::SplitMix64;
 use crate::team::{Checksum, SyntheticProgram};
 use kernel::Complex;
 
-/// What a run computes.
+/// Options of the `fft` application.
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
   plurix run fft --stations 2
   plurix run fft --stations 2 --workers 2 --log-points 22 --kill 1@300ms
 
-The default is the base size of SPLASH-2. If a station dies, the result is the same, bit for bit.")]
+The default is the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct FftOptions {
-    /// There are 2^N numbers; N is even
+    /// Base-2 logarithm of the number of points; must be even
     #[arg(long, value_name = "N", default_value_t = Self::default().log_points)]
     pub log_points: u64,
-    /// Chooses the numbers
+    /// Random seed for the input
     #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
     pub seed: u64,
 }
@@ -48,17 +48,17 @@ impl Default for FftOptions {
     }
 }
 
-/// The most numbers, of which two copies have 32 GiB.
+/// Maximum of `--log-points`. The two matrices then occupy 32 GiB.
 const MAX_LOG_POINTS: u64 = 30;
 
-/// A run that was found possible.
+/// The FFT program with validated options.
 pub type Fft = Validated<FftOptions>;
 
 impl Validate for FftOptions {
     fn validate(&self) -> Result<(), InvalidOption> {
         InvalidOption::check_range("--log-points", self.log_points, 2..=MAX_LOG_POINTS)?;
         if !self.log_points.is_multiple_of(2) {
-            let expected = "an even number, so that they are a square";
+            let expected = "an even number, so that the points form a square matrix";
             return Err(InvalidOption::new(
                 "--log-points",
                 self.log_points,
@@ -69,22 +69,23 @@ impl Validate for FftOptions {
     }
 }
 
-/// What a run has found.
+/// The result of a run, or one worker's contribution to it.
 #[plain]
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Of the transformed numbers.
+    /// Checksum of the transformed points.
     pub checksum: u64,
-    /// The sum of their squares, divided by how many there are, in units of 2⁻²⁰: that of the numbers before
-    /// (Parseval). As an integer it does not depend on the order of summation.
+    /// Mean squared magnitude of the output, in units of 2⁻²⁰. By Parseval's theorem, it equals the
+    /// sum of the squared magnitudes of the input. Fixed point makes the sum independent of the
+    /// order of addition.
     pub power: u64,
 }
 
-/// Units of [`Outcome::power`] in 1.
+/// Fixed-point scale factor of [`Outcome::power`].
 const POWER_SCALE: f64 = (1 << 20) as f64;
 
 impl Outcome {
-    /// That of these rows and others.
+    /// Combines the results for two disjoint sets of rows.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {
@@ -95,20 +96,20 @@ impl Outcome {
 }
 
 impl Fft {
-    /// Rows and columns of the numbers.
+    /// Returns the side length of the matrix.
     #[must_use]
     pub fn side(&self) -> usize {
         1 << (self.options().log_points / 2)
     }
 
-    /// Number `index`: both parts are from -1 up to 1.
+    /// Returns input point `index`. Its real and imaginary parts are in [-1, 1).
     #[must_use]
     pub fn input(&self, index: usize) -> Complex {
         let mut generator = SplitMix64::new(self.options().seed).skip(2 * index as u64);
         [(); 2].map(|()| (generator.next_u64() >> 11) as f64 / (1_u64 << 52) as f64 - 1.0)
     }
 
-    /// What is to be said of a row of the transformed numbers.
+    /// Returns the contribution of one output row to the result.
     #[must_use]
     pub fn outcome(&self, row: usize, numbers: &[Complex]) -> Outcome {
         let side = self.side();
@@ -124,7 +125,7 @@ impl Fft {
 impl SyntheticProgram for Fft {
     const NAME: &'static str = "fft";
 
-    /// One to begin, one behind each barrier, and one to look at what was found.
+    /// One phase for initialization, one per transpose, and one to compute the result.
     fn phases(&self) -> u64 {
         5
     }

@@ -1,4 +1,5 @@
-//! The run by a team: each worker has some rows of two matrices, between which the numbers go back and forth.
+//! The parallel FFT program. Each worker owns a range of rows in two matrices, which alternate as
+//! source and destination.
 
 use std::ops::Range;
 
@@ -8,9 +9,10 @@ use plurix::team::{Phase, Program, Region, Setup, Worker};
 use super::kernel::{Complex, Roots};
 use super::{Fft, Outcome};
 
-/// Rows that are turned into parts of columns at a time: a number of each fills two lines of memory.
+/// Number of source rows that are transposed together. One element from each fills two cache lines
+/// of the destination.
 const BLOCK_ROWS: usize = 8;
-/// What others have of a matrix is asked for so many such blocks ahead.
+/// Prefetch distance during a transpose, in blocks of [`BLOCK_ROWS`] rows.
 const PREFETCH_BLOCKS: usize = 8;
 
 impl Program for Fft {
@@ -71,7 +73,7 @@ impl Program for Fft {
     }
 }
 
-/// Sets `rows` of a matrix to the columns of another one.
+/// Fills `to` with the given `rows` of the transpose of `from`.
 fn transpose(
     worker: &Worker<'_>,
     from: Region<Complex>,
@@ -82,7 +84,8 @@ fn transpose(
         return Ok(());
     }
     let side = to.len() / rows.len();
-    // Everybody begins with its own rows, so that they do not all ask the same one.
+    // Each worker starts at its own rows, so that the workers do not all fetch from the same
+    // station.
     let first = rows.start / BLOCK_ROWS * BLOCK_ROWS;
     let blocks = (first..side)
         .step_by(BLOCK_ROWS)
@@ -106,7 +109,7 @@ fn transpose(
     Ok(())
 }
 
-/// All transformed numbers, by one thread.
+/// Computes the full output of the six-step FFT on one thread.
 #[cfg(test)]
 pub(super) fn serial_transform(run: &Fft) -> Vec<Complex> {
     let side = run.side();

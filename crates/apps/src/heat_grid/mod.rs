@@ -1,5 +1,5 @@
-//! What the programs for hot plates share ([`jacobi`](crate::jacobi), [`sor`](crate::sor)): what they
-//! find and say, and where the rows of their grids are kept.
+//! Code shared by the heat equation solvers [`jacobi`](crate::jacobi) and [`sor`](crate::sor): the
+//! result type, row iteration and page placement.
 
 mod placement;
 
@@ -10,23 +10,25 @@ pub(crate) use placement::{alloc_grid, initialize_grids};
 use crate::app::Report;
 use crate::team::Checksum;
 
-/// The temperature of the upper edge.
+/// The temperature of the top edge.
 pub const EDGE_TEMPERATURE: f64 = 1.0;
 
-/// What a run has found, or a worker in its rows.
+/// The result of a run, or one worker's contribution to it.
 #[plain]
 #[derive(Debug, Default, PartialEq)]
 pub struct Outcome {
-    /// Of the whole grid, row by row.
+    /// Checksum of the grid in row-major order.
     pub checksum: u64,
-    /// The largest distance of a point from the mean of its neighbours; 0 if the grid is exact.
+    /// The largest absolute difference between a point and the mean of its neighbors. Zero for the
+    /// exact solution.
     pub residual: f64,
     /// The temperature at row and column `side / 2`.
     pub center: f64,
 }
 
 impl Outcome {
-    /// That of these rows and others. The center is in one of them, and 0 in all others.
+    /// Combines the results for two disjoint sets of rows. `center` must be 0 in a set that does
+    /// not contain the center.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {
@@ -36,7 +38,6 @@ impl Outcome {
         }
     }
 
-    /// For a reader.
     pub(crate) fn report(&self) -> Report {
         Report::with_checksum(self.checksum)
             .with("residual", self.residual)
@@ -44,17 +45,17 @@ impl Outcome {
     }
 }
 
-/// The first row, those behind it, and the last one; each has so many `row_len`.
+/// Splits `rows` into the upper halo row, the interior rows and the lower halo row.
 pub(crate) fn split_halo(rows: &[f64], row_len: usize) -> [&[f64]; 3] {
     let (above, rest) = rows.split_at(row_len);
     let (own, below) = rest.split_at(rest.len() - row_len);
     [above, own, below]
 }
 
-/// Each of the rows in the middle, with the one above it and the one below.
+/// Yields `[above, row, below]` for each interior row.
 ///
 /// # Panics
-/// If they have other lengths.
+/// If the slice lengths are inconsistent.
 pub(crate) fn row_windows([above, rows, below]: [&[f64]; 3]) -> impl Iterator<Item = [&[f64]; 3]> {
     let row_len = above.len();
     assert!(row_len == below.len() && rows.len().is_multiple_of(row_len));

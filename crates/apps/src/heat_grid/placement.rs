@@ -1,18 +1,19 @@
-//! Where a team keeps the rows of its grids: those at a cut with the neighbour, who only reads them.
+//! Home assignment for grid pages. A row at a partition boundary is homed at the neighbor that
+//! reads it, not at its writer.
 //!
 //! ```text
-//!   row      written by   read by    kept by
+//!   row      written by   read by    home
 //!   a - 1    worker 0     worker 0   worker 0
 //!   a        worker 0     both       worker 1
-//!   ──────── cut
+//!   ──────── partition boundary
 //!   a + 1    worker 1     both       worker 0
 //!   a + 2    worker 1     worker 1   worker 1
 //! ```
 //!
-//! Were a row at a cut kept by who writes it, the neighbour would have to fetch it in each iteration, and
-//! disturb who computes there. As it is, what was stored to it goes to the neighbour with the barrier, for
-//! which both wait anyway. It stays so, because a grid is written in every second interval only: pages
-//! move to who alone wrote them in two intervals one after the other.
+//! If the writer were the home, the neighbor would fetch the row in every iteration and interrupt
+//! the writer's computation. With this placement, the diff reaches the neighbor at the barrier,
+//! where both wait anyway. Home migration does not undo the placement: it requires a single writer
+//! in two consecutive intervals, and each grid is written only in every other interval.
 
 use plurix::Result;
 use plurix::team::{Region, RegionOptions, Setup, Worker};
@@ -20,26 +21,28 @@ use plurix::team::{Region, RegionOptions, Setup, Worker};
 use super::EDGE_TEMPERATURE;
 use crate::team::inner_rows;
 
-/// What one fault opens: the row of a grid of the default size.
+/// The block size of a grid region, which is one row of a default-sized grid.
 const BLOCK_BYTES: usize = 16 << 10;
 
-/// A region for a grid of so many points.
+/// Allocates a region for a grid with `points` points.
 pub(crate) fn alloc_grid(setup: &mut Setup<'_, '_>, points: usize) -> Result<Region<f64>> {
     let mut options = RegionOptions::default();
     options.block_size = BLOCK_BYTES;
     setup.region_with(points, &options)
 }
 
-/// Chooses where the rows of some grids are kept, and heats their upper edge: `hot` points of each, whose
-/// rows have so many `row_len`. Everything else is 0 already.
+/// Assigns the homes of the grids' rows and initializes the top edge.
+///
+/// Each grid is paired with the number of top-edge points that it contains. All other points are
+/// already zero.
 pub(crate) fn initialize_grids(
     worker: &mut Worker<'_>,
     side: usize,
     row_len: usize,
     grids: [(Region<f64>, usize); 2],
 ) -> Result<()> {
-    // A page is kept by the station that asks for it first. None is touched for that: memory is given
-    // to it when it is computed.
+    // The first station to request a page becomes its home. Prefetching claims the page without
+    // touching it, so physical memory is allocated only on first use.
     let inner = inner_rows(worker, side);
     for (grid, _) in grids {
         for row in [inner.start - 1, inner.end] {

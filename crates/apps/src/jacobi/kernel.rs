@@ -1,26 +1,31 @@
-//! What one worker does with its rows of the grid: plain loops over slices, wherever these are.
+//! The Jacobi stencil, as plain loops over slices.
 
 use crate::heat_grid::row_windows;
 
-/// Computes `out` from the rows at the same places of the other copy, which stand between the row above
-/// them and the row below. Any number of rows will do. The first and the last point of each are the edge,
-/// and remain.
+/// Computes one Jacobi iteration for a block of rows and writes it to `out`.
+///
+/// `rows` contains the halo row above, the block itself and the halo row below. The first and last
+/// point of each row are boundary points and are copied unchanged.
 ///
 /// # Panics
-/// If the slices have other lengths, or a row is shorter than 2.
+/// If the slice lengths are inconsistent, or a row has fewer than 2 points.
 pub fn relax(rows: [&[f64]; 3], out: &mut [f64]) {
-    assert_eq!(rows[1].len(), out.len(), "as many rows out as in");
+    assert_eq!(
+        rows[1].len(),
+        out.len(),
+        "input and output differ in length"
+    );
     let outs = out.chunks_exact_mut(rows[0].len());
     for (row, out) in row_windows(rows).zip(outs) {
         relax_row(row, out);
     }
 }
 
-/// The largest distance of a point in some rows from the mean of its four neighbours; they stand between
-/// the row above them and the row below.
+/// Returns the largest absolute difference between a point and the mean of its four neighbors.
+/// `rows` has the same form as for [`relax`].
 ///
 /// # Panics
-/// If the slices have other lengths, or a row is shorter than 2.
+/// If the slice lengths are inconsistent, or a row has fewer than 2 points.
 #[must_use]
 pub fn residual(rows: [&[f64]; 3]) -> f64 {
     row_windows(rows).map(residual_row).fold(0.0, f64::max)
@@ -29,7 +34,7 @@ pub fn residual(rows: [&[f64]; 3]) -> f64 {
 fn relax_row([above, row, below]: [&[f64]; 3], out: &mut [f64]) {
     let last = row.len() - 1;
     (out[0], out[last]) = (row[0], row[last]);
-    // Slices of one length, known before the loop, leave nothing to check in it.
+    // Slicing before the loop lets the compiler omit bounds checks inside it.
     let horizontal = row[..last - 1].iter().zip(&row[2..]);
     let vertical = above[1..last].iter().zip(&below[1..last]);
     for (out, (vertical, horizontal)) in out[1..last].iter_mut().zip(vertical.zip(horizontal)) {
@@ -47,7 +52,7 @@ fn residual_row([above, row, below]: [&[f64]; 3]) -> f64 {
         .fold(0.0, f64::max)
 }
 
-/// Of a point's neighbours above and below, and left and right.
+/// Returns the mean of a point's four neighbors.
 #[inline]
 fn mean((above, below): (&f64, &f64), (left, right): (&f64, &f64)) -> f64 {
     0.25 * ((above + below) + (left + right))
@@ -59,7 +64,7 @@ mod tests {
 
     use super::*;
 
-    /// One iteration as the books write it.
+    /// A textbook implementation of one iteration.
     fn reference_iteration(grid: &[Vec<f64>]) -> Vec<Vec<f64>> {
         let mut out = grid.to_vec();
         for i in 1..grid.len() - 1 {

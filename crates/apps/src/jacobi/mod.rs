@@ -1,24 +1,21 @@
-//! The temperature of a plate whose upper edge is hot, by Jacobi's method: in each iteration, every
-//! point becomes the mean of its four neighbours of the iteration before.
+//! Jacobi solver for the steady-state heat equation on a square grid. Each iteration replaces every
+//! interior point by the mean of its four neighbors from the previous iteration.
 //!
-//! The grid is square; its outermost points are the edge and never change. The upper edge is 1,
-//! everything else begins at 0. There are two copies of the grid, and each iteration computes one
-//! from the other:
+//! The boundary is fixed. The top edge is 1, and all other points start at 0. Each iteration reads
+//! one of two grids and writes the other:
 //!
 //! ```text
-//!   worker   rows of the grid        in iteration i
-//!            ───────── edge
-//!     0       1 ..  a                reads rows 0 .. a+1 of one copy, writes 1 .. a of the other
-//!     1      a+1 .. b                reads rows a .. b+1,             writes a+1 .. b
-//!            ───────── edge          barrier; the copies change places
+//!   worker   rows of the grid        in each iteration
+//!            ───────── boundary
+//!     0       1 ..  a                reads rows 0 .. a+1, writes rows 1 .. a of the other grid
+//!     1      a+1 .. b                reads rows a .. b+1, writes rows a+1 .. b
+//!            ───────── boundary      barrier, then the grids swap roles
 //! ```
 //!
-//! So a worker needs of its neighbours only the two rows next to its own. Every point is computed
-//! from the same four numbers in the same order, whoever does it: the result is the same bit for bit
-//! for any number of workers.
+//! A worker therefore needs only two halo rows from other workers. Every point is computed from the
+//! same four values in the same order, so the result is bit-identical for any number of workers.
 //!
-//! [`kernel`] is what one worker does with its rows. The team's [`Program`](plurix::team::Program) is the
-//! whole run.
+//! [`kernel`] contains the stencil.
 
 pub mod kernel;
 mod team;
@@ -30,7 +27,7 @@ use crate::team::{Checksum, SyntheticProgram};
 
 pub use crate::heat_grid::{EDGE_TEMPERATURE, Outcome};
 
-/// What a run computes.
+/// Options of the `jacobi` application.
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
@@ -38,12 +35,12 @@ pub use crate::heat_grid::{EDGE_TEMPERATURE, Outcome};
   plurix run jacobi --stations 2 --workers 2 --kill 1@1s --iterations 2000
   plurix run jacobi --stations 3 --side 4096 --no-verify
 
-If a station dies, all go back to the last recovery line; the result is the same, bit for bit.")]
+If a station fails, the team rolls back to its latest checkpoint. The result does not change.")]
 pub struct JacobiOptions {
-    /// Points along each side of the plate, the edges included
+    /// Number of grid points per side, including the boundary
     #[arg(long, value_name = "N", default_value_t = Self::default().side)]
     pub side: u64,
-    /// How often each point is computed
+    /// Number of iterations
     #[arg(long, value_name = "N", default_value_t = Self::default().iterations)]
     pub iterations: u64,
 }
@@ -57,10 +54,10 @@ impl Default for JacobiOptions {
     }
 }
 
-/// The largest side, whose two grids have 16 GiB.
+/// Maximum of `--side`. The two grids then occupy 16 GiB.
 const MAX_SIDE: u64 = 1 << 15;
 
-/// A run that was found possible.
+/// The Jacobi program with validated options.
 pub type Jacobi = Validated<JacobiOptions>;
 
 impl Validate for JacobiOptions {
@@ -70,14 +67,14 @@ impl Validate for JacobiOptions {
 }
 
 impl Jacobi {
-    /// Points along each side.
+    /// Returns the number of grid points per side.
     #[must_use]
     pub fn side(&self) -> usize {
         self.options().side as usize
     }
 
-    /// What is to be said in the end of the `rows` from row `first` on, given the residual of their
-    /// points.
+    /// Returns the contribution of `rows`, which start at row `first` and have the given
+    /// `residual`, to the result.
     #[must_use]
     pub fn outcome(&self, first: usize, rows: &[f64], residual: f64) -> Outcome {
         let side = self.side();
@@ -94,7 +91,7 @@ impl Jacobi {
 impl SyntheticProgram for Jacobi {
     const NAME: &'static str = "jacobi";
 
-    /// One to begin, and one to look at what was found.
+    /// One phase for initialization, one per iteration, and one to compute the result.
     fn phases(&self) -> u64 {
         self.options().iterations + 2
     }
@@ -126,7 +123,8 @@ mod tests {
 
     #[test]
     fn center_converges_to_quarter_of_edge_temperature() {
-        // Plates with one hot edge each add up to one that is hot all around, and so everywhere.
+        // The four rotations of the problem sum to a uniformly hot grid, so each contributes a
+        // quarter at the center.
         let outcome = run(17, 2000).serial();
         assert!(
             (outcome.center - EDGE_TEMPERATURE / 4.0).abs() < 1e-12,

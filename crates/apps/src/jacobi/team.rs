@@ -1,5 +1,5 @@
-//! The run by a team of stations, on weak memory: each worker computes its rows by plain loads and
-//! stores, and reads the rows next to them wherever they were computed.
+//! The parallel Jacobi program. Each worker updates its rows with ordinary loads and stores, and
+//! reads the halo rows from shared memory.
 
 use plurix::Result;
 use plurix::team::{Phase, Program, Region, Setup, Worker};
@@ -9,7 +9,7 @@ use crate::heat_grid::{self, split_halo};
 use crate::team::inner_rows;
 
 impl Program for Jacobi {
-    /// The two copies of the grid.
+    /// The two grids, which alternate as source and destination.
     type Data = [Region<f64>; 2];
     type Output = Outcome;
 

@@ -1,6 +1,6 @@
-//! What is done with blocks, which are square matrices, row by row.
+//! LU operations on square, row-major blocks.
 
-/// Subtracts `factor` times a row from another one.
+/// Subtracts `factor` times `other` from `row`.
 #[inline]
 fn subtract(row: &mut [f64], factor: f64, other: &[f64]) {
     for (element, other) in row.iter_mut().zip(other) {
@@ -8,7 +8,7 @@ fn subtract(row: &mut [f64], factor: f64, other: &[f64]) {
     }
 }
 
-/// Factors a block in place, whose rows have `side` elements.
+/// Factors a `side` × `side` block in place.
 pub fn factor(block: &mut [f64], side: usize) {
     for step in 0..side {
         let (done, rest) = block.split_at_mut((step + 1) * side);
@@ -21,7 +21,7 @@ pub fn factor(block: &mut [f64], side: usize) {
     }
 }
 
-/// Turns a block on the right of the factored `diagonal` into that of the upper factor.
+/// Solves a block to the right of the factored `diagonal` block in place, producing a block of U.
 pub fn solve_right(diagonal: &[f64], block: &mut [f64], side: usize) {
     for step in 0..side {
         let (done, rest) = block.split_at_mut((step + 1) * side);
@@ -32,7 +32,7 @@ pub fn solve_right(diagonal: &[f64], block: &mut [f64], side: usize) {
     }
 }
 
-/// Turns a block below the factored `diagonal` into that of the lower factor.
+/// Solves a block below the factored `diagonal` block in place, producing a block of L.
 pub fn solve_below(diagonal: &[f64], block: &mut [f64], side: usize) {
     for row in block.chunks_exact_mut(side) {
         for (step, upper) in diagonal.chunks_exact(side).enumerate() {
@@ -43,7 +43,7 @@ pub fn solve_below(diagonal: &[f64], block: &mut [f64], side: usize) {
     }
 }
 
-/// Subtracts the product of `lower` and `upper` from a block.
+/// Subtracts the product of `lower` and `upper` from `block`.
 pub fn update(lower: &[f64], upper: &[f64], block: &mut [f64], side: usize) {
     for (row, factors) in block.chunks_exact_mut(side).zip(lower.chunks_exact(side)) {
         for (&factor, other) in factors.iter().zip(upper.chunks_exact(side)) {
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
     use crate::lu::{Lu, LuOptions};
 
-    /// The product of both factors in `block`.
+    /// Multiplies the L and U factors stored in `block`.
     fn product(block: &[f64], side: usize) -> Vec<f64> {
         let lower = |row: usize, column: usize| match row.cmp(&column) {
             std::cmp::Ordering::Less => 0.0,

@@ -1,39 +1,39 @@
-//! Whose block is whose, and where in memory it is.
+//! The block-cyclic distribution: which worker owns each block, and where the block is stored.
 
 use std::ops::Range;
 
-/// Row and column of a block, counted in blocks.
+/// The row and column of a block, in units of blocks.
 pub type Block = (usize, usize);
 
-/// Elements in a page.
+/// Number of `f64` elements in a page.
 const ELEMENTS_PER_PAGE: usize = 512;
 
-/// The blocks of a square matrix, dealt out to workers who sit in a rectangle: the one in row `r` and column `c` gets
-/// all blocks whose row and column leave these rests.
+/// A 2D block-cyclic distribution of a square matrix over a grid of workers. The worker at `(r, c)`
+/// owns all blocks whose coordinates are congruent to `(r, c)` modulo the grid's dimensions.
 #[derive(Debug, Clone)]
 pub struct BlockLayout {
-    /// Blocks along a side of the matrix.
+    /// Number of blocks per side of the matrix.
     blocks: usize,
-    /// Elements of a block.
+    /// Number of elements per block.
     elements: usize,
-    /// Rows and columns of workers.
+    /// Number of rows and columns of the worker grid.
     grid: (usize, usize),
-    /// Where the elements of each worker begin, and the end.
+    /// Offset of each worker's first element, followed by the total length.
     starts: Vec<usize>,
 }
 
 impl BlockLayout {
-    /// Deals out `blocks` × `blocks` blocks of so many elements to so many workers.
+    /// Distributes `blocks` × `blocks` blocks of `elements` elements each over `workers` workers.
     ///
     /// # Panics
-    /// If there are no workers.
+    /// If `workers` is 0.
     #[must_use]
     pub fn new(blocks: usize, elements: usize, workers: usize) -> Self {
         let divides_evenly = |rows: &usize| workers.is_multiple_of(*rows) && rows * rows <= workers;
         let rows = (1..=workers)
             .rev()
             .find(divides_evenly)
-            .expect("there are workers");
+            .expect("there is at least one worker");
         let mut layout = Self {
             blocks,
             elements,
@@ -43,43 +43,43 @@ impl BlockLayout {
         for worker in 0..workers {
             let (rows, columns) = layout.counts(worker);
             let end = layout.starts[worker] + rows * columns * elements;
-            // Nobody else writes to a worker's pages.
+            // Align to a page, so that each page has a single writer.
             layout.starts.push(end.next_multiple_of(ELEMENTS_PER_PAGE));
         }
         layout
     }
 
-    /// Elements that all blocks take, with what is left free between those of two workers.
+    /// Returns the total number of elements, including the padding after each worker's blocks.
     #[must_use]
     pub fn len(&self) -> usize {
-        *self.starts.last().expect("there are workers")
+        *self.starts.last().expect("there is at least one worker")
     }
 
-    /// Whether there are no blocks.
+    /// Returns whether the matrix has no blocks.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.blocks == 0
     }
 
-    /// Where a worker sits.
+    /// Returns a worker's row and column in the worker grid.
     fn grid_position(&self, worker: usize) -> (usize, usize) {
         (worker / self.grid.1, worker % self.grid.1)
     }
 
-    /// How many rows and columns of blocks a worker has some of.
+    /// Returns the number of block rows and block columns in which `worker` owns blocks.
     fn counts(&self, worker: usize) -> (usize, usize) {
         let (row, column) = self.grid_position(worker);
         let count = |first: usize, step| self.blocks.saturating_sub(first).div_ceil(step);
         (count(row, self.grid.0), count(column, self.grid.1))
     }
 
-    /// Who has a block.
+    /// Returns the worker that owns a block.
     #[must_use]
     pub fn owner(&self, (row, column): Block) -> usize {
         row % self.grid.0 * self.grid.1 + column % self.grid.1
     }
 
-    /// Where its elements are.
+    /// Returns the range of elements that stores `block`.
     #[must_use]
     pub fn range(&self, block @ (row, column): Block) -> Range<usize> {
         let owner = self.owner(block);
@@ -88,7 +88,7 @@ impl BlockLayout {
         start..start + self.elements
     }
 
-    /// Rows from `first` on of which a worker has blocks.
+    /// Returns the block rows, starting at `first`, in which `worker` owns blocks.
     pub fn rows(&self, worker: usize, first: usize) -> impl Iterator<Item = usize> + Clone {
         let (step, residue) = (self.grid.0, self.grid_position(worker).0);
         (residue..self.blocks)
@@ -96,7 +96,7 @@ impl BlockLayout {
             .skip_while(move |row| *row < first)
     }
 
-    /// Columns from `first` on of which a worker has blocks.
+    /// Returns the block columns, starting at `first`, in which `worker` owns blocks.
     pub fn columns(&self, worker: usize, first: usize) -> impl Iterator<Item = usize> + Clone {
         let (step, residue) = (self.grid.1, self.grid_position(worker).1);
         (residue..self.blocks)

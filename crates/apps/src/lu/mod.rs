@@ -1,20 +1,21 @@
-//! Factors a dense matrix into a lower and an upper triangular one, block by block.
+//! Blocked LU factorization of a dense matrix.
 //!
 //! ```text
-//!   step k     ┌───┬───────┐        1. the diagonal block is factored by its owner
-//!              │ 1 │   2   │        2. so are the blocks beside and below it, by theirs
-//!              ├───┼───────┤        3. all others lose the product of two of those
+//!   step k     ┌───┬───────┐        1. factor the diagonal block
+//!              │ 1 │   2   │        2. solve the blocks to its right and below it
+//!              ├───┼───────┤        3. subtract their products from the trailing submatrix
 //!              │ 2 │   3   │
-//!              └───┴───────┘        then the same with what is marked 3
+//!              └───┴───────┘        then repeat on the trailing submatrix
 //! ```
 //!
-//! The blocks are dealt out to the workers like the squares of a chess board to several players, so that each has
-//! some of every part to the end. Each worker's blocks follow each other in memory: nobody else writes to its
-//! pages. Source: Woo, Singh and Hennessy, *The performance advantages of integrating block data transfer in
-//! cache-coherent multiprocessors*, ASPLOS 1994; it is the contiguous LU of the SPLASH-2 programs.
+//! Each block is updated by its owner. Blocks are distributed in a 2D block-cyclic layout, which
+//! keeps the load balanced as the trailing submatrix shrinks. Each worker's blocks are contiguous
+//! in memory, so every page has a single writer. See Woo, Singh and Hennessy, *The performance
+//! advantages of integrating block data transfer in cache-coherent multiprocessors*, ASPLOS 1994.
+//! Modeled on the contiguous LU from SPLASH-2.
 //!
-//! The matrix has a heavy diagonal, so that no rows need be exchanged. [`kernel`] is what is done with blocks,
-//! [`layout`] says whose they are. The team's [`Program`](plurix::team::Program) is the whole run.
+//! The matrix is diagonally dominant, so no pivoting is needed. [`kernel`] contains the block
+//! operations and [`layout`] the distribution.
 
 pub mod kernel;
 pub mod layout;
@@ -26,22 +27,22 @@ use crate::app::{InvalidOption, Report, Validate, Validated};
 use crate::bank::SplitMix64;
 use crate::team::{Checksum, SyntheticProgram};
 
-/// What a run computes.
+/// Options of the `lu` application.
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
   plurix run lu --stations 2
   plurix run lu --stations 2 --workers 2 --side 4096 --block 32 --kill 1@1s
 
-The defaults are the base size of SPLASH-2. If a station dies, the result is the same, bit for bit.")]
+The defaults are the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct LuOptions {
-    /// Rows and columns of the matrix, a multiple of those of a block
+    /// Side length of the matrix; must be a multiple of --block
     #[arg(long, value_name = "N", default_value_t = Self::default().side)]
     pub side: u64,
-    /// Rows and columns of a block
+    /// Side length of a block
     #[arg(long, value_name = "N", default_value_t = Self::default().block)]
     pub block: u64,
-    /// Chooses the matrix
+    /// Random seed for the matrix
     #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
     pub seed: u64,
 }
@@ -56,10 +57,10 @@ impl Default for LuOptions {
     }
 }
 
-/// The largest side, whose matrix has 8 GiB.
+/// Maximum of `--side`. The matrix then occupies 8 GiB.
 const MAX_SIDE: u64 = 1 << 15;
 
-/// A run that was found possible.
+/// The LU program with validated options.
 pub type Lu = Validated<LuOptions>;
 
 impl Validate for LuOptions {
@@ -74,18 +75,18 @@ impl Validate for LuOptions {
     }
 }
 
-/// What a run has found.
+/// The result of a run, or one worker's contribution to it.
 #[plain]
 #[derive(Debug, Default, PartialEq)]
 pub struct Outcome {
-    /// Of both factors in one matrix, row by row; the diagonal of the lower one is 1 and not there.
+    /// Checksum of L and U, combined in one row-major matrix without the unit diagonal of L.
     pub checksum: u64,
-    /// The largest element of the upper factor's diagonal.
+    /// The largest diagonal element of U.
     pub max_pivot: f64,
 }
 
 impl Outcome {
-    /// That of these blocks and others.
+    /// Combines the results for two disjoint sets of blocks.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {
@@ -96,19 +97,20 @@ impl Outcome {
 }
 
 impl Lu {
-    /// Rows and columns of a block.
+    /// Returns the side length of a block.
     #[must_use]
     pub fn block(&self) -> usize {
         self.options().block as usize
     }
 
-    /// Blocks along a side of the matrix.
+    /// Returns the number of blocks per side of the matrix.
     #[must_use]
     pub fn blocks(&self) -> usize {
         (self.options().side / self.options().block) as usize
     }
 
-    /// An element of the matrix: from -1 to 1, but for a diagonal that outweighs its row.
+    /// Returns an element of the input matrix: a random value in [-1, 1), plus the side length on
+    /// the diagonal.
     #[must_use]
     pub fn element(&self, row: usize, column: usize) -> f64 {
         let side = self.options().side;
@@ -122,13 +124,13 @@ impl Lu {
         }
     }
 
-    /// Where the rows of a block begin in the matrix: number and column of the first element of each.
+    /// Returns the matrix coordinates of the first element in each row of a block.
     fn rows(&self, (row, column): layout::Block) -> impl Iterator<Item = (usize, usize)> {
         let (block, column) = (self.block(), column * self.block());
         (row * block..(row + 1) * block).map(move |row| (row, column))
     }
 
-    /// Sets a block to its elements of the matrix.
+    /// Fills `block` with the input elements of the block at `position`.
     pub fn fill(&self, position: layout::Block, block: &mut [f64]) {
         for ((row, first), elements) in self.rows(position).zip(block.chunks_mut(self.block())) {
             let columns = first..;
@@ -137,7 +139,7 @@ impl Lu {
         }
     }
 
-    /// What is to be said of a block in the end.
+    /// Returns the contribution of a factored block to the result.
     #[must_use]
     pub fn outcome(&self, position: layout::Block, block: &[f64]) -> Outcome {
         let (side, mut outcome) = (self.options().side as usize, Outcome::default());
@@ -155,7 +157,8 @@ impl Lu {
 impl SyntheticProgram for Lu {
     const NAME: &'static str = "lu";
 
-    /// One to begin, two for each step but the last, and one to look at what was found.
+    /// One phase for initialization, two for each step except the last, and one to compute the
+    /// result.
     fn phases(&self) -> u64 {
         2 * self.blocks() as u64
     }

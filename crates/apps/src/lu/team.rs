@@ -1,4 +1,4 @@
-//! The run by a team: two phases for each step.
+//! The parallel LU program. Each step has a solve phase and an update phase.
 
 use plurix::Result;
 use plurix::team::{Phase, Program, Region, Setup, Worker};
@@ -7,7 +7,7 @@ use super::layout::BlockLayout;
 use super::{Lu, Outcome, kernel};
 
 impl Program for Lu {
-    /// All blocks, in the order of their owners.
+    /// All blocks, grouped by owner.
     type Data = Region<f64>;
     type Output = Outcome;
 
@@ -43,7 +43,7 @@ impl Lu {
         BlockLayout::new(self.blocks(), self.block() * self.block(), workers)
     }
 
-    /// Makes the worker's blocks, and factors the first one.
+    /// Initializes this worker's blocks. The owner of the first diagonal block also factors it.
     fn fill_blocks(
         &self,
         worker: &Worker<'_>,
@@ -63,7 +63,7 @@ impl Lu {
         Ok(())
     }
 
-    /// Divides the blocks beside and below a diagonal block by that.
+    /// Solves this worker's blocks to the right of and below the diagonal block of `step`.
     fn solve(
         &self,
         worker: &Worker<'_>,
@@ -88,7 +88,8 @@ impl Lu {
         Ok(())
     }
 
-    /// Subtracts their products from the rest, and factors the next diagonal block.
+    /// Updates this worker's blocks of the trailing submatrix. The owner of the next diagonal block
+    /// also factors it.
     fn update(
         &self,
         worker: &Worker<'_>,

@@ -1,46 +1,45 @@
-//! What one worker does with its rows of the product, wherever the matrices are.
+//! Cache-blocked matrix multiplication.
 //!
-//! The loops are those of Goto and van de Geijn (*Anatomy of high-performance matrix multiplication*,
-//! TOMS 2008). A small tile of the product stays in registers while a strip of either factor passes;
-//! the strips are packed, so that they pass as they lie in memory, and cut so short that those in use
-//! remain in the caches:
+//! The loop structure follows Goto and van de Geijn (*Anatomy of high-performance matrix
+//! multiplication*, TOMS 2008). A small tile of the product stays in registers while one strip of
+//! each operand is streamed through it. The strips are packed for sequential access and sized to
+//! stay in the caches:
 //!
 //! ```text
-//!   a panel of B    STEPS x COLUMNS, packed in strips of TILE_COLUMNS    third-level cache
-//!   a block of A    ROWS x STEPS,    packed in strips of TILE_ROWS       second-level cache
-//!   a strip of B    STEPS x TILE_COLUMNS                                 first-level cache
-//!   a tile of C     TILE_ROWS x TILE_COLUMNS                             registers
+//!   panel of B    BLOCK_DEPTH x PANEL_COLUMNS, packed in strips of TILE_COLUMNS    L3 cache
+//!   block of A    BLOCK_ROWS x BLOCK_DEPTH,    packed in strips of TILE_ROWS       L2 cache
+//!   strip of B    BLOCK_DEPTH x TILE_COLUMNS                                       L1 cache
+//!   tile of C     TILE_ROWS x TILE_COLUMNS                                         registers
 //! ```
 //!
-//! Each element of the product is summed in the order of the steps, from the first to the last, in
-//! one number: what it becomes does not depend on who computes it, nor on the sizes above; but it does on
-//! whether the processor rounds products before it adds them ([`Fma`]), where they are not exact.
+//! Each element of the product uses a single accumulator and is summed in increasing order of the
+//! inner index. Its value therefore depends neither on the worker nor on the block sizes. If the
+//! products are inexact, it does depend on whether the CPU has fused multiply-add ([`Fma`]).
 
 use std::ops::Range;
 
 use plurix::simd::{self, Fma};
 
-/// Rows of a tile where a vector has two numbers, and multiplies or adds: with eight columns, that fills
-/// the registers. Where it does both, with four numbers, the tile is [`simd::TILE_ROWS`] high.
+/// Tile height of the portable kernel. With eight columns and two-lane vectors, it fills the
+/// registers. The four-lane FMA kernel uses [`simd::TILE_ROWS`] instead.
 const TILE_ROWS: usize = 4;
 const TILE_COLUMNS: usize = simd::TILE_COLUMNS;
 
-/// The cuts of the matrices.
+/// Cache block size along the inner dimension.
 const BLOCK_DEPTH: usize = 256;
 const BLOCK_ROWS: usize = 96;
 const PANEL_COLUMNS: usize = 2048;
-/// Steps of a strip that are packed one after the other: as many rows of B are read at a time.
+/// Number of rows of B that are read together during packing.
 const PACK_ROWS: usize = 8;
 
-/// What is summed in registers.
+/// The tile of the product that is accumulated in registers.
 type Tile<const ROWS: usize> = [[f64; TILE_COLUMNS]; ROWS];
 
-/// Sets `product` to that of `a`, which are any number of rows, and `b`, a square matrix; rows of
-/// all of them have `side` numbers. Products are rounded before they are added only where the processor
-/// cannot do both at once.
+/// Computes `product` = `a` × `b`, where `b` is a `side` × `side` matrix and `a` has any number of
+/// rows. Uses fused multiply-add if the CPU supports it.
 ///
 /// # Panics
-/// If the slices have other lengths.
+/// If the slice lengths are inconsistent.
 pub fn multiply(a: &[f64], b: &[f64], side: usize, product: &mut [f64]) {
     match Fma::detect() {
         Some(fused) => {
@@ -51,7 +50,8 @@ pub fn multiply(a: &[f64], b: &[f64], side: usize, product: &mut [f64]) {
     }
 }
 
-/// The same with tiles of so many rows, to which `add` adds the products of two strips.
+/// Implements [`multiply`] with the micro-kernel `add`, which adds the product of two strips to a
+/// tile.
 fn multiply_with<const TILE_ROWS: usize>(
     add: impl Fn(&[[f64; TILE_ROWS]], &[[f64; TILE_COLUMNS]], &mut Tile<TILE_ROWS>),
     a: &[f64],
@@ -65,7 +65,7 @@ fn multiply_with<const TILE_ROWS: usize>(
     );
     assert!(
         a.len() == product.len() && a.len().is_multiple_of(side),
-        "other rows"
+        "a and product must have the same number of complete rows"
     );
     let rows = a.len() / side;
     product.fill(0.0);
@@ -88,20 +88,20 @@ fn multiply_with<const TILE_ROWS: usize>(
     }
 }
 
-/// A packed block and a packed panel, whose strips have so many steps.
+/// A packed block of A and a packed panel of B. `steps` is their length along the inner dimension.
 struct Strips<'a, const TILE_ROWS: usize> {
     block: &'a [[f64; TILE_ROWS]],
     panel: &'a [[f64; TILE_COLUMNS]],
     steps: usize,
 }
 
-/// Cuts a range into others of at most `length`.
+/// Splits `range` into consecutive ranges of at most `length` elements.
 fn split_range(range: Range<usize>, length: usize) -> impl Iterator<Item = Range<usize>> {
     let starts = range.clone().step_by(length);
     starts.map(move |start| start..range.end.min(start + length))
 }
 
-/// Packs a part of `b`: strip by strip, and in each step by step, the last strip filled up with 0.
+/// Packs a submatrix of `b` into column strips, padding the last strip with zeros.
 fn pack_b(
     panel: &mut Vec<[f64; TILE_COLUMNS]>,
     b: &[f64],
@@ -112,7 +112,8 @@ fn pack_b(
     let strips = columns.len().div_ceil(TILE_COLUMNS);
     panel.clear();
     panel.resize(strips * steps.len(), [0.0; TILE_COLUMNS]);
-    // Along some rows at a time: down all of them, no load would follow the one before in memory.
+    // Process a few rows at a time. Walking down a whole strip would make every load
+    // non-sequential.
     for group in split_range(steps.clone(), PACK_ROWS) {
         for (strip, column) in columns.clone().step_by(TILE_COLUMNS).enumerate() {
             let width = TILE_COLUMNS.min(columns.end - column);
@@ -124,7 +125,7 @@ fn pack_b(
     }
 }
 
-/// Packs a part of `a`: strip by strip, and in each step by step, the last strip filled up with 0.
+/// Packs a submatrix of `a` into row strips, padding the last strip with zeros.
 fn pack_a<const TILE_ROWS: usize>(
     block: &mut Vec<[f64; TILE_ROWS]>,
     a: &[f64],
@@ -145,8 +146,8 @@ fn pack_a<const TILE_ROWS: usize>(
     }
 }
 
-/// Adds the product of a packed block and a packed panel to the `size.0` rows and `size.1` columns
-/// at the start of `product`, whose rows are `side` apart.
+/// Adds the product of a packed block and a packed panel to the first `size.0` rows and `size.1`
+/// columns of `product`, whose row stride is `side`.
 fn add_block<const TILE_ROWS: usize>(
     add: impl Fn(&[[f64; TILE_ROWS]], &[[f64; TILE_COLUMNS]], &mut Tile<TILE_ROWS>),
     strips: &Strips<'_, TILE_ROWS>,
@@ -173,7 +174,7 @@ fn add_block<const TILE_ROWS: usize>(
     }
 }
 
-/// Copies a row of a tile. Nearly all are whole, and of a length that the compiler knows.
+/// Copies one row of a tile, with a fixed-size fast path for full rows.
 #[inline]
 fn copy(from: &[f64], to: &mut [f64]) {
     if let (Ok(from), Ok(to)) = (
@@ -186,9 +187,10 @@ fn copy(from: &[f64], to: &mut [f64]) {
     }
 }
 
-/// Adds the products of two strips to a tile. This is where the time goes: the arrays have sizes
-/// that the compiler knows, so it unrolls all but the outer loop, and keeps the sums in registers;
-/// but only where nothing else looks at them, hence the copy and the call.
+/// The portable micro-kernel: adds the product of two strips to `tile`.
+///
+/// This is the hot loop. The fixed array sizes let the compiler unroll the inner loops. The local
+/// copy and `inline(never)` are needed for it to keep the sums in registers.
 #[inline(never)]
 fn add_products(a: &[[f64; TILE_ROWS]], b: &[[f64; TILE_COLUMNS]], tile: &mut Tile<TILE_ROWS>) {
     let mut sums = *tile;
@@ -208,7 +210,7 @@ mod tests {
 
     use super::*;
 
-    /// Every element for itself, each step by `step(a, b, sum)`.
+    /// Computes each element independently, accumulating with `step(a, b, sum)`.
     fn reference_multiply(
         a: &[f64],
         b: &[f64],
@@ -224,7 +226,7 @@ mod tests {
             .collect()
     }
 
-    /// Numbers whose sums depend on the order.
+    /// Generates a matrix whose sums depend on the order of addition.
     fn matrix(rows: usize, side: usize, seed: u64) -> Vec<f64> {
         let mut generator = crate::bank::SplitMix64::new(seed);
         (0..rows * side)
@@ -243,7 +245,7 @@ mod tests {
         assert!(product == expected, "{rows} rows of {side}");
         multiply_with::<TILE_ROWS>(add_products, &a, &b, side, &mut product);
         let expected = reference_multiply(&a, &b, side, unfused);
-        assert!(product == expected, "{rows} rows of {side}, in two");
+        assert!(product == expected, "{rows} rows of {side}, without FMA");
     }
 
     proptest! {

@@ -1,4 +1,4 @@
-//! The product of two square matrices: every worker computes some rows of it.
+//! Dense multiplication of square matrices. Each worker computes a range of rows of the product.
 //!
 //! ```text
 //!   worker 0  ┌─────┐     ┌─────┐   ┌─────┐
@@ -8,15 +8,15 @@
 //!             └─────┘     └─────┘   └─────┘
 //! ```
 //!
-//! No worker needs anything that another computes, so there is no barrier but the one at the end.
+//! The multiplication needs no barrier except at its end, because no worker depends on another's
+//! output.
 //!
-//! The elements of the factors are multiples of 1/64 from -1 up to 1. All products and their sums are
-//! thus multiples of 1/4096 and at most as large as a matrix has rows, which numbers of 64 bits hold
-//! exactly: no order of summation, no width of a vector and no fused instruction makes a difference,
-//! and the result can be verified to the last bit.
+//! The operands' elements are multiples of 1/64 in [-1, 1). All products and partial sums are
+//! therefore multiples of 1/4096 no larger than the side length, which `f64` represents exactly.
+//! Summation order, SIMD width and fused multiply-add do not affect the result, so it can be
+//! verified exactly.
 //!
-//! [`kernel`] is what one worker does with its rows. The team's [`Program`](plurix::team::Program) is the
-//! whole run.
+//! [`kernel`] contains the cache-blocked multiplication.
 
 pub mod kernel;
 mod team;
@@ -29,21 +29,21 @@ use crate::team::{Checksum, SyntheticProgram};
 
 pub use team::Matrices;
 
-/// What a run computes.
+/// Options of the `matmul` application.
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
   plurix run matmul --stations 2
   plurix run matmul --stations 2 --workers 2 --side 4096 --kill 1@1s
 
-The workers verify the product together, by vectors of random signs (Freivalds), of which a wrong one
-stands all once in 65536 times. That is quick, and --no-verify does not spare it.
-If a station dies, all go back to the last recovery line; the result is the same, bit for bit.")]
+The workers verify the product with Freivalds' algorithm, which misses an error with a probability
+of at most 1 in 65536. The check is cheap and runs even with --no-verify.
+If a station fails, the team rolls back to its latest checkpoint. The result does not change.")]
 pub struct MatmulOptions {
-    /// Rows and columns of each matrix
+    /// Side length of each matrix
     #[arg(long, value_name = "N", default_value_t = Self::default().side)]
     pub side: u64,
-    /// Chooses the factors
+    /// Random seed for the input matrices
     #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
     pub seed: u64,
 }
@@ -57,40 +57,40 @@ impl Default for MatmulOptions {
     }
 }
 
-/// The largest side, whose three matrices have 24 GiB.
+/// Maximum of `--side`. The three matrices then occupy 24 GiB.
 const MAX_SIDE: u64 = 1 << 15;
 
-/// A run that was found possible.
+/// The matrix multiplication program with validated options.
 pub type Matmul = Validated<MatmulOptions>;
 
-/// One of the matrices that are multiplied.
+/// One of the two input matrices.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operand {
-    /// The left one.
+    /// The left operand.
     A,
-    /// The right one.
+    /// The right operand.
     B,
 }
 
-/// What a run found.
+/// The result of a run, or one worker's contribution to it.
 #[plain]
 #[derive(Debug, PartialEq)]
 pub struct Outcome {
-    /// Of the product, row by row.
+    /// Checksum of the product in row-major order.
     pub checksum: u64,
-    /// The sum of the diagonal.
+    /// The sum of the product's diagonal.
     pub trace: f64,
-    /// 1 if the product stood [`Matmul::verify`].
+    /// 1 if the product passed [`Matmul::verify`].
     pub is_verified: u64,
 }
 
 impl Outcome {
-    /// That of these rows and others.
+    /// Combines the results for two disjoint sets of rows.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {
             checksum: Checksum::sum(self.checksum, other.checksum),
-            // All sums are exact.
+            // The sum is exact, so the order of merging does not matter.
             trace: self.trace + other.trace,
             is_verified: self.is_verified & other.is_verified,
         }
@@ -104,13 +104,13 @@ impl Validate for MatmulOptions {
 }
 
 impl Matmul {
-    /// Rows and columns of each matrix.
+    /// Returns the side length of each matrix.
     #[must_use]
     pub fn side(&self) -> usize {
         self.options().side as usize
     }
 
-    /// Sets `elements` to those of a factor from number `first` on, row by row.
+    /// Fills `elements` with the elements of `operand`, starting at row-major index `first`.
     pub fn fill(&self, operand: Operand, first: usize, elements: &mut [f64]) {
         let offset = match operand {
             Operand::A => 0,
@@ -120,28 +120,30 @@ impl Matmul {
         elements.fill_with(|| element(generator.next_u64()));
     }
 
-    /// Whether `product` is that of `a` and `b`, with an error of one in 2¹⁶ for a wrong one: it is applied
-    /// to vectors of random signs, as the factors are one after the other (Freivalds, *Probabilistic
-    /// machines can use less running time*, IFIP 1977). That takes as many steps as the matrices have
-    /// elements. Any rows of the product will do; `a` has the same rows.
+    /// Checks that `product` equals `a` × `b` by multiplying both sides with random sign vectors
+    /// (Freivalds, *Probabilistic machines can use less running time*, IFIP 1977).
+    ///
+    /// Takes time linear in the number of elements, and accepts a wrong product with a probability
+    /// of at most 2⁻¹⁶. `a` and `product` may be any subset of rows, the same for both.
     ///
     /// # Panics
-    /// If the slices have other lengths.
+    /// If the slice lengths are inconsistent.
     #[must_use]
     pub fn verify(&self, a: &[f64], b: &[f64], product: &[f64]) -> bool {
         const VECTORS: usize = 16;
         let side = self.side();
-        assert_eq!(b.len(), side * side, "a matrix has another size");
-        assert_eq!(a.len(), product.len(), "other rows");
+        assert_eq!(b.len(), side * side, "b has the wrong size");
+        assert_eq!(a.len(), product.len(), "a and product differ in length");
         let mut generator = SplitMix64::new(!self.options().seed);
         let vectors: Vec<[f64; VECTORS]> = (0..side).map(|_| signs(generator.next_u64())).collect();
         apply(a, &apply(b, &vectors)) == apply(product, &vectors)
     }
 
-    /// What is to be said of some rows of the product, from row `first` on; `a` has the same rows.
+    /// Returns the contribution of the `product` rows that start at row `first` to the result. `a`
+    /// must contain the same rows.
     ///
     /// # Panics
-    /// If the slices have other lengths.
+    /// If the slice lengths are inconsistent.
     #[must_use]
     pub fn outcome(&self, first: usize, a: &[f64], b: &[f64], product: &[f64]) -> Outcome {
         let side = self.side();
@@ -154,18 +156,18 @@ impl Matmul {
     }
 }
 
-/// A multiple of 1/64 from -1 up to 1, by the highest bits of `random`.
+/// Maps the high bits of `random` to a multiple of 1/64 in [-1, 1).
 fn element(random: u64) -> f64 {
     ((random >> 57) as f64 - 64.0) / 64.0
 }
 
-/// A sign for each vector.
+/// Maps the low `N` bits of `random` to 1 or -1.
 fn signs<const N: usize>(random: u64) -> [f64; N] {
     std::array::from_fn(|vector| if random >> vector & 1 == 0 { 1.0 } else { -1.0 })
 }
 
-/// The products of `matrix` and several vectors; all of a vector's elements are at one place of the
-/// arrays.
+/// Multiplies `matrix` by `N` vectors. `vectors[i][k]` is element `i` of vector `k`, and the result
+/// has the same layout.
 fn apply<const N: usize>(matrix: &[f64], vectors: &[[f64; N]]) -> Vec<[f64; N]> {
     let product = |row: &[f64]| {
         let mut sums = [0.0; N];

@@ -1,5 +1,5 @@
-//! The run by a team of stations: each worker makes its rows of the factors, one factor in each phase, and then
-//! those of the product, for which it reads all of the right factor.
+//! The parallel matrix multiplication program. Each worker initializes its rows of A and of B, in
+//! one phase each, and then reads all of B to compute its rows of the product.
 
 use plurix::Result;
 use plurix::plain;
@@ -7,7 +7,7 @@ use plurix::team::{Phase, Program, Region, Setup, Worker};
 
 use super::{Matmul, Operand, Outcome, kernel};
 
-/// Where the matrices are.
+/// The shared regions of the three matrices.
 #[plain]
 pub struct Matrices {
     a: Region<f64>,
@@ -43,7 +43,7 @@ impl Program for Matmul {
             return Ok(Phase::Continue);
         }
         if phase == 2 {
-            // The kernel does not read it in the order of its pages.
+            // Prefetch B explicitly, because the kernel does not access its pages sequentially.
             worker.prefetch(b, 0..b.len())?;
             let (a, b) = (worker.read(a, own.clone())?, worker.read(b, 0..b.len())?);
             kernel::multiply(&a, &b, side, &mut worker.write(product, own)?);

@@ -1,23 +1,23 @@
-//! What one worker does with its numbers for one digit.
+//! Counting sort by one digit.
 
-/// A digit of numbers, as bits.
+/// The bit field of a key that forms one digit.
 #[derive(Debug, Clone, Copy)]
 pub struct Digit {
-    /// Bits below it.
+    /// Position of the digit's lowest bit.
     pub shift: u32,
-    /// How many values it has, a power of two.
+    /// Number of values of the digit, a power of two.
     pub radix: usize,
 }
 
 impl Digit {
-    /// That of a number.
+    /// Returns this digit of `key`.
     #[inline]
     #[must_use]
     pub fn extract(self, key: u32) -> usize {
         (u64::from(key) >> self.shift) as usize & (self.radix - 1)
     }
 
-    /// How many of the numbers have each value.
+    /// Counts the keys for each value of the digit.
     #[must_use]
     pub fn histogram(self, keys: &[u32]) -> Vec<u32> {
         let mut counts = vec![0; self.radix];
@@ -25,7 +25,7 @@ impl Digit {
         counts
     }
 
-    /// The numbers in the order of the digit; equal ones stay in theirs. `counts` are those of the numbers.
+    /// Returns `keys` stably sorted by this digit. `counts` must be their histogram.
     #[must_use]
     pub fn sort(self, keys: &[u32], counts: &[u32]) -> Vec<u32> {
         let mut offsets: Vec<usize> = counts
@@ -44,8 +44,8 @@ impl Digit {
     }
 }
 
-/// Where a worker's numbers begin, for each value of the digit, when those of all are put together: `counts` has a
-/// row for each worker.
+/// Returns, for each digit value, the offset in the global output at which the keys of `worker`
+/// start. `counts` contains one histogram per worker.
 #[must_use]
 pub fn starts(counts: &[u32], radix: usize, worker: usize) -> Vec<usize> {
     let mut before = vec![0_usize; radix];

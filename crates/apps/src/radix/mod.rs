@@ -1,15 +1,16 @@
-//! Sorts numbers digit by digit, the lowest first: for each digit every worker sends its numbers to where they belong,
-//! which is somewhere in everybody's memory.
+//! Parallel least-significant-digit radix sort. For each digit, every worker scatters its keys
+//! across the whole output array.
 //!
 //! ```text
-//!   each worker     counts its numbers by digit │ learns from all counts where its own begin, and writes them there
-//!                                          barrier
+//!   each worker   builds a histogram │ computes offsets from all histograms, scatters its keys
+//!                                 barrier
 //! ```
 //!
-//! Source: Blelloch et al., *A comparison of sorting algorithms for the Connection Machine CM-2*, SPAA 1991; it is the
-//! radix sort of the SPLASH-2 programs. What it stresses is a permutation: runs of a few numbers, written all over.
+//! See Blelloch et al., *A comparison of sorting algorithms for the Connection Machine CM-2*,
+//! SPAA 1991. Modeled on Radix from SPLASH-2. The permutation stresses the memory system with many
+//! short, scattered writes.
 //!
-//! [`kernel`] is what one worker does with its numbers. The team's [`Program`](plurix::team::Program) is the whole run.
+//! [`kernel`] contains the counting sort for one digit.
 
 pub mod kernel;
 mod team;
@@ -20,25 +21,25 @@ use crate::app::{InvalidOption, Report, Validate, Validated};
 use crate::bank::SplitMix64;
 use crate::team::{Checksum, SyntheticProgram};
 
-/// What a run computes.
+/// Options of the `radix` application.
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
   plurix run radix --stations 2
   plurix run radix --stations 2 --workers 2 --count 20000000 --kill 1@300ms
 
-The defaults are the base size of SPLASH-2. If a station dies, the result is the same, bit for bit.")]
+The defaults are the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct RadixOptions {
-    /// How many numbers there are
+    /// Number of keys
     #[arg(long, value_name = "N", default_value_t = Self::default().count)]
     pub count: u64,
-    /// They are below this
+    /// Exclusive upper bound of the keys
     #[arg(long, value_name = "N", default_value_t = Self::default().below)]
     pub below: u64,
-    /// Values of a digit, a power of two
+    /// Number of values per digit; must be a power of two
     #[arg(long, value_name = "N", default_value_t = Self::default().radix)]
     pub radix: u64,
-    /// Chooses the numbers
+    /// Random seed for the keys
     #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
     pub seed: u64,
 }
@@ -54,7 +55,7 @@ impl Default for RadixOptions {
     }
 }
 
-/// A run that was found possible.
+/// The radix sort program with validated options.
 pub type Radix = Validated<RadixOptions>;
 
 impl Validate for RadixOptions {
@@ -69,43 +70,44 @@ impl Validate for RadixOptions {
     }
 }
 
-/// What a run has found.
+/// The result of a run, or one worker's contribution to it.
 #[plain]
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Of the sorted numbers.
+    /// Checksum of the sorted keys.
     pub checksum: u64,
-    /// How many places hold a smaller number than the one before.
+    /// Number of keys that are smaller than their predecessor.
     pub inversions: u64,
 }
 
 impl Radix {
-    /// How many numbers there are.
+    /// Returns the number of keys.
     #[must_use]
     pub fn keys(&self) -> usize {
         self.options().count as usize
     }
 
-    /// Values of a digit.
+    /// Returns the number of values per digit.
     #[must_use]
     pub fn radix(&self) -> usize {
         self.options().radix as usize
     }
 
-    /// How many digits a number has.
+    /// Returns the number of digits per key.
     #[must_use]
     pub fn digits(&self) -> u32 {
         let bits = u64::BITS - (self.options().below - 1).leading_zeros();
         bits.div_ceil(self.options().radix.ilog2()).max(1)
     }
 
-    /// Sets `keys` to the numbers from place `first` on.
+    /// Fills `keys` with the input keys, starting at index `first`.
     pub fn fill(&self, first: usize, keys: &mut [u32]) {
         let mut generator = SplitMix64::new(self.options().seed).skip(first as u64);
         keys.fill_with(|| generator.next_below(self.options().below) as u32);
     }
 
-    /// What is to be said of sorted numbers from place `first` on; `before` is the one before them.
+    /// Returns the contribution of the sorted `keys`, which start at index `first`, to the result.
+    /// `before` is the preceding key.
     #[must_use]
     pub fn outcome(&self, first: usize, before: u32, keys: &[u32]) -> Outcome {
         let (mut checksum, mut last, mut inversions) = (Checksum::default(), before, 0);
@@ -122,7 +124,7 @@ impl Radix {
 }
 
 impl Outcome {
-    /// That of these numbers and others.
+    /// Combines the results for two disjoint ranges of keys.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {
@@ -135,12 +137,12 @@ impl Outcome {
 impl SyntheticProgram for Radix {
     const NAME: &'static str = "radix";
 
-    /// One to begin, two for each digit, and one to look at what was found.
+    /// One phase for initialization, two per digit, and one to compute the result.
     fn phases(&self) -> u64 {
         2 * u64::from(self.digits()) + 2
     }
 
-    /// By another way to sort.
+    /// Computes the reference result with the standard library's sort.
     fn serial(&self) -> Outcome {
         let mut keys = vec![0; self.keys()];
         self.fill(0, &mut keys);

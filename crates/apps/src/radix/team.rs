@@ -1,4 +1,5 @@
-//! The run by a team: two phases for each digit, between which the numbers change from one array to the other.
+//! The parallel radix sort program. Each digit takes two phases and moves the keys from one array
+//! to the other.
 
 use plurix::team::{Phase, Program, Region, Setup, Worker};
 use plurix::{Result, plain};
@@ -6,14 +7,14 @@ use plurix::{Result, plain};
 use super::kernel::{Digit, starts};
 use super::{Outcome, Radix};
 
-/// Where a run of numbers will go is asked for so many runs before.
+/// Prefetch distance for the destination pages, in buckets.
 const PREFETCH_BUCKETS: usize = 16;
 
-/// What the workers share.
+/// The shared regions of the radix sort.
 #[plain]
 pub struct Arrays {
     keys: [Region<u32>; 2],
-    /// How many numbers each worker has of each value: a row for each worker.
+    /// One histogram of digit values per worker.
     counts: Region<u32>,
 }
 
@@ -45,7 +46,7 @@ impl Program for Radix {
         let [from, to] = [pass % 2, (pass + 1) % 2].map(|at| arrays.keys[at as usize]);
         if pass == u64::from(self.digits()) {
             let outcome = {
-                // The number before tells whether the first one is in its place.
+                // Also read the preceding key, to check the order across the partition boundary.
                 let first = own.start.saturating_sub(1).min(own.end);
                 let keys = worker.read(from, first..own.end)?;
                 let (before, keys) = keys.split_at(own.start - first);

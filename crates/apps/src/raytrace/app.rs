@@ -1,15 +1,15 @@
-//! The ray tracer on the heap: the scene is read by all stations, and each tile of the image is an
-//! activity.
+//! The task-based ray tracer. All stations read the scene from the heap, and each tile of the image
+//! is one task.
 //!
 //! ```text
-//!  root "raytrace" ─► Picture ─► SharedScene ─► spheres, triangles, nodes, …   (read by all)
+//!  root "raytrace" ─► RenderRecord ─► SharedScene ─► spheres, triangles, nodes, …   (read-only)
 //!                        │
-//!                        └─► slots: one a tile ─► its pixels                   (written once)
+//!                        └─► slots: one per tile ─► pixels                       (written once)
 //! ```
 //!
-//! A tile is rendered within one transaction that only reads, straight from the heap. Its pixels
-//! and its end are written by another one, so they are there together. If a station dies in
-//! between, another one renders the same tile to the same bytes.
+//! A tile is rendered directly from the heap in a read-only transaction. A second transaction
+//! atomically stores the pixels and completes the task. If the station fails in between, another
+//! station renders the tile again and gets the same bytes.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -28,12 +28,12 @@ use crate::app::{App, AppError, Progress, Report};
 use crate::atomic_file::{check_writable, write_file};
 use crate::run_record::{self, Fingerprint, RunRecord};
 
-/// Tiles spawned by one transaction.
+/// Number of tile tasks spawned per transaction.
 const SPAWN_BATCH: usize = 256;
-/// Side of the generated scene's image, unless another is asked for.
+/// Default width and height of the generated scene's image, in pixels.
 const BALLS_SIDE: u32 = 960;
 
-/// Options of the ray tracer.
+/// Options of the `raytrace` application.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
   plurix run raytrace --stations 3 --kill 2@1s --out balls.png
@@ -42,38 +42,37 @@ const BALLS_SIDE: u32 = 960;
   plurix run raytrace --stations 4 --scene teapot.nff --out teapot.png
   plurix run raytrace --stations 4 --scene bunny.obj --width 1200 --height 1200 --out bunny.png")]
 pub struct Options {
-    /// Scene file in Neutral File Format (.nff) or Wavefront OBJ (.obj); without one, the
-    /// sphereflake "balls" is generated
+    /// Scene file in Neutral File Format (.nff) or Wavefront OBJ (.obj) [default: the built-in
+    /// sphereflake "balls"]
     #[arg(long, value_name = "FILE", conflicts_with = "size")]
     pub scene: Option<PathBuf>,
-    /// Generations of smaller spheres on the sphereflake, 0 to 5: 1, 10, 91, 820, 7381 or 66430
-    /// spheres
+    /// Recursion depth of the sphereflake, 0 to 5 (1, 10, 91, 820, 7381 or 66430 spheres)
     #[arg(long, value_name = "N", default_value_t = 4)]
     pub size: u32,
-    /// Width of the image in pixels [default: that of the scene; 960 for balls]
+    /// Image width in pixels [default: from the scene; 960 for balls]
     #[arg(long, value_name = "PIXELS")]
     pub width: Option<u32>,
-    /// Height of the image in pixels [default: that of the scene; 960 for balls]
+    /// Image height in pixels [default: from the scene; 960 for balls]
     #[arg(long, value_name = "PIXELS")]
     pub height: Option<u32>,
-    /// Rays per pixel along each axis, 1 to 32; more smooth the edges
+    /// Antialiasing samples per pixel along each axis, 1 to 32
     #[arg(long, value_name = "N", default_value_t = 3)]
     pub samples: u32,
-    /// Side of a tile in pixels
+    /// Side length of a tile in pixels
     #[arg(long, value_name = "PIXELS", default_value_t = 32,
           value_parser = clap::value_parser!(u32).range(8..=512))]
     pub tile: u32,
-    /// Render on a team, whose stations share the scene and the image by this model: weak, sequential or
-    /// transactional. Without it each tile is an activity
+    /// Render with a team that shares the scene and image under this consistency model: weak, tso,
+    /// sequential or transactional [default: one task per tile]
     #[arg(long, value_name = "MODEL")]
     pub model: Option<Consistency>,
-    /// Where to put the image, as PNG
+    /// Output file for the PNG image
     #[arg(long, value_name = "FILE")]
     pub out: PathBuf,
 }
 
 impl Options {
-    /// The defaults, with the image in `out`.
+    /// Returns the default options with `out` as the output file.
     #[must_use]
     pub fn new(out: impl Into<PathBuf>) -> Self {
         Self {
@@ -89,7 +88,7 @@ impl Options {
     }
 }
 
-/// The ray tracer as an application.
+/// The `raytrace` application.
 #[derive(Debug)]
 pub struct Raytrace {
     scene: Scene,
@@ -98,14 +97,15 @@ pub struct Raytrace {
     out: PathBuf,
 }
 
-/// What the heap holds of a run.
+/// The heap record of a run.
 #[plain]
 struct RenderRecord {
     fingerprint: Fingerprint,
     scene: SharedScene,
     slots: Ptr<[TileSlot]>,
     options: RenderOptions,
-    /// How many of the slots have their activity. The scene is complete before the first has.
+    /// Number of tiles whose task has been spawned. The scene is fully written before this becomes
+    /// nonzero.
     spawned: u64,
 }
 
@@ -117,21 +117,22 @@ impl RunRecord for RenderRecord {
     }
 }
 
-/// The place of a tile. Each has its own pixels, so that no two stations write to one page.
+/// The output slot of a tile. Each tile has its own pixel buffer, so that stations do not write to
+/// the same page.
 #[plain]
 struct TileSlot {
     tile: Tile,
     pixels: Ptr<[Pixel]>,
-    /// 1 once the pixels are there.
+    /// 1 once the pixels have been written.
     is_rendered: u64,
 }
 
-/// Enables a station to render tiles.
+/// Registers the tile rendering task with `station`.
 pub fn register(station: &mut Station) {
     station.register::<RenderTile>();
 }
 
-/// The activity that renders one tile.
+/// The task that renders one tile.
 struct RenderTile;
 
 #[plain]
@@ -167,7 +168,7 @@ impl Task for RenderTile {
 }
 
 impl Raytrace {
-    /// Reads or generates the scene.
+    /// Validates `options` and loads or generates the scene.
     pub fn new(options: Options) -> Result<Self, AppError> {
         let render = RenderOptions {
             samples: options.samples,
@@ -199,20 +200,21 @@ impl Raytrace {
             parts.materials.as_bytes(),
             parts.spheres.as_bytes(),
             parts.triangles.as_bytes(),
-            // Runs that older versions began have the same fingerprint.
+            // This empty entry keeps the fingerprint compatible with runs started by older
+            // versions.
             &[],
             parts.lights.as_bytes(),
             parts.nodes.as_bytes(),
         ])
     }
 
-    /// The same picture by a team.
+    /// Returns a team program that renders the same image.
     pub(crate) fn team_program(&self) -> TeamRaytrace {
         TeamRaytrace {
             scene: OwnedParts::copy_from(&self.scene.parts()),
             options: self.options,
             tile: self.tile,
-            // The station that writes it may stand elsewhere in the tree of files.
+            // The station that writes the file may have a different working directory.
             out: std::path::absolute(&self.out).unwrap_or_else(|_| self.out.clone()),
             fingerprint: self.fingerprint(),
         }
@@ -228,7 +230,7 @@ impl Raytrace {
     }
 }
 
-/// The scene that the options name.
+/// Loads or generates the scene that `options` selects.
 fn load(options: &Options) -> Result<Scene, AppError> {
     let Some(path) = &options.scene else {
         let mut scene = balls::scene(options.size)?;
@@ -245,7 +247,7 @@ fn load(options: &Options) -> Result<Scene, AppError> {
         "nff" => Ok(nff::load(path)?),
         "obj" => Ok(obj::load(path)?),
         _ => Err(AppError::Input(format!(
-            "{}: a scene file's name ends with .nff or .obj",
+            "{}: unknown scene format; expected a .nff or .obj file",
             path.display()
         ))),
     }
@@ -303,7 +305,7 @@ impl App for Raytrace {
     }
 }
 
-/// What is to be said of an image, given the digest of its pixels.
+/// Builds the report for a rendered image whose pixels have the SHA-256 `digest`.
 pub(super) fn report(out: &Path, tile: u32, header: &SceneHeader, digest: [u8; 32]) -> Report {
     let Camera { width, height, .. } = header.camera;
     let digits = digest.iter().map(|byte| format!("{byte:02x}"));
@@ -316,7 +318,7 @@ pub(super) fn report(out: &Path, tile: u32, header: &SceneHeader, digest: [u8; 3
         .with("sha256", digits.collect::<String>())
 }
 
-/// Spawns the activities of the next tiles; returns whether there may be more.
+/// Spawns the tasks for the next batch of tiles. Returns `false` if no tiles were left.
 fn spawn_batch(
     tx: &mut Transaction<'_>,
     record: Ptr<RenderRecord>,
@@ -346,7 +348,7 @@ fn spawn_batch(
     Ok(spawning > 0)
 }
 
-/// Puts the image together; `None` if a tile is missing.
+/// Assembles the image from its tiles. Returns `None` if a tile has not been rendered yet.
 fn assemble(tx: &Transaction<'_>, camera: &Camera) -> Result<Option<Canvas>> {
     let mut canvas = Canvas::new(camera.width, camera.height);
     for slot in tx.get(run_record::find::<RenderRecord>(tx)?.slots)? {

@@ -1,20 +1,20 @@
-//! Generates "balls", the sphereflake of Eric Haines' Standard Procedural Databases (*A proposal
-//! for standard graphics environments*, IEEE CG&A 1987): a sphere with nine smaller ones on it, each
-//! with nine on it, and so on, above a square, with three lights.
+//! Generates "balls", the sphereflake from Eric Haines' Standard Procedural Databases (SPD; *A
+//! proposal for standard graphics environments*, IEEE CG&A 1987). Each sphere recursively carries
+//! nine smaller ones. The scene also has a square floor and three lights.
 //!
-//! The original turns spheres by sines and cosines; here all directions are made by square roots, so
-//! that the scene is the same to the last bit everywhere.
+//! The original generator uses sines and cosines. This one uses only square roots, so that the
+//! scene is bit-identical on every platform.
 
 use super::builder::{Scene, SceneBuilder};
 use super::scene::{Camera, Material};
 use super::vector::{Vec3, vec3};
 use crate::app::InvalidOption;
 
-/// The largest size: 66,430 spheres.
+/// The maximum recursion depth, which produces 66,430 spheres.
 pub const MAX_SIZE: u32 = 5;
 
-/// The sphereflake with `size` generations of spheres upon the first, 1 + 9 + … + 9^`size` in all.
-/// The original's number of objects counts the square, too: 7,382 for size 4.
+/// Generates the sphereflake of recursion depth `size`, which has 1 + 9 + … + 9^`size` spheres.
+/// SPD's object count also includes the floor: 7,382 for size 4.
 pub fn scene(size: u32) -> Result<Scene, InvalidOption> {
     InvalidOption::check_range("--size", size, 0..=MAX_SIZE)?;
     let camera = Camera {
@@ -63,12 +63,12 @@ pub fn scene(size: u32) -> Result<Scene, InvalidOption> {
         },
         size,
     );
-    Ok(scene.build().expect("the sphereflake can be rendered"))
+    Ok(scene.build().expect("the sphereflake is a valid scene"))
 }
 
 const UP: Vec3 = vec3(0.0, 0.0, 1.0);
 
-/// A sphere, and the direction away from the one it sits on.
+/// A sphere and the direction that points away from its parent.
 struct Ball {
     center: Vec3,
     radius: f64,
@@ -97,7 +97,8 @@ fn add_flake(scene: &mut SceneBuilder, directions: &[Vec3; 9], ball: Ball, gener
     }
 }
 
-/// Where the children of an upright ball sit: six around its equator, three above.
+/// Returns the directions to the children of an upright sphere: six around the equator and three
+/// above it.
 fn directions() -> [Vec3; 9] {
     let (root_2, root_3, root_6) = (2.0_f64.sqrt(), 3.0_f64.sqrt(), 6.0_f64.sqrt());
     // Cosine and sine of 15 degrees.
@@ -115,8 +116,8 @@ fn directions() -> [Vec3; 9] {
     std::array::from_fn(|i| [trio, second, last][i / 3][i % 3])
 }
 
-/// `v` after the shortest rotation that takes [`UP`] to `top`; half a turn about the y axis if they
-/// are opposite (Rodrigues' formula).
+/// Applies to `v` the shortest rotation that maps [`UP`] to `top` (Rodrigues' formula). If they are
+/// opposite, rotates by 180 degrees about the y axis.
 fn rotate_up_to(top: Vec3, v: Vec3) -> Vec3 {
     let cosine = top.z;
     if cosine < -1.0 + 1e-9 {
@@ -145,7 +146,7 @@ mod tests {
         assert_eq!(scene(6).unwrap_err().value, "6");
     }
 
-    /// The first generation as the original prints it.
+    /// The expected coordinates are from the output of the SPD generator.
     #[test]
     fn first_level_positions_match_spd() {
         let scene = scene(1).unwrap();

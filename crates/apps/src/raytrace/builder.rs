@@ -1,4 +1,4 @@
-//! Scenes under construction, and the owned scenes that come of them.
+//! The scene builder and the owned scene that it produces.
 
 use super::bvh;
 use super::cone::{self, Rim};
@@ -7,7 +7,7 @@ use super::scene::{Camera, Light, Material, Node, SceneHeader, Sphere, Triangle}
 use super::vector::Vec3;
 use super::view::{SceneError, SceneParts, SceneView, check_camera, check_values};
 
-/// A scene that grows thing by thing. Shapes take the material that was added last.
+/// Builds a scene incrementally. Each shape uses the most recently added material.
 #[derive(Debug, Clone, Default)]
 pub struct SceneBuilder {
     camera: Camera,
@@ -19,7 +19,7 @@ pub struct SceneBuilder {
 }
 
 impl SceneBuilder {
-    /// A scene without anything in it.
+    /// Creates an empty scene.
     #[must_use]
     pub fn new(camera: Camera, background: Vec3) -> Self {
         Self {
@@ -29,17 +29,17 @@ impl SceneBuilder {
         }
     }
 
-    /// Sets where the picture is taken from.
+    /// Sets the camera.
     pub fn set_camera(&mut self, camera: Camera) {
         self.camera = camera;
     }
 
-    /// Sets the colour of rays that hit nothing.
+    /// Sets the color of rays that hit nothing.
     pub fn set_background(&mut self, background: Vec3) {
         self.background = background;
     }
 
-    /// Adds a material, for the shapes that follow.
+    /// Adds a material, which applies to the shapes added after it.
     pub fn material(&mut self, material: Material) {
         self.materials.push(material);
     }
@@ -55,16 +55,16 @@ impl SceneBuilder {
         });
     }
 
-    /// Adds a plane polygon, convex or not, whose corners go counterclockwise seen from outside. One
-    /// without area adds nothing, because it cannot be seen.
+    /// Adds a planar polygon, which may be concave. The corners must be counterclockwise when seen
+    /// from outside. A polygon with zero area is ignored.
     pub fn polygon(&mut self, corners: &[Vec3]) {
         for triangle in polygon::triangulate(corners) {
             self.triangle(triangle.map(|corner| corners[corner]), None);
         }
     }
 
-    /// Adds a polygon as [`Self::polygon`] does, shaded by the normals at its corners; as many of
-    /// them count as there are corners.
+    /// Adds a polygon like [`Self::polygon`], smoothly shaded with one normal per corner. Extra
+    /// normals are ignored.
     pub fn patch(&mut self, corners: &[Vec3], normals: &[Vec3]) {
         let normal = |corner: usize| normals.get(corner).copied().unwrap_or_default();
         for triangle in polygon::triangulate(corners) {
@@ -75,8 +75,8 @@ impl SceneBuilder {
         }
     }
 
-    /// Adds the open side of a truncated cone between circles about `base` and `apex`, as triangles.
-    /// Returns whether there is one.
+    /// Adds the lateral surface of the truncated cone between `base` and `apex`, as triangles.
+    /// Returns `false` if the cone is degenerate.
     pub(super) fn cone(&mut self, base: Rim, apex: Rim) -> bool {
         let Some(triangles) = cone::tessellate(base, apex) else {
             return false;
@@ -96,14 +96,14 @@ impl SceneBuilder {
         });
     }
 
-    /// Adds a white light at the camera if there is none, because nothing would be seen.
+    /// Adds a white light at the camera if the scene has no lights.
     pub fn add_default_light(&mut self) {
         if self.lights.is_empty() {
             self.light(self.camera.from, Vec3::splat(1.0));
         }
     }
 
-    /// Least and greatest coordinates of all spheres and triangles, or `None` without any.
+    /// Returns the bounding box of all spheres and triangles, or `None` if there are none.
     #[must_use]
     pub fn bounds(&self) -> Option<(Vec3, Vec3)> {
         let spheres = self.spheres.iter().map(bvh::sphere_bounds);
@@ -113,7 +113,7 @@ impl SceneBuilder {
             .reduce(|a, b| (a.0.min(b.0), a.1.max(b.1)))
     }
 
-    /// Checks everything and builds the bounding-volume hierarchy.
+    /// Validates the scene and builds its bounding volume hierarchy.
     pub fn build(self) -> Result<Scene, SceneError> {
         let mut scene = Scene {
             header: SceneHeader {
@@ -134,7 +134,8 @@ impl SceneBuilder {
         };
         check_values(&scene.parts())?;
         scene.nodes = bvh::build(&mut scene.spheres, &mut scene.triangles);
-        // The counts fit: `check_values` bounds them, and a tree has fewer than two nodes a shape.
+        // The casts cannot overflow: `check_values` bounds the counts, and the tree has fewer than
+        // two nodes per shape.
         scene.header.materials = scene.materials.len() as u32;
         scene.header.spheres = scene.spheres.len() as u32;
         scene.header.triangles = scene.triangles.len() as u32;
@@ -143,7 +144,7 @@ impl SceneBuilder {
         Ok(scene)
     }
 
-    /// The material for the next shape; the default one if none was added yet.
+    /// Returns the material index for the next shape, adding the default material if there is none.
     fn current_material(&mut self) -> u32 {
         if self.materials.is_empty() {
             self.materials.push(Material::default());
@@ -159,7 +160,8 @@ impl SceneBuilder {
         let mut normals = normals
             .unwrap_or([face; 3])
             .map(|n| n.normalize().unwrap_or_default());
-        // The outside is decided by the order of the corners; files decide it by the normals.
+        // Winding order defines the outside here, but scene files define it by the normals. Make
+        // them agree.
         if face.dot(normals[0] + normals[1] + normals[2]) < 0.0 {
             corners.swap(1, 2);
             normals.swap(1, 2);
@@ -174,7 +176,7 @@ impl SceneBuilder {
     }
 }
 
-/// A complete scene in memory of its own.
+/// A validated scene that owns its data.
 #[derive(Debug, Clone)]
 pub struct Scene {
     header: SceneHeader,
@@ -186,7 +188,7 @@ pub struct Scene {
 }
 
 impl Scene {
-    /// The slices, to be copied to where they are shared.
+    /// Returns the scene's slices, for example to copy them into shared memory.
     #[must_use]
     pub fn parts(&self) -> SceneParts<'_> {
         SceneParts {
@@ -199,22 +201,22 @@ impl Scene {
         }
     }
 
-    /// The scene as what it is: one that can be rendered.
+    /// Returns a renderable view of the scene.
     ///
     /// # Panics
-    /// Never: a scene was checked when it was built.
+    /// Never, because the scene was validated when it was built.
     #[must_use]
     pub fn view(&self) -> SceneView<'_> {
-        SceneView::check(self.parts()).expect("a scene was checked when it was built")
+        SceneView::check(self.parts()).expect("the scene was validated when it was built")
     }
 
-    /// The camera.
+    /// Returns the camera.
     #[must_use]
     pub fn camera(&self) -> &Camera {
         &self.header.camera
     }
 
-    /// Takes the picture with another camera, such as one with another resolution.
+    /// Validates and replaces the camera, for example to change the resolution.
     pub fn set_camera(&mut self, camera: Camera) -> Result<(), SceneError> {
         check_camera(&camera)?;
         self.header.camera = camera;

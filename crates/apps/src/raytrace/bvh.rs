@@ -1,22 +1,22 @@
-//! Builds the bounding-volume hierarchy: a binary tree of boxes over spheres and triangles, split
-//! where the surface area heuristic says (binned, after Wald, *On fast construction of SAH-based
-//! bounding volume hierarchies*, 2007), and flattened in preorder.
+//! Builds the bounding volume hierarchy (BVH): a binary tree of boxes over the spheres and
+//! triangles, stored in preorder. Splits use the binned surface area heuristic (Wald, *On fast
+//! construction of SAH-based bounding volume hierarchies*, 2007).
 
 use super::scene::{ITEMS_MAX, Node, Sphere, TREE_DEPTH_MAX, Triangle};
 use super::vector::Vec3;
 
-/// Candidate places for a split along an axis.
+/// Number of bins along the split axis.
 const BINS: usize = 16;
-/// The most primitives of a leaf, unless the heuristic is spent.
+/// Maximum number of primitives in a leaf.
 const MAX_LEAF_ITEMS: usize = 4;
-/// Cost of visiting a node, in units of testing a primitive.
+/// Cost of visiting a node, relative to intersecting one primitive.
 const NODE_COST: f64 = 1.0;
-/// From this depth on, splits halve the count, so that the depth stays bounded whatever the scene.
+/// Nodes at or below this depth are split at the median, which bounds the depth for any scene.
 const MEDIAN_SPLIT_DEPTH: usize = TREE_DEPTH_MAX - (2 * ITEMS_MAX).ilog2() as usize - 1;
 
 type Bounds = (Vec3, Vec3);
 
-/// One sphere or triangle that looks for its leaf.
+/// A sphere or triangle to be placed in a leaf.
 #[derive(Clone, Copy)]
 struct Item {
     bounds: Bounds,
@@ -25,8 +25,8 @@ struct Item {
     index: u32,
 }
 
-/// Builds the tree of all `spheres` and `triangles`, and sorts them into the order of its leaves.
-/// Their number is at most [`ITEMS_MAX`] each.
+/// Builds the BVH and sorts `spheres` and `triangles` into leaf order. Each may have at most
+/// [`ITEMS_MAX`] elements.
 pub(super) fn build(spheres: &mut Vec<Sphere>, triangles: &mut Vec<Triangle>) -> Vec<Node> {
     let sphere_items = spheres
         .iter()
@@ -58,13 +58,13 @@ pub(super) fn build(spheres: &mut Vec<Sphere>, triangles: &mut Vec<Triangle>) ->
     nodes
 }
 
-/// Least and greatest coordinates of a sphere.
+/// Returns the bounding box of a sphere.
 pub(super) fn sphere_bounds(sphere: &Sphere) -> Bounds {
     let radius = Vec3::splat(sphere.radius);
     (sphere.center - radius, sphere.center + radius)
 }
 
-/// Least and greatest coordinates of a triangle.
+/// Returns the bounding box of a triangle.
 pub(super) fn triangle_bounds(triangle: &Triangle) -> Bounds {
     let [a, b, c] = triangle.corners;
     (a.min(b).min(c), a.max(b).max(c))
@@ -88,10 +88,11 @@ struct Tree<'a> {
 }
 
 impl Tree<'_> {
-    /// Appends the subtree of `items`, which are at least one.
+    /// Appends the subtree for `items`, which must not be empty.
     fn push_subtree(&mut self, items: &mut [Item], depth: usize) {
         let bounds = union(items.iter().map(|item| item.bounds));
-        // Rounding must not let a ray pass between a box and what touches its side.
+        // Enlarge the box slightly, so that rounding cannot make a ray miss a primitive that
+        // touches its surface.
         let margin = Vec3::splat((bounds.0.max_abs() + bounds.1.max_abs()) * 1e-14);
         let at = self.nodes.len();
         self.nodes.push(Node {
@@ -117,7 +118,7 @@ impl Tree<'_> {
     fn fill_leaf(&mut self, leaf: usize, items: &[Item]) {
         assert!(
             items.len() <= MAX_LEAF_ITEMS,
-            "a leaf's counts are small numbers"
+            "too many primitives in a leaf"
         );
         for item in items {
             if item.is_sphere {
@@ -131,8 +132,8 @@ impl Tree<'_> {
     }
 }
 
-/// Sorts `items` into those of the left and of the right child; returns how many go left, or `None`
-/// if they make a leaf.
+/// Partitions `items` between the left and right child. Returns the size of the left child, or
+/// `None` if the items should form a leaf.
 fn split(items: &mut [Item], bounds: Bounds, depth: usize) -> Option<usize> {
     if items.len() == 1 {
         return None;
@@ -169,7 +170,7 @@ fn split(items: &mut [Item], bounds: Bounds, depth: usize) -> Option<usize> {
     Some(middle)
 }
 
-/// Equal slices of an axis, into which items fall by their centres.
+/// Equal intervals along an axis. Items are assigned to them by their centers.
 struct Bins {
     axis: usize,
     start: f64,
@@ -182,7 +183,8 @@ impl Bins {
         ((position * BINS as f64) as usize).min(BINS - 1)
     }
 
-    /// The first bin of the right child, and the children's counts weighted by their areas.
+    /// Returns the first bin of the right child for the cheapest split, and that split's cost: the
+    /// children's counts weighted by their areas.
     fn best_split(&self, items: &[Item]) -> (usize, f64) {
         let mut bins: [(usize, Option<Bounds>); BINS] = [(0, None); BINS];
         for item in items {
@@ -201,7 +203,7 @@ impl Bins {
     }
 }
 
-/// Count times area of the first bin, the first two, and so on.
+/// Returns the primitive count times the surface area for each prefix of `bins`.
 fn costs<'a>(bins: impl Iterator<Item = &'a (usize, Option<Bounds>)>) -> Vec<f64> {
     let (mut count, mut bounds) = (0, None);
     bins.map(|&(more, others)| {
@@ -215,7 +217,8 @@ fn costs<'a>(bins: impl Iterator<Item = &'a (usize, Option<Bounds>)>) -> Vec<f64
     .collect()
 }
 
-/// Moves the items that are to go left before the others, in linear time and a fixed order.
+/// Moves the items that satisfy `goes_left` to the front and returns their number. Deterministic
+/// and linear in time.
 fn partition(items: &mut [Item], goes_left: impl Fn(&Item) -> bool) -> usize {
     let mut middle = 0;
     for at in 0..items.len() {
@@ -263,7 +266,7 @@ mod tests {
         assert!(check(builder) > 1000 / MAX_LEAF_ITEMS);
     }
 
-    /// Each coordinate dwarfs all smaller ones, so that every split by area cuts off one item.
+    /// The positions shrink exponentially, so surface area splits are maximally unbalanced.
     #[test]
     fn skewed_scene_respects_depth_limit() {
         let mut builder = SceneBuilder::new(Camera::default(), Vec3::default());

@@ -1,37 +1,37 @@
-//! From pixels to rays.
+//! Generates primary rays from pixel coordinates.
 
 use super::cone::perpendicular_basis;
 use super::intersect::Ray;
 use super::scene::Camera;
 use super::vector::Vec3;
 
-/// A camera turned into the directions of its image.
+/// A camera's precomputed basis vectors and image scale.
 pub(super) struct Lens {
     from: Vec3,
     forward: Vec3,
     right: Vec3,
     down: Vec3,
     hither: f64,
-    /// Half the image in pixels.
+    /// Half the image's width and height, in pixels.
     half_size: [f64; 2],
-    /// Side of a pixel on a screen one unit before the eye.
+    /// Side length of a pixel on an image plane at distance 1.
     pixel_size: f64,
 }
 
 impl Lens {
-    /// The lens of a camera that was checked.
+    /// Creates the lens for a validated camera.
     pub(super) fn new(camera: &Camera) -> Self {
         let forward = (camera.at - camera.from)
             .normalize()
-            .expect("a checked camera looks somewhere");
-        // Looking straight up or down, any direction serves as the image's upper edge.
+            .expect("a validated camera has a view direction");
+        // If the view direction is parallel to `up`, choose an arbitrary orientation.
         let right = camera.up.normalize().and_then(|up| {
             let right = forward.cross(up);
             (right.length() > 1e-9).then(|| right.normalize()).flatten()
         });
         let right = right
             .or(perpendicular_basis(forward).map(|(u, _)| u))
-            .expect("a direction has others across");
+            .expect("a unit vector has a perpendicular");
         let half_angle = camera.angle_degrees * 0.5 * (std::f64::consts::PI / 180.0);
         let half_size = [
             f64::from(camera.width) * 0.5,
@@ -48,8 +48,8 @@ impl Lens {
         }
     }
 
-    /// The ray through a point of the image, in pixels from its upper left corner, starting on the
-    /// hither plane.
+    /// Returns the ray through image point (`x`, `y`), measured in pixels from the top left corner.
+    /// The ray starts on the near (hither) plane.
     pub(super) fn ray(&self, x: f64, y: f64) -> Ray {
         let horizontal = self.right * ((x - self.half_size[0]) * self.pixel_size);
         let vertical = self.down * ((y - self.half_size[1]) * self.pixel_size);

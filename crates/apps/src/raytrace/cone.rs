@@ -1,23 +1,23 @@
-//! Cuts the side of a cylinder or truncated cone into triangles; the shading normals stay those of
-//! the round surface.
+//! Tessellates the lateral surface of a cylinder or truncated cone. The shading normals are those
+//! of the exact surface.
 
 use super::vector::{Vec3, vec3};
 
-/// Flat sides that stand for the round one.
+/// Number of flat faces that approximate the surface.
 const SIDES: u32 = 64;
 
-/// A circle about the axis of a cone.
+/// A circle around the axis of a cone.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Rim {
     pub(super) center: Vec3,
     pub(super) radius: f64,
 }
 
-/// A corner and its shading normal.
+/// A vertex position and its shading normal.
 pub(super) type Vertex = (Vec3, Vec3);
 
-/// The triangles of the open side between two rims, outside to the front; `None` if the rims do not
-/// span one (same centre, both radii zero, or anything not finite).
+/// Returns outward-facing triangles for the surface between two rims, or `None` if the cone is
+/// degenerate (equal centers, both radii zero, or non-finite values).
 pub(super) fn tessellate(base: Rim, apex: Rim) -> Option<Vec<[Vertex; 3]>> {
     let along = apex.center - base.center;
     let axis = along.normalize()?;
@@ -46,7 +46,7 @@ pub(super) fn tessellate(base: Rim, apex: Rim) -> Option<Vec<[Vertex; 3]>> {
     Some(triangles)
 }
 
-/// Two directions that are perpendicular to `axis` and to each other, right-handed with it.
+/// Returns two unit vectors that form a right-handed orthonormal basis with `axis`.
 pub(super) fn perpendicular_basis(axis: Vec3) -> Option<(Vec3, Vec3)> {
     let helper = if axis.x.abs() < 0.5 {
         vec3(1.0, 0.0, 0.0)

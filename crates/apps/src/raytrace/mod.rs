@@ -1,8 +1,8 @@
-//! A recursive ray tracer (Whitted, *An improved illumination model for shaded display*, CACM
-//! 1980): spheres and triangles, point lights, shadows, reflection and refraction.
+//! A recursive ray tracer (Whitted, *An improved illumination model for shaded display*, CACM 1980)
+//! with spheres, triangles, point lights, shadows, reflection and refraction.
 //!
-//! A scene is read or generated once, on one station, and is then a handful of slices of plain old
-//! data that everybody reads and nobody writes:
+//! One station loads or generates the scene. It is then shared as a few read-only slices of plain
+//! data:
 //!
 //! ```text
 //! nff, obj, balls ──> SceneBuilder ──build──> Scene ──parts──> SceneParts ──> the heap
@@ -11,14 +11,15 @@
 //!  png <── Canvas <── pixels <──render_tile── SceneView <──check── SceneParts <──┘
 //! ```
 //!
-//! - [`scene`] holds the plain types, [`SceneBuilder`] makes scenes of them, and [`SceneView`] is
-//!   the proof that slices found somewhere make a scene: rendering one neither panics nor fails to
-//!   end, whatever the bytes were.
-//! - [`nff`] and [`obj`] read files, [`balls`] generates the classical benchmark.
-//! - [`render_tile`] computes a rectangle of the image. Every pixel is a function of the scene, its
-//!   place and the options alone, so tiles can be computed in any order, anywhere, and twice.
-//! - [`Raytrace`] is the application: it puts the scene into the heap and makes each tile an
-//!   activity. With `--model` a team renders the same picture on its own memory.
+//! - [`scene`] defines the plain data types, and [`SceneBuilder`] assembles them. [`SceneView`] is
+//!   a validated scene: rendering it always terminates and never panics, whatever the source of its
+//!   bytes.
+//! - [`nff`] and [`obj`] parse scene files, and [`balls`] generates the classic benchmark scene.
+//! - [`render_tile`] renders a rectangle of the image. Each pixel depends only on the scene, its
+//!   position and the options, so tiles can be rendered in any order, on any station, and more than
+//!   once.
+//! - [`Raytrace`] is the application. It stores the scene in the heap and spawns one task per tile.
+//!   With `--model`, a team renders the same image in its shared regions instead.
 
 mod app;
 pub mod balls;
@@ -47,74 +48,74 @@ pub use tile::{Canvas, Pixel, Tile, tiles};
 pub use vector::Vec3;
 pub use view::{SceneError, SceneParts, SceneView};
 
-/// Why a file gave no scene.
+/// An error from loading a scene file.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LoadError {
     /// The file cannot be read.
     #[error("cannot read {file}: {source}")]
     Read {
-        /// The file, as it was named.
+        /// The path of the file.
         file: String,
-        /// What the operating system said.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
-    /// The text breaks the format.
+    /// The file has a syntax error.
     #[error("{file}:{line}: expected {expected}, found {found}")]
     Syntax {
-        /// The file, as it was named.
+        /// The path of the file.
         file: String,
-        /// The line at fault, from 1.
+        /// The line number of the error, starting at 1.
         line: usize,
-        /// What the format asks for at this place.
+        /// A description of the expected token.
         expected: &'static str,
-        /// What stands there.
+        /// The token that was found instead.
         found: String,
     },
-    /// The text follows the format, but describes something impossible.
+    /// The file is syntactically correct but describes an invalid object.
     #[error("{file}:{line}: {item}: {rule}")]
     Invalid {
-        /// The file, as it was named.
+        /// The path of the file.
         file: String,
-        /// The line where the description begins, from 1.
+        /// The line on which the object starts, counted from 1.
         line: usize,
-        /// The kind of thing described.
+        /// The kind of object.
         item: &'static str,
-        /// The rule that is broken.
+        /// The violated constraint.
         rule: &'static str,
     },
-    /// Nothing can be seen from the viewpoint that a text describes.
+    /// The file describes an invalid viewpoint.
     #[error("{file}:{line}: {source}")]
     Viewpoint {
-        /// The file, as it was named.
+        /// The path of the file.
         file: String,
-        /// The line where the viewpoint begins, from 1.
+        /// The line on which the viewpoint starts, counted from 1.
         line: usize,
-        /// The rule that is broken.
+        /// The violated constraint.
         source: SceneError,
     },
-    /// A Wavefront file, or a library of its materials, breaks the format.
+    /// A Wavefront OBJ file or one of its material libraries is malformed.
     #[error("{file}:{line}: {source}")]
     Wavefront {
-        /// The file, as it was named.
+        /// The path of the file.
         file: String,
-        /// The line at fault, from 1.
+        /// The line number of the error, starting at 1.
         line: usize,
-        /// What the reader of the format says.
+        /// The parser's error.
         source: tobj::LoadError,
     },
-    /// A Wavefront file shows nothing.
-    #[error("{file} holds no faces; is it a Wavefront OBJ file?")]
+    /// A Wavefront OBJ file contains no faces.
+    #[error("{file} contains no faces; is it a Wavefront OBJ file?")]
     NoFaces {
-        /// The file, as it was named.
+        /// The path of the file.
         file: String,
     },
-    /// The file can be read, but what it describes cannot be rendered.
+    /// The file was parsed, but its scene cannot be rendered.
     #[error("{file}: {source}")]
     Scene {
-        /// The file, as it was named.
+        /// The path of the file.
         file: String,
-        /// The rule that is broken.
+        /// The violated constraint.
         source: SceneError,
     },
 }

@@ -1,10 +1,10 @@
-//! Reads the Neutral File Format of Eric Haines' Standard Procedural Databases (*A proposal for
-//! standard graphics environments*, IEEE CG&A 1987).
+//! Parser for the Neutral File Format (NFF) of Eric Haines' Standard Procedural Databases (*A
+//! proposal for standard graphics environments*, IEEE CG&A 1987).
 //!
-//! All of the format's entities are read: viewpoint, background, lights, fill colours, cones and
-//! cylinders (as triangles), spheres, polygons and patches. Polygons are seen from both sides. A
-//! light without a colour gets the format's default, 1 / √(number of lights); a file without lights
-//! gets one at the viewpoint.
+//! All entities are supported: viewpoint, background, lights, fill colors, cones and cylinders
+//! (tessellated), spheres, polygons and patches. Polygons are two-sided. A light without a color
+//! gets the format's default intensity of 1 / √(number of lights). A file without lights gets one
+//! at the viewpoint.
 
 use std::iter::Peekable;
 use std::path::Path;
@@ -17,7 +17,7 @@ use super::scene::{COEFFICIENT_MAX, COORDINATE_MAX, Camera, Material};
 use super::vector::{Vec3, vec3};
 use super::view::{check_camera, material_rule};
 
-/// Reads the file at `path`.
+/// Loads the NFF file at `path`.
 pub fn load(path: &Path) -> Result<Scene, LoadError> {
     let file = path.display().to_string();
     match std::fs::read(path) {
@@ -26,9 +26,9 @@ pub fn load(path: &Path) -> Result<Scene, LoadError> {
     }
 }
 
-/// Reads `text`, which stands in what errors are to call `file`.
+/// Parses `text` as NFF. `file` is the name used in error messages.
 pub fn parse(file: &str, text: &[u8]) -> Result<Scene, LoadError> {
-    // Only comments may be other than ASCII, and those in old files are.
+    // Old files have comments that are not valid UTF-8. Everything else is ASCII.
     let text = String::from_utf8_lossy(text);
     let words = text.lines().enumerate().flat_map(|(index, line)| {
         let content = line.split('#').next().unwrap_or_default();
@@ -52,11 +52,12 @@ pub fn parse(file: &str, text: &[u8]) -> Result<Scene, LoadError> {
 struct Parser<'a, I: Iterator<Item = (usize, &'a str)>> {
     file: &'a str,
     words: Peekable<I>,
-    /// Line of the word read last.
+    /// Line number of the most recently read token.
     line: usize,
     scene: SceneBuilder,
     has_viewpoint: bool,
-    /// Positions, and colours where given, until the default colour is known.
+    /// Light positions and optional colors. The default color depends on the final number of
+    /// lights.
     lights: Vec<(Vec3, Option<Vec3>)>,
     corners: Vec<Vec3>,
     patch_normals: Vec<Vec3>,
@@ -131,7 +132,7 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
 
     fn light(&mut self) -> Result<(), LoadError> {
         let position = self.point()?;
-        // The colour is optional, and told from the next entity by standing on the same line.
+        // The color is optional. It is present if another token follows on the same line.
         let has_color = self
             .words
             .peek()
@@ -170,7 +171,7 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
         let line = self.line;
         let mut rim = || {
             let center = self.point()?;
-            // A negative radius asks for the inside, which is seen anyway.
+            // A negative radius selects the inner surface, but all surfaces are two-sided here.
             Ok(Rim {
                 center,
                 radius: self.number("a radius")?.abs(),
@@ -182,14 +183,14 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
             line,
             "cone",
             exists,
-            "base and apex must differ, and one radius be above 0",
+            "base and apex must differ, and at least one radius must be positive",
         )
     }
 
     fn sphere(&mut self) -> Result<(), LoadError> {
         let line = self.line;
         let center = self.point()?;
-        // A negative radius asks for the inside, which is seen anyway.
+        // A negative radius selects the inner surface, but all surfaces are two-sided here.
         let radius = self.number("a radius")?.abs();
         self.ensure(line, "sphere", radius > 0.0, "the radius must not be 0")?;
         self.scene.sphere(center, radius);
@@ -232,7 +233,7 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
         let in_range = color.all(|component| (0.0..=COEFFICIENT_MAX).contains(&component));
         self.ensure(
             self.line,
-            "colour",
+            "color",
             in_range,
             "its components must be 0 to 1e6",
         )?;
@@ -291,7 +292,7 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
 
     fn syntax(&self, expected: &'static str, found: Option<&str>) -> LoadError {
         let found = match found {
-            // A file that is no text at all may hold very long words.
+            // Truncate the token, which may be very long if the file is binary.
             Some(word) => format!("'{}'", word.chars().take(40).collect::<String>()),
             None => "the end of the file".to_owned(),
         };
@@ -412,7 +413,7 @@ mod tests {
             ("p 4000000000\n0 0 0", 1, "polygon"),
             ("f 1 1 1 1 1 1 0.5 0", 1, "fill"),
             ("f 1 1 1 -1 0 0 0 0", 1, "fill"),
-            ("b 0 -1 0", 1, "colour"),
+            ("b 0 -1 0", 1, "color"),
         ] {
             match parse_str(text) {
                 Err(LoadError::Invalid { line, item, .. }) => {

@@ -1,5 +1,5 @@
-//! Reads Wavefront OBJ files with their materials (MTL). The format knows neither camera nor light:
-//! the camera is fitted to the bounding box and carries the light.
+//! Loader for Wavefront OBJ files and their materials (MTL). The format has no camera or lights, so
+//! the camera is fitted to the bounding box and a light is placed at the camera.
 
 use std::cell::Cell;
 use std::io::{self, ErrorKind};
@@ -16,15 +16,15 @@ use super::view::SceneError;
 
 const BACKGROUND: Vec3 = vec3(0.75, 0.8, 0.85);
 
-/// Reads the file at `path`. Surfaces without material, and all surfaces if the library of materials
-/// does not exist, are light grey.
+/// Loads the OBJ file at `path`. Surfaces are light gray if they have no material or the material
+/// library is missing.
 pub fn load(path: &Path) -> Result<Scene, LoadError> {
     let text = std::fs::read(path).map_err(|source| read_error(path, source))?;
     parse(path, &text, |library| std::fs::read(library))
 }
 
-/// Reads `text`, which errors are to call `path`, as [`load`] does; `open` reads the libraries of
-/// materials that it names, which lie beside it.
+/// Parses `text` like [`load`]. `path` is used in error messages and to locate material libraries,
+/// which are read with `open`.
 pub fn parse(
     path: &Path,
     text: &[u8],
@@ -37,7 +37,7 @@ pub fn parse(
         ignore_lines: true,
         ..LoadOptions::default()
     };
-    // The reader passes on no errors but its own.
+    // `tobj` can only propagate its own error type, so store the real error here.
     let library_error = Cell::new(None);
     let library = |name: &Path| {
         let path = path.with_file_name(name);
@@ -59,7 +59,7 @@ pub fn parse(
     }
     let (mut models, materials) = read?;
     models.retain(|model| !model.mesh.indices.is_empty());
-    // The reader skips what it does not know, so a file of another kind shows only by this.
+    // `tobj` skips unknown lines, so a file in another format simply yields no faces.
     if models.is_empty() {
         return Err(LoadError::NoFaces { file });
     }
@@ -87,13 +87,14 @@ fn read_error(path: &Path, source: io::Error) -> LoadError {
     LoadError::Read { file, source }
 }
 
-/// Has `reader` read a text of the format. It stops behind the line at fault.
+/// Runs the parser `reader` on `text`. On failure, derives the line number from how much input the
+/// parser consumed.
 fn run_parser<T>(
     path: &Path,
     text: &[u8],
     reader: impl FnOnce(&mut &[u8]) -> Result<T, tobj::LoadError>,
 ) -> Result<T, LoadError> {
-    // Only names and comments may be other than ASCII, and those in old files are.
+    // Old files have names and comments that are not valid UTF-8. Everything else is ASCII.
     let text = String::from_utf8_lossy(text);
     let mut rest = text.as_bytes();
     let read = match precheck(&text) {
@@ -112,8 +113,8 @@ fn run_parser<T>(
     })
 }
 
-/// The first line that the reader would panic at, or whose fault it would find only behind the last face: a
-/// colour of less than three components, or a corner that names what is not there.
+/// Finds the first line that `tobj` would panic on or would report only after the last face: a
+/// color with fewer than three components, or an out-of-range vertex index.
 fn precheck(text: &str) -> Option<(usize, tobj::LoadError)> {
     const KINDS: [&str; 3] = ["v", "vt", "vn"];
     let lines = || text.lines().map(str::split_whitespace);
@@ -127,7 +128,7 @@ fn precheck(text: &str) -> Option<(usize, tobj::LoadError)> {
         if let Some(kind) = KINDS.iter().position(|kind| *kind == keyword) {
             before[kind] += 1;
         }
-        // Numbers count from 1; negative ones count back from the line.
+        // Indices start at 1. Negative indices are relative to the current line.
         let is_valid_index = |(kind, index): (usize, &str)| match index.parse::<i64>() {
             Ok(at) if kind < 3 => at != 0 && (-before[kind]..=all[kind]).contains(&at),
             _ => kind > 0 || !index.is_empty(),
@@ -155,7 +156,7 @@ fn add_faces(scene: &mut SceneBuilder, mesh: &Mesh) -> Result<(), &'static str> 
         return Err("coordinates must be at most 1e12");
     }
     let mut rest = &mesh.indices[..];
-    // A mesh of triangles alone has no arities.
+    // `face_arities` is empty if the mesh contains only triangles.
     let arities = mesh.face_arities.iter().map(|arity| *arity as usize);
     for arity in arities.chain(std::iter::repeat(3)) {
         if arity > CORNERS_MAX {
@@ -167,7 +168,8 @@ fn add_faces(scene: &mut SceneBuilder, mesh: &Mesh) -> Result<(), &'static str> 
         rest = others;
         let pick =
             |from: &[Vec3]| -> Vec<Vec3> { face.iter().map(|at| from[*at as usize]).collect() };
-        // The reader adds a normal only where a face names one; they fit only if all faces do.
+        // `tobj` emits normals only for faces that specify them, so they line up with the positions
+        // only if all faces do.
         if normals.len() == positions.len() {
             scene.patch(&pick(&positions), &pick(&normals));
         } else {
@@ -182,7 +184,7 @@ fn vector(numbers: [f32; 3]) -> Vec3 {
     vec3(x, y, z)
 }
 
-/// Light grey, slightly lit from everywhere.
+/// Light gray with a small ambient term.
 fn default_material() -> Material {
     Material {
         color: Vec3::splat(0.8),
@@ -192,7 +194,8 @@ fn default_material() -> Material {
     }
 }
 
-/// What the shading model can say of an MTL material. Only illumination models from 3 on reflect.
+/// Approximates an MTL material in this renderer's shading model. Only illumination models 3 and
+/// above are reflective.
 fn convert_material(material: &tobj::Material) -> Material {
     let specular = material.specular.map(vector).unwrap_or_default();
     let highlight = (specular.x + specular.y + specular.z) * (1.0 / 3.0);
@@ -208,7 +211,7 @@ fn convert_material(material: &tobj::Material) -> Material {
     }
 }
 
-/// A camera above and beside the front of the box that sees all of it.
+/// Returns a camera that views the whole bounding box from the upper front right.
 fn fit_camera((min, max): (Vec3, Vec3)) -> Camera {
     let center = (min + max) * 0.5;
     let radius = ((max - min).length() * 0.5).max(1e-9);
@@ -237,7 +240,7 @@ mod tests {
     const LIBRARY: &str = "newmtl red\nKd 1 0 0\nKs 0.2 0.2 0.2\nNs 30\nillum 2\n\
         newmtl glass\nKd 0 0 1\nKs 0.3 0.3 0.3\nd 0.25\nNi 1.5\nillum 4\n";
 
-    /// Without a library if that is empty.
+    /// Parses `text` with the given material library. An empty `library` simulates a missing file.
     fn load_text(text: &str, library: &str) -> Result<Scene, LoadError> {
         parse(Path::new("a.obj"), text.as_bytes(), |_| match library {
             "" => Err(ErrorKind::NotFound.into()),

@@ -1,5 +1,4 @@
-//! Writes an image as PNG, with every setting of the encoder fixed, so that equal images make equal
-//! files.
+//! PNG output. All encoder settings are fixed, so that identical images produce identical files.
 
 use std::io::Write;
 
@@ -7,7 +6,7 @@ use png::{BitDepth, ColorType, Compression, Encoder, EncodingError, Filter};
 
 use super::tile::Canvas;
 
-/// Writes `canvas` to `out`.
+/// Writes `canvas` to `out` as a PNG image.
 pub fn write(out: impl Write, canvas: &Canvas) -> Result<(), EncodingError> {
     let mut encoder = Encoder::new(out, canvas.width(), canvas.height());
     encoder.set_color(ColorType::Rgb);

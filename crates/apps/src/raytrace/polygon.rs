@@ -1,14 +1,16 @@
-//! Cuts polygons into triangles by clipping ears (Meisters, *Polygons have ears*, 1975), because
-//! both file formats allow polygons that are not convex.
+//! Polygon triangulation by ear clipping (Meisters, *Polygons have ears*, 1975). Both scene formats
+//! allow concave polygons.
 
 use super::vector::Vec3;
 
-/// The most corners of a polygon; ear clipping takes quadratic time.
+/// Maximum number of corners per polygon. Ear clipping takes quadratic time.
 pub(super) const CORNERS_MAX: usize = 4096;
 
-/// The triangles of the simple, plane polygon with these corners, as indices of corners, with the
-/// polygon's orientation. A polygon without area has none; one that crosses itself gets triangles
-/// that cover it somehow.
+/// Triangulates a simple, planar polygon. Returns triples of corner indices with the polygon's
+/// winding order.
+///
+/// A polygon with zero area yields no triangles. A self-intersecting polygon yields an unspecified
+/// triangulation.
 pub(super) fn triangulate(corners: &[Vec3]) -> Vec<[usize; 3]> {
     let Some(flat) = project(corners) else {
         return Vec::new();
@@ -19,7 +21,8 @@ pub(super) fn triangulate(corners: &[Vec3]) -> Vec<[usize; 3]> {
     while remaining.len() > 3 {
         let count = remaining.len();
         let candidates = (0..count).map(|step| (start + step) % count);
-        // Rounding may hide the last ears of a polygon; clipping any corner still ends.
+        // Rounding may hide the last ears. Clipping an arbitrary corner then guarantees
+        // termination.
         let ear = candidates
             .clone()
             .find(|&at| is_ear(&flat, &remaining, at))
@@ -32,8 +35,8 @@ pub(super) fn triangulate(corners: &[Vec3]) -> Vec<[usize; 3]> {
     triangles
 }
 
-/// The corners seen against the polygon's normal along an axis, so that they go counterclockwise;
-/// `None` if the polygon has no area.
+/// Projects the corners onto the coordinate plane most nearly parallel to the polygon, so that they
+/// are counterclockwise. Returns `None` if the polygon has zero area.
 fn project(corners: &[Vec3]) -> Option<Vec<[f64; 2]>> {
     let normal = area_vector(corners).normalize()?.to_array();
     let axis = (0..3).max_by(|&a, &b| normal[a].abs().total_cmp(&normal[b].abs()))?;
@@ -49,7 +52,7 @@ fn project(corners: &[Vec3]) -> Option<Vec<[f64; 2]>> {
     )
 }
 
-/// Twice the polygon's area, in the direction of its normal (Newell's formula).
+/// Returns the polygon's normal, scaled to twice its area (Newell's formula).
 fn area_vector(corners: &[Vec3]) -> Vec3 {
     let Some(&origin) = corners.first() else {
         return Vec3::default();
@@ -67,8 +70,7 @@ fn ear_triangle(remaining: &[usize], at: usize) -> [usize; 3] {
     ]
 }
 
-/// Whether the corner at `at` is convex and no other corner lies in the triangle that it would cut
-/// off.
+/// Returns whether the corner at `at` is convex and its triangle contains no other corner.
 fn is_ear(flat: &[[f64; 2]], remaining: &[usize], at: usize) -> bool {
     let triangle = ear_triangle(remaining, at);
     let [a, b, c] = triangle.map(|corner| flat[corner]);
@@ -86,7 +88,7 @@ fn is_ear(flat: &[[f64; 2]], remaining: &[usize], at: usize) -> bool {
             })
 }
 
-/// Positive if the way from `a` by `b` to `c` turns left.
+/// Returns a positive value if `a`, `b` and `c` are in counterclockwise order.
 fn orientation(a: [f64; 2], b: [f64; 2], c: [f64; 2]) -> f64 {
     (b[0] - a[0]) * (c[1] - a[1]) - (b[1] - a[1]) * (c[0] - a[0])
 }
@@ -105,7 +107,7 @@ mod tests {
 
     #[test]
     fn concave_polygons_are_covered_exactly_in_any_orientation() {
-        // An arrow head and a comb, each with more area if cut as a fan.
+        // An arrowhead and a comb. A fan triangulation would overestimate the area of both.
         let outlines: [(&[[f64; 2]], f64); 2] = [
             (&[[0.0, 0.0], [2.0, 1.0], [0.0, 2.0], [1.0, 1.0]], 1.0),
             (

@@ -1,36 +1,36 @@
-//! The plain types that a scene is made of, as they lie in the shared heap: fixed layout, no
-//! padding, no pointers. References are indices into the slice of their kind.
+//! The plain data types of a scene as stored in the shared heap, with a fixed layout and no padding
+//! or pointers. Objects refer to each other by slice index.
 
 use plurix::plain;
 
 use super::vector::{Vec3, vec3};
 
-/// The largest magnitude of a coordinate or radius; squares of squares stay finite.
+/// Maximum magnitude of a coordinate or radius. Keeps fourth powers finite.
 pub const COORDINATE_MAX: f64 = 1e12;
-/// The largest component of a colour, coefficient or intensity.
+/// Maximum value of a color component, coefficient or intensity.
 pub const COEFFICIENT_MAX: f64 = 1e6;
-/// The most spheres, triangles, lights or materials of a scene.
+/// Maximum number of spheres, triangles, lights or materials in a scene.
 pub const ITEMS_MAX: usize = 1 << 26;
-/// The longest side of an image, in pixels.
+/// Maximum width and height of an image, in pixels.
 pub const SIDE_MAX: u32 = 1 << 15;
-/// The most pixels of an image.
+/// Maximum number of pixels in an image.
 pub const PIXELS_MAX: u64 = 1 << 28;
-/// The most inner nodes on a path of the tree; bounds the stack of a traversal.
+/// Maximum number of inner nodes on a path through the BVH. Bounds the traversal stack.
 pub const TREE_DEPTH_MAX: usize = 64;
 
-/// Where the picture is taken from.
+/// The viewpoint and image resolution.
 #[plain]
 #[derive(Debug, PartialEq)]
 pub struct Camera {
-    /// The eye.
+    /// The eye position.
     pub from: Vec3,
-    /// The point at the centre of the image.
+    /// The point at the center of the image.
     pub at: Vec3,
     /// A direction that points up in the image.
     pub up: Vec3,
-    /// Angle between the image's upper and lower edge, in degrees.
+    /// Vertical field of view, in degrees.
     pub angle_degrees: f64,
-    /// Distance from the eye to the plane before which nothing is seen.
+    /// Distance from the eye to the near clipping plane.
     pub hither: f64,
     /// Width of the image in pixels.
     pub width: u32,
@@ -52,13 +52,13 @@ impl Default for Camera {
     }
 }
 
-/// The one record of a scene that is not a slice.
+/// The fixed-size part of a scene.
 #[plain]
 #[derive(Debug, PartialEq)]
 pub struct SceneHeader {
-    /// Where the picture is taken from.
+    /// The viewpoint and image resolution.
     pub camera: Camera,
-    /// The colour of rays that hit nothing.
+    /// The color of rays that hit nothing.
     pub background: Vec3,
     /// Number of materials.
     pub materials: u32,
@@ -66,7 +66,7 @@ pub struct SceneHeader {
     pub spheres: u32,
     /// Number of triangles.
     pub triangles: u32,
-    /// Ignored; 0.
+    /// Unused, always 0.
     pub reserved: u32,
     /// Number of lights.
     pub lights: u32,
@@ -74,30 +74,30 @@ pub struct SceneHeader {
     pub nodes: u32,
 }
 
-/// How a surface answers light.
+/// The shading parameters of a surface.
 #[plain]
 #[derive(Debug, PartialEq)]
 pub struct Material {
-    /// Colour of the surface, for diffuse and ambient light.
+    /// Surface color for diffuse and ambient light.
     pub color: Vec3,
-    /// Share of the colour that is there without any light.
+    /// Ambient coefficient: the fraction of the color that is visible without any light.
     pub ambient: f64,
-    /// Share of the light that is scattered in all directions.
+    /// Diffuse reflection coefficient.
     pub diffuse: f64,
-    /// Strength of highlights.
+    /// Strength of specular highlights.
     pub specular: f64,
-    /// Phong exponent of highlights: the larger, the smaller they are.
+    /// Phong exponent. Larger values give smaller highlights.
     pub shininess: f64,
-    /// Share of the light that is reflected as by a mirror.
+    /// Mirror reflection coefficient.
     pub reflection: f64,
-    /// Share of the light that passes through.
+    /// Fraction of light that passes through the surface.
     pub transmission: f64,
-    /// Index of refraction of the inside; the outside has 1.
+    /// Index of refraction of the interior. The exterior has an index of 1.
     pub refraction_index: f64,
 }
 
 impl Default for Material {
-    /// Matt white.
+    /// Returns a matte white material.
     fn default() -> Self {
         Self {
             color: Vec3::splat(1.0),
@@ -116,50 +116,50 @@ impl Default for Material {
 #[plain]
 #[derive(Debug, PartialEq)]
 pub struct Sphere {
-    /// The centre.
+    /// The center.
     pub center: Vec3,
     /// The radius.
     pub radius: f64,
     /// Index of the material.
     pub material: u32,
-    /// Ignored; fills the record to 48 bytes.
+    /// Pads the struct to 48 bytes.
     pub reserved: [u32; 3],
 }
 
-/// A triangle. Its front, from which the corners go counterclockwise, is the outside.
+/// A triangle. Its corners are counterclockwise when seen from outside.
 #[plain]
 #[derive(Debug, PartialEq)]
 pub struct Triangle {
     /// The corners.
     pub corners: [Vec3; 3],
-    /// The normal used for shading at each corner; of any length.
+    /// The shading normal at each corner, not necessarily normalized.
     pub normals: [Vec3; 3],
     /// Index of the material.
     pub material: u32,
-    /// Ignored; fills the record to 160 bytes.
+    /// Pads the struct to 160 bytes.
     pub reserved: [u32; 3],
 }
 
-/// A point light, as bright from afar as from near.
+/// A point light without distance attenuation.
 #[plain]
 #[derive(Debug, PartialEq)]
 pub struct Light {
-    /// Where it is.
+    /// The light's position.
     pub position: Vec3,
-    /// Its colour and strength.
+    /// The light's RGB intensity.
     pub intensity: Vec3,
 }
 
-/// A node of the bounding-volume hierarchy; exactly one line of the heap.
+/// A node of the bounding volume hierarchy. Occupies exactly one cache line.
 ///
-/// Nodes stand in preorder: the left child of node `i` is `i + 1`. Spheres and triangles are sorted
-/// so that those of the leaves, in order of the nodes, are consecutive.
+/// Nodes are stored in preorder, so the left child of node `i` is `i + 1`. Spheres and triangles
+/// are stored in leaf order.
 #[plain]
 #[derive(Debug, PartialEq)]
 pub struct Node {
-    /// Least coordinates of everything below.
+    /// Minimum corner of the bounding box.
     pub min: Vec3,
-    /// Greatest coordinates of everything below.
+    /// Maximum corner of the bounding box.
     pub max: Vec3,
     /// Index of the right child, or 0 for a leaf.
     pub right: u32,

@@ -1,4 +1,4 @@
-//! A scene in the heap, where every station finds it: one record with pointers to its slices.
+//! A scene stored in the heap, as one record with pointers to its slices.
 
 use plurix::{Ptr, Result, Station, Transaction, plain};
 
@@ -6,21 +6,21 @@ use super::scene::{Light, Material, Node, SceneHeader, Sphere, Triangle};
 use super::view::{SceneParts, SceneView};
 use crate::run_record::fill;
 
-/// Where the parts of a scene are.
+/// The header of a scene and heap pointers to its slices.
 #[plain]
 pub(super) struct SharedScene {
     header: SceneHeader,
     materials: Ptr<[Material]>,
     spheres: Ptr<[Sphere]>,
     triangles: Ptr<[Triangle]>,
-    /// Ignored; null.
+    /// Unused, always null.
     reserved: Ptr<[u8]>,
     lights: Ptr<[Light]>,
     nodes: Ptr<[Node]>,
 }
 
 impl SharedScene {
-    /// Makes room for `parts`, which [`fill`](Self::fill) then puts there.
+    /// Allocates space for `parts`. Call [`fill`](Self::fill) to copy them in.
     pub(super) fn allocate(tx: &mut Transaction<'_>, parts: &SceneParts<'_>) -> Result<Self> {
         Ok(Self {
             header: *parts.header,
@@ -42,8 +42,8 @@ impl SharedScene {
         fill(station, self.nodes, parts.nodes)
     }
 
-    /// The scene, read where it lies. It is checked as if it came from a stranger: a station can
-    /// trust the types of what it finds in the heap, not the indices.
+    /// Returns a zero-copy view of the scene. The scene is validated like untrusted input, because
+    /// the heap guarantees types but not that indices are in range.
     pub(super) fn view<'t>(&'t self, tx: &'t Transaction<'_>) -> Result<SceneView<'t>> {
         let parts = SceneParts {
             header: &self.header,

@@ -1,10 +1,10 @@
-//! The ray tracer on a team: scene and image lie in the team's memory, and workers draw the tiles that nobody has
-//! drawn yet.
+//! The team version of the ray tracer. The scene and image are in shared regions, and workers claim
+//! tiles from a shared counter.
 //!
 //! ```text
-//!   phase 0   the first worker puts the scene there
-//!   phase 1   each worker takes the next tile, renders it from there, and puts its pixels there
-//!   phase 2   the first worker writes the image into its file
+//!   phase 0   worker 0 copies the scene into the regions
+//!   phase 1   each worker repeatedly claims a tile, renders it and stores its pixels
+//!   phase 2   worker 0 writes the image file
 //! ```
 
 use std::ffi::OsStr;
@@ -22,21 +22,21 @@ use crate::atomic_file::write_file;
 use crate::run_record::Fingerprint;
 use crate::team::app::TeamProgram;
 
-/// The counter of tiles that were taken.
+/// ID of the team counter that holds the index of the next unclaimed tile.
 const NEXT_TILE_COUNTER: u32 = 0;
 
-/// A picture that a team renders.
+/// The team program that renders an image.
 #[derive(Debug)]
 pub(crate) struct TeamRaytrace {
     pub(super) scene: OwnedParts,
     pub(super) options: RenderOptions,
     pub(super) tile: u32,
     pub(super) out: PathBuf,
-    /// Of all that was asked for.
+    /// Fingerprint of the scene and the render options.
     pub(super) fingerprint: Fingerprint,
 }
 
-/// The slices of a scene, on their way into the team's memory.
+/// An owned copy of a scene's slices, used to initialize the shared regions.
 #[derive(Debug)]
 pub(super) struct OwnedParts {
     header: SceneHeader,
@@ -60,7 +60,7 @@ impl OwnedParts {
     }
 }
 
-/// What the heap holds for stations to build the picture from.
+/// The heap record from which each station reconstructs the [`TeamRaytrace`].
 #[plain]
 pub(crate) struct Settings {
     header: SceneHeader,
@@ -75,7 +75,7 @@ pub(crate) struct Settings {
     fingerprint: Fingerprint,
 }
 
-/// Scene and image in the team's memory.
+/// The shared regions for the scene and the image.
 #[plain]
 pub(crate) struct Regions {
     materials: Region<Material>,
@@ -133,7 +133,7 @@ impl Program for TeamRaytrace {
 }
 
 impl TeamRaytrace {
-    /// Renders tiles until all are taken.
+    /// Claims and renders tiles until none remain.
     fn render(&self, worker: &Worker<'_>, regions: &Regions) -> Result<()> {
         let materials = worker.read(regions.materials, 0..regions.materials.len())?;
         let spheres = worker.read(regions.spheres, 0..regions.spheres.len())?;
@@ -162,7 +162,7 @@ impl TeamRaytrace {
         Ok(())
     }
 
-    /// Writes the image into its file; returns the digest of its pixels.
+    /// Writes the image file and returns the SHA-256 of its pixels.
     fn write(&self, worker: &Worker<'_>, pixels: Region<Pixel>) -> Result<[u8; 32]> {
         let camera = self.scene.header.camera;
         let pixels = worker.read(pixels, 0..pixels.len())?;

@@ -1,11 +1,11 @@
-//! Rectangles of the image, the units of work, and the canvas that they are put together on.
+//! Tiles, which are the units of work, and the canvas on which they are assembled.
 
 use plurix::plain;
 
-/// Red, green and blue of one pixel.
+/// The red, green and blue components of one pixel.
 pub type Pixel = [u8; 3];
 
-/// A rectangle of the image, in pixels from its upper left corner.
+/// A rectangle of the image, in pixels from the top left corner.
 #[plain]
 #[derive(Debug, PartialEq, Eq)]
 pub struct Tile {
@@ -26,7 +26,7 @@ impl Tile {
         self.width as usize * self.height as usize
     }
 
-    /// The part of the tile that lies within an image of this size.
+    /// Clips the tile to an image of the given size.
     pub(super) fn clip(&self, width: u32, height: u32) -> Self {
         let (x, y) = (self.x.min(width), self.y.min(height));
         Self {
@@ -38,8 +38,8 @@ impl Tile {
     }
 }
 
-/// Cuts an image into tiles with sides of `edge` pixels (at least 1), row by row; those at the right
-/// and lower edge may be smaller.
+/// Splits an image into tiles of `edge` × `edge` pixels (at least 1), in row-major order. Tiles at
+/// the right and bottom may be smaller.
 pub fn tiles(width: u32, height: u32, edge: u32) -> impl Iterator<Item = Tile> {
     let edge = edge.max(1);
     (0..height.div_ceil(edge)).flat_map(move |row| {
@@ -55,7 +55,7 @@ pub fn tiles(width: u32, height: u32, edge: u32) -> impl Iterator<Item = Tile> {
     })
 }
 
-/// An image that is put together from tiles.
+/// An image that is assembled from tiles.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Canvas {
     width: u32,
@@ -64,7 +64,7 @@ pub struct Canvas {
 }
 
 impl Canvas {
-    /// A black image.
+    /// Creates a black image.
     #[must_use]
     pub fn new(width: u32, height: u32) -> Self {
         Self {
@@ -74,17 +74,17 @@ impl Canvas {
         }
     }
 
-    /// Puts the rendered `pixels` of `tile` in their place; what lies outside of the image is left
-    /// out, as [`render_tile`](super::render_tile) leaves it out.
+    /// Copies the rendered `pixels` of `tile` into the image. The tile is clipped to the image, as
+    /// in [`render_tile`](super::render_tile).
     ///
     /// # Panics
-    /// If `pixels` are not those of the tile, because the image would be garbled.
+    /// If the number of pixels does not match the clipped tile.
     pub fn put(&mut self, tile: Tile, pixels: &[Pixel]) {
         let tile = tile.clip(self.width, self.height);
         assert_eq!(
             pixels.len(),
             tile.pixels(),
-            "these pixels belong to another tile"
+            "pixel count does not match the tile"
         );
         if pixels.is_empty() {
             return;
@@ -107,7 +107,7 @@ impl Canvas {
         self.height
     }
 
-    /// All pixels, row by row from the upper left corner.
+    /// All pixels in row-major order, starting at the top left corner.
     #[must_use]
     pub fn pixels(&self) -> &[Pixel] {
         &self.pixels

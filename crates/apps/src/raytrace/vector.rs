@@ -1,12 +1,13 @@
-//! Vectors of three numbers: points, directions and colours.
+//! Three-component vectors for points, directions and colors.
 //!
-//! All arithmetic is in a fixed order and never fused, so results are the same on every machine.
+//! All arithmetic uses a fixed order and no fused operations, so results are identical on every
+//! machine.
 
 use std::ops::{Add, AddAssign, Mul, Neg, Sub};
 
 use plurix::plain;
 
-/// A point, a direction, or a colour (red, green, blue).
+/// A point, a direction or an RGB color.
 #[plain]
 #[derive(Debug, PartialEq, Default)]
 pub struct Vec3 {
@@ -24,19 +25,19 @@ pub(super) const fn vec3(x: f64, y: f64, z: f64) -> Vec3 {
 }
 
 impl Vec3 {
-    /// All coordinates `value`.
+    /// Creates a vector with all coordinates set to `value`.
     #[must_use]
     pub const fn splat(value: f64) -> Self {
         vec3(value, value, value)
     }
 
-    /// The inner product.
+    /// The dot product.
     #[must_use]
     pub fn dot(self, other: Self) -> f64 {
         self.x * other.x + self.y * other.y + self.z * other.z
     }
 
-    /// The vector product.
+    /// The cross product.
     #[must_use]
     pub fn cross(self, other: Self) -> Self {
         vec3(
@@ -52,15 +53,15 @@ impl Vec3 {
         self.dot(self).sqrt()
     }
 
-    /// The vector of length 1 in the same direction, or `None` for one too short (or not finite) to
-    /// have a direction.
+    /// Returns the unit vector in the same direction, or `None` if the length is nearly zero or not
+    /// finite.
     #[must_use]
     pub fn normalize(self) -> Option<Self> {
         let length = self.length();
         (length > 1e-150 && length.is_finite()).then(|| self * (1.0 / length))
     }
 
-    /// The smaller of each pair of coordinates.
+    /// The element-wise minimum.
     #[must_use]
     pub fn min(self, other: Self) -> Self {
         vec3(
@@ -70,7 +71,7 @@ impl Vec3 {
         )
     }
 
-    /// The larger of each pair of coordinates.
+    /// The element-wise maximum.
     #[must_use]
     pub fn max(self, other: Self) -> Self {
         vec3(
@@ -80,7 +81,7 @@ impl Vec3 {
         )
     }
 
-    /// The products of corresponding coordinates: light of one colour on a surface of another.
+    /// The element-wise product, used to modulate one color by another.
     #[must_use]
     pub fn mul_elementwise(self, other: Self) -> Self {
         vec3(self.x * other.x, self.y * other.y, self.z * other.z)
@@ -92,13 +93,13 @@ impl Vec3 {
         [self.x, self.y, self.z]
     }
 
-    /// The largest magnitude of a coordinate.
+    /// The largest absolute value of a coordinate.
     #[must_use]
     pub fn max_abs(self) -> f64 {
         self.x.abs().max(self.y.abs()).max(self.z.abs())
     }
 
-    /// Whether every coordinate satisfies `predicate`.
+    /// Returns whether every coordinate satisfies `predicate`.
     pub(super) fn all(self, predicate: impl Fn(f64) -> bool) -> bool {
         self.to_array().into_iter().all(predicate)
     }

@@ -1,4 +1,4 @@
-//! The player as an application.
+//! The `replay` application.
 
 use std::path::PathBuf;
 
@@ -9,35 +9,36 @@ use crate::app::{AppError, Report};
 use crate::team::app::{TeamApp, TeamProgram};
 use crate::team::{Placement, TeamArguments};
 
-/// Options of the player.
+/// Options of the `replay` application.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 #[command(
-    after_help = "A trace says what the workers of a program did to memory and to each other; 'plurix record' makes one. Here it is
-done again, at once and without the program's own computations.
+    after_help = "A trace contains the memory accesses and synchronization of a program's workers. Create one with
+'plurix trace record'. Replay runs at full speed and skips the program's computation.
 
 Examples:
-  plurix record jacobi --workers 4 --out trace
+  plurix trace record jacobi --workers 4 --out trace
   plurix run replay trace --stations 4 --model sequential
-  plurix run replay trace --stations 2 --workers 2 --checkpoint log --every 100ms --kill 1@300ms
-  plurix replay trace --simulate --stations 1000
-      in the simulator; see 'plurix simulate --help'"
+  plurix run replay trace --stations 2 --workers 2 --checkpoint log \\
+      --checkpoint-interval 100ms --kill 1@300ms
+  plurix trace replay trace --simulate --stations 1000
+      (runs in the simulator; see 'plurix trace simulate --help')"
 )]
 pub struct Options {
-    /// The trace
+    /// Trace file to replay
     #[arg(value_name = "FILE")]
     pub trace: PathBuf,
-    /// How the team is made up.
+    /// The team's configuration.
     #[command(flatten)]
     pub team: TeamArguments,
 }
 
-/// A trace that is played by a team.
+/// The team program that replays a trace.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replay {
     pub(super) trace: Trace,
 }
 
-/// What the heap holds of it.
+/// The heap record from which each station reconstructs the [`Replay`].
 #[plain]
 pub(crate) struct Settings {
     trace: Ptr<[u8]>,
@@ -51,7 +52,7 @@ pub(crate) fn new(
     let trace = Trace::decode(&encoded)
         .map_err(|error| AppError::Input(format!("{}: {error}", options.trace.display())))?;
     let workers = placement.stations as usize * usize::from(options.team.workers);
-    // The team says what is wrong with a number that it cannot have.
+    // Clamp the count here. `TeamApp::new` reports an invalid number of stations.
     let trace = trace.for_workers(workers.clamp(1, u16::MAX.into()));
     TeamApp::new(Replay { trace }, options.team, placement)
 }

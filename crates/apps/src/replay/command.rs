@@ -1,4 +1,5 @@
-//! The programs that can be recorded: all they do is work on memory that they share.
+//! Subcommands for the built-in programs that can be traced, which are those that only access
+//! shared memory.
 
 use plurix::Plain;
 
@@ -7,13 +8,13 @@ use crate::app::{AppError, Validate, Validated};
 use crate::team::SyntheticProgram;
 use crate::{barnes, fft, jacobi, lu, matmul, radix, sor, tsp, water};
 
-/// What is recorded of a program.
+/// The options for recording a built-in program.
 #[derive(Debug, Clone, PartialEq, clap::Args)]
 pub struct RecordArgs<O: clap::Args> {
-    /// What the program computes.
+    /// The program's own options.
     #[command(flatten)]
     pub program: O,
-    /// Threads that run it, each of them a worker
+    /// Number of worker threads
     #[arg(long, value_name = "N", default_value_t = 4,
           value_parser = clap::value_parser!(u16).range(1..=4096))]
     pub workers: u16,
@@ -28,34 +29,34 @@ impl<O: Validate + Plain + clap::Args> RecordArgs<O> {
     }
 }
 
-/// A program to be recorded with its options, as a subcommand.
+/// A built-in program to record, with its options, as a subcommand.
 #[derive(Debug, Clone, PartialEq, clap::Subcommand)]
 pub enum RecordCommand {
-    /// Jacobi's method: workers share the edges of their rows
+    /// Jacobi solver for the 2D heat equation; workers share boundary rows
     Jacobi(RecordArgs<jacobi::JacobiOptions>),
-    /// Red-black over-relaxation
+    /// Red-black successive over-relaxation for the 2D heat equation
     Sor(RecordArgs<sor::SorOptions>),
-    /// A product of matrices: all workers read one of the factors
+    /// Dense matrix multiplication; all workers read one operand
     Matmul(RecordArgs<matmul::MatmulOptions>),
-    /// The shortest round trip: workers take their work from under a lock
+    /// Branch-and-bound traveling salesman search with a lock-protected work queue
     Tsp(RecordArgs<tsp::TspOptions>),
-    /// A matrix, factored by blocks
+    /// Blocked LU factorization of a dense matrix
     Lu(RecordArgs<lu::LuOptions>),
-    /// Fourier's transform: everybody sends a part to everybody
+    /// Six-step FFT with three all-to-all transposes
     Fft(RecordArgs<fft::FftOptions>),
-    /// Numbers, sorted digit by digit: they are written all over the memory
+    /// Radix sort with scattered writes
     Radix(RecordArgs<radix::RadixOptions>),
-    /// Stars and their gravity: workers read a common tree
+    /// Barnes-Hut N-body simulation with a shared octree
     Barnes(RecordArgs<barnes::BarnesOptions>),
-    /// Molecules of water: workers add up forces under locks
+    /// Molecular dynamics of water; workers accumulate forces under locks
     Water(RecordArgs<water::WaterOptions>),
 }
 
 impl RecordCommand {
-    /// Records what the program's workers do.
+    /// Runs the program and records its trace.
     ///
     /// # Errors
-    /// [`AppError`] if its options make no sense.
+    /// [`AppError`] if the program's options are invalid.
     pub fn record(self) -> Result<Recorded, AppError> {
         match self {
             Self::Jacobi(options) => options.record(),

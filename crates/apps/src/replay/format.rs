@@ -1,14 +1,15 @@
-//! A trace as bytes: a line of JSON, then for each worker what it did, compressed by DEFLATE in the form of zlib (RFC 1950).
+//! The trace file format: one line of JSON, followed by one zlib stream (RFC 1950) of events per
+//! worker.
 //!
 //! ```text
 //!  {"plurix_trace":1,"bytes":…,"workers":[{"events":…,"length":…},…]}\n
 //!  worker 0, `length` bytes ┐
-//!  worker 1                 ├─ inflated: for each event a byte that says which, then numbers
+//!  worker 1                 ├─ decompressed: per event, a tag byte followed by its operands
 //!  …                        ┘
 //! ```
 //!
-//! Numbers have 7 bits in each byte, the lowest first, and a set eighth bit if more follow. Where memory begins is told as
-//! the distance from the end of the memory before, doubled, and one less than its double if it goes back.
+//! Operands are LEB128 varints. An address is stored as the zigzag-encoded distance from the end of
+//! the previous access.
 
 use std::io::{Read, Write};
 
@@ -21,20 +22,21 @@ use serde::{Deserialize, Serialize};
 use super::player::PAGE_BYTES;
 use crate::app::AppError;
 
-/// All workers together work no longer, in microseconds: a hundred days. Simulations count twice as many in 64 bits.
+/// Maximum total compute time of all workers: 100 days, in microseconds. The simulator must be able
+/// to represent twice this time in 64 bits.
 const MAX_WORK_MICROS: u128 = 100 * 24 * 60 * 60 * 1_000_000;
 
-/// No trace has more events of one worker: what says so is damaged.
+/// Maximum number of events per worker. A header that declares more is considered corrupt.
 const MAX_EVENTS: u64 = 1 << 32;
 
-/// What the workers of a program did.
+/// The recorded memory accesses and synchronization events of a program's workers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trace {
-    /// Length of the memory that they share.
+    /// Size of the shared memory in bytes.
     pub bytes: u64,
-    /// Of each page that a worker touched it is not known what was touched.
+    /// Whether accesses were recorded per page, so that the exact bytes are unknown.
     pub is_page_granular: bool,
-    /// For each worker, in its order.
+    /// The events of each worker, in program order.
     pub workers: Vec<Vec<Event>>,
 }
 
@@ -54,13 +56,13 @@ struct WorkerHeader {
 }
 
 impl Trace {
-    /// How many events there are.
+    /// Returns the total number of events.
     #[must_use]
     pub fn events(&self) -> u64 {
         self.workers.iter().map(|events| events.len() as u64).sum()
     }
 
-    /// The trace as a file has it.
+    /// Serializes the trace in the file format.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let bodies: Vec<Vec<u8>> = self.workers.iter().map(|events| deflate(events)).collect();
@@ -78,19 +80,20 @@ impl Trace {
             by_page: self.is_page_granular,
             workers: headers.collect(),
         };
-        let mut encoded = serde_json::to_vec(&header).expect("numbers can be written");
+        let mut encoded =
+            serde_json::to_vec(&header).expect("the header contains only numbers and flags");
         encoded.push(b'\n');
         bodies.iter().for_each(|body| encoded.extend(body));
         encoded
     }
 
-    /// Reads what [`encode`](Self::encode) has made.
+    /// Parses the output of [`encode`](Self::encode).
     ///
     /// # Errors
-    /// [`AppError::Input`] if it is none, or not whole.
+    /// [`AppError::Input`] if the data is not a valid trace or is truncated.
     pub fn decode(encoded: &[u8]) -> Result<Self, AppError> {
         let invalid =
-            || AppError::Input("it is no trace of this version, or not a whole one".to_owned());
+            || AppError::Input("invalid or truncated trace, or unsupported version".to_owned());
         let end = encoded
             .iter()
             .position(|byte| *byte == b'\n')
@@ -116,7 +119,8 @@ impl Trace {
         }
     }
 
-    /// Whether all that is touched is there, all workers have the same phases, and their work is not endless.
+    /// Returns whether all accesses are in bounds, all workers have the same number of phases, and
+    /// the total compute time is within its limit.
     fn is_valid(&self) -> bool {
         let work = |event: &Event| match *event {
             Event::Compute(microseconds) => u128::from(microseconds),
@@ -144,7 +148,7 @@ impl Trace {
         are_same && self.workers.iter().all(ends) && self.workers.iter().flatten().all(is_in_bounds)
     }
 
-    /// How many phases there are.
+    /// Returns the number of phases.
     #[must_use]
     pub fn phases(&self) -> u64 {
         self.workers.first().map_or(0, |events| phases(events))
@@ -187,12 +191,12 @@ fn deflate(events: &[Event]) -> Vec<u8> {
     }
     let mut encoder = ZlibEncoder::new(Vec::new(), Compression::default());
     let written = encoder.write_all(&raw).and_then(|()| encoder.finish());
-    written.expect("a vector takes everything")
+    written.expect("writing to a Vec cannot fail")
 }
 
 fn inflate(body: &[u8], count: u64) -> Option<Vec<Event>> {
     let mut raw = Vec::new();
-    // An event has at most 21 bytes.
+    // An encoded event is at most 21 bytes long.
     let max_bytes = 21 * count.min(MAX_EVENTS);
     let mut decoder = ZlibDecoder::new(body).take(max_bytes + 1);
     decoder.read_to_end(&mut raw).ok()?;
@@ -229,7 +233,8 @@ fn inflate(body: &[u8], count: u64) -> Option<Vec<Event>> {
     (events.len() as u64 == count).then_some(events)
 }
 
-/// From the end of the memory before to `offset`; goes on behind `bytes`.
+/// Returns the zigzag-encoded distance from `last` to `offset`, and advances `last` to the end of
+/// the access.
 fn encode_delta(last: &mut u64, offset: u64, bytes: u64) -> u64 {
     let delta = offset.wrapping_sub(*last) as i64;
     *last = offset + bytes;
@@ -292,7 +297,10 @@ mod tests {
     fn trace_round_trips_and_truncation_is_detected() {
         let trace = trace();
         let encoded = trace.encode();
-        assert_eq!(Trace::decode(&encoded).expect("it is whole"), trace);
+        assert_eq!(
+            Trace::decode(&encoded).expect("the trace is complete"),
+            trace
+        );
         assert_eq!((trace.events(), trace.phases()), (14, 2));
         for length in 0..encoded.len() {
             assert!(Trace::decode(&encoded[..length]).is_err(), "{length} bytes");

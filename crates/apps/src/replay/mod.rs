@@ -1,12 +1,16 @@
-//! Records what the workers of a program do to memory and to each other, and does the same again without the program: on
-//! any model, with any checkpoints, on more or fewer stations.
+//! Trace recording and replay.
+//!
+//! A trace captures the memory accesses and synchronization of a program's workers. It can be
+//! replayed without the program, under any consistency model and checkpoint policy, and on a
+//! different number of stations.
 //!
 //! ```text
-//!   program ── by threads of one process ──► Trace ──► a file ──► Replay, a program for teams
+//!   program ── run on local threads ──► Trace ──► file ──► Replay (a team program)
 //! ```
 //!
-//! `format.rs` has the file, which is documented in docs/file-format.md. Programs that know nothing of Plurix are recorded by
-//! their page faults: `native.rs`. `resize.rs` makes a trace one of more or fewer workers.
+//! `format.rs` implements the file format, which is documented in docs/file-format.md. `native.rs`
+//! records unmodified programs through page faults. `resize.rs` adapts a trace to a different
+//! number of workers.
 
 mod app;
 mod command;
@@ -27,25 +31,25 @@ pub use command::RecordCommand;
 pub use format::Trace;
 pub use native::{NativeError, record_native};
 
-/// A trace, and what it took to record it.
+/// A trace and the cost of recording it.
 #[derive(Debug)]
 pub struct Recorded {
-    /// What was done.
+    /// The recorded trace.
     pub trace: Trace,
-    /// How long the program takes by itself,
+    /// The program's run time without tracing.
     pub untraced_time: Duration,
-    /// and how long it took while it was recorded.
+    /// The program's run time with tracing.
     pub traced_time: Duration,
 }
 
-/// Runs the program by so many threads, once alone and once recorded.
+/// Runs `program` on `workers` threads twice, first without tracing and then with it.
 pub(crate) fn record<P: Program>(workers: u16, program: &P) -> Result<Recorded, AppError> {
     let begin = Instant::now();
     run_on_threads(workers, program)?;
     let untraced_time = begin.elapsed();
     let events: Vec<Mutex<Vec<Event>>> = (0..workers).map(|_| Mutex::default()).collect();
     let record_event = |worker: usize, event| {
-        // Nobody else has it until the program has ended.
+        // The lock is uncontended, because each worker has its own buffer.
         let mut events = events[worker]
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
@@ -56,7 +60,7 @@ pub(crate) fn record<P: Program>(workers: u16, program: &P) -> Result<Recorded, 
     let traced_time = begin.elapsed();
     let events = events.into_iter().map(|events| {
         let mut events = events.into_inner().unwrap_or_else(PoisonError::into_inner);
-        // The last barrier is behind the last phase.
+        // Replace the barrier that follows the last phase by an end-of-phase event.
         events.pop_if(|last| *last == Event::Barrier);
         events.push(Event::EndPhase);
         events

@@ -1,11 +1,12 @@
-//! Records what the threads of an ordinary program do, which knows nothing of Plurix.
+//! Records a trace of an unmodified multithreaded program that is not linked with Plurix.
 //!
-//! The program is run with a small library before all others (`c/recorder.c`), which notices by page faults what each
-//! thread touches. It is compiled when it is needed: whoever has a program in C has a compiler.
+//! The program runs with a small preloaded library (`c/recorder.c`) that detects each thread's
+//! accesses through page faults. The library is compiled on demand, on the assumption that users
+//! with a C program have a C compiler.
 //!
-//! A trace knows phases, which all workers begin and end together. What happens before the first thread begins, between the
-//! end of the last one and the beginning of the next, and behind the last one, is a phase in which one worker alone does
-//! something.
+//! A trace consists of phases that all workers start and end together. Each serial section of the
+//! program (before the first thread is created, between parallel sections, and after the last join)
+//! becomes a phase in which only one worker is active.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -20,7 +21,7 @@ use super::{Recorded, Trace};
 
 const RECORDER: &str = include_str!("../../c/recorder.c");
 
-/// What the library writes: these kinds, each with two numbers.
+/// The record types that the preloaded library writes. Each record has two operands.
 mod kinds {
     pub(super) const READ: u64 = 1;
     pub(super) const WRITE: u64 = 2;
@@ -33,49 +34,48 @@ mod kinds {
     pub(super) const END: u64 = 9;
 }
 
-/// Why a program cannot be recorded.
+/// An error from recording an unmodified program.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NativeError {
-    /// There is no C compiler, or it fails.
-    #[error("cc is needed to record a program, and does not work here: {0}")]
+    /// The C compiler is missing or failed.
+    #[error("cannot compile the recorder library with cc: {0}")]
     Compiler(String),
-    /// It cannot be started.
+    /// The program could not be started.
     #[error("cannot start {name}")]
     Start {
-        /// Its name.
+        /// The program's name.
         name: String,
-        /// Why.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// It has failed.
-    #[error("the program has failed ({0}), so there is nothing to record")]
+    /// The program exited unsuccessfully.
+    #[error("the program failed ({0}); no trace was recorded")]
     Failed(ExitStatus),
-    /// What it does is written to a directory, which does not work.
-    #[error("cannot keep what the program does: {0}")]
+    /// The recorder's temporary files could not be written or read.
+    #[error("cannot access the recorder's temporary files: {0}")]
     Io(#[from] io::Error),
-    /// It has no shared memory.
-    #[error(
-        "the program has no threads that share mapped memory: what they share must be mapped with MAP_SHARED"
-    )]
+    /// The program created no threads or no shared mapping.
+    #[error("the program has no threads that share mapped memory; map shared data with MAP_SHARED")]
     NoSharedMemory,
-    /// Some of its barriers are not for all.
+    /// The program uses a barrier that does not include all workers.
     #[error(
-        "the program has a barrier for {count} of {workers} threads; a trace knows those of all alone"
+        "the program uses a barrier for {count} of {workers} threads; traces support only \
+         barriers across all threads"
     )]
     PartialBarrier {
-        /// How many meet there.
+        /// Number of threads that the barrier includes.
         count: u64,
-        /// How many there are.
+        /// Total number of workers.
         workers: usize,
     },
 }
 
-/// Runs a program and its arguments twice: recorded, and then alone, when nobody sees what it prints. What is needed for that is
-/// put into an empty `directory`.
+/// Runs the command line `program` twice: first with tracing, then without tracing and with its
+/// output discarded. Temporary files are created in `directory`, which must be empty.
 ///
 /// # Errors
-/// [`NativeError`] says what to change.
+/// [`NativeError`] if the program cannot be run or its behavior cannot be represented as a trace.
 pub fn record_native(program: &[OsString], directory: &Path) -> Result<Recorded, NativeError> {
     let library = directory.join("recorder.so");
     compile(directory, &library)?;
@@ -110,18 +110,20 @@ fn compile(directory: &Path, library: &Path) -> Result<(), NativeError> {
         true => Ok(()),
         false => {
             let stderr = String::from_utf8_lossy(&compiled.stderr);
-            let first = stderr.lines().next().unwrap_or("it says nothing");
+            let first = stderr.lines().next().unwrap_or("no error message");
             Err(NativeError::Compiler(first.to_owned()))
         }
     }
 }
 
-/// Returns how long it took.
+/// Runs the program to completion and returns the elapsed time.
 fn run(
     program: &[OsString],
     prepare: impl FnOnce(&mut Command) -> &mut Command,
 ) -> Result<Duration, NativeError> {
-    let (name, arguments) = program.split_first().expect("a program has a name");
+    let (name, arguments) = program
+        .split_first()
+        .expect("the command line is not empty");
     let begin = Instant::now();
     let finished = prepare(Command::new(name).args(arguments)).status();
     let status = finished.map_err(|source| NativeError::Start {
@@ -136,7 +138,7 @@ fn run(
 
 type Record = [u64; 3];
 
-/// What each thread has done, the first one first.
+/// Reads the records of each thread, starting with the main thread.
 fn read_all(files: &Path) -> io::Result<Vec<Vec<Record>>> {
     let mut threads = Vec::new();
     loop {
@@ -151,16 +153,16 @@ fn read_all(files: &Path) -> io::Result<Vec<Vec<Record>>> {
     }
 }
 
-/// What happens from one moment to the next at which the first thread begins, or ceases, to be alone.
+/// A maximal serial or parallel section of the program.
 #[derive(Default)]
 struct Segment {
-    /// What the first thread has done,
+    /// The main thread's events in this segment.
     main_events: Vec<Event>,
-    /// and who ran beside it.
+    /// The threads that ran concurrently with the main thread. Empty for a serial section.
     children: Vec<usize>,
 }
 
-/// Makes a trace of what each thread has done.
+/// Combines the per-thread records into a trace.
 fn merge(threads: &[Vec<Record>]) -> Result<Trace, NativeError> {
     let main_records = threads.first().map_or(&[][..], Vec::as_slice);
     let segments = segments(main_records);
@@ -171,7 +173,7 @@ fn merge(threads: &[Vec<Record>]) -> Result<Trace, NativeError> {
     if max_children == 0 || bytes == 0 {
         return Err(NativeError::NoSharedMemory);
     }
-    // Who only waits for the others is none of them.
+    // The main thread is not a separate worker if it only waits for its children.
     let main_participates = parallel().any(|segment| {
         segment
             .main_events
@@ -215,7 +217,7 @@ fn merge(threads: &[Vec<Record>]) -> Result<Trace, NativeError> {
     })
 }
 
-/// What the first thread has done, alone and beside others.
+/// Splits the main thread's records into serial and parallel segments.
 fn segments(main_records: &[Record]) -> Vec<Segment> {
     let (mut finished, mut current) = (Vec::new(), Segment::default());
     let mut running = BTreeSet::new();
@@ -247,7 +249,8 @@ fn event(record: &Record) -> Option<Event> {
     Some(match kind {
         kinds::READ => Event::Read(first, second),
         kinds::WRITE => Event::Write(first, second),
-        // All meet there, so that it may as well be the end of a phase: that every model knows.
+        // The barrier includes all workers, so it can end a phase, which every consistency model
+        // supports.
         kinds::BARRIER => Event::EndPhase,
         kinds::LOCK => Event::Lock(first as u32),
         kinds::UNLOCK => Event::Unlock(first as u32),

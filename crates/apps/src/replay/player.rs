@@ -1,5 +1,5 @@
-//! The player: each worker does what one of the recorded ones did, phase by phase. Of memory it
-//! reads a byte of each line that the program was lent, and changes one of each that it was lent to be changed.
+//! Replays a trace phase by phase, with one worker per event stream. For each recorded access, the
+//! worker reads or increments one byte per cache line.
 
 use std::ops::Range;
 
@@ -11,12 +11,13 @@ use super::Replay;
 pub(super) const CACHE_LINE_BYTES: usize = 64;
 pub(super) const PAGE_BYTES: usize = 4096;
 
-/// What a recorded worker has of the memory.
+/// The shared memory as one replaying worker accesses it.
 #[derive(Clone, Copy)]
 struct WorkerMemory {
     region: Region<u8>,
-    /// Of each page only this line, where nobody knows what was touched of it: others may have touched the same page at the
-    /// same time, and not the same bytes.
+    /// For a page-granular trace, the only cache line of each page that this worker accesses.
+    /// Recorded workers may have used disjoint bytes of a page concurrently, so replaying the whole
+    /// page would introduce data races.
     cache_line: Option<usize>,
 }
 
@@ -37,7 +38,7 @@ impl WorkerMemory {
 
 impl Program for Replay {
     type Data = Region<u8>;
-    /// How many events all workers have played.
+    /// The total number of replayed events.
     type Output = u64;
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<u8>> {
@@ -71,7 +72,7 @@ impl Program for Replay {
     }
 }
 
-/// Plays what one worker did in a phase.
+/// Replays one worker's events for one phase.
 fn play_phase(worker: &mut Worker<'_>, memory: WorkerMemory, events: &[Event]) -> Result<()> {
     let mut events = events;
     while let [event, rest @ ..] = events {
@@ -96,7 +97,7 @@ fn play_phase(worker: &mut Worker<'_>, memory: WorkerMemory, events: &[Event]) -
     Ok(())
 }
 
-/// Does what needs nobody else.
+/// Replays an event that does not block on other workers. Fails on a lock, flag or barrier event.
 fn play_access(worker: &Worker<'_>, memory: WorkerMemory, event: &Event) -> Result<()> {
     match *event {
         Event::Read(offset, bytes) => {
@@ -113,11 +114,13 @@ fn play_access(worker: &Worker<'_>, memory: WorkerMemory, event: &Event) -> Resu
                 lines.for_each(|byte| *byte = byte.wrapping_add(1));
             }
         }
-        // Where workers cannot race, a counter of the team is the same to the others.
+        // Not every model permits racy accesses, so substitute an equivalent operation on a team
+        // counter.
         Event::RacyAccess(offset) => drop(worker.fetch_add(offset as u32, 1)?),
         Event::FetchAdd(counter, value) => drop(worker.fetch_add(counter, value)?),
         Event::Lock(_) | Event::SetFlag(..) | Event::WaitFlag(..) | Event::Barrier => {
-            let reason = "it takes a lock, or waits, while it has another lock: that is not played";
+            let reason =
+                "cannot replay a trace that acquires a lock or synchronizes while holding a lock";
             return Err(worker.abort(reason));
         }
         Event::EndPhase | Event::Unlock(_) | Event::Compute(_) => {}

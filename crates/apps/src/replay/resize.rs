@@ -1,8 +1,12 @@
-//! The same trace for another number of workers.
+//! Adapts a trace to a different number of workers.
 //!
-//! *Fewer*: each does what some neighbours did, between two barriers one after the other. *More*: what one did between two barriers
-//! is shared out. Each piece of memory that it touched there is cut into as many parts; locks and counters go round. What the new
-//! workers would really need of each other, as the edges of a grid, no trace knows: they share less than if they were recorded.
+//! With fewer workers, each new worker replays several adjacent recorded workers, one after another
+//! within each barrier interval.
+//!
+//! With more workers, each recorded worker is split. Every extent of memory that it accessed in a
+//! barrier interval is divided evenly, and its lock and counter operations are assigned
+//! round-robin. The trace does not show which data the new workers would share, such as the halo
+//! rows of a grid, so the result has less sharing than a real recording.
 
 use std::collections::HashMap;
 use std::ops::Range;
@@ -13,13 +17,13 @@ use super::Trace;
 use super::player::{CACHE_LINE_BYTES, PAGE_BYTES};
 
 impl Trace {
-    /// The same accesses, made by so many workers.
+    /// Redistributes the trace's events over `count` workers.
     ///
     /// # Panics
-    /// If there are none.
+    /// If `count` is 0.
     #[must_use]
     pub fn for_workers(self, count: usize) -> Self {
-        assert!(count > 0, "somebody must do the work");
+        assert!(count > 0, "at least one worker is required");
         let recorded = self.workers.len();
         let granularity = if self.is_page_granular {
             PAGE_BYTES
@@ -45,7 +49,7 @@ fn is_barrier(event: &Event) -> bool {
     matches!(event, Event::Barrier | Event::EndPhase)
 }
 
-/// What a worker did from barrier to barrier, each time with the barrier.
+/// Splits a worker's events into barrier intervals, each paired with the barrier that ends it.
 fn intervals(events: &[Event]) -> impl Iterator<Item = (&[Event], Option<Event>)> {
     events
         .split_inclusive(is_barrier)
@@ -65,12 +69,14 @@ fn merge_workers(workers: &[Vec<Event>], count: usize) -> Vec<Vec<Event>> {
         let Some(barrier) = current.iter().flatten().map(|(_, barrier)| *barrier).next() else {
             return merged;
         };
-        // All have to do with others before any goes on alone, as transactions need it.
+        // Emit the synchronizing events of all workers before the trailing accesses of any worker.
+        // Transactional memory does not allow synchronization after such writes.
         let split = current
             .into_iter()
             .map(|it| split_at_last_sync(it.unwrap_or_default().0));
         let (mut early, late): (Vec<_>, Vec<_>) = split.unzip();
-        // In an order in which all could have run on one processor, so that nobody waits for a flag that it raises later.
+        // Interleave the workers in a valid serial order, so that no merged worker waits for a flag
+        // that it sets later.
         let mut progressed = true;
         while std::mem::take(&mut progressed) {
             for (recorded, events) in early.iter_mut().enumerate() {
@@ -86,7 +92,7 @@ fn merge_workers(workers: &[Vec<Event>], count: usize) -> Vec<Vec<Event>> {
     }
 }
 
-/// Up to the last thing that a worker did with a lock or a flag, and the rest.
+/// Splits `events` after the last unlock or flag operation.
 fn split_at_last_sync(events: &[Event]) -> (&[Event], &[Event]) {
     let is_sync = |it: &Event| {
         matches!(
@@ -97,7 +103,7 @@ fn split_at_last_sync(events: &[Event]) -> (&[Event], &[Event]) {
     events.split_at(events.iter().rposition(is_sync).map_or(0, |at| at + 1))
 }
 
-/// Takes events until one waits for a flag that is not so high.
+/// Takes events up to the first wait for a flag that has not yet reached the awaited value.
 fn take_until_flag<'e>(events: &mut &'e [Event], flags: &mut HashMap<u32, u64>) -> &'e [Event] {
     let is_enabled = |event: &&Event| match **event {
         Event::SetFlag(flag, value) => {
@@ -113,18 +119,20 @@ fn take_until_flag<'e>(events: &mut &'e [Event], flags: &mut HashMap<u32, u64>) 
     done
 }
 
-/// The workers among which one's events are shared out.
+/// Distributes the events of one recorded worker over several new workers.
 struct Splitter {
     events: Vec<Vec<Event>>,
-    /// Microseconds that the one has worked outside of locks, and those that each has got of them.
+    /// The recorded worker's compute time outside of locks so far, in microseconds. `assigned_work`
+    /// holds each new worker's share.
     work: u64,
     assigned_work: Vec<u64>,
-    /// Who has the last lock or counter.
+    /// The new worker that received the most recent lock or counter operation.
     current: usize,
 }
 
 impl Splitter {
-    /// One of them does something with others, once it has had its part of the work so far.
+    /// Appends a synchronization event to worker `target`, preceded by that worker's outstanding
+    /// share of the compute time.
     fn push_sync(&mut self, target: usize, event: Event) {
         let due = (self.work + target as u64) / self.events.len() as u64;
         let work = due - std::mem::replace(&mut self.assigned_work[target], due);
@@ -141,7 +149,8 @@ impl Splitter {
         self.current
     }
 
-    /// Cuts an access where the parts of its `piece` end, which is counted in units.
+    /// Splits an access at the boundaries between the workers' chunks of `extent`, which is
+    /// measured in blocks of `granularity` bytes.
     fn push_access(
         &mut self,
         make: fn(u64, u64) -> Event,
@@ -150,7 +159,7 @@ impl Splitter {
         granularity: u64,
     ) {
         let (count, blocks) = (self.events.len() as u64, extent.end - extent.start);
-        // Else the first one had all that is small.
+        // Rotate the assignment, or the first worker would receive all small extents.
         let shift = if blocks < count { extent.start } else { 0 };
         while !bytes.is_empty() {
             let chunk = (bytes.start / granularity - extent.start) * count / blocks;
@@ -207,7 +216,7 @@ fn split_worker(events: &[Event], count: usize, granularity: u64) -> Vec<Vec<Eve
     splitter.events
 }
 
-/// The units of memory that are touched, ascending, in as few ranges as can be.
+/// Returns the accessed memory as sorted, maximal ranges of blocks of `granularity` bytes.
 fn extents(events: &[Event], granularity: u64) -> Vec<Range<u64>> {
     let blocks = events.iter().filter_map(|event| match *event {
         Event::Read(at, bytes @ 1..) | Event::Write(at, bytes @ 1..) => {
@@ -268,7 +277,7 @@ mod tests {
             EndPhase,
         ];
         let [first, second] = &resized(&[&[&locked[..], &unlocked].concat()], 2)[..] else {
-            panic!("there are two");
+            panic!("expected two workers");
         };
         assert_eq!(
             *first,

@@ -1,27 +1,27 @@
-//! What one worker does with its rows of one colour: plain loops over slices, wherever these are.
+//! The red-black SOR stencil, as plain loops over slices.
 
 use crate::heat_grid::row_windows;
 
-/// Which half of the points. A point's neighbours are all of the other colour.
+/// The checkerboard color of a grid point. All of a point's neighbors have the opposite color.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Color {
-    /// Row and column sum up to an even number.
+    /// The sum of row and column is even.
     Red,
-    /// To an odd one.
+    /// The sum of row and column is odd.
     Black,
 }
 
-/// What is the same for all rows of a run.
+/// The parameters of the stencil.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Params {
-    /// Points in a row of the grid, both colours and the edges included.
+    /// Number of points in a row of the full grid, including the boundary.
     pub side: usize,
-    /// How far a point moves, in distances to the mean of its neighbours.
+    /// The relaxation factor.
     pub omega: f64,
 }
 
 impl Color {
-    /// That of a point of the grid.
+    /// Returns the color of a grid point.
     #[must_use]
     pub fn of(row: usize, column: usize) -> Self {
         if (row + column).is_multiple_of(2) {
@@ -31,23 +31,24 @@ impl Color {
         }
     }
 
-    /// Where its first point is in a row of the grid: 0 or 1.
+    /// Returns the column of the first point of this color in `row`: 0 or 1.
     pub(super) fn offset(self, row: usize) -> usize {
         usize::from(Self::of(row, 0) != self)
     }
 
-    /// How many points it has in a row of the grid.
+    /// Returns the number of points of this color in `row`.
     pub(super) fn count(self, row: usize, side: usize) -> usize {
         (side - self.offset(row)).div_ceil(2)
     }
 }
 
-/// Computes the points of `color` in some rows of the grid in place, of which `first` is the number
-/// of the first. `others` are the points of the other colour: in the row above, in the same rows, in
-/// the row below. The first and the last point of each row of the grid are the edge, and remain.
+/// Updates the `points` of `color` in place, for a block of rows that starts at row `first`.
+///
+/// `others` contains the opposite color's upper halo row, block rows and lower halo row. The first
+/// and last column of the grid are the boundary and are not modified.
 ///
 /// # Panics
-/// If the slices are not rows of half grids of [`Params::side`].
+/// If the slices are not rows of half grids for [`Params::side`].
 pub fn relax(params: &Params, color: Color, first: usize, others: [&[f64]; 3], points: &mut [f64]) {
     let half = params.side.div_ceil(2);
     let rows = Neighbors::of_rows(params, color, first, others, points.len());
@@ -59,11 +60,11 @@ pub fn relax(params: &Params, color: Color, first: usize, others: [&[f64]; 3], p
     }
 }
 
-/// The largest distance of a point of `color` from the mean of its four neighbours; the arguments
-/// are those of [`relax`].
+/// Returns the largest absolute difference between a point of `color` and the mean of its four
+/// neighbors. Takes the same arguments as [`relax`].
 ///
 /// # Panics
-/// If the slices are not rows of half grids of [`Params::side`].
+/// If the slices are not rows of half grids for [`Params::side`].
 #[must_use]
 pub fn residual(
     params: &Params,
@@ -84,10 +85,10 @@ pub fn residual(
     distances.fold(0.0, f64::max)
 }
 
-/// The neighbours of the points of one colour in one row, but for its edges: as many of each kind
-/// as there are such points.
+/// The neighbors of the interior points of one color in one row. Each slice has one element per
+/// point.
 struct Neighbors<'a> {
-    /// The place of the first such point in its row of the half grid.
+    /// Index of the first interior point in its half-grid row.
     start: usize,
     above: &'a [f64],
     left: &'a [f64],
@@ -96,7 +97,7 @@ struct Neighbors<'a> {
 }
 
 impl<'a> Neighbors<'a> {
-    /// Those of each row. There must be as many of the other colour as there are `points`.
+    /// Yields the neighbors for each row. `others[1]` must have `points` elements.
     fn of_rows(
         params: &Params,
         color: Color,
@@ -105,15 +106,17 @@ impl<'a> Neighbors<'a> {
         points: usize,
     ) -> impl Iterator<Item = Self> {
         let side = params.side;
-        assert_eq!(others[0].len(), side.div_ceil(2), "rows of other lengths");
-        assert_eq!(others[1].len(), points, "other rows");
+        assert_eq!(others[0].len(), side.div_ceil(2), "wrong halo row length");
+        assert_eq!(others[1].len(), points, "the half grids differ in length");
         let rows = (first..).zip(row_windows(others));
         rows.map(move |(row, others)| Self::of_row(color.offset(row), side, others))
     }
 
-    /// `offset` is where the colour begins in the row of the grid. Point k of the row, in column
-    /// 2k + offset, is between places k and k + 1 of the other colour if `offset` is 1, and between
-    /// k - 1 and k if it is 0, when point 0 is the edge.
+    /// Returns the neighbors for a row whose first point of this color is in column `offset`.
+    ///
+    /// Point k is in column 2k + `offset`. If `offset` is 1, it lies between elements k and k + 1
+    /// of the opposite color. If `offset` is 0, it lies between k - 1 and k, and point 0 is on the
+    /// boundary.
     fn of_row(offset: usize, side: usize, [above, same_row, below]: [&'a [f64]; 3]) -> Self {
         let start = 1 - offset;
         let end = (side - 1 - offset).div_ceil(2);
@@ -127,7 +130,7 @@ impl<'a> Neighbors<'a> {
         }
     }
 
-    /// Of each point's neighbours.
+    /// Yields the mean of each point's four neighbors.
     fn means(&self) -> impl Iterator<Item = f64> {
         let vertical = self.above.iter().zip(self.below);
         let horizontal = self.left.iter().zip(self.right);
@@ -143,7 +146,7 @@ mod tests {
 
     use super::*;
 
-    /// The points of `color`, row by row.
+    /// Extracts the half grid of `color` in row-major order.
     fn half_grid(grid: &[Vec<f64>], color: Color) -> Vec<f64> {
         let half = grid[0].len().div_ceil(2);
         let row = |(i, row): (usize, &Vec<f64>)| {
@@ -159,7 +162,7 @@ mod tests {
         grid.iter().enumerate().flat_map(row).collect()
     }
 
-    /// Half an iteration as the books write it, and the largest distance before it.
+    /// A textbook implementation of one half sweep. Returns the residual before the sweep.
     fn reference_half_sweep(grid: &mut [Vec<f64>], color: Color, omega: f64) -> f64 {
         let mut residual = 0.0_f64;
         for i in 1..grid.len() - 1 {
@@ -190,7 +193,7 @@ mod tests {
             let first = 1 + (first - 1) % (grid.len() - 2);
             let others = half_grid(&grid, other);
             let mut points = half_grid(&grid, color);
-            // Two parts, as two workers would compute them.
+            // Process the grid in two blocks, as two workers would.
             let mut residuals = 0.0_f64;
             for rows in [1..first, first..grid.len() - 1] {
                 let inner = rows.start * half..rows.end * half;

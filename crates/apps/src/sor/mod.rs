@@ -1,25 +1,19 @@
-//! The temperature of a plate whose upper edge is hot, by successive over-relaxation in red-black
-//! order: each point moves towards the mean of its four neighbours, and beyond it.
+//! Red-black successive over-relaxation (SOR) for the steady-state heat equation on a square grid
+//! with a hot top edge.
 //!
-//! The points are coloured like a chess board. All neighbours of a red point are black, so all red
-//! ones can be computed at once, and then all black ones, in place. The two colours are kept apart,
-//! because the points of one that follow each other in memory can be computed several at a time:
+//! The points are colored like a checkerboard. All neighbors of a red point are black, so all red
+//! points can be updated in parallel and in place, followed by all black points. The two colors are
+//! stored separately, so that the updates vectorize:
 //!
-//! ```text
 //!   grid, row i        R B R B R B         red, row i      R R R
 //!         row i + 1    B R B R B R         black, row i    B B B
 //! ```
 //!
-//! A *half grid* holds one colour: row after row, point (i, j) at place j / 2 of its row. With an odd
-//! number of points along a side, rows differ in how many of a colour they have; those that have
-//! fewer end with an unused place, which is 0 always.
+//! A *half grid* stores one color in row-major order, with point (i, j) at index j / 2 of its row. If the side length is odd, the shorter rows end with a padding element that is always 0.
 //!
-//! An iteration is two phases, one for each colour, with a barrier after each. A worker changes the
-//! points of its rows, and reads those of the other colour there and in the two rows around. The
-//! result is the same bit for bit for any number of workers.
+//! An iteration has one phase per color, each followed by a barrier. A worker updates the points in its rows, and reads the other color in those rows and in two halo rows. The result is bit-identical for any number of workers.
 //!
-//! [`kernel`] is what one worker does with its rows. The team's [`Program`](plurix::team::Program) is the
-//! whole run.
+//! [`kernel`] contains the stencil.
 
 pub mod kernel;
 mod team;
@@ -32,7 +26,7 @@ use crate::team::{Checksum, SyntheticProgram};
 pub use crate::heat_grid::{EDGE_TEMPERATURE, Outcome};
 pub use kernel::Color;
 
-/// What a run computes.
+/// Options of the `sor` application.
 #[plain]
 #[derive(Debug, PartialEq, clap::Args)]
 #[command(after_help = "Examples:
@@ -40,16 +34,15 @@ pub use kernel::Color;
   plurix run sor --stations 2 --workers 2 --kill 2@500ms --iterations 1000
   plurix run sor --stations 3 --side 4096 --omega 1.95 --no-verify
 
-If a station dies, all go back to the last recovery line; the result is the same, bit for bit.")]
+If a station fails, the team rolls back to its latest checkpoint. The result does not change.")]
 pub struct SorOptions {
-    /// Points along each side of the plate, the edges included
+    /// Number of grid points per side, including the boundary
     #[arg(long, value_name = "N", default_value_t = Self::default().side)]
     pub side: u64,
-    /// How often each point is computed
+    /// Number of iterations
     #[arg(long, value_name = "N", default_value_t = Self::default().iterations)]
     pub iterations: u64,
-    /// How far a point moves: 1 as far as the mean of its neighbours; above 0 and below 2, or the
-    /// method finds no end
+    /// Relaxation factor; 1 gives Gauss-Seidel. Must be strictly between 0 and 2 for convergence
     #[arg(long, value_name = "X", default_value_t = Self::default().omega)]
     pub omega: f64,
 }
@@ -64,17 +57,17 @@ impl Default for SorOptions {
     }
 }
 
-/// The largest side, whose grid has 8 GiB.
+/// Maximum of `--side`. The grid then occupies 8 GiB.
 const MAX_SIDE: u64 = 1 << 15;
 
-/// A run that was found possible.
+/// The SOR program with validated options.
 pub type Sor = Validated<SorOptions>;
 
 impl Validate for SorOptions {
     fn validate(&self) -> Result<(), InvalidOption> {
         let SorOptions { side, omega, .. } = *self;
         InvalidOption::check_range("--side", side, 3..=MAX_SIDE)?;
-        // A value that is no number is outside of this range, too.
+        // The negated form also rejects NaN.
         if !(omega > 0.0 && omega < 2.0) {
             let expected = "a number above 0 and below 2";
             return Err(InvalidOption::new("--omega", omega, expected));
@@ -84,19 +77,19 @@ impl Validate for SorOptions {
 }
 
 impl Sor {
-    /// Points along each side.
+    /// Returns the number of grid points per side.
     #[must_use]
     pub fn side(&self) -> usize {
         self.options().side as usize
     }
 
-    /// Places in a row of a half grid.
+    /// Returns the number of elements in a row of a half grid.
     #[must_use]
     pub fn half_width(&self) -> usize {
         self.side().div_ceil(2)
     }
 
-    /// What the kernel must know of the run.
+    /// Returns the parameters for the kernel.
     #[must_use]
     pub fn params(&self) -> kernel::Params {
         kernel::Params {
@@ -105,15 +98,15 @@ impl Sor {
         }
     }
 
-    /// What is to be said in the end of some rows, given the residual of their points. The rows of each
-    /// half grid are those from row `first` on.
+    /// Returns the contribution of a range of rows with the given `residual` to the result. `red`
+    /// and `black` both start at row `first`.
     ///
     /// # Panics
-    /// If they are not as many of either.
+    /// If `red` and `black` differ in length.
     #[must_use]
     pub fn outcome(&self, first: usize, red: &[f64], black: &[f64], residual: f64) -> Outcome {
         let (side, half) = (self.side(), self.half_width());
-        assert_eq!(red.len(), black.len(), "other rows of the other colour");
+        assert_eq!(red.len(), black.len(), "the half grids differ in length");
         let mut checksum = Checksum::default();
         let mut center = 0.0;
         for (color, grid) in [(Color::Red, red), (Color::Black, black)] {
@@ -139,7 +132,7 @@ impl Sor {
 impl SyntheticProgram for Sor {
     const NAME: &'static str = "sor";
 
-    /// One to begin, and one to look at what was found.
+    /// One phase for initialization, two per iteration, and one to compute the result.
     fn phases(&self) -> u64 {
         2 * self.options().iterations + 2
     }
@@ -177,7 +170,8 @@ mod tests {
 
     #[test]
     fn center_converges_to_quarter_of_edge_temperature() {
-        // Plates with one hot edge each add up to one that is hot all around, and so everywhere.
+        // The four rotations of the problem sum to a uniformly hot grid, so each contributes a
+        // quarter at the center.
         for side in [17, 33] {
             let outcome = run(side, 500, 1.83).serial();
             assert!(

@@ -1,4 +1,4 @@
-//! The run by a team of stations: a phase computes all points of one colour.
+//! The parallel SOR program. Each phase updates all points of one color.
 
 use plurix::Result;
 use plurix::team::{Phase, Program, Region, Setup, Worker};
@@ -9,7 +9,7 @@ use crate::heat_grid::{self, split_halo};
 use crate::team::inner_rows;
 
 impl Program for Sor {
-    /// The half grids, red and black.
+    /// The red and black half grids.
     type Data = [Region<f64>; 2];
     type Output = Outcome;
 
@@ -54,7 +54,7 @@ impl Program for Sor {
 }
 
 impl Sor {
-    /// Computes the worker's points of one colour in place.
+    /// Updates this worker's points of one color in place.
     fn half_sweep(
         &self,
         worker: &Worker<'_>,
@@ -75,8 +75,7 @@ impl Sor {
         Ok(())
     }
 
-    /// The largest distance of one of the worker's points of one colour from the mean of its
-    /// neighbours.
+    /// Returns the residual of this worker's points of one color.
     fn local_residual(
         &self,
         worker: &Worker<'_>,

@@ -1,4 +1,4 @@
-//! The sort as an application: what it can be asked for, and what it says in the end.
+//! The `sort` application: options, heap settings and verification.
 
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
@@ -12,39 +12,40 @@ use crate::app::{AppError, Report};
 use crate::team::app::{TeamApp, TeamProgram};
 use crate::team::{Placement, TeamArguments};
 
-/// Options of the sort.
+/// Options of the `sort` application.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 #[command(
-    after_help = "The file holds numbers of 64 bits without sign, the lowest byte first. Stations read and write the
-files themselves: on several machines, name files that all of them see.
+    after_help = "The file contains unsigned little-endian 64-bit integers. Stations access the files directly, so
+a run on several machines needs a shared file system.
 
 Examples:
   plurix run sort keys --generate 10000000 --out sorted --stations 2
   plurix run sort keys --stations 2 --workers 2 --kill 1@300ms
 
-The result is checked by the order of the keys and a digest of them; of an output, the whole file is
-read for that, unless --no-verify is given. If a station dies, all go back to the last recovery line."
+The result is verified by checking the order of the keys and their digest. With --out, the output
+file is also read back, unless --no-verify is given. If a station fails, the team rolls back to its
+latest checkpoint."
 )]
 pub struct Options {
-    /// The file of numbers
+    /// Input file of keys
     #[arg(value_name = "FILE")]
     pub input: PathBuf,
-    /// Where to put the sorted numbers, if anywhere
+    /// Output file for the sorted keys [default: no output]
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
-    /// Make the file of so many random numbers first, unless it is there
+    /// Create the input file with N random keys if it does not exist
     #[arg(long, value_name = "N")]
     pub generate: Option<u64>,
-    /// Chooses the random numbers
+    /// Random seed for --generate
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub seed: u64,
-    /// How the team is made up.
+    /// The team's configuration.
     #[command(flatten)]
     pub team: TeamArguments,
 }
 
 impl Options {
-    /// The defaults for the file `input`.
+    /// Returns the default options with `input` as the input file.
     #[must_use]
     pub fn new(input: impl Into<PathBuf>) -> Self {
         Self {
@@ -57,19 +58,19 @@ impl Options {
     }
 }
 
-/// A sort by a team.
+/// The team program that sorts a file.
 #[derive(Debug)]
 pub struct TeamSort {
     pub(super) sort: Sort,
-    /// Of the whole team.
+    /// Total number of workers in the team.
     pub(super) workers: usize,
     output: Option<Output>,
 }
 
-/// What the heap holds of it.
+/// The heap record from which each station reconstructs the [`TeamSort`].
 #[plain]
 pub(crate) struct Settings {
-    /// The path of the input, a zero, and the path of the output, or nothing.
+    /// The input path, a NUL byte and the output path, which is empty if there is no output.
     paths: Ptr<[u8]>,
     keys: u64,
     workers: u64,
@@ -92,7 +93,7 @@ pub(crate) fn new(
 }
 
 impl TeamSort {
-    /// Sorts a file by so many workers, and leaves the sorted keys nowhere.
+    /// Creates a program that sorts `input` with `workers` workers and writes no output file.
     pub fn new(input: &Path, workers: usize) -> std::result::Result<Self, AppError> {
         Self::with_output(input, None, workers)
     }
@@ -110,16 +111,18 @@ impl TeamSort {
         })
     }
 
-    /// Refuses a file that no longer has so many keys.
+    /// Returns an error if the input file no longer contains exactly `keys` keys.
     pub(super) fn check_key_count(&self, keys: u64) -> std::result::Result<(), AppError> {
         if self.sort.keys() as u64 == keys {
             return Ok(());
         }
         let path = self.sort.input().display();
-        Err(AppError::Input(format!("{path} has no longer {keys} keys")))
+        Err(AppError::Input(format!(
+            "{path} changed size: expected {keys} keys"
+        )))
     }
 
-    /// Writes some of the sorted keys to where they belong.
+    /// Writes sorted `keys` at key index `first` of the output file, if there is one.
     pub(super) fn write(&self, first: usize, keys: &[u64]) -> std::result::Result<(), AppError> {
         match &self.output {
             Some(output) => output.write(first, keys),
@@ -141,7 +144,8 @@ impl TeamProgram for TeamSort {
 
     fn identity(&self) -> Vec<u8> {
         let keys = self.sort.keys() as u64;
-        // The input may be too large for a checksum. A sort in place modifies it.
+        // The input may be too large to checksum, so use its modification time, unless an in-place
+        // sort will change it.
         let input = self.sort.input();
         let is_in_place = self
             .output

@@ -1,23 +1,23 @@
-//! What a run has found: digests of what was read and of what was sorted, by which the result is judged.
+//! Digests of the input and output keys, used to verify a sort.
 
 use plurix::plain;
 
 use crate::bank::SplitMix64;
 
-/// What some keys are, in any order: two digests can be added.
+/// An order-independent digest of a multiset of keys. Digests of disjoint parts can be merged.
 #[plain]
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Digest {
-    /// How many.
+    /// Number of keys.
     pub keys: u64,
-    /// The sum of what a good mixer makes of each.
+    /// Wrapping sum of the keys' hashes.
     pub sum: u64,
-    /// The same bits, but without carries.
+    /// XOR of the keys' hashes.
     pub xor: u64,
 }
 
 impl Digest {
-    /// That of `keys`.
+    /// Computes the digest of `keys`.
     #[must_use]
     pub fn of(keys: &[u64]) -> Self {
         let mut digest = Self::default();
@@ -30,7 +30,7 @@ impl Digest {
         digest
     }
 
-    /// That of these keys and others.
+    /// Returns the digest of both multisets combined.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {
@@ -40,13 +40,13 @@ impl Digest {
         }
     }
 
-    /// That of the keys of all these.
+    /// Merges all `digests`.
     pub(super) fn sum(digests: impl Iterator<Item = Self>) -> Self {
         digests.fold(Self::default(), Self::merge)
     }
 }
 
-/// What is known of a part of the sorted keys.
+/// A summary of one worker's partition of the sorted output.
 #[plain]
 pub(super) struct PartitionSummary {
     digest: Digest,
@@ -66,20 +66,21 @@ impl PartitionSummary {
     }
 }
 
-/// What a run has found.
+/// The result of a sort.
 #[plain]
 #[derive(Debug, PartialEq, Eq)]
 pub struct Outcome {
-    /// Of all keys that were read.
+    /// Digest of the input keys.
     pub input: Digest,
-    /// Of all keys that were sorted.
+    /// Digest of the output keys.
     pub output: Digest,
-    /// 1 if no key is larger than the next.
+    /// 1 if the output is in ascending order.
     pub is_sorted: u64,
 }
 
 impl Outcome {
-    /// What was read, and what has become of it: parts of which each follows the one before.
+    /// Builds the result from the input digest and the output partitions, which must be in output
+    /// order.
     pub(super) fn new(input: Digest, parts: &[PartitionSummary]) -> Self {
         let ends = parts
             .iter()
@@ -93,14 +94,15 @@ impl Outcome {
         }
     }
 
-    /// Of the sorted keys. Which they are says in which order they are, too.
+    /// Returns a checksum of the output. It ignores order, because a multiset has only one sorted
+    /// order.
     #[must_use]
     pub fn checksum(&self) -> u64 {
         let Digest { keys, sum, xor } = self.output;
         sum ^ xor.rotate_left(32) ^ keys
     }
 
-    /// Whether the keys are those that were read, in their order.
+    /// Returns whether the output is a sorted permutation of the input.
     #[must_use]
     pub fn is_correct(&self) -> bool {
         self.is_sorted == 1 && self.output == self.input

@@ -1,5 +1,5 @@
-//! Files of keys: numbers of 64 bits, the lowest byte first. They are read and written in pieces, by
-//! the place of a key, so that every worker reads its own block.
+//! Files of little-endian 64-bit keys. I/O is positional and chunked, so that each worker can
+//! access its own block.
 
 use std::fs::File;
 use std::io::{self, Write};
@@ -11,26 +11,27 @@ use zerocopy::little_endian::U64;
 
 use crate::app::AppError;
 
-/// How many keys are read or written at once.
+/// Maximum number of keys per read or write call.
 pub const CHUNK_KEYS: usize = 1 << 17;
 
 const KEY_BYTES: u64 = size_of::<u64>() as u64;
 
-/// Opens a file of keys, and returns how many there are.
+/// Opens a key file and returns it with its number of keys.
 pub fn open(path: &Path) -> Result<(File, u64), AppError> {
     let file = File::open(path).map_err(AppError::file(path))?;
     let metadata = file.metadata().map_err(AppError::file(path))?;
     let bytes = metadata.len();
     if !metadata.is_file() || !bytes.is_multiple_of(KEY_BYTES) {
         return Err(AppError::Input(format!(
-            "{}: {bytes} bytes are no file of keys, of {KEY_BYTES} bytes each; name one of these",
+            "{}: invalid key file of {bytes} bytes: expected a regular file whose size is a \
+             multiple of {KEY_BYTES}",
             path.display()
         )));
     }
     Ok((file, bytes / KEY_BYTES))
 }
 
-/// Reads the keys from the one of number `first` on.
+/// Fills `keys` from `file`, starting at key index `first`.
 pub fn read(file: &File, first: usize, keys: &mut [u64]) -> io::Result<()> {
     let mut offset = first as u64 * KEY_BYTES;
     for chunk in keys.chunks_mut(CHUNK_KEYS) {
@@ -43,7 +44,7 @@ pub fn read(file: &File, first: usize, keys: &mut [u64]) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes keys after what has been written before.
+/// Appends `keys` to `out`.
 pub fn write(out: &mut (impl Write + ?Sized), keys: &[u64]) -> io::Result<()> {
     for chunk in keys.chunks(CHUNK_KEYS) {
         let chunk: Vec<U64> = chunk.iter().copied().map(U64::new).collect();
@@ -52,7 +53,7 @@ pub fn write(out: &mut (impl Write + ?Sized), keys: &[u64]) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes keys to a file, to where the one of number `first` on belong.
+/// Writes `keys` to `file`, starting at key index `first`.
 pub fn write_at(file: &File, first: usize, keys: &[u64]) -> io::Result<()> {
     let mut offset = first as u64 * KEY_BYTES;
     for chunk in keys.chunks(CHUNK_KEYS) {

@@ -1,12 +1,12 @@
-//! What one worker does with its slices, wherever these are.
+//! The local steps of sample sort, as functions on slices.
 
 use std::ops::Range;
 
-/// How many samples a block gives at most.
+/// Maximum number of samples per block.
 pub const SAMPLES: usize = 256;
 
-/// Takes samples of `block` at regular places, and returns how many: less than [`SAMPLES`] only if
-/// it has less keys.
+/// Samples `block` at regular intervals. Returns the number of samples, which is below [`SAMPLES`]
+/// only if the block has fewer keys.
 pub fn sample(block: &[u64], samples: &mut [u64; SAMPLES]) -> usize {
     let count = block.len().min(SAMPLES);
     for (index, sample) in samples[..count].iter_mut().enumerate() {
@@ -15,8 +15,8 @@ pub fn sample(block: &[u64], samples: &mut [u64; SAMPLES]) -> usize {
     count
 }
 
-/// Where to cut the range of all keys so that each of `workers` gets about as many, as the samples of
-/// all blocks show it. A key that is a cut belongs above it. The samples are sorted.
+/// Sorts `samples` and returns `workers - 1` splitters that divide them evenly. A key that equals a
+/// splitter belongs to the upper bucket.
 #[must_use]
 pub fn choose_splitters(samples: &mut [u64], workers: usize) -> Vec<u64> {
     samples.sort_unstable();
@@ -26,18 +26,19 @@ pub fn choose_splitters(samples: &mut [u64], workers: usize) -> Vec<u64> {
         .collect()
 }
 
-/// Copies `block` to `partitioned`, the keys for the first worker first. Sets `starts` to where the keys
-/// of each worker begin, and behind these, to the number of all keys.
+/// Copies `block` to `partitioned`, grouped into one bucket per worker. Sets `starts` to the offset
+/// of each bucket, followed by the total number of keys.
 ///
 /// # Panics
-/// If there is not one more of `starts` than workers, or not room for all keys.
+/// If `starts` does not have one more element than there are workers, or if `partitioned` and
+/// `block` differ in length.
 pub fn partition(block: &[u64], splitters: &[u64], partitioned: &mut [u64], starts: &mut [u64]) {
     assert_eq!(
         starts.len(),
         splitters.len() + 2,
-        "a start for each worker, and the end"
+        "expected one offset per worker plus the end"
     );
-    assert_eq!(partitioned.len(), block.len(), "as many keys out as in");
+    assert_eq!(partitioned.len(), block.len(), "length mismatch");
     let worker = |key: u64| splitters.partition_point(|&splitter| splitter <= key);
     starts.fill(0);
     for &key in block {
@@ -54,19 +55,19 @@ pub fn partition(block: &[u64], splitters: &[u64], partitioned: &mut [u64], star
     }
 }
 
-/// Where the keys of `worker` are in a block that [`partition`] left.
+/// Returns the range of the bucket for `worker`, given the `starts` from [`partition`].
 ///
 /// # Panics
-/// If there is no such worker.
+/// If `worker` is out of range.
 #[must_use]
 pub fn bucket(starts: &[u64], worker: usize) -> Range<usize> {
     starts[worker] as usize..starts[worker + 1] as usize
 }
 
-/// Copies the keys that each block has for a worker to `output`, and sorts them there.
+/// Concatenates `buckets` into `output` and sorts it.
 ///
 /// # Panics
-/// If they are not as many as `output` has places.
+/// If the buckets' total length differs from that of `output`.
 pub fn gather<'a>(buckets: impl IntoIterator<Item = &'a [u64]>, output: &mut [u64]) {
     let mut rest = &mut *output;
     for bucket in buckets {

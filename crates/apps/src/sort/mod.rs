@@ -1,5 +1,5 @@
-//! Sorts the numbers of a file, by sampling: a few keys tell where to cut the range of all keys, so
-//! that every worker gets about as many to sort.
+//! Parallel sample sort of a file. A sample of the keys determines splitters that give each worker
+//! about the same number of keys to sort.
 //!
 //! ```text
 //!             read      │ partition      │ gather, sort
@@ -10,14 +10,13 @@
 //!                    barrier          barrier
 //! ```
 //!
-//! The samples are taken at regular places, and every worker finds the same cuts in them (after Shi
-//! and Schaeffer, *Parallel sorting by regular sampling*, JPDC 1992, who sort the blocks before).
-//! Where the cuts are decides only who sorts what; the result is the same for any of them. Equal
-//! keys go to one worker, so a file of few different keys is sorted right, but not by many.
+//! The samples are taken at regular intervals, and every worker derives the same splitters from
+//! them (after Shi and Schaeffer, *Parallel sorting by regular sampling*, JPDC 1992, who sort the
+//! blocks first). The splitters affect only the load balance, not the result. Equal keys go to the
+//! same worker, so a file with few distinct keys is sorted correctly but with little parallelism.
 //!
-//! The file holds numbers of 64 bits, the lowest byte first. [`generate`] makes one. [`kernel`] is
-//! what one worker does with its slices, [`mod@file`] how it reads its block. The team's
-//! [`Program`](plurix::team::Program) is the whole run.
+//! The file contains little-endian 64-bit keys, and [`generate`] creates one. [`kernel`] contains
+//! the sampling and partitioning, and [`mod@file`] the I/O.
 
 mod app;
 mod digest;
@@ -49,7 +48,7 @@ pub struct Sort {
 }
 
 impl Sort {
-    /// Opens the file.
+    /// Opens the input file.
     pub fn new(input: &Path) -> Result<Self, AppError> {
         let (file, keys) = file::open(input)?;
         Ok(Self {
@@ -59,34 +58,37 @@ impl Sort {
         })
     }
 
-    /// The file.
+    /// Returns the path of the input file.
     #[must_use]
     pub fn input(&self) -> &Path {
         &self.input
     }
 
-    /// How many keys there are.
+    /// Returns the number of keys.
     #[must_use]
     pub fn keys(&self) -> usize {
         self.keys as usize
     }
 
-    /// Reads the keys from the one of number `first` on.
+    /// Fills `keys` from the file, starting at key index `first`.
     pub fn read(&self, first: usize, keys: &mut [u64]) -> Result<(), AppError> {
         file::read(&self.file, first, keys).map_err(AppError::file(&self.input))
     }
 
-    /// The whole run by so many threads of this process, on plain memory: what any other way to sort the keys
-    /// is compared with.
+    /// Sorts the keys with `workers` threads in ordinary memory. This is the reference for
+    /// distributed runs.
     pub fn run_on_threads(&self, workers: u16) -> Result<Outcome, AppError> {
         let sort = TeamSort::new(&self.input, workers.into())?;
         sort.check_key_count(self.keys)?;
         let outcomes = run_on_threads(workers, &sort)?;
-        Ok(outcomes.into_iter().next().expect("there is a worker"))
+        Ok(outcomes
+            .into_iter()
+            .next()
+            .expect("there is at least one worker"))
     }
 }
 
-/// Writes a file of random keys, the same ones for the same seed.
+/// Writes a file of `keys` random keys, determined by `seed`.
 pub fn generate(path: &Path, keys: u64, seed: u64) -> Result<(), AppError> {
     let mut generator = SplitMix64::new(seed);
     write_file(path, |out| {
@@ -108,7 +110,7 @@ mod tests {
     use super::digest::PartitionSummary;
     use super::*;
 
-    /// A directory with a file of `keys`, and the run that sorts it.
+    /// Writes `keys` to a file in a temporary directory and opens it.
     fn run(keys: &[u64]) -> (TempDir, Sort) {
         let directory = tempfile::tempdir().unwrap();
         let input = directory.path().join("keys");

@@ -1,5 +1,5 @@
-//! The output of a team, whose workers write to it wherever they are done: a file beside the one that is
-//! asked for, which takes its place when it is whole.
+//! The sort's output file. Workers write their partitions to a temporary file in the same
+//! directory, which is renamed when it is complete.
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use super::{Digest, file};
 use crate::app::AppError;
 use crate::atomic_file::check_writable;
 
-/// The sorted file, and the one that it is made in.
+/// The paths of the final output file and its temporary file.
 #[derive(Debug, Clone)]
 pub(super) struct Output {
     path: PathBuf,
@@ -28,33 +28,35 @@ impl Output {
         &self.path
     }
 
-    /// Checks that it can be written, so that a mistake shows before the work.
+    /// Checks that the output can be written, so that a bad path is reported before sorting starts.
     pub(super) fn check(&self) -> Result<(), AppError> {
         check_writable(&self.path)?;
         if fs::metadata(&self.path).is_ok_and(|metadata| !metadata.is_file()) {
             let path = self.path.display();
             return Err(AppError::Input(format!(
-                "{path} is no file; many workers write their parts of it, so name a file"
+                "{path} is not a regular file, which workers need to write their output in parallel"
             )));
         }
         Ok(())
     }
 
-    /// Makes room for so many keys.
+    /// Creates the temporary file with space for `keys` keys.
     pub(super) fn prepare(&self, keys: usize) -> Result<(), AppError> {
         let created = File::create(&self.temp_path).and_then(|file| file.set_len(bytes(keys)));
         created.map_err(AppError::file(&self.temp_path))
     }
 
-    /// Writes some keys to where they belong. To do it again changes nothing.
+    /// Writes `keys` at key index `first` of the temporary file. Idempotent.
     pub(super) fn write(&self, first: usize, keys: &[u64]) -> Result<(), AppError> {
         let opened = File::options().write(true).open(&self.temp_path);
         let written = opened.and_then(|file| file::write_at(&file, first, keys));
         written.map_err(AppError::file(&self.temp_path))
     }
 
-    /// Reads the whole file, in its place or beside it, if `verify`; returns whether it holds the
-    /// keys of `digest` in their order. Then it takes its place, unless it is wrong.
+    /// Renames the temporary file to its final path, unless that has already happened.
+    ///
+    /// If `verify` is set, first reads the file back, and returns `false` without renaming it if it
+    /// is not sorted or does not match `digest`.
     pub(super) fn finish(&self, digest: &Digest, verify: bool) -> Result<bool, AppError> {
         let has_temp_file = self.temp_path.exists();
         let current = if has_temp_file {
@@ -78,7 +80,7 @@ fn bytes(keys: usize) -> u64 {
     (keys * size_of::<u64>()) as u64
 }
 
-/// Whether a file holds the keys of `digest`, in their order.
+/// Returns whether the file is sorted and its keys match `digest`.
 fn is_sorted(path: &Path, digest: &Digest) -> Result<bool, AppError> {
     let (opened, count) = file::open(path)?;
     let mut actual = Digest::default();
@@ -119,7 +121,7 @@ mod tests {
         assert!(output.finish(&digest, true).unwrap());
         assert_eq!(fs::read(&path).unwrap().len(), 24);
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
-        // Whoever looks again finds the same.
+        // `finish` is idempotent.
         assert!(output.finish(&digest, true).unwrap());
         let device = Output::new(Path::new("/dev/null")).unwrap();
         assert!(matches!(device.check(), Err(AppError::Input(_))));

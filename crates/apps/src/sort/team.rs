@@ -1,5 +1,6 @@
-//! The run by a team of stations, through whose memory all keys pass to who sorts them. Each worker reads its
-//! block of the file, and in the next phase writes its part of the sorted keys to where they belong in the output.
+//! The parallel sample sort program. In the first phase, each worker reads its block of the file
+//! and partitions it into shared memory. In the second, it gathers and sorts its buckets and writes
+//! them to the output.
 
 use std::ops::Range;
 
@@ -10,17 +11,16 @@ use super::TeamSort;
 use super::digest::{Digest, Outcome, PartitionSummary};
 use super::kernel::{self, SAMPLES};
 
-/// Keys in a line of memory.
 const KEYS_PER_CACHE_LINE: usize = 8;
 
-/// What workers show to each other.
+/// The shared regions of the sample sort.
 #[plain]
 pub struct Regions {
-    /// The blocks after [`kernel::partition`], at their places in the file.
+    /// The blocks after [`kernel::partition`], at the same offsets as in the file.
     partitioned: Region<u64>,
-    /// Where the keys for each worker begin in each block, and its end: a row for each block.
+    /// One row per block, with the offset of each worker's bucket followed by the block's length.
     starts: Region<u64>,
-    /// Of each block.
+    /// The digest of each input block.
     digests: Region<Digest>,
 }
 
@@ -64,7 +64,8 @@ impl Program for TeamSort {
 }
 
 impl TeamSort {
-    /// Reads the worker's block, and puts the keys for each worker together.
+    /// Reads this worker's block, agrees on splitters with the other workers, and partitions the
+    /// block into buckets.
     fn partition(&self, worker: &mut Worker<'_>, regions: &Regions) -> Result<()> {
         let range = self.block(worker);
         let mut block = vec![0; range.len()];
@@ -87,7 +88,8 @@ impl TeamSort {
         worker.write_from(regions.digests, worker.index(), &[Digest::of(&block)])
     }
 
-    /// The worker's block of the keys. It begins with a line of memory, so that no other worker writes there.
+    /// Returns this worker's range of the input. It is aligned to cache lines to avoid false
+    /// sharing.
     fn block(&self, worker: &Worker<'_>) -> Range<usize> {
         let (keys, Range { start, end }) = (self.sort.keys(), worker.chunk(self.sort.keys()));
         let end = if end == keys {
@@ -98,7 +100,8 @@ impl TeamSort {
         start / KEYS_PER_CACHE_LINE * KEYS_PER_CACHE_LINE..end
     }
 
-    /// The keys for the worker, sorted, and how many there are before them.
+    /// Gathers and sorts this worker's buckets. Returns their offset in the output and the sorted
+    /// keys.
     fn gather(&self, worker: &Worker<'_>, regions: &Regions) -> Result<(usize, Vec<u64>)> {
         let partitioned = worker.read(regions.partitioned, 0..regions.partitioned.len())?;
         let starts = worker.read(regions.starts, 0..regions.starts.len())?;
@@ -117,7 +120,7 @@ impl TeamSort {
         Ok((offset, keys))
     }
 
-    /// Where the starts of a block are.
+    /// Returns the range of [`Regions::starts`] that belongs to `block`.
     fn row(&self, block: usize) -> Range<usize> {
         let width = self.workers + 1;
         block * width..(block + 1) * width

@@ -1,15 +1,15 @@
-//! A program for teams as an application: as many activities as stations, each of which is one station
-//! of the team.
+//! Adapts a team program to the [`App`] interface. One task is spawned per station, and each task
+//! joins the team.
 //!
 //! ```text
-//!   coordinator                         each station
-//!     setup: record, activities   ──►   takes an activity, builds the program from the heap
-//!     progress: phases run        ◄──   runs the team: phase after phase
-//!     finish: judges what was found ◄─  leaves what it found with the end of the team; completes
+//!   coordinator                            each station
+//!     setup: create record and tasks ──►   claims a task, loads the program from the heap
+//!     progress: read phase counter   ◄──   runs the team's phases
+//!     finish: verify the output      ◄──   stores its output and statistics, completes the task
 //! ```
 //!
-//! A station that dies leaves its activity to a successor, with which the others go back to the newest
-//! recovery line.
+//! If a station fails, its replacement claims the task, and the team rolls back to its latest
+//! checkpoint.
 
 use std::marker::PhantomData;
 use std::time::{Duration, Instant};
@@ -24,44 +24,45 @@ use super::{Placement, TeamAppArgs, TeamArguments};
 use crate::app::{App, AppError, Progress, Report, Validate, Validated};
 use crate::run_record;
 
-/// The most stations of a team.
+/// Maximum number of stations in a team.
 const MAX_STATIONS: u16 = 64;
-/// A team waits so long for stations that are missing. Who starts stations replaces them much sooner,
-/// or gives up by itself.
+/// How long a team waits for missing stations. Deliberately long: the supervisor replaces failed
+/// stations much sooner or aborts the run.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A station whose workers do not end after another one was lost ends itself, and is started again.
+/// If a station's workers have not stopped this long after a peer's failure, the station exits and
+/// is restarted.
 const EXIT_AFTER_FAILURE: Duration = Duration::from_secs(10);
 
-/// What a station keeps of its workers' stores, if it does.
+/// Capacity of each station's message log, if message logging is enabled.
 const MESSAGE_LOG_BYTES: u64 = 512 << 20;
 
-/// What a program for teams must add to be an application. Every worker returns the same.
+/// A team program that can run as an application. All workers must return the same output.
 pub(crate) trait TeamProgram: Program<Output: Plain> + Send + Sized + 'static {
-    /// The application's name, and that of its activities.
+    /// The name of the application and of its task type.
     const NAME: &'static str;
-    /// What the heap holds, for stations to build the program from.
+    /// The heap record from which each station reconstructs the program.
     type Settings: Plain;
 
-    /// Tells this program from others of the same name.
+    /// Returns bytes that identify the program's input, for the run's fingerprint.
     fn identity(&self) -> Vec<u8>;
 
-    /// Leaves the settings in the heap.
+    /// Builds the program's settings, allocating any referenced data in the heap.
     fn settings(&self, tx: &mut Transaction<'_>) -> Result<Self::Settings>;
 
-    /// The program of these settings.
+    /// Reconstructs the program from its settings.
     fn load(tx: &Transaction<'_>, settings: &Self::Settings) -> Result<Self>;
 
-    /// How many phases it has.
+    /// Returns the total number of phases.
     fn phases(&self) -> u64;
 
-    /// Makes ready what the stations find outside of the heap, before the run is in it.
+    /// Prepares resources outside the heap, such as files, before the run is created.
     fn prepare(&self) -> std::result::Result<(), AppError> {
         Ok(())
     }
 
-    /// Tells what was found, and whether that is right. `verify` says whether it is worth a
-    /// computation that may take longer than the team's.
+    /// Checks `output` and builds the report. `verify` enables checks that may take longer than the
+    /// run itself.
     fn verify_and_report(
         &self,
         output: &Self::Output,
@@ -69,32 +70,37 @@ pub(crate) trait TeamProgram: Program<Output: Plain> + Send + Sized + 'static {
     ) -> std::result::Result<Report, AppError>;
 }
 
-/// A program that its options alone make: with this, its phases are an application.
+/// A team program whose input is generated entirely from its options. Implementing this trait makes
+/// the program available as an application.
 pub trait SyntheticProgram: Program<Output: Plain + PartialEq> + Send + Sized + 'static {
     /// The application's name.
     const NAME: &'static str;
-    /// Whether the team verifies what it has found, so that nobody need compute it again.
+    /// Whether the program verifies its own output, which makes the serial reference run
+    /// unnecessary.
     const SELF_VERIFYING: bool = false;
 
-    /// How many phases it has.
+    /// Returns the total number of phases.
     fn phases(&self) -> u64;
 
-    /// The whole run by so many threads of this process, on plain memory: what any other way to run it is
-    /// compared with.
+    /// Runs the program on `workers` threads of this process, in ordinary memory. This is the
+    /// reference for distributed runs.
     ///
     /// # Panics
     /// If `workers` is 0.
     fn run_on_threads(&self, workers: u16) -> Self::Output {
-        let outputs = run_on_threads(workers, self).expect("it has no input that could be wrong");
-        outputs.into_iter().next().expect("there is a worker")
+        let outputs = run_on_threads(workers, self).expect("validated options cannot fail");
+        outputs
+            .into_iter()
+            .next()
+            .expect("there is at least one worker")
     }
 
-    /// The whole run by one thread.
+    /// Computes the reference output on one thread.
     fn serial(&self) -> Self::Output {
         self.run_on_threads(1)
     }
 
-    /// What is to be said of what was found, and whether that can be right.
+    /// Builds the report for `output`, including the result of any cheap validity check.
     fn report(&self, output: &Self::Output) -> Report;
 }
 
@@ -138,7 +144,7 @@ where
 }
 
 impl<O: Validate + Plain + clap::Args> TeamAppArgs<O> {
-    /// The application of these options.
+    /// Validates the options and creates the application.
     pub(crate) fn into_app(
         self,
         placement: Placement,
@@ -150,7 +156,7 @@ impl<O: Validate + Plain + clap::Args> TeamAppArgs<O> {
     }
 }
 
-/// The application.
+/// The [`App`] that runs a [`TeamProgram`].
 pub(crate) struct TeamApp<P> {
     program: P,
     stations: u16,
@@ -159,7 +165,7 @@ pub(crate) struct TeamApp<P> {
 }
 
 impl<P: TeamProgram> TeamApp<P> {
-    /// The application of `program`, on a team of all stations.
+    /// Creates an application that runs `program` on a team of all stations.
     pub(crate) fn new(
         program: P,
         arguments: TeamArguments,
@@ -168,7 +174,7 @@ impl<P: TeamProgram> TeamApp<P> {
         let stations = u16::try_from(placement.stations).unwrap_or(u16::MAX);
         if stations == 0 || stations > MAX_STATIONS {
             return Err(AppError::Input(format!(
-                "{} runs on 1 to {MAX_STATIONS} stations at once, not on {}; change --stations",
+                "{} needs 1 to {MAX_STATIONS} stations, but --stations is {}",
                 P::NAME,
                 placement.stations
             )));
@@ -189,19 +195,20 @@ impl<P: TeamProgram> TeamApp<P> {
     }
 }
 
-/// Enables a station to be one of a team.
+/// Registers the task that lets `station` join a team running `P`.
 pub(crate) fn register<P: TeamProgram>(station: &mut Station) {
     station.register::<StationTask<P>>();
 }
 
-/// The activity of one station; its argument is which of them it is.
+/// The task that runs one station of the team. Its argument is the station's index in the run
+/// record.
 struct StationTask<P>(PhantomData<fn() -> P>);
 
 impl<P: TeamProgram> Task for StationTask<P> {
     const NAME: &'static str = P::NAME;
     type Argument = u64;
     type Output = ();
-    // It lasts as long as the program, whoever is killed meanwhile.
+    // The task lasts for the whole run, so it must tolerate many station failures.
     const STATION_FAILURES_MAX: u16 = 1000;
 
     fn run(mut work: TaskContext<'_, Self>, number: u64) -> Result<Done<Self>> {
@@ -231,7 +238,8 @@ impl<P: TeamProgram> Task for StationTask<P> {
         });
         match result {
             Ok(_) => {}
-            // Its predecessor died behind the last barrier, and another station has the result.
+            // The previous attempt failed after the last barrier, and another station has stored
+            // the output.
             Err(error) if is_team_finished(&error) => {}
             Err(error) => return Err(error),
         }
@@ -314,7 +322,7 @@ impl<P: TeamProgram> App for TeamApp<P> {
     }
 }
 
-/// Adds what the stations did.
+/// Appends the stations' aggregated statistics to `report`.
 fn add_station_stats(report: Report, record: &TeamRecord, reports: &[StationReport]) -> Report {
     let reported = || reports.iter().filter(|station| station.is_reported != 0);
     let sum = |count: fn(&StationReport) -> u64| reported().map(count).sum::<u64>();
@@ -349,12 +357,12 @@ fn add_station_stats(report: Report, record: &TeamRecord, reports: &[StationRepo
         .with("snooped", sum(|station| station.snooped_pages))
 }
 
-/// To the microsecond.
+/// Converts nanoseconds to seconds, truncated to microseconds.
 fn seconds(ns: u64) -> f64 {
     (ns / 1000) as f64 / 1e6
 }
 
-/// Rounded to three places.
+/// Returns `part / whole` rounded to three decimal places, or 0 if `whole` is 0.
 fn ratio(part: f64, whole: f64) -> f64 {
     if whole > 0.0 {
         (part / whole * 1e3).round() / 1e3
@@ -365,13 +373,13 @@ fn ratio(part: f64, whole: f64) -> f64 {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    //! What every program that its options make has to stand.
+    //! Test helpers for implementations of `SyntheticProgram`.
 
     use std::fmt::Debug;
 
     use super::*;
 
-    /// Any number of threads finds what one alone finds.
+    /// Asserts that runs with several thread counts produce the serial output.
     pub(crate) fn check_threads<O: Validate + Debug>(options: O)
     where
         Validated<O>: SyntheticProgram<Output: Debug>,
@@ -384,7 +392,8 @@ pub(crate) mod tests {
         }
     }
 
-    /// These options are refused for the `value` of one of them, and the defaults are not.
+    /// Asserts that `options` is rejected because `option` is `value`, and that the defaults are
+    /// valid.
     pub(crate) fn check_rejected<O: Validate + Default>(options: O, option: &str, value: u64) {
         let error = options.validate().unwrap_err();
         assert_eq!((error.option, error.value), (option, value.to_string()));

@@ -1,43 +1,45 @@
-//! One word that tells results apart which differ in a single bit, so that runs of any kind and with
-//! any number of workers can be compared.
+//! A 64-bit checksum for comparing results across runs with any configuration and number of
+//! workers.
 
 use crate::bank::SplitMix64;
 
-/// A checksum of words and their places: the sum of what a good mixer makes of each. So every worker
-/// takes that of its part, and they are added in any order. It is no defence against somebody who wants
-/// two results to look the same.
+/// A position-sensitive checksum: the wrapping sum of a hash of each word and its index.
+///
+/// Workers can checksum their own ranges and add the results in any order. Not cryptographically
+/// secure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Checksum(u64);
 
 impl Checksum {
-    /// Adds the word at a place of the result.
+    /// Adds `word` at position `index` of the result.
     #[inline]
     pub fn add(&mut self, index: usize, word: u64) {
-        // A word of zero counts as well, hence the one.
+        // The offset of 1 makes a zero word at index 0 affect the checksum.
         let mixed = SplitMix64::new(word).skip(index as u64 + 1).next_u64();
         self.0 = self.0.wrapping_add(mixed);
     }
 
-    /// Adds numbers bit for bit: zeros of both signs differ. The first is at the place `first`.
+    /// Adds the bit patterns of `numbers`, starting at position `first`. Positive and negative zero
+    /// differ.
     pub fn add_numbers(&mut self, first: usize, numbers: &[f64]) {
         for (index, number) in (first..).zip(numbers) {
             self.add(index, number.to_bits());
         }
     }
 
-    /// The checksum of what was added.
+    /// Returns the checksum.
     #[must_use]
     pub fn finish(self) -> u64 {
         self.0
     }
 
-    /// The checksum of `numbers` alone.
+    /// Returns the checksum of `numbers`, starting at position 0.
     #[must_use]
     pub fn of_numbers(numbers: &[f64]) -> u64 {
         Self::of_range(0, numbers)
     }
 
-    /// What `numbers`, from the place `first` on, add to the checksum of a result.
+    /// Returns the partial checksum of `numbers`, starting at position `first`.
     #[must_use]
     pub fn of_range(first: usize, numbers: &[f64]) -> u64 {
         let mut checksum = Self::default();
@@ -45,7 +47,7 @@ impl Checksum {
         checksum.finish()
     }
 
-    /// That of a result, of which these two are parts.
+    /// Combines the partial checksums of two disjoint ranges.
     #[must_use]
     pub fn sum(one: u64, other: u64) -> u64 {
         one.wrapping_add(other)

@@ -1,26 +1,28 @@
-//! The options that all programs for teams have, and where such a program shall run.
+//! Command-line options and placement settings common to all team applications.
 
 use plurix::team::{CheckpointPolicy, Consistency};
 
-/// How a team is made up, and what becomes of its result.
+/// Options that configure a team and the verification of its result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::Args)]
 pub struct TeamArguments {
-    /// Workers at each station, which are threads
+    /// Number of worker threads per station
     #[arg(long, value_name = "N", default_value_t = 1,
           value_parser = clap::value_parser!(u16).range(1..=64))]
     pub workers: u16,
-    /// What workers see of each other's stores: weak, from barrier to barrier; sequential, at once; transactional,
-    /// from barrier to barrier, and whoever is killed takes nobody back
+    /// Consistency model: weak (writes become visible at synchronization), tso (total store order),
+    /// sequential, or transactional (writes commit at barriers, and a failure does not roll back
+    /// other stations)
     #[arg(long, value_name = "MODEL", default_value_t)]
     pub model: Consistency,
-    /// What one page fault fetches, in KiB: 4, 8, 16, 32 or 64. For weak and sequential memory [default: what the program has chosen]
+    /// Amount of memory fetched per page fault, in KiB: 4, 8, 16, 32 or 64. Applies to weak and
+    /// sequential regions [default: chosen by the program]
     #[arg(long, value_name = "KIB", value_parser = parse_block_size)]
     pub unit: Option<u8>,
-    /// Stations keep what their workers have stored since the newest recovery line: when one of them is lost, only its successor
-    /// computes again, and the others wait where they are. For weak and sequential memory
+    /// Enable sender-based message logging: after a station fails, only its replacement rolls back
+    /// while the others wait. Applies to weak and sequential regions
     #[arg(long)]
     pub logging: bool,
-    /// Believe the result, instead of checking it by what may take longer than the run
+    /// Skip verification steps that may take longer than the run itself
     #[arg(long)]
     pub no_verify: bool,
 }
@@ -30,7 +32,7 @@ fn parse_block_size(text: &str) -> Result<u8, &'static str> {
     text.parse()
         .ok()
         .filter(is_valid)
-        .ok_or("a unit has 4, 8, 16, 32 or 64 KiB")
+        .ok_or("expected a block size of 4, 8, 16, 32 or 64 KiB")
 }
 
 impl Default for TeamArguments {
@@ -45,30 +47,33 @@ impl Default for TeamArguments {
     }
 }
 
-/// The options of a program and of its team.
+/// The options of a program together with those of its team.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args)]
 pub struct TeamAppArgs<O: clap::Args> {
-    /// What the program computes.
+    /// The program's own options.
     #[command(flatten)]
     pub program: O,
-    /// How the team is made up.
+    /// The team's configuration.
     #[command(flatten)]
     pub team: TeamArguments,
 }
 
-/// Where an application shall run.
+/// The stations that an application runs on, and its fault tolerance settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Placement {
-    /// How many stations work. A team needs all of them at once; others take what comes.
+    /// Number of worker stations. A team needs all of them concurrently; task-based applications
+    /// use any that are available.
     pub stations: u32,
-    /// When teams take recovery lines, if they shall.
+    /// The team's checkpoint policy, or `None` to disable team checkpoints.
     pub checkpoints: Option<CheckpointPolicy>,
-    /// Stations that are lost are not replaced: the others of a team take their workers over.
+    /// Whether the surviving stations take over a failed station's workers instead of waiting for a
+    /// replacement.
     pub shrink_on_failure: bool,
 }
 
 impl Placement {
-    /// So many stations, which are replaced when they are lost, and no recovery lines.
+    /// Creates a placement on `stations` stations, with failed stations replaced and team
+    /// checkpoints disabled.
     #[must_use]
     pub fn new(stations: u32) -> Self {
         Self {

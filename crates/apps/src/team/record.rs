@@ -1,10 +1,9 @@
-//! What the heap holds of a team's run: what it was begun with, what was found, and what each station
-//! did for that.
+//! The heap record of a team's run: its configuration, its output and per-station statistics.
 //!
 //! ```text
-//!  root NAME ─► Record ─┬─► progress   phases run, written by the team as it goes
-//!                       └─► reports    one for each station, by its activity
-//!  root NAME/settings ─► what the program is made from
+//!  root NAME ─► TeamRecord ─┬─► progress   number of completed phases, updated by the team
+//!                           └─► reports    one per station, written by that station's task
+//!  root NAME/settings ─► the settings from which the program is reconstructed
 //! ```
 
 use std::time::Duration;
@@ -15,55 +14,56 @@ use plurix::{CheckpointStrategy, Plain, Ptr, Result, Transaction, plain};
 use super::{Placement, TeamArguments};
 use crate::run_record::{Fingerprint, element};
 
-/// Room for what a program has found.
+/// Maximum size of a program's output value.
 pub(super) const MAX_OUTPUT_BYTES: usize = 64;
 
-/// A run.
+/// The configuration and output of a run.
 #[plain]
 pub(super) struct TeamRecord {
     pub(super) fingerprint: Fingerprint,
     pub(super) stations: u64,
-    /// At each station.
+    /// Number of workers per station.
     pub(super) workers: u64,
-    /// Which of [`Consistency::ALL`].
+    /// Index into [`Consistency::ALL`].
     model: u64,
-    /// Of all regions; zero if the program says it.
+    /// Block size of all regions in KiB, or 0 to let the program choose.
     block_kib: u64,
     pub(super) progress: Ptr<u64>,
     pub(super) reports: Ptr<[StationReport]>,
-    /// From one recovery line to the next, in nanoseconds; zero for none.
+    /// Checkpoint interval in nanoseconds, or 0 if checkpoints are disabled.
     checkpoint_interval_ns: u64,
-    /// 1 if workers wait for them.
+    /// 1 if workers block while a checkpoint is written.
     blocking_checkpoints: u64,
-    /// 1 if stations keep what their workers store.
+    /// 1 if message logging is enabled.
     pub(super) message_logging: u64,
-    /// 1 if stations that are lost are not replaced.
+    /// 1 if failed stations are not replaced.
     pub(super) shrink_on_failure: u64,
-    /// 1 once something was found.
+    /// 1 once a worker's output has been stored.
     pub(super) has_output: u64,
-    /// What all workers returned, with zeros behind.
+    /// The first stored worker output, padded with zeros.
     pub(super) output: [u8; MAX_OUTPUT_BYTES],
-    /// Workers who returned something else.
+    /// Number of workers whose output differed from `output`.
     pub(super) mismatches: u64,
 }
 
-/// What a station did for the run, in lines of its own.
+/// The statistics of one station, aligned to cache lines to avoid conflicts.
 #[plain]
 #[derive(Default)]
 #[repr(C, align(64))]
 pub(super) struct StationReport {
-    /// 1 once its activity is done.
+    /// 1 once the station's task has completed.
     pub(super) is_done: u64,
-    /// 1 if what follows was written down. It is not if it was killed after the last barrier.
+    /// 1 if the statistics below are valid. They are missing if the station failed after the last
+    /// barrier.
     pub(super) is_reported: u64,
     pub(super) phases: u64,
     pub(super) restarts: u64,
     pub(super) elapsed_ns: u64,
-    /// What its workers waited, in all.
+    /// Total time that the station's workers spent waiting.
     pub(super) waited_ns: u64,
-    /// What its workers did not wait, in all.
+    /// Total time that the station's workers spent computing.
     pub(super) busy_ns: u64,
-    /// What that worker did not wait who waited least.
+    /// Compute time of the station's busiest worker.
     pub(super) busiest_ns: u64,
     pub(super) faults: u64,
     pub(super) fetches: u64,
@@ -71,23 +71,23 @@ pub(super) struct StationReport {
     pub(super) messages: u64,
     pub(super) bytes: u64,
     pub(super) checkpoints: u64,
-    /// Its pages in them,
+    /// Number of pages that the station contributed to checkpoints.
     pub(super) checkpoint_pages: u64,
-    /// and those of these that the page server had heard pass.
+    /// Number of checkpoint pages that the page server obtained by snooping.
     pub(super) snooped_pages: u64,
-    /// Workers that it had at last,
+    /// Number of workers on the station at the end of the run.
     pub(super) workers: u64,
-    /// and the phase that they began with.
+    /// The phase at which the station's workers started.
     pub(super) first_phase: u64,
-    /// Phases and steps that ran again, since others were faster.
+    /// Number of phases and atomic sections that were retried after a conflict.
     pub(super) retries: u64,
-    /// Phases that its workers did not have to run again after another station was lost.
+    /// Number of phases that the workers did not have to repeat after another station failed.
     pub(super) preserved_phases: u64,
     reserved: [u64; 4],
 }
 
 impl TeamRecord {
-    /// Of a run that begins.
+    /// Creates the record for a new run.
     pub(super) fn new(
         tx: &mut Transaction<'_>,
         fingerprint: Fingerprint,
@@ -114,18 +114,18 @@ impl TeamRecord {
         })
     }
 
-    /// The consistency of the team's regions.
+    /// Returns the consistency model of the team's regions.
     pub(super) fn model(&self) -> Consistency {
         let model = Consistency::ALL.get(self.model as usize);
         model.copied().unwrap_or_default()
     }
 
-    /// Their unit, unless the program says it.
+    /// Returns the block size of the team's regions, or `None` to let the program choose.
     pub(super) fn block_bytes(&self) -> Option<usize> {
         (self.block_kib > 0).then_some((self.block_kib as usize) << 10)
     }
 
-    /// When the team takes recovery lines.
+    /// Returns the team's checkpoint policy, or `None` if checkpoints are disabled.
     pub(super) fn checkpoint_policy(&self) -> Option<CheckpointPolicy> {
         let policy = CheckpointPolicy::every(Duration::from_nanos(self.checkpoint_interval_ns));
         (self.checkpoint_interval_ns > 0).then(|| {
@@ -136,19 +136,19 @@ impl TeamRecord {
         })
     }
 
-    /// What was found, if something was.
+    /// Returns the program's output, if a worker has stored it.
     pub(super) fn output<T: Plain>(&self) -> Option<T> {
         let bytes = &self.output[..size_of::<T>()];
         let output = T::read_from_bytes(bytes).ok();
         output.filter(|_| self.has_output != 0)
     }
 
-    /// Enters what a worker has returned.
+    /// Stores the first worker's output, and counts later outputs that differ from it.
     fn add_output<T: Plain>(&mut self, output: &T) {
         const {
             assert!(
                 size_of::<T>() <= MAX_OUTPUT_BYTES,
-                "what is found fits in the record"
+                "the output type does not fit in the record"
             )
         };
         let mut bytes = [0; MAX_OUTPUT_BYTES];
@@ -190,12 +190,12 @@ impl StationReport {
     }
 }
 
-/// In nanoseconds, which 584 years fit in.
+/// Converts `time` to nanoseconds, saturating at about 584 years.
 pub(super) fn ns(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// Enters what the station of activity `number` has come to.
+/// Stores the outputs and statistics of the station that runs task `number`.
 pub(super) fn store_report<T: Plain>(
     tx: &mut Transaction<'_>,
     name: &str,
@@ -212,7 +212,7 @@ pub(super) fn store_report<T: Plain>(
     tx.set(slot, StationReport::from_report(report))
 }
 
-/// Enters that activity `number` is done.
+/// Marks task `number` as completed.
 pub(super) fn mark_done(tx: &mut Transaction<'_>, name: &str, number: u64) -> Result<()> {
     let reports = tx.get(tx.root::<TeamRecord>(name)?)?.reports;
     tx.get_mut(element(reports, number as usize)?)?.is_done = 1;

@@ -1,34 +1,33 @@
-//! The cities and what the search wants to know of them, in one piece of plain data that is written
-//! once and read by all.
+//! The distance matrix and lower bounds for the search, as one immutable block of plain data.
 
 use plurix::plain;
 
 use super::CITIES_MAX;
 use crate::bank::SplitMix64;
 
-/// Cities lie in a square of so many units a side.
+/// Side length of the square in which cities are placed.
 const AREA_SIDE: u64 = 1000;
 
-/// The cities. All entries of cities that do not exist are 0.
+/// The distances between cities. Entries for unused city indices are 0.
 #[plain]
 #[derive(Debug, PartialEq, Eq)]
 pub struct CityMap {
     cities: u32,
     distances: [[u32; CITIES_MAX]; CITIES_MAX],
-    /// The distance of the nearest other city, for each.
+    /// For each city, the distance to its nearest neighbor.
     nearest: [u32; CITIES_MAX],
-    /// The sum of the distances of the two nearest other cities, for each.
+    /// For each city, the sum of the distances to its two nearest neighbors.
     two_nearest: [u32; CITIES_MAX],
-    /// The other cities of each, the nearest first.
+    /// For each city, all other cities in order of increasing distance.
     by_distance: [[u8; CITIES_MAX]; CITIES_MAX],
 }
 
 impl CityMap {
-    /// Cities at places that `seed` chooses. Distances are rounded down to integers, so that sums of
-    /// them are exact.
+    /// Generates cities at random positions. Distances are rounded down to integers, so that their
+    /// sums are exact.
     ///
     /// # Panics
-    /// If there are less than 3 cities, or more than [`CITIES_MAX`].
+    /// If `cities` is below 3 or above [`CITIES_MAX`].
     #[must_use]
     pub fn generate(cities: usize, seed: u64) -> Self {
         let mut generator = SplitMix64::new(seed);
@@ -46,7 +45,7 @@ impl CityMap {
         })
     }
 
-    /// Cities whose distances are told, which are the same in both directions.
+    /// Builds a map from a symmetric `distance` function.
     pub(super) fn new(cities: usize, distance: impl Fn(usize, usize) -> u32) -> Self {
         assert!((3..=CITIES_MAX).contains(&cities), "{cities} cities");
         let mut map = Self {
@@ -72,25 +71,25 @@ impl CityMap {
         map
     }
 
-    /// How many there are.
+    /// Returns the number of cities.
     #[must_use]
     pub fn cities(&self) -> usize {
         self.cities as usize
     }
 
-    /// From one city to another.
+    /// Returns the distance between two cities.
     #[must_use]
     pub fn distance(&self, from: usize, to: usize) -> u32 {
         self.distances[from][to]
     }
 
-    /// The other cities, the nearest first.
+    /// Returns all cities other than `city`, nearest first.
     #[must_use]
     pub fn neighbors(&self, city: usize) -> &[u8] {
         &self.by_distance[city][..self.cities() - 1]
     }
 
-    /// The length of a tour, back to where it began.
+    /// Returns the length of `tour`, including the edge back to its start.
     #[must_use]
     pub fn length(&self, tour: &[u8]) -> u32 {
         let next = tour.iter().cycle().skip(1);
@@ -100,21 +99,22 @@ impl CityMap {
             .sum()
     }
 
-    /// Twice what any tour is long at least. Every city has two roads of a tour, each of which it
-    /// shares with another city, and these are no shorter than to its two nearest ones.
+    /// Returns twice a lower bound on the length of any tour. Every city has two tour edges, which
+    /// are at least as long as the distances to its nearest neighbors, and summing over the cities
+    /// counts each edge twice.
     pub(super) fn bound(&self) -> u32 {
         let others: u32 = self.two_nearest[1..].iter().sum();
         others + 2 * self.nearest[0]
     }
 
-    /// What becomes of the [`bound`](Self::bound) if a tour goes on from one city to another that it
-    /// has not been to: the road between them replaces one of either city's.
+    /// Updates the [`bound`](Self::bound) for extending a tour from `from` to the unvisited city
+    /// `to`. The actual edge replaces one estimated edge at each end.
     pub(super) fn bound_after(&self, bound: u32, from: usize, to: usize) -> u32 {
         let added = 2 * self.distance(from, to) + self.nearest[to];
         bound + added - self.nearest[from] - self.two_nearest[to]
     }
 
-    /// The same for the road that ends the tour, after which the bound is twice its length.
+    /// Updates the bound for the edge that closes the tour. The result is twice the tour's length.
     pub(super) fn bound_at_end(&self, bound: u32, last: usize) -> u32 {
         bound + 2 * self.distance(last, 0) - self.nearest[last] - self.nearest[0]
     }

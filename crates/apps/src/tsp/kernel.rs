@@ -1,36 +1,37 @@
-//! The search itself: what one worker does with the beginning of a tour that it has taken.
+//! The depth-first branch-and-bound search from one partial tour.
 
 use plurix::plain;
 
 use super::CITIES_MAX;
 use super::city_map::CityMap;
 
-/// The beginning of a tour, from city 0, or a whole one.
+/// A partial or complete tour that starts at city 0.
 #[plain]
 #[derive(Debug, PartialEq, Eq)]
 pub struct Tour {
-    /// Twice what any tour that begins so is long at least; twice its length if it is whole.
+    /// Twice the lower bound on the length of any completion. For a complete tour, twice its
+    /// length.
     pub bound: u32,
-    /// How many cities it has visited.
+    /// Number of cities visited.
     pub count: u32,
-    /// A bit for each of them.
+    /// Bit set of the visited cities.
     pub visited: u32,
-    /// In the order of the tour; the rest is 0.
+    /// The sequence of visited cities, padded with zeros.
     pub cities: [u8; CITIES_MAX],
 }
 
-/// The shortest tour known, and of these the first in the order of their cities.
+/// The shortest tour found so far. Ties are broken lexicographically.
 #[plain]
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BestTour {
-    /// Its length; the largest number if there is none.
+    /// The tour's length, or `u32::MAX` if no tour has been found.
     pub length: u32,
-    /// Its cities.
+    /// The tour's sequence of cities.
     pub cities: [u8; CITIES_MAX],
 }
 
 impl BestTour {
-    /// None is known.
+    /// Returns the placeholder that means no tour has been found.
     #[must_use]
     pub fn none() -> Self {
         Self {
@@ -39,19 +40,19 @@ impl BestTour {
         }
     }
 
-    /// Takes over what another worker has found, if that is better.
+    /// Replaces this tour by `other` if `other` is better.
     pub fn improve(&mut self, other: &Self) {
         *self = (*self).min(*other);
     }
 
-    /// Whether nothing as good has such a bound.
+    /// Returns whether every tour with the doubled lower bound `bound` is longer than this one.
     pub(super) fn prunes(&self, bound: u32) -> bool {
         u64::from(bound) > 2 * u64::from(self.length)
     }
 }
 
 impl Tour {
-    /// None at all, which has not even a beginning.
+    /// Returns the empty tour, which contains no cities.
     #[must_use]
     pub fn none() -> Self {
         Self {
@@ -62,7 +63,7 @@ impl Tour {
         }
     }
 
-    /// That of which nothing is known but where it begins.
+    /// Returns the tour that contains only the start city.
     #[must_use]
     pub fn initial(map: &CityMap) -> Self {
         Self {
@@ -77,8 +78,10 @@ impl Tour {
         self.cities[self.count as usize - 1].into()
     }
 
-    /// The tour one city further, and back to its begin if that is the last; `None` if it has been
-    /// there, or if all that it can become is worse than `best` or is another tour backwards.
+    /// Returns this tour extended to city `next`, and closed if `next` is the last city.
+    ///
+    /// Returns `None` if `next` was already visited, if `best` prunes the result, or if all
+    /// completions are reversals of other tours.
     #[inline]
     fn extend_to(&self, map: &CityMap, next: usize, best: &BestTour) -> Option<Self> {
         if self.visited >> next & 1 != 0 {
@@ -94,8 +97,8 @@ impl Tour {
         }
         let (mut cities, visited) = (self.cities, self.visited | 1 << next);
         cities[self.count as usize] = next as u8;
-        // Of the two directions of a tour, only the one counts whose second city has a smaller
-        // number than the last.
+        // Break the symmetry between the two directions of a tour: the second city must have a
+        // lower index than the last.
         let all = (1_u32 << map.cities()) - 1;
         let last = if visited == all {
             1 << next
@@ -110,8 +113,8 @@ impl Tour {
         })
     }
 
-    /// All that the tour can become by one city more, the nearest first, but for what is no better
-    /// than `best`, of which the last may be whole.
+    /// Yields the extensions of this tour by one city that `best` does not prune, nearest city
+    /// first.
     pub(super) fn successors<'a>(
         &'a self,
         map: &'a CityMap,
@@ -122,10 +125,10 @@ impl Tour {
     }
 }
 
-/// Searches all tours that begin with `tour`, and makes `best` the best of them and itself.
+/// Searches all completions of `tour` and updates `best` with any better tour.
 ///
 /// # Panics
-/// If `tour` is of another map.
+/// If `tour` belongs to a different map.
 pub fn search(map: &CityMap, tour: &Tour, best: &mut BestTour) {
     for &next in map.neighbors(tour.last()) {
         let Some(longer) = tour.extend_to(map, next.into(), best) else {
@@ -148,7 +151,7 @@ mod tests {
 
     use super::*;
 
-    /// The best of all tours, each of which is looked at.
+    /// Finds the best tour by enumerating all tours.
     fn brute_force(map: &CityMap, tour: &mut Vec<u8>, best: &mut BestTour) {
         if tour.len() == map.cities() {
             let mut cities = [0; CITIES_MAX];
@@ -170,7 +173,7 @@ mod tests {
         fn search_finds_lexicographically_first_shortest_tour(
             cities in 3usize..8, distances in prop::collection::vec(1u32..4, CITIES_MAX * CITIES_MAX),
         ) {
-            // There are many tours of one length if there are few distances.
+            // Few distinct distances produce many ties.
             let map = CityMap::new(cities, |a, b| distances[a.min(b) * CITIES_MAX + a.max(b)]);
             let (mut expected, mut best) = (BestTour::none(), BestTour::none());
             brute_force(&map, &mut vec![0], &mut expected);

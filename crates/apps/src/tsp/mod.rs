@@ -1,19 +1,19 @@
-//! The shortest round trip through some cities, by branch and bound: workers take the beginnings of
-//! tours from a queue, and search what each of them can become.
+//! Branch-and-bound solver for the traveling salesman problem. Workers take partial tours from a
+//! shared priority queue and search their completions.
 //!
 //! ```text
-//!   under one lock   queue of beginnings, best bound first;  the best tour so far
-//!                         │ take                                   │ ▲ report
-//!                         ▼                                        ▼ │
-//!   each worker      search all tours that begin so, but for those that cannot be as short
+//!   under one lock   queue of partial tours, lowest bound first;  best tour so far
+//!                         │ take                                    │ ▲ report
+//!                         ▼                                         ▼ │
+//!   each worker      depth-first search of all completions, pruned by the best tour
 //! ```
 //!
-//! The lock is all that orders anything: a worker that knows of an older best tour searches more than
-//! it had to, but finds the same. Of the shortest tours, the answer is the one that comes first when
-//! they are ordered by their cities; so it is the same for any number of workers, whoever finds it.
+//! The lock is the only synchronization during the search. A worker with a stale best tour prunes
+//! less but finds the same result. Ties between shortest tours are broken lexicographically, so the
+//! answer does not depend on the number of workers or their timing.
 //!
-//! [`map`] holds the cities, [`queue`] what is behind the lock, as plain data of fixed size;
-//! [`kernel`] is the search. The team's [`Program`](plurix::team::Program) is the whole run.
+//! [`city_map`] contains the distances and bounds, [`queue`] the lock-protected state, and
+//! [`kernel`] the search.
 
 pub mod city_map;
 pub mod kernel;
@@ -29,22 +29,22 @@ use kernel::{BestTour, Tour};
 
 pub use team::Regions;
 
-/// The most cities that there can be: the fixed size of all that lists cities.
+/// Maximum number of cities, and the length of all per-city arrays.
 pub const CITIES_MAX: usize = 20;
 
-/// What a run computes.
+/// Options of the `tsp` application.
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
   plurix run tsp --stations 2
   plurix run tsp --stations 3 --workers 2 --cities 18 --kill 1@500ms
 
-If a station dies, all go back to the last recovery line; the result is the same.")]
+If a station fails, the team rolls back to its latest checkpoint. The result does not change.")]
 pub struct TspOptions {
-    /// How many cities there are, 3 to 20; each more takes several times as long
+    /// Number of cities, 3 to 20; each additional city multiplies the run time
     #[arg(long, value_name = "N", default_value_t = Self::default().cities)]
     pub cities: u64,
-    /// Chooses where they are
+    /// Random seed for the city positions
     #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
     pub seed: u64,
 }
@@ -58,7 +58,7 @@ impl Default for TspOptions {
     }
 }
 
-/// A run that was found possible.
+/// The traveling salesman program with validated options.
 pub type Tsp = Validated<TspOptions>;
 
 impl Validate for TspOptions {
@@ -68,7 +68,7 @@ impl Validate for TspOptions {
 }
 
 impl Tsp {
-    /// The cities that the seed chooses.
+    /// Generates the cities from the seed.
     #[must_use]
     pub fn map(&self) -> CityMap {
         CityMap::generate(self.options().cities as usize, self.options().seed)
@@ -82,14 +82,14 @@ impl SyntheticProgram for Tsp {
         3
     }
 
-    /// Without a queue.
+    /// Searches directly from the start city, without the queue.
     fn serial(&self) -> BestTour {
         let (map, mut best) = (self.map(), BestTour::none());
         kernel::search(&map, &Tour::initial(&map), &mut best);
         best
     }
 
-    /// The tour is right if it visits every city once and is as long as it says.
+    /// Also checks that the tour visits every city once and has the reported length.
     fn report(&self, best: &BestTour) -> Report {
         let map = self.map();
         let tour = &best.cities[..map.cities()];
@@ -115,8 +115,7 @@ mod tests {
     use super::*;
     use crate::team::app::tests::{check_rejected, check_threads};
 
-    /// The length of the shortest tour, by Held and Karp's dynamic programming: of all ways through
-    /// a set of cities that end in one of them, only the shortest matters.
+    /// Computes the length of the shortest tour with the Held-Karp dynamic programming algorithm.
     fn shortest(map: &CityMap) -> u32 {
         let n = map.cities();
         let mut lengths = vec![vec![u32::MAX; n]; 1 << n];

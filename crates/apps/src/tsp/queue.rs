@@ -1,12 +1,11 @@
-//! What is behind the lock: the beginnings of tours that nobody has taken yet, and the best tour that
-//! was reported.
+//! The lock-protected state of the search: a priority queue of unclaimed partial tours, and the
+//! best tour reported so far.
 //!
-//! The queue is a binary heap in an array of fixed size, and names its elements by their numbers: it
-//! can lie in any memory, and be taken up by whoever has the lock.
+//! The queue is a binary heap in a fixed-size array without pointers, so it can be stored in shared
+//! memory and used by any worker that holds the lock.
 //!
-//! Beginnings of few cities are replaced by all that they can become by one city more, as they are
-//! taken; longer ones are left to the search. So only takers add to the queue, and who finds it empty
-//! knows that it remains so.
+//! Taking a short partial tour replaces it by its one-city extensions. Longer tours are returned
+//! for searching. Tours are added only by this expansion, so a queue that is empty stays empty.
 
 use plurix::plain;
 
@@ -14,41 +13,40 @@ use super::CITIES_MAX;
 use super::city_map::CityMap;
 use super::kernel::{BestTour, Tour};
 
-/// The cities of a beginning that is long enough to be searched as a whole. All beginnings of this
-/// length are some thousand searches, enough to keep many workers busy to the end.
+/// Number of cities at which a partial tour is searched instead of expanded. This yields a few
+/// thousand work items, enough to keep many workers busy.
 const SPLIT_DEPTH: u32 = 4;
 
-/// Room for as many tours as no queue has more of: the largest map has fewer beginnings of the length
-/// that is searched.
+/// Capacity of the queue: the number of partial tours at the split depth for the largest map.
 pub const CAPACITY: usize = 19 * 18 * 17;
 
-/// Room for what a taker mostly adds, before it finds a beginning that is long enough. With less room it takes a
-/// shorter one.
+/// Free space that [`Queue::take`] normally needs to expand tours to the split depth. With less
+/// space, it returns a shorter tour.
 pub const MAX_GROWTH: usize = SPLIT_DEPTH as usize * CITIES_MAX;
 
-/// What must be known of the queue besides its tours.
+/// The queue's metadata and the best tour.
 #[plain]
 #[derive(Debug, PartialEq, Eq)]
 pub struct State {
-    /// The best tour that was reported.
+    /// The best tour reported so far.
     pub best: BestTour,
-    /// How many tours are in the queue.
+    /// Number of tours in the queue.
     pub queued: u32,
-    /// How many beginnings were taken.
+    /// Number of partial tours that workers have taken.
     pub taken: u32,
 }
 
-/// The queue, for who has the lock.
+/// A view of the queue for the worker that holds the lock.
 #[derive(Debug)]
 pub struct Queue<'a> {
     state: &'a mut State,
-    /// The first [`State::queued`] are a heap: those at places 2i + 1 and 2i + 2 do not come before
-    /// the one at place i.
+    /// The first [`State::queued`] elements form a binary min-heap, with the children of element i
+    /// at 2i + 1 and 2i + 2.
     tours: &'a mut [Tour],
 }
 
 impl State {
-    /// Of a queue in which is nothing.
+    /// Returns the state of an empty queue.
     #[must_use]
     pub fn empty() -> Self {
         Self {
@@ -60,17 +58,20 @@ impl State {
 }
 
 impl<'a> Queue<'a> {
-    /// The queue in this memory.
+    /// Creates a view of the queue stored in `state` and `tours`.
     ///
     /// # Panics
-    /// If there is less memory than the state says.
+    /// If `tours` has fewer than [`State::queued`] elements.
     #[must_use]
     pub fn new(state: &'a mut State, tours: &'a mut [Tour]) -> Self {
-        assert!(state.queued as usize <= tours.len(), "tours are missing");
+        assert!(
+            state.queued as usize <= tours.len(),
+            "slice is shorter than the queue"
+        );
         Self { state, tours }
     }
 
-    /// Adds a tour, if there is room.
+    /// Adds a tour. Returns `false` if the queue is full.
     pub fn push(&mut self, tour: Tour) -> bool {
         let mut index = self.state.queued as usize;
         if index == self.tours.len() {
@@ -85,14 +86,14 @@ impl<'a> Queue<'a> {
         true
     }
 
-    /// Reports what was found by the search before, and returns the next beginning to search with the
-    /// best tour of all that was reported; `None` if nothing is left.
+    /// Reports the caller's best tour, and returns the next partial tour to search together with
+    /// the global best tour. Returns `None` if no work remains.
     pub fn take(&mut self, map: &CityMap, local_best: &BestTour) -> Option<(Tour, BestTour)> {
         self.state.best.improve(local_best);
         let best = self.state.best;
         while let Some(tour) = self.pop() {
             if best.prunes(tour.bound) {
-                // All others have no smaller bound.
+                // All remaining tours have at least this bound, so they are pruned too.
                 self.state.queued = 0;
                 return None;
             }
@@ -108,12 +109,12 @@ impl<'a> Queue<'a> {
         None
     }
 
-    /// No beginning is split into whole tours, which are not for the search.
+    /// Returns the split depth, limited so that expansion never produces a complete tour.
     fn split_depth(&self, map: &CityMap) -> u32 {
         SPLIT_DEPTH.min(map.cities() as u32 - 1)
     }
 
-    /// The tour of the smallest bound.
+    /// Removes and returns the tour with the lowest bound.
     fn pop(&mut self) -> Option<Tour> {
         let last = self.state.queued.checked_sub(1)? as usize;
         self.state.queued -= 1;
@@ -135,7 +136,7 @@ impl<'a> Queue<'a> {
     }
 }
 
-/// The order of the queue: of equal bounds, those first that are further.
+/// Returns the heap key: lowest bound first, then longest tour first.
 fn priority(tour: &Tour) -> (u32, u32) {
     (tour.bound, u32::MAX - tour.count)
 }

@@ -1,5 +1,5 @@
-//! The run by a team of stations: workers take the beginnings of tours from the queue one after the other, and
-//! search them on their own.
+//! The parallel traveling salesman program. Workers repeatedly take a partial tour from the queue
+//! and search it locally.
 
 use plurix::team::{Phase, Program, Region, Setup, Worker};
 use plurix::{Result, plain};
@@ -9,20 +9,20 @@ use super::city_map::CityMap;
 use super::kernel::{BestTour, Tour, search};
 use super::queue::{CAPACITY, MAX_GROWTH, Queue, State};
 
-/// The lock of the queue.
+/// ID of the lock that protects the queue.
 const QUEUE_LOCK: u32 = 0;
 
-/// What is behind the lock.
+/// The shared regions that the queue lock protects.
 #[plain]
 pub struct Regions {
     state: Region<State>,
     tours: Region<Tour>,
 }
 
-/// What a worker gets of the queue.
+/// A partial tour to search, and the best tour at the time it was taken.
 #[plain]
 struct WorkItem {
-    /// No longer a tour if the queue is empty.
+    /// The empty tour if no work remains.
     tour: Tour,
     best: BestTour,
 }
@@ -69,7 +69,7 @@ impl Program for Tsp {
     }
 }
 
-/// Reports what was found, and takes the next beginning to search.
+/// Reports this worker's best tour and takes the next partial tour, in one atomic section.
 fn take(
     worker: &mut Worker<'_>,
     regions: &Regions,
@@ -78,7 +78,7 @@ fn take(
 ) -> Result<WorkItem> {
     worker.atomically(QUEUE_LOCK, |worker| {
         let mut state = worker.write(regions.state, 0..1)?;
-        // As many as there can be in the end, and not all that there is room for.
+        // Borrow only the part of the array that this call can use, not the full capacity.
         let len = (state[0].queued as usize + MAX_GROWTH).min(CAPACITY);
         let mut tours = worker.write(regions.tours, 0..len)?;
         let item = Queue::new(&mut state[0], &mut tours).take(map, local_best);

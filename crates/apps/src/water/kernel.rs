@@ -1,47 +1,49 @@
-//! Molecules, and how they attract and repel each other. Lengths are in Å, times in ps, masses in u.
+//! The water model, its force field and the integrator. Lengths are in Å, times in ps and masses in
+//! u.
 
 use plurix::plain;
 
 use crate::bank::SplitMix64;
 
-/// Something of each atom of a molecule: of the oxygen, and of the two hydrogens.
+/// One vector per atom of a molecule: the oxygen, then the two hydrogens.
 pub type Atoms = [[f64; 3]; 3];
 
-/// What each atom weighs.
+/// The mass of each atom.
 const MASSES: [f64; 3] = [15.999, 1.008, 1.008];
-/// Their charges.
+/// The partial charge of each atom.
 const CHARGES: [f64; 3] = [-0.82, 0.41, 0.41];
-/// The energy of two charges of 1 at a distance of 1, in u Å²/ps²; 1 kJ/mol has a hundred of these units.
+/// The Coulomb constant in u Å³/ps² per squared elementary charge. 1 kJ/mol equals 100 u Å²/ps².
 const COULOMB: f64 = 138_935.0;
-/// Where the attraction of two oxygens becomes repulsion, and how deep it is.
+/// The Lennard-Jones parameters σ and ε for a pair of oxygen atoms.
 const LENNARD_JONES: (f64, f64) = (3.166, 65.0);
-/// Springs between the atoms of a molecule: which, their length and their strength.
+/// The harmonic bonds within a molecule: both atom indices, the rest length and the stiffness.
 const BONDS: [(usize, usize, f64, f64); 3] = [
     (0, 1, 1.0, 443_100.0),
     (0, 2, 1.0, 443_100.0),
     (1, 2, 1.633, 100_000.0),
 ];
-/// Room for a molecule: that of water at 25 °C.
+/// Volume per molecule of water at 25 °C.
 const VOLUME: f64 = 30.0;
-/// How far the time goes on in a step.
+/// Simulated time per step, in ps.
 pub const TIME_STEP: f64 = 0.0005;
 
-/// Units of force in 1 u Å/ps².
+/// Fixed-point units of force per u Å/ps².
 const FORCE_SCALE: f64 = (1 << 24) as f64;
 
-/// A molecule, in two lines of its own.
+/// The state of a molecule, padded to whole cache lines.
 #[plain]
 #[derive(Debug, PartialEq)]
 #[repr(C, align(64))]
 pub struct Molecule {
-    /// Where its atoms are,
+    /// The position of each atom.
     pub positions: Atoms,
-    /// and how they move.
+    /// The velocity of each atom.
     pub velocities: Atoms,
     padding: [f64; 6],
 }
 
-/// The force on each atom of a molecule, as integers: a sum of them is exact. In two lines of their own.
+/// The force on each atom of a molecule, in fixed point so that sums are exact. Padded to two cache
+/// lines.
 #[plain]
 #[derive(Debug, Default, PartialEq, Eq)]
 #[repr(C, align(64))]
@@ -51,7 +53,7 @@ pub struct Forces {
 }
 
 impl Forces {
-    /// Adds other forces on the same molecule.
+    /// Adds `other`, which must act on the same molecule.
     pub fn add(&mut self, other: &Self) {
         let atoms = self.atoms.as_flattened_mut().iter_mut();
         let others = other.atoms.as_flattened();
@@ -59,23 +61,23 @@ impl Forces {
     }
 }
 
-/// The cube that repeats itself in all directions.
+/// A cubic simulation box with periodic boundary conditions.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct PeriodicBox {
-    /// Molecules along a side, when they begin in rows.
+    /// Number of molecules per side of the initial lattice.
     rows: u64,
-    /// Its side.
+    /// The side length of the box.
     side: f64,
 }
 
 impl PeriodicBox {
-    /// One for so many molecules.
+    /// Creates a box that holds `molecules` molecules at the density of water.
     #[must_use]
     pub fn new(molecules: u64) -> Self {
         let rows = (1..)
             .find(|rows| rows * rows * rows >= molecules)
-            .expect("there is a larger cube");
-        // The cube root of the volume, by halving what it lies in: the same bits everywhere.
+            .expect("the search range is unbounded");
+        // Compute the cube root by bisection, which gives the same bits on every platform.
         let volume = VOLUME * molecules as f64;
         let (mut low, mut high) = (0.0, volume.max(1.0));
         for _ in 0..100 {
@@ -86,14 +88,14 @@ impl PeriodicBox {
                 high = middle;
             }
         }
-        // The images of a molecule are no nearer to it than its atoms reach.
+        // The minimum size keeps a molecule from overlapping its own periodic images.
         Self {
             rows,
             side: high.max(8.0),
         }
     }
 
-    /// A molecule as it is at first.
+    /// Returns the initial state of molecule `number`.
     #[must_use]
     pub fn molecule(self, seed: u64, number: u64) -> Molecule {
         let mut random = SplitMix64::new(SplitMix64::new(seed).skip(number).next_u64());
@@ -101,7 +103,7 @@ impl PeriodicBox {
         let (rows, spacing) = (self.rows, self.side / self.rows as f64);
         let row = [number / (rows * rows), number / rows % rows, number % rows];
         let center = row.map(|row| (row as f64 + 0.5) * spacing);
-        // In the plane of two axes, which are other ones for its neighbours.
+        // Neighboring molecules lie in different coordinate planes.
         let axis = (row[0] + row[1] + row[2]) as usize % 3;
         let atom = |along: f64, across: f64| {
             let mut position = center;
@@ -111,13 +113,13 @@ impl PeriodicBox {
         };
         Molecule {
             positions: [atom(0.0, 0.0), atom(0.577, 0.8165), atom(0.577, -0.8165)],
-            // Some 300 K, once half of that has gone into the springs.
+            // Gives about 300 K after half of the kinetic energy has moved into the bonds.
             velocities: MASSES.map(|mass| [(); 3].map(|()| uniform() * (1500.0 / mass).sqrt())),
             padding: [0.0; 6],
         }
     }
 
-    /// From one place to the nearest image of another one.
+    /// Returns the displacement from `from` to the nearest periodic image of `to`.
     #[inline]
     fn minimum_image(self, from: &[f64; 3], to: &[f64; 3]) -> [f64; 3] {
         let wrap = |delta: f64| delta - self.side * (delta / self.side).round();
@@ -128,7 +130,7 @@ impl PeriodicBox {
         ]
     }
 
-    /// Adds to both molecules how they act on each other; returns their energy, in u Å²/ps².
+    /// Adds the forces between two molecules to both. Returns their potential energy in u Å²/ps².
     pub fn interact(
         self,
         [one, other]: [&Molecule; 2],
@@ -144,7 +146,7 @@ impl PeriodicBox {
                     continue;
                 }
                 let distance = square.sqrt();
-                // What is left at the end of the reach is taken off everywhere, so that nothing jumps there.
+                // Shift the force and the energy so that both are continuous at the cutoff.
                 let charge = COULOMB * CHARGES[first] * CHARGES[second];
                 let mut magnitude = charge * (1.0 / square - 1.0 / (cutoff * cutoff));
                 energy += charge
@@ -167,7 +169,7 @@ impl PeriodicBox {
     }
 }
 
-/// The force and the energy of two oxygens beside that of their charges (Lennard-Jones).
+/// Returns the Lennard-Jones force and energy between two oxygen atoms.
 #[inline]
 fn lennard_jones(distance: f64) -> [f64; 2] {
     let (size, depth) = LENNARD_JONES;
@@ -177,7 +179,8 @@ fn lennard_jones(distance: f64) -> [f64; 2] {
     [force, 4.0 * depth * (ratio * ratio - ratio)]
 }
 
-/// Pushes two atoms apart along the `way` from the first to the second.
+/// Applies equal and opposite forces of `magnitude` × `delta` to two atoms. `delta` points from the
+/// first atom to the second, and a positive magnitude repels.
 #[inline]
 fn apply_pair_force(
     magnitude: f64,
@@ -193,7 +196,7 @@ fn apply_pair_force(
 }
 
 impl Molecule {
-    /// Adds how its springs act on its atoms; returns their energy, in u Å²/ps².
+    /// Adds the molecule's bond forces to `forces`. Returns the bond energy in u Å²/ps².
     pub fn add_bond_forces(&self, forces: &mut Forces) -> f64 {
         let mut energy = 0.0;
         for (first, second, length, stiffness) in BONDS {
@@ -210,7 +213,8 @@ impl Molecule {
         energy
     }
 
-    /// Moves it by the forces on it for one [`TIME_STEP`]: velocities are those of the middle between two steps.
+    /// Advances the molecule by one [`TIME_STEP`] with leapfrog integration, so velocities are at
+    /// half steps.
     pub fn advance(&mut self, forces: &Forces) {
         for (atom, mass) in MASSES.into_iter().enumerate() {
             for axis in 0..3 {
@@ -221,7 +225,7 @@ impl Molecule {
         }
     }
 
-    /// Its kinetic energy, in u Å²/ps².
+    /// Returns the kinetic energy in u Å²/ps².
     #[must_use]
     pub fn kinetic_energy(&self) -> f64 {
         let atoms = MASSES.iter().zip(&self.velocities);
@@ -235,7 +239,7 @@ impl Molecule {
 mod tests {
     use super::*;
 
-    /// The forces of all on all, and the potential energy.
+    /// Computes all forces and the total potential energy.
     fn forces(periodic_box: PeriodicBox, molecules: &[Molecule]) -> (Vec<Forces>, f64) {
         let mut forces = vec![Forces::default(); molecules.len()];
         let mut energy = 0.0;

@@ -1,19 +1,20 @@
-//! Molecules of water that attract and repel each other, every one every other: whoever computes a pair has something
-//! to add to both, one of which is mostly another worker's.
+//! All-pairs molecular dynamics of water. Each pair contributes a force to both molecules, one of
+//! which usually belongs to another worker.
 //!
 //! ```text
-//!   each step   each worker computes the forces of its molecules and half of all others, and adds them up,
-//!               for some molecules at a time, under their lock
+//!   each step   each worker computes the forces between its molecules and half of the others,
+//!               and adds them to the shared totals, with one lock per group of molecules
 //!               ──────────────────────────────────────────── barrier
 //!               each worker moves its molecules
 //!               ──────────────────────────────────────────── barrier
 //! ```
 //!
-//! Forces are added as integers, so that the order in which workers get a lock makes no difference to the result.
-//! Source of the algorithm: Singh, Weber and Gupta, *SPLASH: Stanford parallel applications for shared memory*, 1992,
-//! whose Water it resembles; the model is a flexible one of three atoms with charges (after Berendsen's SPC).
+//! Forces are accumulated in fixed point, so the order of lock acquisition does not affect the
+//! result. Modeled on Water from Singh, Weber and Gupta, *SPLASH: Stanford parallel applications
+//! for shared memory*, 1992. The molecule is a flexible three-site model with point charges, based
+//! on Berendsen's SPC.
 //!
-//! [`kernel`] holds molecules and forces. The team's [`Program`](plurix::team::Program) is the whole run.
+//! [`kernel`] contains the force field and the integrator.
 
 pub mod kernel;
 mod team;
@@ -25,22 +26,22 @@ use crate::team::{Checksum, SyntheticProgram};
 
 pub use team::Arrays;
 
-/// What a run computes.
+/// Options of the `water` application.
 #[plain]
 #[derive(Debug, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
   plurix run water --stations 2
   plurix run water --stations 2 --workers 2 --molecules 4096 --steps 10 --kill 1@1s
 
-The default is the base size of SPLASH-2. If a station dies, the result is the same, bit for bit.")]
+The default is the SPLASH-2 base problem size. Station failures do not change the result.")]
 pub struct WaterOptions {
-    /// How many molecules there are
+    /// Number of molecules
     #[arg(long, value_name = "N", default_value_t = Self::default().molecules)]
     pub molecules: u64,
-    /// How often they are moved, by half a femtosecond
+    /// Number of time steps of 0.5 fs each
     #[arg(long, value_name = "N", default_value_t = Self::default().steps)]
     pub steps: u64,
-    /// Chooses how they move at first
+    /// Random seed for the initial velocities
     #[arg(long, value_name = "N", default_value_t = Self::default().seed)]
     pub seed: u64,
 }
@@ -55,7 +56,7 @@ impl Default for WaterOptions {
     }
 }
 
-/// A run that was found possible.
+/// The water program with validated options.
 pub type Water = Validated<WaterOptions>;
 
 impl Validate for WaterOptions {
@@ -64,21 +65,22 @@ impl Validate for WaterOptions {
     }
 }
 
-/// What a run has found.
+/// The result of a run, or one worker's contribution to it.
 #[plain]
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Outcome {
-    /// Of the places of all atoms.
+    /// Checksum of the final atom positions.
     pub checksum: u64,
-    /// The kinetic energy, in units of 2⁻²⁰ kJ/mol: as an integer it does not depend on the order of summation.
+    /// Total kinetic energy in units of 2⁻²⁰ kJ/mol. Fixed point makes the sum independent of the
+    /// order of addition.
     pub energy: u64,
 }
 
-/// Units of [`Outcome::energy`] in 1 kJ/mol.
+/// Fixed-point units of [`Outcome::energy`] per kJ/mol.
 const ENERGY_SCALE: f64 = (1 << 20) as f64;
 
 impl Outcome {
-    /// That of these molecules and others.
+    /// Combines the results for two disjoint sets of molecules.
     #[must_use]
     pub fn merge(self, other: Self) -> Self {
         Self {
@@ -89,7 +91,7 @@ impl Outcome {
 }
 
 impl Water {
-    /// How many molecules there are.
+    /// Returns the number of molecules.
     #[must_use]
     pub fn molecules(&self) -> usize {
         self.options().molecules as usize
@@ -99,13 +101,13 @@ impl Water {
 impl SyntheticProgram for Water {
     const NAME: &'static str = "water";
 
-    /// One to begin, two for each step, and one to look at what was found.
+    /// One phase for initialization, two per time step, and one to compute the result.
     fn phases(&self) -> u64 {
         2 * self.options().steps + 2
     }
 
     fn report(&self, outcome: &Outcome) -> Report {
-        // Of 9 ways to move, in kJ/mol: half of the gas constant for each degree.
+        // Equipartition: R / 2 per kelvin for each of a molecule's 9 degrees of freedom, in kJ/mol.
         let energy_per_kelvin = 9.0 * self.molecules() as f64 * 0.008_314_46 / 2.0;
         let energy = outcome.energy as f64 / ENERGY_SCALE;
         Report::with_checksum(outcome.checksum).with(

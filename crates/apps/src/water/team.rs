@@ -1,4 +1,5 @@
-//! The run by a team: a phase for the forces, and one to move the molecules.
+//! The parallel water program. Each time step has one phase that computes the forces and one that
+//! moves the molecules.
 
 use plurix::team::{Phase, Program, Region, Setup, Worker};
 use plurix::{Result, plain};
@@ -7,10 +8,10 @@ use super::kernel::{Forces, Molecule, PeriodicBox};
 use super::{ENERGY_SCALE, Outcome, Water};
 use crate::team::Checksum;
 
-/// Molecules under one lock: the forces on them fill a page.
+/// Number of molecules that share a lock. Their forces fill exactly one page.
 const MOLECULES_PER_LOCK: usize = 32;
 
-/// What the workers share.
+/// The shared regions of the water program.
 #[plain]
 pub struct Arrays {
     molecules: Region<Molecule>,
@@ -66,8 +67,8 @@ impl Program for Water {
 }
 
 impl Water {
-    /// The forces of the worker's molecules and the half of all that follows each of them: so each pair is computed
-    /// once.
+    /// Computes the forces between each of this worker's molecules and the half of all molecules
+    /// that cyclically follow it, so that each pair is computed once.
     fn compute_forces(
         &self,
         worker: &Worker<'_>,
@@ -79,7 +80,8 @@ impl Water {
         for first in worker.chunk(count) {
             let mut on_first = std::mem::take(&mut forces[first]);
             molecules[first].add_bond_forces(&mut on_first);
-            // With an even number, those half way round belong to the first half.
+            // If the count is even, the first half handles the pairs that are exactly `count / 2`
+            // apart.
             let is_longer = count.is_multiple_of(2) && first < count / 2;
             let following = (count - 1) / 2 + usize::from(is_longer);
             for second in (first + 1..=first + following).map(|second| second % count) {
@@ -92,7 +94,8 @@ impl Water {
     }
 }
 
-/// Adds forces to those of all workers. Each begins with its own molecules, so that they do not wait for each other.
+/// Adds this worker's `local` forces to the shared totals. Each worker starts at its own molecules
+/// to reduce lock contention.
 fn accumulate_forces(
     worker: &mut Worker<'_>,
     forces: Region<Forces>,
@@ -116,12 +119,12 @@ fn accumulate_forces(
     Ok(())
 }
 
-/// What is to be said of a molecule.
+/// Returns the contribution of one molecule to the result.
 fn molecule_outcome((number, molecule): (usize, &Molecule)) -> Outcome {
     let positions = molecule.positions.as_flattened();
     Outcome {
         checksum: Checksum::of_range(number * positions.len(), positions),
-        // 1 kJ/mol has a hundred units of the kernel's.
+        // Convert from u Å²/ps² to kJ/mol.
         energy: (molecule.kinetic_energy() / 100.0 * ENERGY_SCALE).round() as u64,
     }
 }

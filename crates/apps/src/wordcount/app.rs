@@ -1,15 +1,15 @@
-//! The word count on the heap: the text enters the heap first, its chunks are activities, and their
-//! counts go into maps.
+//! Runs the word count on the heap. The text is loaded into the heap in chunks, and one task per
+//! chunk merges its counts into shared maps.
 //!
 //! ```text
-//!  root "wordcount" ─► Count ─┬─► chunks: the text of each, and how far it has been merged
-//!                             └─► maps: one for each of sixteen partitions of all words
+//!  root "wordcount" ─► CountRecord ─┬─► chunks: the text and merge progress of each chunk
+//!                                   └─► maps: one for each of 16 hash partitions of the words
 //! ```
 //!
-//! A chunk is counted in the station's own memory and merged partition by partition. Each of these
-//! transactions also notes in the chunk that the partition was merged, so a successor counts again
-//! but merges only what is missing: exactly once, in transactions that are small however large the
-//! chunk is. Stations begin with different partitions, and so hardly ever meet.
+//! A task counts its chunk in local memory and then merges one partition per transaction. Each
+//! transaction also records the merge in the chunk, so a retried task counts again but merges only
+//! the remaining partitions. Counts are therefore merged exactly once, without one large
+//! transaction. Tasks start at different partitions, which makes conflicts rare.
 
 use std::fs::File;
 use std::io::{self, BufReader, Write};
@@ -30,14 +30,13 @@ use crate::run_record::{self, Fingerprint, RunRecord};
 const READ_BYTES: usize = 1 << 18;
 const PARTITIONS: usize = 16;
 
-/// The words of a partition, and how often each occurs.
+/// The word counts of one partition.
 type Map = HeapMap<HeapStr, u64>;
 
-/// Options of the word count.
+/// Options of the `wordcount` application.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 #[command(
-    after_help = "A word is what white space separates, and no word goes on in the next file. The counts are
-those of:
+    after_help = "Words are separated by whitespace and never span two files. The output matches that of:
   cat FILE... | LC_ALL=C tr -s '[:space:]' '\\n' | sed '/^$/d' | LC_ALL=C sort | uniq -c
 
 Examples:
@@ -45,20 +44,20 @@ Examples:
   plurix run wordcount --stations 4 --kill 1@500ms --out counts.txt corpus/*.txt"
 )]
 pub struct Options {
-    /// Texts to count
+    /// Input text files
     #[arg(required = true, value_name = "FILE")]
     pub files: Vec<PathBuf>,
-    /// Where to put the counts [default: standard output]
+    /// Output file for the counts [default: standard output]
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
-    /// Least length of a chunk, the unit of work
+    /// Minimum size of a chunk; each chunk is counted by one task
     #[arg(long, value_name = "BYTES", default_value_t = 1 << 20,
           value_parser = clap::value_parser!(u64).range(256..=4 << 20))]
     pub chunk_bytes: u64,
 }
 
 impl Options {
-    /// The defaults for `files`, with the counts on standard output.
+    /// Returns the default options for `files`, with the counts written to standard output.
     #[must_use]
     pub fn new(files: Vec<PathBuf>) -> Self {
         Self {
@@ -69,26 +68,26 @@ impl Options {
     }
 }
 
-/// The word count as an application.
+/// The `wordcount` application.
 #[derive(Debug)]
 pub struct Wordcount {
     options: Options,
-    /// Length of all files.
+    /// Total size of the input files.
     text_bytes: u64,
-    /// How many chunks they make at most.
+    /// Upper bound on the number of chunks.
     max_chunks: u64,
     fingerprint: Fingerprint,
 }
 
-/// What the heap holds of a run.
+/// The heap record of a run.
 #[plain]
 struct CountRecord {
     fingerprint: Fingerprint,
     maps: [Map; PARTITIONS],
     chunks: Ptr<[Chunk]>,
-    /// How many of the chunks are in the heap and have their activity.
+    /// Number of chunks that have been stored in the heap and whose task has been spawned.
     loaded: u64,
-    /// 1 once that is all of them.
+    /// 1 once all chunks are loaded.
     is_loaded: u64,
 }
 
@@ -100,27 +99,27 @@ impl RunRecord for CountRecord {
     }
 }
 
-/// A piece of the text, alone in its line.
+/// The state of one chunk of text, padded to a full cache line.
 #[plain]
 #[derive(Default)]
 #[repr(C, align(64))]
 struct Chunk {
-    /// Null once it was counted: the text is freed then.
+    /// The chunk's text. Freed and set to null once it has been counted.
     text: Ptr<[u8]>,
-    /// How many partitions its counts were merged into.
+    /// Number of partitions into which the chunk's counts have been merged.
     merged: u64,
-    /// How many words it has.
+    /// Number of words in the chunk.
     words: u64,
     is_counted: u64,
     reserved: [u64; 3],
 }
 
-/// Enables a station to count chunks.
+/// Registers the chunk counting task with `station`.
 pub fn register(station: &mut Station) {
     station.register::<CountChunk>();
 }
 
-/// The activity that counts one chunk.
+/// The task that counts one chunk.
 struct CountChunk;
 
 #[plain]
@@ -172,23 +171,23 @@ impl Task for CountChunk {
     }
 }
 
-/// A word as a key, which must be UTF-8: each byte becomes the character of its number.
+/// Encodes a word as a map key, which must be UTF-8, by interpreting its bytes as Latin-1.
 fn key(word: &[u8]) -> String {
     word.iter().copied().map(char::from).collect()
 }
 
-/// The word that was made a [`key`].
+/// Decodes a word that was encoded by [`key`].
 fn word(key: &str) -> Vec<u8> {
     key.chars().map(|character| character as u8).collect()
 }
 
-/// By bits of the hash that a map of this size does not use.
+/// Selects the partition of `key` from hash bits that a map of this size does not use.
 fn partition(key: &str) -> usize {
     (HeapStr::hash_of(key) >> 8) as usize % PARTITIONS
 }
 
 impl Wordcount {
-    /// Looks at the files.
+    /// Checks the input and output files and creates the application.
     pub fn new(options: Options) -> Result<Self, AppError> {
         let (mut text_bytes, mut max_chunks) = (0, 0);
         let mut stamps = vec![options.chunk_bytes];
@@ -206,7 +205,8 @@ impl Wordcount {
         if let Some(path) = &options.out {
             check_writable(path)?;
         }
-        // To read a large text twice for a checksum would take longer than to count it.
+        // Fingerprint sizes and modification times, because an extra pass for a checksum would take
+        // longer than counting.
         let fingerprint = run_record::fingerprint([stamps.as_bytes()]);
         Ok(Self {
             options,
@@ -216,7 +216,7 @@ impl Wordcount {
         })
     }
 
-    /// Puts the chunks that are not there yet into the heap, with their activities.
+    /// Stores the chunks that are not yet loaded in the heap and spawns their tasks.
     fn load(
         &self,
         station: &mut Station,
@@ -231,7 +231,7 @@ impl Wordcount {
             while let Some(text) = reader.next().map_err(AppError::file(path))? {
                 if index == self.max_chunks {
                     let path = path.display();
-                    return Err(AppError::Input(format!("{path} grew while it was read")));
+                    return Err(AppError::Input(format!("{path} grew while being read")));
                 }
                 if index >= loaded {
                     station.transaction(|tx| add_chunk(tx, record, index, &text))?;
@@ -252,14 +252,14 @@ impl Wordcount {
         }
         let mut out = io::BufWriter::new(io::stdout().lock());
         match super::write(&mut out, counts).and_then(|()| out.flush()) {
-            // Whoever reads may have seen enough.
+            // The reader closed the pipe early, as `head` does.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
             written => written.map_err(AppError::file("standard output")),
         }
     }
 }
 
-/// Puts chunk `index` into the heap and spawns its activity, unless that was done.
+/// Stores chunk `index` in the heap and spawns its task, unless it is already loaded.
 fn add_chunk(
     tx: &mut Transaction<'_>,
     ptr: Ptr<CountRecord>,
@@ -358,7 +358,7 @@ impl App for Wordcount {
     }
 }
 
-/// The maps, and the chunks that are in the heap.
+/// Returns the maps and the chunks that have been loaded.
 fn loaded_chunks(tx: &Transaction<'_>) -> Result<([Map; PARTITIONS], Vec<Chunk>)> {
     let record = run_record::find::<CountRecord>(tx)?;
     let chunks = tx.get(record.chunks)?.iter().take(record.loaded as usize);

@@ -1,15 +1,16 @@
-//! Counts the words of a text, so that large texts can be counted in chunks by many stations and
-//! the result still be compared, byte for byte, with what a shell says:
+//! Distributed word count. Stations count chunks of the text, and the merged output matches this
+//! shell pipeline byte for byte:
 //!
 //! ```sh
 //! LC_ALL=C; tr -s '[:space:]' '\n' < FILE | sed '/^$/d' | sort | uniq -c
 //! ```
 //!
-//! A word is a maximal run of bytes that are not white space of the C locale (space, tab, line
-//! feed, vertical tab, form feed, carriage return). Nothing else is assumed about the text: it may
-//! hold invalid UTF-8 and NUL bytes, and case is kept.
+//! A word is a maximal sequence of bytes that are not whitespace in the C locale (space, tab, line
+//! feed, vertical tab, form feed, carriage return). The text may contain invalid UTF-8 and NUL
+//! bytes. Case is significant.
 //!
-//! The counting is here; [`Wordcount`] does it on the shared heap, where maps hold the counts.
+//! This module contains the local counting. [`Wordcount`] merges the counts into maps in the shared
+//! heap.
 
 mod app;
 mod reader;
@@ -21,11 +22,11 @@ use rustc_hash::FxHashMap;
 
 pub use app::{Options, Wordcount, register};
 
-/// How often each word occurs, in the order of `sort` in the C locale.
+/// The number of occurrences of each word, ordered like `sort` in the C locale.
 pub type Counts<'a> = BTreeMap<&'a [u8], u64>;
 
-/// Counts the words of `text`, in no order: words repeat a lot, so hashing each occurrence and ordering each
-/// distinct word once beats an ordered map throughout.
+/// Counts the words of `text`. Words repeat often, so hashing each occurrence and sorting the
+/// distinct words later is faster than using an ordered map.
 fn tally(text: &[u8]) -> FxHashMap<&[u8], u64> {
     let mut counts = FxHashMap::default();
     for word in words(text) {
@@ -34,13 +35,14 @@ fn tally(text: &[u8]) -> FxHashMap<&[u8], u64> {
     counts
 }
 
-/// The words of `text`, in the order in which they stand there.
+/// Iterates over the words of `text`.
 fn words(text: &[u8]) -> impl Iterator<Item = &[u8]> {
     text.split(|&byte| is_space(byte))
         .filter(|word| !word.is_empty())
 }
 
-/// Writes `counts` as `uniq -c` does: one word a line, its count right-aligned to seven columns.
+/// Writes `counts` in the format of `uniq -c`: one word per line, after its count right-aligned to
+/// seven columns.
 pub fn write(out: &mut (impl Write + ?Sized), counts: &Counts<'_>) -> io::Result<()> {
     for (word, count) in counts {
         write!(out, "{count:7} ")?;
@@ -50,8 +52,8 @@ pub fn write(out: &mut (impl Write + ?Sized), counts: &Counts<'_>) -> io::Result
     Ok(())
 }
 
-/// Whether `byte` is white space in the C locale. Unlike [`u8::is_ascii_whitespace`], that includes
-/// the vertical tab.
+/// Returns whether `byte` is whitespace in the C locale. Unlike [`u8::is_ascii_whitespace`], this
+/// includes the vertical tab.
 fn is_space(byte: u8) -> bool {
     matches!(byte, b' ' | b'\t'..=b'\r')
 }
@@ -71,7 +73,7 @@ mod tests {
         out
     }
 
-    /// What the pipeline of the module's documentation says, or `None` where a tool is missing.
+    /// Runs the reference shell pipeline on `text`. Returns `None` if a tool is missing.
     fn pipeline(text: &[u8]) -> Option<Vec<u8>> {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("text");
@@ -88,7 +90,7 @@ mod tests {
         output.status.success().then_some(output.stdout)
     }
 
-    /// Bytes rich in white space and in repeated words, with some of every kind.
+    /// Generates text with much whitespace, many repeated words and some arbitrary bytes.
     fn text() -> impl Strategy<Value = Vec<u8>> {
         let byte = prop_oneof![
             4 => prop::sample::select(b"aAb\xff\x00\xc3".to_vec()),

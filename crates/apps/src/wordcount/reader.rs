@@ -1,22 +1,22 @@
-//! Cuts a file into chunks while it is read, so that a text need not fit into memory.
+//! Splits a stream into chunks while reading it, so that the text does not need to fit in memory.
 
 use std::io::{self, BufRead, Read};
 
 use super::is_space;
 
-/// The longest part of a word beyond the target length of a chunk. With it, a chunk still fits into
-/// one commit.
+/// Maximum number of bytes by which a word may extend a chunk beyond its target size. Ensures that
+/// a chunk fits in one commit.
 pub(super) const MAX_OVERHANG_BYTES: usize = 4 << 20;
 
-/// Cuts what `source` gives into chunks that cover it without gap or overlap and never split a word, so that
-/// their counts add up to those of the text. A long word makes a long chunk.
+/// Splits `source` into consecutive chunks at word boundaries, so that their counts sum to those of
+/// the whole text. A long word extends its chunk.
 pub(super) struct ChunkReader<R> {
     source: R,
     target: usize,
 }
 
 impl<R: BufRead> ChunkReader<R> {
-    /// Chunks of at least `target` bytes each, but for the last.
+    /// Creates a reader whose chunks, except the last, have at least `target` bytes.
     pub(super) fn new(source: R, target: usize) -> Self {
         Self {
             source,
@@ -24,7 +24,7 @@ impl<R: BufRead> ChunkReader<R> {
         }
     }
 
-    /// The next chunk; `None` at the end.
+    /// Returns the next chunk, or `None` at the end of the input.
     pub(super) fn next(&mut self) -> io::Result<Option<Vec<u8>>> {
         let mut chunk = Vec::with_capacity(self.target);
         (&mut self.source)
@@ -39,7 +39,7 @@ impl<R: BufRead> ChunkReader<R> {
         Ok(Some(chunk))
     }
 
-    /// Appends what comes before the next white space.
+    /// Extends `chunk` up to the next whitespace.
     fn finish_word(&mut self, chunk: &mut Vec<u8>) -> io::Result<()> {
         loop {
             let buffered = match self.source.fill_buf() {
@@ -50,7 +50,7 @@ impl<R: BufRead> ChunkReader<R> {
             let length = space.unwrap_or(buffered.len());
             if chunk.len() + length > self.target + MAX_OVERHANG_BYTES {
                 let message =
-                    format!("a word has more than {MAX_OVERHANG_BYTES} bytes; is this a text?");
+                    format!("a word exceeds {MAX_OVERHANG_BYTES} bytes; is this a text file?");
                 return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
             chunk.extend_from_slice(&buffered[..length]);

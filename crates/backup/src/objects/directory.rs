@@ -1,7 +1,7 @@
-//! Objects that are files.
+//! Object store backed by a directory.
 //!
-//! A system call on an unreachable network file system can block forever and cannot be cancelled.
-//! Each one therefore runs on a thread that the caller abandons when the timeout expires.
+//! A system call on an unreachable network file system can block forever and cannot be canceled.
+//! Each call therefore runs on a thread that the caller abandons when the timeout expires.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -13,14 +13,14 @@ use std::time::Duration;
 
 use super::{ObjectStore, timed_out};
 
-/// What the name of a file ends with that is not complete.
+/// Suffix of a file that is still being written.
 const TEMP_SUFFIX: &str = ".new";
 /// Bytes that are read, or written and synced, within one timeout.
 const CHUNK_BYTES: u64 = 8 << 20;
 /// Maximum number of abandoned threads that are still blocked.
 const MAX_BLOCKED_THREADS: usize = 8;
 
-/// The files below a directory, which is made when it is written to.
+/// Stores objects as files under a root directory, which is created on the first write.
 pub(super) struct DirectoryStore {
     root: PathBuf,
     timeout: Duration,
@@ -66,7 +66,10 @@ fn read_chunk(from: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
 impl ObjectStore for DirectoryStore {
     fn put(&self, name: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()> {
         let path = self.root.join(name);
-        let folder = path.parent().expect("it has a folder").to_owned();
+        let folder = path
+            .parent()
+            .expect("object names include a folder")
+            .to_owned();
         let temp_path = self.root.join(format!("{name}{TEMP_SUFFIX}"));
         let (parent, created) = (folder.clone(), temp_path.clone());
         let mut file = self.with_timeout(move || {

@@ -1,4 +1,4 @@
-//! Named objects that are written and read as a whole.
+//! Object storage backends: named objects that are written and read whole.
 
 mod directory;
 mod s3;
@@ -11,18 +11,18 @@ use std::time::Duration;
 
 use crate::{BackupError, Location};
 
-/// A place for objects. Names have a folder each: `images/7`.
+/// A store of named objects. Each name starts with a folder, as in `images/7`.
 pub(crate) trait ObjectStore: Send + Sync {
-    /// Writes an object of `length` bytes, which is there as a whole or not at all.
+    /// Atomically writes an object of `length` bytes.
     fn put(&self, name: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()>;
 
-    /// Reads an object.
+    /// Streams the contents of an object to `into`.
     fn get(&self, name: &str, into: &mut dyn Write) -> io::Result<()>;
 
-    /// The names and lengths in bytes of the objects in a folder, which need not exist.
+    /// Lists the objects in `folder` with their lengths in bytes. A missing folder counts as empty.
     fn list(&self, folder: &str) -> io::Result<BTreeMap<String, u64>>;
 
-    /// Removes an object, which may be gone already.
+    /// Removes an object. Succeeds if the object does not exist.
     fn remove(&self, name: &str) -> io::Result<()>;
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct Target {
 }
 
 impl Target {
-    /// Every operation fails if it makes no progress for `timeout`.
+    /// Opens `location`. Each later operation fails if it makes no progress for `timeout`.
     pub(crate) fn open(location: &Location, timeout: Duration) -> Result<Self, BackupError> {
         let location = location.clone();
         let objects: Arc<dyn ObjectStore> = match &location {
@@ -93,7 +93,7 @@ fn timed_out(timeout: Duration) -> io::Error {
 mod tests {
     use super::*;
 
-    /// In a bucket, if there is one: see `cargo xtask s3`.
+    /// Runs against an S3 bucket if `PLURIX_TEST_S3` is set; see `cargo xtask s3`.
     #[test]
     fn objects_are_written_read_listed_and_removed() {
         let dir = tempfile::tempdir().unwrap();
@@ -105,7 +105,7 @@ mod tests {
             .unwrap()
             .objects;
         assert!(objects.list("a").unwrap().is_empty());
-        // The last one is sent in parts.
+        // The last length requires a multipart upload.
         let lengths = [0, 5, 40 << 20];
         for length in lengths {
             let bytes: Vec<u8> = (0..length).map(|at| (at % 251) as u8).collect();

@@ -1,4 +1,4 @@
-//! Objects of a bucket that is reached by the protocol of Amazon's S3.
+//! Object store backed by an S3-compatible bucket.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -16,32 +16,33 @@ use url::Url;
 
 use super::{ObjectStore, timed_out};
 
-/// Longer objects are sent in parts, of which each is in memory.
+/// Part size of a multipart upload, which is used for larger objects. Each part is buffered in
+/// memory.
 const PART_BYTES: u64 = 16 << 20;
-/// An object has no more parts than this.
+/// S3's limit on the number of parts of an object.
 const MAX_PARTS: u64 = 10_000;
-/// How long a request is valid that was signed.
+/// Lifetime of a signed request.
 const SIGNATURE_TTL: Duration = Duration::from_secs(3600);
-/// A request is tried so often,
+/// Maximum number of attempts per request.
 const MAX_ATTEMPTS: u32 = 4;
-/// with pauses that begin with this and double.
+/// Delay before the first retry. It doubles after each attempt.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// A part or a listing must be transferred within this many timeouts, however steadily it trickles.
 const TIMEOUTS_PER_BODY: u32 = 30;
-/// Of an answer that is a text no more is read.
+/// Maximum number of bytes that are read from an XML or error response.
 const MAX_TEXT_BYTES: u64 = 16 << 20;
 
-/// A part of a bucket.
+/// The objects under one key prefix of a bucket.
 pub(super) struct Bucket {
     bucket: rusty_s3::Bucket,
     credentials: Option<Credentials>,
-    /// With a slash at its end, if it is not empty.
+    /// The key prefix, with a trailing slash unless it is empty.
     prefix: String,
     agent: Agent,
     timeout: Duration,
 }
 
-/// What is asked for.
+/// The method and body of an HTTP request.
 #[derive(Clone, Copy)]
 enum Request<'a> {
     Get,
@@ -53,7 +54,8 @@ enum Request<'a> {
 }
 
 impl Bucket {
-    /// One that the variables of the environment lead to.
+    /// Creates a client with the endpoint, region and credentials from the `AWS_*` environment
+    /// variables.
     pub(super) fn from_environment(
         name: &str,
         prefix: &str,
@@ -87,7 +89,7 @@ impl Bucket {
         format!("{}{name}", self.prefix)
     }
 
-    /// Asks until there is an answer that is none of trouble that passes.
+    /// Sends a request, and retries transient failures with exponential backoff.
     fn send_with_retry(&self, request: Request<'_>, url: &Url) -> io::Result<Response<Body>> {
         let mut backoff = INITIAL_BACKOFF;
         for _ in 1..MAX_ATTEMPTS {
@@ -95,7 +97,7 @@ impl Bucket {
                 Ok(response) if !is_transient(response.status()) => return check_status(response),
                 // Retrying would multiply the timeout, which bounds the delay of a shutdown.
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
-                // The last attempt says what is wrong.
+                // Only the error of the last attempt is reported.
                 _ => thread::sleep(backoff),
             }
             backoff *= 2;
@@ -124,7 +126,7 @@ impl Bucket {
         })
     }
 
-    /// Sends a long object part by part.
+    /// Uploads a large object with a multipart upload.
     fn put_multipart(&self, key: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()> {
         let credentials = self.credentials.as_ref();
         let create = self.bucket.create_multipart_upload(credentials, key);
@@ -150,7 +152,7 @@ impl Bucket {
                 .bucket
                 .complete_multipart_upload(credentials, key, id, etags);
             let url = complete.sign(SIGNATURE_TTL);
-            // An answer that begins well may still be an error.
+            // S3 can report an error in the body of a 200 response.
             match read_text(self.send_with_retry(Request::Post(complete.body().as_bytes()), &url)?)?
             {
                 body if body.contains("<Error>") => Err(io::Error::other(error_message(&body))),
@@ -159,7 +161,7 @@ impl Bucket {
         };
         send().inspect_err(|_| {
             let abort = self.bucket.abort_multipart_upload(credentials, key, id);
-            // Whoever looks after the bucket removes what is left of it.
+            // Best effort: if the abort fails, the bucket's administrator must remove the parts.
             let _ = self.send_once(Request::Delete, &abort.sign(SIGNATURE_TTL));
         })
     }
@@ -216,7 +218,7 @@ impl ObjectStore for Bucket {
     }
 }
 
-/// Speaks HTTP, and TLS with the certificates that this system trusts.
+/// Creates an HTTP client. For HTTPS, it trusts the system's root certificates.
 fn http_agent(is_encrypted: bool, timeout: Duration) -> io::Result<Agent> {
     let mut config = Agent::config_builder()
         .http_status_as_error(false)
@@ -245,10 +247,10 @@ fn http_agent(is_encrypted: bool, timeout: Duration) -> io::Result<Agent> {
 }
 
 fn invalid_endpoint(endpoint: &str, error: impl std::fmt::Display) -> io::Error {
-    io::Error::other(format!("the endpoint {endpoint} cannot be used: {error}"))
+    io::Error::other(format!("invalid S3 endpoint {endpoint}: {error}"))
 }
 
-/// Whether it may be otherwise soon.
+/// Whether a request that failed with `status` is worth retrying.
 fn is_transient(status: StatusCode) -> bool {
     status.is_server_error() || status == StatusCode::TOO_MANY_REQUESTS
 }
@@ -267,15 +269,15 @@ fn check_status(response: Response<Body>) -> io::Result<Response<Body>> {
     let message = error_message(&body);
     Err(io::Error::new(
         kind,
-        format!("the object store says {status}: {message}"),
+        format!("the object store returned {status}: {message}"),
     ))
 }
 
-/// What an answer in XML gives as the reason.
+/// Extracts the `<Message>` element of an S3 error response.
 fn error_message(body: &str) -> &str {
     let begin = body.split_once("<Message>").map(|(_, rest)| rest);
     let message = begin.and_then(|rest| rest.split_once("</Message>"));
-    message.map_or("nothing more", |(message, _)| message)
+    message.map_or("no error message", |(message, _)| message)
 }
 
 fn read_text(response: Response<Body>) -> io::Result<String> {
@@ -285,7 +287,7 @@ fn read_text(response: Response<Body>) -> io::Result<String> {
     Ok(text)
 }
 
-/// The next `length` bytes.
+/// Reads exactly `length` bytes.
 fn read_part(bytes: &mut dyn Read, length: u64) -> io::Result<Vec<u8>> {
     let mut part = Vec::with_capacity(length as usize);
     bytes.take(length).read_to_end(&mut part)?;

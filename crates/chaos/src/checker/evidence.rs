@@ -1,4 +1,4 @@
-//! What a run has left behind: the histories of its workers, and the page server's log.
+//! The checker's input: the workers' histories and the page server's WAL.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,24 +16,24 @@ use super::commit_id;
 use crate::history::{Attempt, Entry, HistoryReader};
 use crate::tables::Tables;
 
-/// Size of the heap of a run, which its log says nothing of.
+/// Heap size of every run. The WAL does not record it.
 pub const HEAP_BYTES: u64 = 1 << 30;
 
-/// What was there before the workers began.
+/// State of the heap before the workers start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InitialState {
-    /// The last commit before.
+    /// Number of the last commit before the workers start.
     pub last_commit: u64,
-    /// Where the lists are.
+    /// Heap byte range of the append-only lists.
     pub lists: Range<u64>,
-    /// The bytes of the heap that only the workers' own transactions change.
+    /// Heap byte ranges that only the workload's transactions modify.
     pub workload_ranges: Vec<Range<u64>>,
-    /// Where the handles of activities are, by their numbers.
+    /// Heap byte range of the task handles, which are indexed by task number.
     pub results: Range<u64>,
 }
 
 impl InitialState {
-    /// The ground of a run whose tables were made at commit `last_commit`.
+    /// Describes a heap in which `tables` exist as of `last_commit`.
     #[must_use]
     pub fn new(last_commit: u64, tables: &Tables) -> Self {
         let workload_ranges = tables.workload_ranges().to_vec();
@@ -48,41 +48,41 @@ impl InitialState {
     }
 }
 
-/// What a run, or a piece of it, has left behind.
+/// The data recorded by a run, or by one round of it.
 #[derive(Debug)]
 pub struct Evidence {
-    /// The pieces of the histories.
+    /// The new entries of each history.
     pub histories: Vec<History>,
-    /// The whole log.
+    /// All records of the WAL.
     pub records: Vec<Record>,
 }
 
-/// A piece of the history of one life of a worker.
+/// Consecutive entries from the history of one worker process.
 #[derive(Debug)]
 pub struct History {
-    /// Its file.
+    /// Path of the history file.
     pub path: PathBuf,
-    /// What it holds.
+    /// The entries, in file order.
     pub entries: Vec<Entry>,
 }
 
-/// What became of an attempt.
+/// The outcome of an attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It was answered that it is this commit.
+    /// The attempt was acknowledged with this commit number.
     Acked(u64),
-    /// It changed nothing.
+    /// The attempt wrote nothing.
     ReadOnly,
-    /// It was answered that it has not happened.
+    /// The attempt aborted or was rejected.
     Failed,
-    /// Nobody was answered; the log has it as this commit.
+    /// The attempt received no reply, but the WAL contains it with this commit number.
     FoundInWal(u64),
-    /// Nobody was answered, and the log does not have it.
+    /// The attempt received no reply and is not in the WAL.
     NotInWal,
 }
 
 impl Outcome {
-    /// Its commit, if it is one.
+    /// Returns the commit number if the attempt committed.
     #[must_use]
     pub fn number(self) -> Option<u64> {
         match self {
@@ -93,7 +93,7 @@ impl Outcome {
 }
 
 impl History {
-    /// Its attempts, in order.
+    /// Returns the attempts in program order.
     pub fn attempts(&self) -> impl Iterator<Item = &Attempt> {
         self.entries.iter().filter_map(|entry| match entry {
             Entry::Attempt(attempt) => Some(attempt),
@@ -101,7 +101,7 @@ impl History {
         })
     }
 
-    /// When its commits were answered, and their numbers.
+    /// Returns the time and number of each acknowledged commit.
     pub fn acks(&self) -> impl Iterator<Item = (u64, u64)> {
         self.entries.iter().filter_map(|entry| match entry {
             Entry::Done {
@@ -113,7 +113,7 @@ impl History {
         })
     }
 
-    /// When an attempt was answered, if it was.
+    /// Returns the time at which attempt `number` was acknowledged, if it was.
     #[must_use]
     pub fn acked_at(&self, number: u64) -> Option<u64> {
         self.entries_of(number).find_map(|entry| match entry {
@@ -122,13 +122,13 @@ impl History {
         })
     }
 
-    /// The number that was answered to an attempt.
+    /// Returns the commit number with which `attempt` was acknowledged.
     #[must_use]
     pub fn acked_commit(&self, attempt: &Attempt) -> Option<u64> {
         self.reply(attempt.number).flatten()
     }
 
-    /// What was answered: nothing, that nothing was changed, or a number.
+    /// Returns `None` without a reply, `Some(None)` for a read-only attempt, or the commit number.
     fn reply(&self, number: u64) -> Option<Option<u64>> {
         self.entries_of(number).find_map(|entry| match entry {
             Entry::Done { number, .. } => Some(*number),
@@ -136,7 +136,7 @@ impl History {
         })
     }
 
-    /// The entries of an attempt, which stand together: every later one has a higher number.
+    /// Returns the entries of attempt `number`. Entries are sorted by attempt number.
     fn entries_of(&self, number: u64) -> impl Iterator<Item = &Entry> {
         let attempt_number = move |entry: &Entry| match entry {
             Entry::Attempt(attempt) => attempt.number,
@@ -152,7 +152,7 @@ impl History {
         rest.take_while(move |entry| attempt_number(entry) == number)
     }
 
-    /// Its attempts with what became of them; `ids` are those of the log.
+    /// Returns each attempt with its outcome. `ids` maps the WAL's commit IDs to commit numbers.
     pub fn outcomes<'a>(
         &'a self,
         ids: &BTreeMap<CommitId, u64>,
@@ -177,8 +177,8 @@ impl History {
         })
     }
 
-    /// Whether no later attempt asks under the same id, which one that asked for nothing leaves to
-    /// the next.
+    /// Returns whether the next attempt has a different commit ID. An attempt that sends no commit
+    /// request leaves its ID to the next attempt.
     #[must_use]
     pub fn has_unique_id(&self, attempt: &Attempt) -> bool {
         let next = self
@@ -188,12 +188,12 @@ impl History {
     }
 }
 
-/// The files of all histories.
+/// Readers for all history files.
 #[derive(Debug, Default)]
 pub(super) struct HistoryFiles(BTreeMap<PathBuf, HistoryReader>);
 
 impl HistoryFiles {
-    /// What has been added to those in `directory`.
+    /// Returns the new entries of every history in `directory`.
     pub(super) fn read_new(&mut self, directory: &Path) -> Result<Vec<History>> {
         for entry in fs::read_dir(directory).context("cannot list the histories")? {
             let path = entry?.path();
@@ -214,8 +214,9 @@ impl HistoryFiles {
     }
 }
 
-/// All records of the log in `heap`, a copy of a heap's directory: to open it changes it. Checkpoints
-/// are left out, so that the log is read from its first record.
+/// Reads all WAL records in `heap`, which must be a copy of a heap directory because this modifies
+/// it. The manifests are deleted, so that replay ignores checkpoints and starts at the first
+/// record.
 pub(super) fn read_wal(heap: &Path) -> Result<Vec<Record>> {
     for name in ["manifest.0", "manifest.1"] {
         let manifest = heap.join(name);

@@ -1,5 +1,5 @@
-//! Each activity's effects are in the heap exactly once, whatever died while it ran; what a
-//! transaction leaves to be done once it has happened is done at most once, and only then.
+//! Checks that each task's writes are applied exactly once despite failures, and that an
+//! `on_commit` callback runs at most once and only after its transaction commits.
 //!
 //! Source: ARCHITECTURE.md, invariant 3, and `Transaction::on_commit`.
 
@@ -12,10 +12,10 @@ use super::demand;
 use super::evidence::{History, InitialState};
 use crate::history::{Access, Attempt, Entry, TransactionKind};
 
-const TASKS_ORACLE: &str = "activities";
+const TASKS_ORACLE: &str = "tasks";
 const EFFECTS_ORACLE: &str = "on_commit";
 
-/// Who was spawned, and who has run.
+/// The commit numbers at which each task was spawned and completed.
 #[derive(Debug, Default)]
 pub(super) struct ExactlyOnce {
     spawned: BTreeMap<u64, CommitNumber>,
@@ -23,7 +23,7 @@ pub(super) struct ExactlyOnce {
 }
 
 impl ExactlyOnce {
-    /// An attempt is commit `number`.
+    /// Records that `attempt` committed as `number`.
     pub(super) fn on_commit(
         &mut self,
         initial: &InitialState,
@@ -34,13 +34,13 @@ impl ExactlyOnce {
             demand!(
                 self.spawned.contains_key(&task),
                 TASKS_ORACLE,
-                "activity {task} is completed at {number}, but was never spawned"
+                "task {task} completed at {number}, but was never spawned"
             );
             let before = self.completed.insert(task, number);
             demand!(
                 before.is_none(),
                 TASKS_ORACLE,
-                "activity {task} is completed twice, at {before:?} and {number}"
+                "task {task} completed twice, at {before:?} and {number}"
             );
         }
         for access in &attempt.accesses {
@@ -54,7 +54,7 @@ impl ExactlyOnce {
         Ok(())
     }
 
-    /// Nothing is left to run.
+    /// Checks that every spawned task has completed.
     pub(super) fn check_all_completed(&self) -> Result<(), Violation> {
         let pending = self
             .spawned
@@ -63,12 +63,13 @@ impl ExactlyOnce {
         demand!(
             pending.is_none(),
             TASKS_ORACLE,
-            "activity {pending:?} was spawned and never completed, but none is left"
+            "task {pending:?} was spawned and never completed, but no tasks are pending"
         );
         Ok(())
     }
 
-    /// Judges the effects of a life; `ids` are those of the log.
+    /// Checks the `on_commit` callbacks and corruption reports in `history`. `ids` maps the WAL's
+    /// commit IDs to commit numbers.
     pub(super) fn check_effects(
         &self,
         history: &History,
@@ -80,7 +81,7 @@ impl ExactlyOnce {
                 Entry::Effect { attempt } => demand!(
                     done.insert(*attempt),
                     EFFECTS_ORACLE,
-                    "the effect of attempt {attempt} in {} is done twice",
+                    "the callback of attempt {attempt} in {} ran twice",
                     history.path.display()
                 ),
                 Entry::Corruption { description } => {
@@ -98,7 +99,7 @@ impl ExactlyOnce {
             demand!(
                 outcome.number().is_some() || !done.contains(&attempt.number),
                 EFFECTS_ORACLE,
-                "the effect of attempt {} in {} is done, but it has not happened",
+                "the callback of attempt {} in {} ran, but the attempt did not commit",
                 attempt.number,
                 history.path.display()
             );
@@ -106,7 +107,7 @@ impl ExactlyOnce {
         Ok(())
     }
 
-    /// The activities that were spawned.
+    /// Returns the numbers of all spawned tasks.
     pub(super) fn spawned(&self) -> impl Iterator<Item = u64> {
         self.spawned.keys().copied()
     }

@@ -1,5 +1,5 @@
-//! Lies about a run, one for each thing that the judge looks at. A judge that believes one of them
-//! proves nothing.
+//! Deliberate corruptions of a run's evidence, one for each property that is checked. They test the
+//! checker, which must detect every one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,45 +10,45 @@ use plurix_wire::{PageNumber, WriteSet, WriteSetBuilder};
 use super::evidence::Evidence;
 use crate::history::{Access, Attempt, Entry, TransactionKind};
 
-/// A lie.
+/// A deliberate corruption of the evidence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Falsification {
-    /// An answered commit was not in the log.
+    /// An acknowledged commit is missing from the WAL.
     LostCommit,
-    /// A commit stands in the log twice, under two numbers.
+    /// A commit appears twice in the WAL, with different numbers.
     RepeatedCommit,
-    /// A word was read that nobody had written.
+    /// A read returns a value that was never written.
     WrongRead,
-    /// An audit found a sum that never was.
+    /// An audit sees a wrong total.
     WrongSum,
-    /// Another value was written than the log has.
+    /// A written value differs from the WAL.
     WrongWrite,
-    /// A commit was answered with the number of its neighbour.
+    /// A commit is acknowledged with the number of the preceding commit.
     WrongNumber,
-    /// A commit was answered that was refused.
+    /// A commit in the WAL is reported as rejected.
     Refused,
-    /// A commit was begun after a later one was answered.
+    /// A commit starts after a commit with a higher number was acknowledged.
     OutOfOrder,
-    /// Between the snapshot of a commit and its number, another one wrote what it had read.
+    /// A transaction commits although its read set was overwritten after its snapshot.
     StaleRead,
-    /// An attempt began before its station's own commit.
+    /// An attempt's snapshot precedes its station's own commit.
     ForgottenOwn,
-    /// A read that asked for the newest snapshot got an old one.
+    /// A read that requested the latest snapshot gets an older one.
     StaleLatest,
-    /// An activity that was spawned has not run.
+    /// A spawned task never runs.
     NotRun,
-    /// An activity has run twice.
+    /// A task completes twice.
     RanTwice,
-    /// An effect was done twice.
+    /// An `on_commit` callback runs twice.
     RepeatedEffect,
-    /// An effect was done although its transaction was refused.
+    /// An `on_commit` callback runs for a rejected attempt.
     EarlyEffect,
-    /// The log has a commit that no worker asked for.
+    /// The WAL contains a commit that no worker requested.
     Phantom,
 }
 
 impl Falsification {
-    /// The oracle that must notice.
+    /// Returns the name of the oracle that must detect this corruption.
     #[must_use]
     pub fn oracle(self) -> &'static str {
         match self {
@@ -59,12 +59,13 @@ impl Falsification {
                 "strict serializability"
             }
             Self::ForgottenOwn | Self::StaleLatest => "session",
-            Self::NotRun | Self::RanTwice => "activities",
+            Self::NotRun | Self::RanTwice => "tasks",
             Self::RepeatedEffect | Self::EarlyEffect => "on_commit",
         }
     }
 
-    /// Falsifies the evidence; returns whether there was something that it could say.
+    /// Corrupts `evidence`. Returns `false` if it contains nothing to which this corruption
+    /// applies.
     pub fn apply(self, evidence: &mut Evidence) -> bool {
         match self {
             Self::LostCommit | Self::RepeatedCommit => self.falsify_wal(evidence),
@@ -164,7 +165,7 @@ impl Falsification {
                 };
                 if self.falsify_attempt(attempt, at, number, newest) {
                     if self == Self::Refused {
-                        // The transaction ran again, it says, and came to nothing.
+                        // Replace the acknowledgment with a retry that aborted.
                         let Entry::Attempt(attempt) = entries[index - 1].clone() else {
                             unreachable!("matched above");
                         };
@@ -183,7 +184,7 @@ impl Falsification {
         false
     }
 
-    /// Changes what is said of one attempt and of its answer, if this lie can.
+    /// Corrupts one attempt or its acknowledgment. Returns `false` if the attempt is unsuitable.
     fn falsify_attempt(
         self,
         attempt: &mut Attempt,
@@ -216,8 +217,8 @@ impl Falsification {
                 *value ^= 1;
                 true
             }
-            // The neighbour before it: a later number would also contradict what the station saw
-            // next, which another oracle notices first.
+            // Use the preceding number. A higher one would also contradict the station's next
+            // snapshot, which another oracle would report first.
             (Self::WrongNumber, Some(number))
                 if kind.is_fully_recorded() && *number > attempt.snapshot + 1 =>
             {
@@ -243,7 +244,7 @@ impl Falsification {
     }
 }
 
-/// Whether an entry is an attempt that was refused: its transaction runs again.
+/// Returns whether `entry` is an attempt whose transaction was retried.
 fn is_rejected(entry: &Entry, entries: &[Entry]) -> bool {
     let Entry::Attempt(attempt) = entry else {
         return false;
@@ -254,7 +255,7 @@ fn is_rejected(entry: &Entry, entries: &[Entry]) -> bool {
     })
 }
 
-/// Leaves out an attempt that was answered, and its answer.
+/// Removes the first acknowledged attempt that matches `predicate`, with its acknowledgment.
 fn remove_acked_attempt(evidence: &mut Evidence, predicate: impl Fn(&Attempt) -> bool) -> bool {
     for history in &mut evidence.histories {
         let found = history
@@ -273,8 +274,8 @@ fn remove_acked_attempt(evidence: &mut Evidence, predicate: impl Fn(&Attempt) ->
     false
 }
 
-/// Lets a commit between the snapshot and the number of another write what that one has read. It
-/// writes what is there anyway, so that nobody sees another value.
+/// Adds a conflicting write to a commit that lies between another transaction's snapshot and its
+/// commit. The write stores the existing value, so that no read changes.
 fn insert_conflicting_write(evidence: &mut Evidence) -> bool {
     let acked = acked_commits(evidence);
     let mut reads = evidence.histories.iter().flat_map(|history| {
@@ -301,13 +302,13 @@ fn insert_conflicting_write(evidence: &mut Evidence) -> bool {
     false
 }
 
-/// The commits that were answered.
+/// Returns the numbers of all acknowledged commits.
 fn acked_commits(evidence: &Evidence) -> BTreeSet<u64> {
     let acks = evidence.histories.iter().flat_map(|history| history.acks());
     acks.map(|(_, number)| number).collect()
 }
 
-/// A write set that writes the word at `at`, too.
+/// Returns `writes` with an additional write of `value` at offset `at`.
 fn with_word(writes: &WriteSet, at: u64, value: u64) -> WriteSet {
     let mut bytes: BTreeMap<u64, u8> = (at..).zip(value.to_le_bytes()).collect();
     for section in writes.sections() {

@@ -1,18 +1,18 @@
-//! Whether some order of all transactions explains what they saw of lists that only grow: decided from the histories
-//! alone, without the log or a commit number, which the other oracles believe.
+//! List-append checker for strict serializability. Unlike the other oracles, it uses only the
+//! histories and does not trust the WAL or commit numbers.
 //!
-//! A read list tells who has appended before and in which order. From that follows which transaction comes before
-//! which, and so does who had been answered when another one began. A cycle is a violation of strict
-//! serializability, and names its members (Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from
+//! Reading an append-only list reveals the order of earlier appends. This order, real-time order
+//! and session order form a dependency graph over the transactions. A cycle is a violation, and is
+//! reported with its members (Kingsbury and Alvaro, "Elle: Inferring Isolation Anomalies from
 //! Experimental Observations", VLDB 2020).
 //!
-//! | edge | because |
+//! | edge from A to B | condition |
 //! |---|---|
-//! | wr | it saw the other's value |
-//! | ww | its value stands behind the other's |
-//! | rw | it did not see the other's value, which stands behind what it saw |
-//! | time | the other had been answered when it asked |
-//! | session | the same station did one after the other |
+//! | wr | B read a value that A appended |
+//! | ww | B's value follows A's value in a list |
+//! | rw | B's value follows the prefix that A read |
+//! | time | A was acknowledged before B started |
+//! | session | the same station ran A before B |
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
@@ -26,27 +26,27 @@ use crate::tables::LIST_WORDS;
 
 const ORACLE: &str = "list-append";
 
-/// A transaction on lists, as its program saw it.
+/// A list transaction as the worker observed it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Transaction {
-    /// Its station's life.
+    /// Incarnation of the station.
     pub(super) session: u64,
-    /// All that had been answered then comes before it.
+    /// Transactions that were acknowledged before this time must precede this transaction.
     pub(super) started_at: Option<u64>,
-    /// When it was answered; `None` if it was not.
+    /// Time of the acknowledgment, or `None` if there was none.
     pub(super) acked_at: Option<u64>,
-    /// What it saw of each list,
+    /// The values read, by list index.
     pub(super) reads: BTreeMap<u64, Vec<u64>>,
-    /// and what it has appended.
+    /// The value appended, by list index.
     pub(super) appends: BTreeMap<u64, u64>,
 }
 
-/// All that was done to lists since the run began.
+/// All list transactions since the start of the run.
 #[derive(Debug, Default)]
 pub(super) struct ListAppend(Vec<Transaction>);
 
 impl ListAppend {
-    /// Takes the next piece of a history. `lists` are the bytes of the heap where the lists are.
+    /// Adds the list transactions in `history`. `lists` is the heap byte range of the lists.
     pub(super) fn add(&mut self, history: &History, lists: &Range<u64>) {
         let attempts: Vec<_> = history.attempts().collect();
         for (index, attempt) in attempts.iter().enumerate() {
@@ -72,13 +72,12 @@ impl ListAppend {
         self.0.len() as u64
     }
 
-    /// Judges all.
     pub(super) fn check(&self) -> Result<(), Violation> {
         check(&self.0)
     }
 }
 
-/// What an attempt has read and appended, by the number of the list.
+/// Returns an attempt's reads and appends, by list index.
 fn list_operations(
     attempt: &Attempt,
     lists: &Range<u64>,
@@ -105,7 +104,7 @@ fn list_operations(
     (reads, appends)
 }
 
-/// Decides whether an order explains these transactions.
+/// Checks that `history` is strictly serializable.
 pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
     let orders = version_orders(history)?;
     let mut writers = BTreeMap::new();
@@ -122,10 +121,10 @@ pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
         demand!(
             writers.contains_key(&(*list, *value)),
             ORACLE,
-            "list {list} has {value:x}, which nobody has appended"
+            "list {list} contains {value:x}, which was never appended"
         );
     }
-    // Who was not answered has happened if somebody saw it; else nothing can be said of it.
+    // An unacknowledged transaction committed if its append was read. Otherwise it is ignored.
     let is_committed = |tx: &Transaction| {
         let mut appends = tx.appends.iter();
         tx.acked_at.is_some() || appends.any(|(list, value)| seen.contains(&(*list, *value)))
@@ -141,7 +140,7 @@ pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
             if let Some(last) = read.last() {
                 graph.add_edge(writers[&(*list, *last)], index);
             }
-            // Its own value is the next, or that of whoever came later.
+            // The next value is either this transaction's own append or that of a later one.
             if let Some(next) = order.get(read.len()) {
                 graph.add_edge(index, writers[&(*list, *next)]);
             }
@@ -152,7 +151,7 @@ pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
             demand!(
                 at.is_some() || transaction.acked_at.is_none(),
                 ORACLE,
-                "list {list} has lost {value:x}, which was answered"
+                "list {list} lost the acknowledged value {value:x}"
             );
             if let Some(next) = at.and_then(|at| order.get(at + 1)) {
                 graph.add_edge(index, writers[&(*list, *next)]);
@@ -163,13 +162,13 @@ pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
     graph.find_cycle(history)
 }
 
-/// In which order each list has its values: what was read of it must be the beginning of that.
+/// Infers the order of the values in each list. Every read must be a prefix of that order.
 fn version_orders(history: &[Transaction]) -> Result<BTreeMap<u64, Vec<u64>>, Violation> {
     let mut orders = BTreeMap::<u64, Vec<u64>>::new();
     for transaction in history {
         for (list, read) in &transaction.reads {
             let mut found = read.clone();
-            // What it has appended stands behind what it saw, if that has happened.
+            // An acknowledged append directly follows the values that its transaction read.
             let own = transaction.appends.get(list);
             found.extend(own.filter(|_| transaction.acked_at.is_some()));
             let order = orders.entry(*list).or_default();
@@ -177,7 +176,7 @@ fn version_orders(history: &[Transaction]) -> Result<BTreeMap<u64, Vec<u64>>, Vi
             demand!(
                 common == order.len().min(found.len()),
                 ORACLE,
-                "list {list} was seen with {:x} and with {:x} in place {common}",
+                "list {list} was read with both {:x} and {:x} at index {common}",
                 order[common],
                 found[common]
             );
@@ -189,7 +188,7 @@ fn version_orders(history: &[Transaction]) -> Result<BTreeMap<u64, Vec<u64>>, Vi
     Ok(orders)
 }
 
-/// Who comes before whom. Behind the transactions there is a node for each moment at which one was answered.
+/// The dependency graph. It has one node per transaction, followed by one per acknowledgment time.
 struct Graph {
     successors: Vec<Vec<usize>>,
     transactions: usize,
@@ -209,7 +208,7 @@ impl Graph {
         }
     }
 
-    /// Adds what follows from time, and from the order in which each station did things.
+    /// Adds the edges for real-time order and session order.
     fn add_order_edges(
         &mut self,
         history: &[Transaction],
@@ -244,8 +243,8 @@ impl Graph {
         }
     }
 
-    /// Takes away whoever has nobody before it, again and again (Kahn, "Topological sorting of large networks",
-    /// CACM 1962). What is left has a cycle.
+    /// Repeatedly removes nodes without predecessors (Kahn, "Topological sorting of large
+    /// networks", CACM 1962). Any remaining nodes contain a cycle.
     fn find_cycle(&self, history: &[Transaction]) -> Result<(), Violation> {
         let mut in_degree = vec![0; self.successors.len()];
         self.successors
@@ -265,7 +264,7 @@ impl Graph {
         let Some(start) = in_degree.iter().position(|count| *count > 0) else {
             return Ok(());
         };
-        // Each that is left has one before it that is left, too: backwards there is no end.
+        // Every remaining node has a remaining predecessor, so walking backward finds a cycle.
         let predecessor = |node: usize| {
             let mut others = 0..self.successors.len();
             let is_predecessor =
@@ -282,7 +281,7 @@ impl Graph {
         };
         let members = cycle.iter().rev().filter(|node| **node < self.transactions);
         let members: Vec<_> = members.map(|node| &history[*node]).collect();
-        demand!(false, ORACLE, "no order explains {members:x?}");
+        demand!(false, ORACLE, "dependency cycle: {members:x?}");
         Ok(())
     }
 }
@@ -291,7 +290,7 @@ impl Graph {
 mod tests {
     use super::*;
 
-    /// Asked and answered at these times; saw these lists, and appended this to some.
+    /// Builds a transaction. An `acked_at` of 0 means that it was not acknowledged.
     fn transaction(
         session: u64,
         (started_at, acked_at): (u64, u64),
@@ -317,7 +316,7 @@ mod tests {
         let history = [
             transaction(1, (1, 4), &[(0, &[])], &[(0, 7)]),
             transaction(2, (2, 5), &[(0, &[7]), (1, &[])], &[(0, 8), (1, 8)]),
-            // Nobody was told of this one, and one saw it.
+            // This transaction is unacknowledged, but the last one reads its append.
             transaction(3, (2, 0), &[(1, &[8])], &[(1, 9)]),
             transaction(4, (3, 0), &[(1, &[8])], &[(1, 10)]),
             transaction(1, (6, 7), &[(0, &[7, 8]), (1, &[8, 9])], &[]),
@@ -332,24 +331,24 @@ mod tests {
             first.clone(),
             transaction(2, (1, 3), &[(0, &[])], &[(0, 8)]),
         ];
-        assert!(verdict(&lost_update).contains("in place 0"));
+        assert!(verdict(&lost_update).contains("at index 0"));
         let stale_read = [first.clone(), transaction(2, (3, 4), &[(0, &[])], &[])];
-        assert!(verdict(&stale_read).contains("no order"));
+        assert!(verdict(&stale_read).contains("dependency cycle"));
         let garbage_read = [first.clone(), transaction(2, (3, 4), &[(0, &[7, 9])], &[])];
-        assert!(verdict(&garbage_read).contains("nobody has appended"));
+        assert!(verdict(&garbage_read).contains("never appended"));
         let write_skew = [
             transaction(1, (1, 5), &[(0, &[]), (1, &[])], &[(0, 7)]),
             transaction(2, (1, 5), &[(0, &[]), (1, &[])], &[(1, 8)]),
         ];
-        assert!(verdict(&write_skew).contains("no order"));
+        assert!(verdict(&write_skew).contains("dependency cycle"));
         let long_fork = [
             transaction(1, (1, 9), &[(0, &[])], &[(0, 7)]),
             transaction(2, (1, 9), &[(1, &[])], &[(1, 8)]),
             transaction(3, (1, 9), &[(0, &[7]), (1, &[])], &[]),
             transaction(4, (1, 9), &[(0, &[]), (1, &[8])], &[]),
         ];
-        assert!(verdict(&long_fork).contains("no order"));
+        assert!(verdict(&long_fork).contains("dependency cycle"));
         let own_write_missed = [first, transaction(1, (0, 3), &[(0, &[])], &[])];
-        assert!(verdict(&own_write_missed).contains("no order"));
+        assert!(verdict(&own_write_missed).contains("dependency cycle"));
     }
 }

@@ -1,14 +1,14 @@
-//! The judge: compares what the workers wrote down with the page server's log, by the oracles of
-//! the simulator, which do not care whether time was virtual.
+//! The consistency checker. It compares the workers' histories with the page server's WAL, using
+//! the simulator's oracles, which work with real time as well as virtual time.
 //!
 //! ```text
-//!   histories of all lives ──► attempts, each with its fate ─┐
-//!                                                            ├─► in the order of commits: oracles
-//!   copy of the heap's directory ──► records ────────────────┘
+//!   histories of all incarnations ──► attempts and their outcomes ─┐
+//!                                                                  ├─► oracles, in commit order
+//!   copy of the heap directory ──► WAL records ────────────────────┘
 //! ```
 //!
-//! What an attempt without an answer came to, the log says, by its commit's id: it is unknown until
-//! it is looked up, never assumed.
+//! The outcome of an attempt that received no reply is never assumed. It is looked up in the WAL by
+//! its commit ID.
 
 pub mod evidence;
 mod exactly_once;
@@ -38,7 +38,7 @@ use exactly_once::ExactlyOnce;
 use list_append::ListAppend;
 use wal::WalChecker;
 
-/// Fails with a violation unless the condition holds.
+/// Returns a violation unless the condition holds.
 macro_rules! demand {
     ($condition:expr, $oracle:expr, $($what:tt)+) => {
         if !$condition {
@@ -49,38 +49,38 @@ macro_rules! demand {
 }
 use demand;
 
-/// What was judged, counted.
+/// Counts of the items that the checker has verified.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
 pub struct CheckStats {
-    /// Commits in the log.
+    /// Commits in the WAL.
     pub commits: u64,
     /// Attempts in the histories.
     pub attempts: u64,
-    /// Those whose commit was answered.
+    /// Attempts whose commit was acknowledged.
     pub acked: u64,
-    /// Those that were refused or gave up.
+    /// Attempts that were rejected or aborted.
     pub failed: u64,
-    /// Those without an answer that the log has.
+    /// Unacknowledged attempts that are in the WAL.
     pub unknown_committed: u64,
-    /// Those without an answer that the log has not.
+    /// Unacknowledged attempts that are not in the WAL.
     pub unknown_aborted: u64,
-    /// Words read, and compared with the log.
+    /// Word reads that were compared with the WAL.
     pub words_read: u64,
-    /// Transactions on lists.
+    /// List-append transactions.
     pub lists: u64,
-    /// Audits of the bank.
+    /// Completed bank audits.
     pub audits: u64,
-    /// Reads that asked for the newest snapshot.
+    /// Reads that requested the latest snapshot.
     pub strict_reads: u64,
-    /// Activities completed.
+    /// Completed tasks.
     pub tasks: u64,
-    /// Lives of workers.
+    /// Worker processes, including restarts.
     pub incarnations: u64,
-    /// Leaderships of the page server.
+    /// Leader terms in the WAL.
     pub terms: u64,
 }
 
-/// Judges a run piece by piece.
+/// Checks a run incrementally, one round at a time.
 #[derive(Debug)]
 pub struct Checker {
     initial: InitialState,
@@ -88,17 +88,17 @@ pub struct Checker {
     model: Model,
     numbering: Numbering,
     wal: WalChecker,
-    /// What each life of a worker, which has one handle, has seen.
+    /// Session state of each worker process, keyed by history file. A process has one `Station`.
     sessions: BTreeMap<PathBuf, SessionTracker>,
     exactly_once: ExactlyOnce,
     appends: ListAppend,
-    /// When commits were answered, and the newest answered by then.
+    /// Acknowledgment times, each with the highest commit number acknowledged up to then.
     acks: Vec<(u64, u64)>,
     stats: CheckStats,
 }
 
 impl Checker {
-    /// Knows what was there before the workers began.
+    /// Creates a checker for a run that starts from `initial`.
     #[must_use]
     pub fn new(initial: InitialState) -> Self {
         Self {
@@ -115,7 +115,7 @@ impl Checker {
         }
     }
 
-    /// What was judged so far.
+    /// Returns the statistics of all checks so far.
     #[must_use]
     pub fn stats(&self) -> CheckStats {
         CheckStats {
@@ -125,8 +125,8 @@ impl Checker {
         }
     }
 
-    /// What has been added to the histories in `histories` and to the log in `heap`, a copy of the
-    /// heap's directory.
+    /// Reads the new entries of the files in `histories`, and the whole WAL in `heap`, which must
+    /// be a copy of the heap directory.
     pub fn collect_evidence(&mut self, histories: &Path, heap: &Path) -> anyhow::Result<Evidence> {
         Ok(Evidence {
             histories: self.files.read_new(histories)?,
@@ -134,7 +134,7 @@ impl Checker {
         })
     }
 
-    /// Judges. All workers must be quiet, and no activity be left to run.
+    /// Checks `evidence`. All workers must be idle, and no tasks may be pending.
     pub fn check(&mut self, evidence: &Evidence) -> Result<(), Violation> {
         let new_records = self.wal.check_prefix(&evidence.records)?;
         let ids = self.wal.index(new_records);
@@ -153,7 +153,7 @@ impl Checker {
                 requested.insert(commit_id(attempt));
             }
         }
-        // An attempt at a snapshot that was judged before sees nothing new.
+        // Attempts at an already replayed snapshot do not depend on the new records.
         let newest = self.model.newest().number.0;
         let later = by_commit.split_off(&(newest + 1));
         self.check_attempts(by_commit.into_values().flatten())?;
@@ -173,26 +173,27 @@ impl Checker {
             demand!(
                 false,
                 "durability",
-                "c{number} was seen, but the log ends at {newest}"
+                "a worker observed c{number}, but the WAL ends at {newest}"
             );
         }
         self.exactly_once.check_all_completed()?;
         self.appends.check()
     }
 
-    /// Pages that the log has written, with what it says is in them now.
+    /// Returns every page that the WAL modifies, with its expected content.
     pub fn pages(&self) -> impl Iterator<Item = (PageNumber, Box<PageBytes>)> {
         let model = &self.model;
         let pages = self.wal.pages().iter();
         pages.map(|page| (*page, model.page(*page, model.newest())))
     }
 
-    /// The activities that were spawned.
+    /// Returns the numbers of all spawned tasks.
     pub fn spawned(&self) -> impl Iterator<Item = u64> {
         self.exactly_once.spawned()
     }
 
-    /// Orders the answers by time: a commit that is asked for later has a higher number.
+    /// Indexes acknowledgments by time. A commit that is requested after an acknowledgment must
+    /// have a higher number.
     fn record_acks(&mut self, evidence: &Evidence) {
         let histories = evidence.histories.iter();
         let acks = histories.flat_map(|history| history.acks());
@@ -205,7 +206,7 @@ impl Checker {
         }
     }
 
-    /// The newest commit answered to anybody before `time`.
+    /// Returns the latest commit that was acknowledged to any worker before `time`.
     fn latest_acked_before(&self, time: u64) -> CommitPoint {
         let after = self.acks.partition_point(|(at, _)| *at < time);
         let last = after.checked_sub(1);
@@ -231,7 +232,7 @@ impl Checker {
         Ok(())
     }
 
-    /// An attempt after which its transaction ran again has not happened, and never will.
+    /// Checks that an attempt whose transaction was retried never commits.
     fn check_rejected(
         &mut self,
         history: &evidence::History,
@@ -325,7 +326,7 @@ impl Checker {
     }
 }
 
-/// Transfers change no sum, so whoever reads all accounts at one commit sees the first one.
+/// Checks that an audit saw the initial total, which transfers preserve.
 fn check_audit(attempt: &Attempt) -> Result<(), Violation> {
     let values = attempt.accesses.iter().map(|access| match access {
         Access::Read(_, value) | Access::Write(_, value) => *value,
@@ -335,13 +336,13 @@ fn check_audit(attempt: &Attempt) -> Result<(), Violation> {
     demand!(
         sum == expected,
         "bank",
-        "an audit at c{} finds {sum} instead of {expected}",
+        "audit at c{} found a total of {sum}, expected {expected}",
         attempt.snapshot
     );
     Ok(())
 }
 
-/// The id under which an attempt asks to commit.
+/// Returns the ID of the attempt's commit request.
 fn commit_id(attempt: &Attempt) -> CommitId {
     CommitId::new(
         Incarnation(attempt.incarnation),
@@ -349,7 +350,8 @@ fn commit_id(attempt: &Attempt) -> CommitId {
     )
 }
 
-/// No process of a run loses what another one was told, so all of it is one generation.
+/// Converts a commit number. Process failures never cause a rollback, so the generation is always
+/// 0.
 fn moment(number: u64) -> CommitPoint {
     CommitPoint::new(Generation(0), CommitNumber(number))
 }

@@ -1,5 +1,4 @@
-//! The judge on trial: a run without faults, whose processes are threads here, and every lie that
-//! can be told about it.
+//! Tests the checker on a fault-free, in-process run and on every falsification of that run.
 
 use std::path::Path;
 use std::thread;
@@ -21,7 +20,7 @@ use crate::workload::{ChaosTask, Workload};
 const WORKERS: u32 = 3;
 const STEPS: u32 = 250;
 
-/// Runs `STEPS` transactions of one worker, and then all activities that are left.
+/// Runs `STEPS` transactions as one worker, then finishes the remaining tasks.
 fn run_worker(address: &Address, directory: &Path, worker: u32) {
     let mut station = Station::join(address, Options::default()).unwrap();
     let history = HistoryWriter::create(&directory.join(format!("{worker}"))).unwrap();
@@ -35,7 +34,7 @@ fn run_worker(address: &Address, directory: &Path, worker: u32) {
     workload.audit(&mut station, true).unwrap();
 }
 
-/// A run in `directory`: histories and a heap whose page server has ended.
+/// Runs the workload to completion, leaving the histories and the heap in `directory`.
 fn run(directory: &Path) -> InitialState {
     let address = Address::Unix(directory.join("socket"));
     let mut options = ServerOptions::new(directory.join("heap"), address.clone());
@@ -55,7 +54,7 @@ fn run(directory: &Path) -> InitialState {
     });
     observer.latest().unwrap();
 
-    // The heap that is there is what the judge makes of the log that is being written.
+    // The live heap must match the checker's replay of the live WAL.
     copy_dir(&directory.join("heap"), &directory.join("copy")).unwrap();
     let mut checker = Checker::new(initial.clone());
     let evidence = checker
@@ -84,7 +83,7 @@ fn accepts_valid_run_and_detects_every_falsification() {
         let applied = falsification.is_none_or(|falsification| falsification.apply(&mut evidence));
         assert!(
             applied,
-            "there is nothing that {falsification:?} could be about"
+            "the run has no data to which {falsification:?} applies"
         );
         let verdict = checker.check(&evidence);
         (verdict, checker.stats())
@@ -94,7 +93,7 @@ fn accepts_valid_run_and_detects_every_falsification() {
     assert!(stats.tasks > 0 && stats.failed > 0 && stats.audits > 0);
     for falsification in Falsification::value_variants() {
         let Err(violation) = trial(Some(*falsification)).0 else {
-            panic!("the judge believes {falsification:?}");
+            panic!("the checker did not detect {falsification:?}");
         };
         assert_eq!(
             violation.oracle,
@@ -123,7 +122,7 @@ fn truncated_wal_is_a_durability_violation() {
 #[test]
 fn reported_corruption_is_a_violation() {
     let history = evidence::History {
-        path: "life".into(),
+        path: "history".into(),
         entries: vec![Entry::Corruption {
             description: "a block".to_owned(),
         }],

@@ -1,5 +1,5 @@
-//! The page server's log as it grows: what it had it still has, its numbers are dense, no id is in
-//! it twice, and nothing is in it that nobody asked for.
+//! Checks the page server's WAL: it is append-only, commit numbers have no gaps, commit IDs are
+//! unique, and every commit was requested.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -12,11 +12,11 @@ use plurix_wire::{CommitId, PageNumber, WriteSet};
 use super::demand;
 use super::evidence::InitialState;
 
-/// What has been judged of the log.
+/// State of the incremental WAL check.
 #[derive(Debug)]
 pub(super) struct WalChecker {
     initial: InitialState,
-    /// The records that were judged.
+    /// The records checked so far.
     checked: Vec<Record>,
     pages: BTreeSet<PageNumber>,
 }
@@ -30,7 +30,7 @@ impl WalChecker {
         }
     }
 
-    /// The records that are new; the others must be those that were there.
+    /// Checks that `records` starts with the records checked so far, and returns the remainder.
     pub(super) fn check_prefix<'a>(
         &self,
         records: &'a [Record],
@@ -40,12 +40,12 @@ impl WalChecker {
         demand!(
             mismatch.is_none(),
             "durability",
-            "record {mismatch:?} of the log is not what it was"
+            "WAL record {mismatch:?} has changed since the last check"
         );
         Ok(&records[known..])
     }
 
-    /// The commits of `new_records`, by id.
+    /// Maps the commit IDs in `new_records` to their commit numbers.
     pub(super) fn index(&self, new_records: &[Record]) -> BTreeMap<CommitId, u64> {
         let commits = new_records.iter().filter_map(|record| match record.body {
             Body::Commit { id, .. } => Some((id, record.stamp.number.0)),
@@ -59,8 +59,8 @@ impl WalChecker {
         &self.pages
     }
 
-    /// Judges the next record; `asked` are the ids under which workers asked. Returns how many
-    /// terms it began.
+    /// Checks the next record against the commit IDs that workers `requested`. Returns 1 if the
+    /// record starts a term, and 0 otherwise.
     pub(super) fn append(
         &mut self,
         model: &Model,
@@ -75,7 +75,8 @@ impl WalChecker {
                 terms = 1;
             }
             Body::Commit { id, writes, .. } => {
-                // The station's own transactions are in no history; their bytes are the library's.
+                // The library's internal transactions are in no history, and must not write
+                // workload data.
                 numbering.on_commit_requested(*id, writes)?;
                 let is_expected =
                     record.stamp.number.0 <= self.initial.last_commit || requested.contains(id);
@@ -85,7 +86,7 @@ impl WalChecker {
                 demand!(
                     touched.is_none(),
                     "numbering",
-                    "{id} changes {touched:x?} at {}, but no worker asked for it",
+                    "{id} modifies {touched:x?} at {}, but no worker requested it",
                     record.stamp.number
                 );
                 self.pages.extend(writes.sections().map(|s| s.page()));
@@ -93,17 +94,17 @@ impl WalChecker {
             Body::TeamCheckpointChunk { team, .. } | Body::TeamCheckpoint { team, .. } => demand!(
                 false,
                 "numbering",
-                "{team} has a recovery line, but no worker asked for one"
+                "the WAL contains a checkpoint of {team}, but no worker requested one"
             ),
             Body::RetainedCommit { id, .. } => demand!(
                 false,
                 "numbering",
-                "the bytes of {id} stayed with its station, though the page server is to have them"
+                "the station retained the writes of {id}, but invalidate mode is off"
             ),
             Body::Generation => demand!(
                 false,
                 "durability",
-                "{} begins although only processes died",
+                "{} started with a rollback, although only processes failed",
                 record.stamp.generation
             ),
             Body::Joined(_) | Body::Left(_) | Body::CleanShutdown | Body::Servers(_) => {}
@@ -113,7 +114,7 @@ impl WalChecker {
         Ok(terms)
     }
 
-    /// Bytes of the workers' own that `writes` changes.
+    /// Returns the first range in `writes` that overlaps the workload's data.
     fn workload_overlap(&self, writes: &WriteSet) -> Option<Range<u64>> {
         let owned = &self.initial.workload_ranges;
         written_ranges(writes).find(|range| {
@@ -122,8 +123,8 @@ impl WalChecker {
         })
     }
 
-    /// Adds to what an attempt wrote what the library wrote for it, outside the workers' own, which
-    /// nobody wrote down.
+    /// Adds to `own` the bytes that commit `at` wrote outside the workload's data. The library
+    /// writes those bytes, so the history does not record them.
     pub(super) fn add_unrecorded_writes(
         &self,
         model: &Model,
@@ -151,7 +152,7 @@ impl WalChecker {
     }
 }
 
-/// The bytes that a write set changes.
+/// Returns the heap byte ranges that `writes` modifies.
 fn written_ranges(writes: &WriteSet) -> impl Iterator<Item = Range<u64>> {
     writes.sections().flat_map(|section| {
         section.extents().map(move |extent| {

@@ -1,5 +1,5 @@
-//! Blocks that are allocated and freed by whoever comes along. Each is filled with a pattern of its
-//! own, so that two that overlap, or one that was freed too early, show themselves.
+//! Allocator workload: any worker allocates or frees the block in a random slot. Each block has a
+//! unique fill pattern, which reveals overlapping blocks and use after free.
 
 use plurix::{Ptr, Result, Station};
 
@@ -9,11 +9,12 @@ use crate::history::TransactionKind;
 use crate::recorder::{Recorder, run_transaction};
 use crate::tables::SLOTS;
 
-/// Words of a block whose values the history tells; the rest is only compared with the pattern.
+/// Number of leading words of a block that the history records. The rest is only compared with the
+/// fill pattern.
 const RECORDED_WORDS: usize = 6;
 
 impl Workload {
-    /// Frees the block in some slot, or puts one there.
+    /// Frees the block in a random slot, or allocates one if the slot is empty.
     pub(super) fn churn(&mut self, station: &mut Station) -> Result<()> {
         let slot = element(self.tables.slots, self.random.below(SLOTS as u64) as usize);
         let words = match self.random.within(0..20) {
@@ -50,12 +51,12 @@ fn check(tx: &Recorder<'_, '_>, block: Ptr<[u64]>) -> Result<()> {
         tx.get(element(block, index))?;
     }
     if !is_intact(tx.tx.get(block)?) {
-        tx.report_corruption(format!("{block:?} does not hold its pattern"));
+        tx.report_corruption(format!("{block:?} has a corrupt fill pattern"));
     }
     Ok(())
 }
 
-/// Whether a block holds what it was filled with.
+/// Returns whether a block still contains its fill pattern.
 pub(crate) fn is_intact(words: &[u64]) -> bool {
     let tag = words.first().copied().unwrap_or_default();
     words
@@ -64,7 +65,7 @@ pub(crate) fn is_intact(words: &[u64]) -> bool {
         .all(|(word, index)| *word == pattern(tag, index))
 }
 
-/// Word `index` of the block of `tag`; the first is the tag.
+/// Returns word `index` of the fill pattern for `tag`. Word 0 is the tag itself.
 fn pattern(tag: u64, index: u64) -> u64 {
     tag ^ index.wrapping_mul(0x9e37_79b9_7f4a_7c15)
 }

@@ -1,5 +1,5 @@
-//! Lists that only grow. Whoever reads one sees the order in which others have appended to it, and so the histories
-//! alone tell whether some order of all transactions explains them: see `checker/list_append.rs`.
+//! List-append workload. A read reveals the order of earlier appends, so serializability can be
+//! checked from the histories alone; see `checker/list_append.rs`.
 
 use plurix::{Result, Station};
 
@@ -9,11 +9,11 @@ use crate::history::{TransactionKind, now_ns};
 use crate::recorder::run_transaction;
 use crate::tables::{LIST_WORDS, LISTS};
 
-/// So many lists are in use at a time, until they are full.
+/// Number of lists in use at a time. Full lists are replaced by the following ones.
 const ACTIVE_LISTS: u64 = 4;
 
 impl Workload {
-    /// Reads two lists, and appends to none, one or both of them.
+    /// Reads up to two lists, and appends to a random subset of them.
     pub(super) fn append(&mut self, station: &mut Station) -> Result<()> {
         let first = self.full_lists + self.random.below(ACTIVE_LISTS);
         let second = self.full_lists + self.random.below(ACTIVE_LISTS);

@@ -1,5 +1,5 @@
-//! What workers do: a mix of small programs on shared tables, drawn anew for each transaction.
-//! Each is such that its own rule tells a heap that went wrong, beside what the oracles know.
+//! The workload: a weighted random mix of operations on the shared tables. Each operation has its
+//! own invariant that reveals heap corruption, in addition to the oracles.
 
 mod churn;
 mod lists;
@@ -14,24 +14,24 @@ use crate::tables::Tables;
 pub(crate) use churn::is_intact;
 pub(crate) use tasks::{ChaosTask, expected_result, run_one};
 
-/// One worker's program.
+/// The workload state of one worker process.
 pub(crate) struct Workload {
     history: HistoryWriter,
     tables: Tables,
     random: Random,
-    /// Makes the values that this worker writes differ from all others.
+    /// High bits that make this process's written values unique in the run.
     value_prefix: u64,
     written: u64,
-    /// How often each part is run, in proportion to the others.
+    /// The operations with their relative weights.
     mix: [(u64, Operation); OPERATIONS.len()],
-    /// So many lists had no room any more when they were seen.
+    /// Number of lists that this worker has found full.
     full_lists: u64,
 }
 
-/// A part of the program: one transaction.
+/// A workload operation, which runs one transaction.
 type Operation = fn(&mut Workload, &mut Station) -> Result<()>;
 
-/// The parts, and how often each is run usually.
+/// The operations with their base weights.
 const OPERATIONS: [(u64, Operation); 8] = [
     (15, Workload::transfer),
     (8, Workload::random_audit),
@@ -44,7 +44,7 @@ const OPERATIONS: [(u64, Operation); 8] = [
 ];
 
 impl Workload {
-    /// The program of worker `worker` in its life number `life`.
+    /// Creates the workload for the given incarnation of `worker`.
     pub(crate) fn new(
         seed: u64,
         worker: u32,
@@ -53,7 +53,7 @@ impl Workload {
         tables: Tables,
     ) -> Self {
         let value_prefix = u64::from(worker) << 48 | u64::from(incarnation) << 32;
-        // Of a seed, some parts may be much more frequent than others.
+        // Depending on the seed, some operations are much more frequent than others.
         let mut mix_random = Random::from_stream(seed, 1);
         Self {
             history,
@@ -68,7 +68,7 @@ impl Workload {
         }
     }
 
-    /// Runs one transaction, and an activity if there is any.
+    /// Runs one random operation, and sometimes a pending task.
     pub(crate) fn step(&mut self, station: &mut Station) -> Result<()> {
         let mut drawn = self
             .random
@@ -86,7 +86,7 @@ impl Workload {
         Ok(())
     }
 
-    /// A value that nobody else ever writes.
+    /// Returns a value that no other write in the run uses.
     fn unique_value(&mut self) -> u64 {
         self.written += 1;
         self.value_prefix | self.written

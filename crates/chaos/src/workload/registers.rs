@@ -1,4 +1,4 @@
-//! Words: a bank, counters, and words that are written without looking.
+//! Workloads on single words: bank transfers, counters and blind writes.
 
 use plurix::{Ptr, Result, Station};
 
@@ -24,20 +24,20 @@ impl Workload {
             TransactionKind::Transfer,
             None,
             |tx| {
-                // Debts are allowed: the sum is what counts.
+                // Negative balances are allowed, because only the total is checked.
                 tx.add(from, amount.wrapping_neg())?;
                 tx.add(to, amount)
             },
         )
     }
 
-    /// Reads all accounts, as of now or as of what is here.
+    /// Runs an audit that is strict with a probability of 50%.
     pub(super) fn random_audit(&mut self, station: &mut Station) -> Result<()> {
         let strict = self.random.chance(50);
         self.audit(station, strict)
     }
 
-    /// Reads all accounts; `strict`, as of now.
+    /// Reads all accounts. If `strict` is set, first synchronizes with the latest commit.
     pub(crate) fn audit(&mut self, station: &mut Station, strict: bool) -> Result<()> {
         let accounts = self.tables.accounts;
         let latest_requested_at = strict.then(now_ns);
@@ -58,7 +58,7 @@ impl Workload {
         )
     }
 
-    /// Increments some counters.
+    /// Increments one or two counters.
     pub(super) fn increment(&mut self, station: &mut Station) -> Result<()> {
         let counters = self.tables.counters;
         let (first, second) = (self.random_word(counters), self.random_word(counters));
@@ -77,7 +77,7 @@ impl Workload {
         )
     }
 
-    /// Writes some words without looking at them.
+    /// Writes random registers without reading them.
     pub(super) fn blind_write(&mut self, station: &mut Station) -> Result<()> {
         let registers = self.tables.registers;
         let writes: Vec<_> = (0..self.random.within(1..4))
@@ -96,7 +96,7 @@ impl Workload {
         )
     }
 
-    /// Reads some words of all kinds.
+    /// Reads random registers, counters and accounts.
     pub(super) fn read_random(&mut self, station: &mut Station) -> Result<()> {
         let tables = self.tables;
         let mut words = Vec::new();
@@ -117,7 +117,7 @@ impl Workload {
     }
 }
 
-/// An element of a slice that has it.
+/// Returns a pointer to element `index`. Panics if it is out of bounds.
 pub(super) fn element<T: plurix::Plain>(slice: Ptr<[T]>, index: usize) -> Ptr<T> {
-    slice.get(index).expect("within the slice")
+    slice.get(index).expect("index is in bounds")
 }

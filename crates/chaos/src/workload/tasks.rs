@@ -1,8 +1,8 @@
-//! Activities that spawn activities. Each counts its own runs in the heap, which must come to one,
-//! and leaves a line in the history once it is done, which must be there once at most.
+//! Task workload: tasks that spawn further tasks. Each task increments its run counter in the heap,
+//! which must end at 1, and records its completion in the history at most once.
 //!
-//! A root with number n may spawn those with the numbers up to n + 7, so that nobody has to agree
-//! on numbers:
+//! Root task n reserves the numbers up to n + 7 for its descendants, so numbering needs no
+//! coordination:
 //!
 //! ```text
 //!   n ──► n+1 ──► n+4
@@ -21,22 +21,22 @@ use crate::history::{Entry, HistoryWriter, TransactionKind, now_ns};
 use crate::recorder::{Recorder, run_attempt, run_transaction};
 use crate::tables::{MAX_TASKS, Tables};
 
-/// The numbers that a root and its descendants take.
+/// Number of task numbers reserved for a root task and its descendants.
 const TREE_SIZE: u64 = 8;
-/// The generations after the root.
+/// Number of children of a root task.
 const CHILDREN: u64 = 3;
 
 thread_local! {
-    /// Where the activities that this thread's station runs write down what they do: the library
-    /// calls them with their argument alone.
+    /// The history and tables for tasks that run on this thread. The library passes a task only its
+    /// argument.
     static TASK_STATE: RefCell<Option<(HistoryWriter, Tables)>> = const { RefCell::new(None) };
 }
 
-/// The activity.
+/// The task that the workload spawns.
 pub(crate) struct ChaosTask;
 
 impl ChaosTask {
-    /// Enables `station`, which this thread uses, to run the activity.
+    /// Registers the task with `station`, which must be used on the calling thread.
     pub(crate) fn register(station: &mut Station, history: &HistoryWriter, tables: Tables) {
         TASK_STATE.set(Some((history.clone(), tables)));
         station.register::<Self>();
@@ -52,7 +52,7 @@ impl Task for ChaosTask {
     fn run(context: TaskContext<'_, Self>, number: u64) -> Result<Done<Self>> {
         let (history, tables) = TASK_STATE
             .with_borrow(Clone::clone)
-            .expect("registered together with its place");
+            .expect("set when the task is registered");
         let transaction = history.begin_transaction();
         let label = (TransactionKind::Task(number), transaction, None);
         context.complete(|tx| {
@@ -70,7 +70,7 @@ impl Task for ChaosTask {
     }
 }
 
-/// What activity `number` returns.
+/// Returns the result that task `number` must produce.
 pub(crate) fn expected_result(number: u64) -> u64 {
     number.wrapping_mul(0x9e37_79b9_7f4a_7c15) | 1
 }
@@ -80,12 +80,12 @@ fn spawn(tx: &mut Recorder<'_, '_>, tables: Tables, number: u64) -> Result<()> {
     tx.set_plain(element(tables.results, number as usize), result)
 }
 
-/// Runs one activity, if there is any, and writes down how that ended; returns whether there was.
+/// Runs one pending task and records its outcome. Returns `false` if no task was pending.
 pub(crate) fn run_one(history: &HistoryWriter, station: &mut Station) -> Result<bool> {
     let before = history.last_attempt();
     let ran = station.run_next_task()?;
     let attempt = history.last_attempt();
-    // Else it belonged to somebody else by then, or nobody knows what became of it.
+    // Otherwise another station has claimed the task, or the outcome is unknown.
     if attempt > before && history.last_effect() == attempt {
         let number = Some(station.statistics().last_commit.0);
         let at = now_ns();
@@ -99,7 +99,7 @@ pub(crate) fn run_one(history: &HistoryWriter, station: &mut Station) -> Result<
 }
 
 impl Workload {
-    /// Spawns a root, while there are numbers.
+    /// Spawns a root task, unless the task numbers are exhausted.
     pub(super) fn spawn(&mut self, station: &mut Station) -> Result<()> {
         let tables = self.tables;
         run_transaction(&self.history, station, TransactionKind::Spawn, None, |tx| {
@@ -112,7 +112,7 @@ impl Workload {
         })
     }
 
-    /// Runs activities until none is left, anywhere.
+    /// Runs tasks until none is pending on any station.
     pub(crate) fn drain(&mut self, station: &mut Station) -> Result<()> {
         while run_one(&self.history, station)? {}
         station.wait_all()

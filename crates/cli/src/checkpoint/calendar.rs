@@ -1,10 +1,10 @@
-//! When something was, as people write it.
+//! Formatting of dates and ages.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 const SECONDS_PER_DAY: u64 = 86_400;
 
-/// `2026-11-23 06:47:21 UTC`, of a time since 1970.
+/// Formats a time since the Unix epoch, such as `2026-11-23 06:47:21 UTC`.
 pub(crate) fn format_date(unix_time: Duration) -> String {
     let seconds = unix_time.as_secs();
     let (year, month, day) = civil_from_days(seconds / SECONDS_PER_DAY);
@@ -12,13 +12,13 @@ pub(crate) fn format_date(unix_time: Duration) -> String {
     format!("{year}-{month:02}-{day:02} {hour:02}:{minute:02}:{second:02} UTC")
 }
 
-/// How long ago a time since 1970 was; nothing for what is yet to come.
+/// Returns the time elapsed since `unix_time`, or zero if it is in the future.
 pub(super) fn age(unix_time: Duration) -> Duration {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.unwrap_or_default().saturating_sub(unix_time)
 }
 
-/// `12 s`, `5 min`, `3 h`, `2 d`.
+/// Formats an age, such as `12 s`, `5 min`, `3 h` or `2 d`.
 pub(crate) fn format_age(age: Duration) -> String {
     match age.as_secs() {
         seconds @ 0..120 => format!("{seconds} s"),
@@ -28,8 +28,8 @@ pub(crate) fn format_age(age: Duration) -> String {
     }
 }
 
-/// Year, month and day of a number of days since 1970-01-01 (Hinnant, "chrono-Compatible Low-Level
-/// Date Algorithms", 2013, `civil_from_days`).
+/// Converts days since 1970-01-01 to year, month and day (Hinnant, "chrono-Compatible Low-Level
+/// Date Algorithms", 2013).
 fn civil_from_days(days: u64) -> (u64, u64, u64) {
     let days = days + 719_468;
     let era = days / 146_097;

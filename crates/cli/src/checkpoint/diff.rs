@@ -1,4 +1,4 @@
-//! `plurix checkpoint diff`.
+//! `plurix checkpoint diff`: shows the pages that differ between two checkpoints.
 
 use std::path::PathBuf;
 
@@ -14,31 +14,31 @@ use crate::{Exit, output, table};
 const EXAMPLES: &str = "\
 Examples:
   plurix checkpoint diff 16 17 --dir heap
-  plurix checkpoint diff 16 17 --dir heap --json | jq '.runs[0]'
+  plurix checkpoint diff 16 17 --dir heap --json | jq '.ranges[0]'
 
-Pages are numbered from 0, and have 64 lines of 64 bytes.";
+Pages are numbered from 0. Each page has 64 cache lines of 64 bytes.";
 
-/// Runs of pages that people are shown.
+/// Maximum number of page ranges in the text output.
 const MAX_RANGES_SHOWN: usize = 20;
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(super) struct DiffOptions {
-    /// One checkpoint.
+    /// First checkpoint.
     #[arg(value_name = "A", value_parser = parse_id)]
     a: CheckpointId,
-    /// The other one.
+    /// Second checkpoint.
     #[arg(value_name = "B", value_parser = parse_id)]
     b: CheckpointId,
-    /// The page server's directory; it may be running.
+    /// Data directory of the page server, which may be running.
     #[arg(long)]
     dir: PathBuf,
-    /// Print JSON, with all runs of pages.
+    /// Print JSON, which includes all page ranges.
     #[arg(long)]
     json: bool,
 }
 
-/// What differs, in JSON.
+/// JSON output of `plurix checkpoint diff`.
 #[derive(Debug, Serialize)]
 struct DiffOutput {
     a: u32,
@@ -50,7 +50,7 @@ struct DiffOutput {
     ranges: Vec<ChangedRange>,
 }
 
-/// Pages in a row that differ.
+/// A range of consecutive pages that differ.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct ChangedRange {
     first_page: u32,
@@ -60,7 +60,7 @@ struct ChangedRange {
 }
 
 impl ChangedRange {
-    /// The fewest runs that are just these pages, which ascend.
+    /// Merges `pages`, which must be sorted, into maximal ranges.
     fn coalesce(pages: &[PageDiff]) -> Vec<Self> {
         let mut ranges: Vec<Self> = Vec::new();
         for page in pages {
@@ -106,7 +106,7 @@ pub(super) fn diff(options: &DiffOptions) -> anyhow::Result<Exit> {
 
 fn print_text(result: &DiffOutput) {
     output::print_line(format_args!(
-        "checkpoints {} and {}: {} of {} pages differ, in {} lines and {} bytes",
+        "checkpoints {} and {}: {} of {} pages differ, in {} cache lines and {} bytes",
         result.a,
         result.b,
         result.pages_changed,
@@ -127,10 +127,12 @@ fn print_text(result: &DiffOutput) {
         ];
         numbers.map(|number: u64| number.to_string()).to_vec()
     });
-    table::print("from page|pages|lines|bytes", rows);
+    table::print("first page|pages|cache lines|bytes", rows);
     let more = result.ranges.len().saturating_sub(MAX_RANGES_SHOWN);
     if more > 0 {
-        output::print_line(format_args!("and {more} more; --json has all"));
+        output::print_line(format_args!(
+            "and {more} more ranges; use --json to list all"
+        ));
     }
 }
 

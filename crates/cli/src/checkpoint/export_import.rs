@@ -16,7 +16,7 @@ use crate::{Exit, output};
 const EXPORT_EXAMPLES: &str = "\
 Examples:
   plurix checkpoint export heap.plurix --dir heap
-      the newest one; the page server may go on meanwhile
+      Export the newest checkpoint; the page server may keep running
   plurix checkpoint export old.plurix 12 --dir heap --compress zstd --force";
 
 #[derive(Debug, Args)]
@@ -24,16 +24,16 @@ Examples:
 pub(super) struct ExportOptions {
     /// The file to write.
     file: PathBuf,
-    /// Which checkpoint [default: the newest].
+    /// Checkpoint to export [default: the newest].
     #[arg(value_name = "N", value_parser = parse_id)]
     id: Option<CheckpointId>,
-    /// The page server's directory; it may be running.
+    /// Data directory of the page server, which may be running.
     #[arg(long)]
     dir: PathBuf,
-    /// How pages are compressed in the file.
+    /// Compression of the pages in the exported file.
     #[arg(long, default_value_t, value_parser = one_of(Compression::ALL, Compression::name))]
     compress: Compression,
-    /// Replace the file if there is one.
+    /// Overwrite the file if it exists.
     #[arg(long)]
     force: bool,
     /// Print JSON.
@@ -45,25 +45,26 @@ const IMPORT_EXAMPLES: &str = "\
 Examples:
   plurix checkpoint import heap.plurix --dir copy
   plurix page-server --dir copy
-      goes on from there
-  plurix checkpoint import heap.plurix --dir twin --new-cluster
-      another cluster, which may run beside the first
+      Resume from the imported checkpoint
+  plurix checkpoint import heap.plurix --dir clone --new-cluster
+      Create a separate cluster that can run at the same time as the original
 
-Without --new-cluster the copy is the same cluster: run either it or the original from now on. If both
-run, commits of the one have the numbers of the other, and a station that has been in both mixes them.";
+Without --new-cluster, the copy has the same cluster id, so run only the copy or only the original.
+If both run, they assign the same numbers to different commits, and a station that connects to both
+mixes their data.";
 
 #[derive(Debug, Args)]
 #[command(after_help = IMPORT_EXAMPLES)]
 pub(super) struct ImportOptions {
-    /// The file that 'plurix checkpoint export' has written.
+    /// File written by 'plurix checkpoint export'.
     file: PathBuf,
-    /// The directory to make; it must be empty, if it is there.
+    /// Data directory to create. Must be empty if it exists.
     #[arg(long)]
     dir: PathBuf,
-    /// Draw another cluster id, so that stations of the original never take the copy for it.
+    /// Generate a new cluster id, so that stations cannot mistake the copy for the original.
     #[arg(long)]
     new_cluster: bool,
-    /// Size of the first segment of the log.
+    /// Size of the first segment of the write-ahead log.
     #[arg(long, value_name = "SIZE", default_value = "64MiB", value_parser = parse_bytes)]
     segment_bytes: u64,
     /// Print JSON.
@@ -75,15 +76,15 @@ const PRUNE_EXAMPLES: &str = "\
 Example:
   plurix checkpoint prune --dir heap --keep 2
 
-A running page server removes old checkpoints itself, and keeps as many as its own --keep says.";
+A running page server removes old checkpoints automatically, according to --keep-checkpoints.";
 
 #[derive(Debug, Args)]
 #[command(after_help = PRUNE_EXAMPLES)]
 pub(super) struct PruneOptions {
-    /// The page server's directory; none may be running there.
+    /// Data directory of the page server, which must be stopped.
     #[arg(long)]
     dir: PathBuf,
-    /// How many are kept, two at least: the newest may turn out to be damaged.
+    /// Number of checkpoints to retain. At least 2, in case the newest is damaged.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(2..=1000))]
     keep: u32,
     /// Print JSON.
@@ -91,7 +92,7 @@ pub(super) struct PruneOptions {
     json: bool,
 }
 
-/// What was written, in JSON.
+/// JSON output of `plurix checkpoint export`.
 #[derive(Debug, Serialize)]
 struct Exported {
     file: String,
@@ -116,7 +117,7 @@ pub(super) fn export(options: &ExportOptions) -> anyhow::Result<Exit> {
     output::print_result(options.json, &exported, |exported| {
         let status = &exported.checkpoint.status;
         output::print_line(format_args!(
-            "checkpoint {} at {}, {} pages, is in {}: {}",
+            "exported checkpoint {} at {}, {} pages, to {} ({})",
             status.id,
             listing::format_position(status),
             status.pages,
@@ -126,7 +127,7 @@ pub(super) fn export(options: &ExportOptions) -> anyhow::Result<Exit> {
     })
 }
 
-/// What was made, in JSON.
+/// JSON output of `plurix checkpoint import` and `plurix restore`.
 #[derive(Debug, Serialize)]
 pub(crate) struct Imported {
     dir: String,
@@ -151,7 +152,8 @@ impl Imported {
         output::print_result(json, self, |imported| {
             let (dir, status) = (&imported.dir, &imported.checkpoint.status);
             output::print_line(format_args!(
-                "{dir} holds cluster {} at {}, {} pages; go on with: plurix page-server --dir {dir}",
+                "{dir} holds cluster {} at {}, {} pages; start it with: plurix page-server --dir \
+                 {dir}",
                 imported.cluster,
                 listing::format_position(status),
                 status.pages
@@ -174,7 +176,7 @@ pub(super) fn import(options: &ImportOptions) -> anyhow::Result<Exit> {
     Imported::new(dir, &imported).print(options.json)
 }
 
-/// What was removed, in JSON.
+/// JSON output of `plurix checkpoint prune`.
 #[derive(Debug, Serialize)]
 struct Pruned {
     freed_bytes: u64,
@@ -197,7 +199,7 @@ pub(super) fn prune(options: &PruneOptions) -> anyhow::Result<Exit> {
     };
     output::print_result(options.json, &pruned, |pruned| {
         output::print_line(format_args!(
-            "removed {} of {} checkpoints, {} of images and log",
+            "removed {} of {} checkpoints, freeing {} of checkpoint files and log segments",
             pruned.removed.len(),
             pruned.removed.len() + pruned.remaining.len(),
             format_bytes(pruned.freed_bytes)

@@ -11,7 +11,7 @@ use super::{DirArgs, ShowOptions, VerifyOptions, calendar};
 use crate::units::{format_bytes, format_duration};
 use crate::{Exit, output, table};
 
-/// A checkpoint in JSON.
+/// A checkpoint's status and age, as printed in tables and JSON.
 #[derive(Debug, Serialize)]
 pub(crate) struct CheckpointRow {
     #[serde(flatten)]
@@ -30,22 +30,22 @@ fn age(status: &CheckpointStatus) -> Duration {
     calendar::age(Duration::from_millis(status.taken_at_ms))
 }
 
-/// As [`age`], for JSON.
+/// Returns the age of a checkpoint in milliseconds.
 pub(crate) fn age_ms(status: &CheckpointStatus) -> u64 {
     u64::try_from(age(status).as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Number, cut and age of a checkpoint, on part of a line.
+/// Describes a checkpoint in one phrase, with its id, position and age.
 pub(crate) fn describe_checkpoint(status: &CheckpointStatus) -> String {
     let age = calendar::format_age(age(status));
     format!(
-        "checkpoint {} of {}, {age} old",
+        "checkpoint {} at {}, {age} old",
         status.id,
         format_position(status)
     )
 }
 
-/// Shows checkpoints, one a line.
+/// Prints a table with one row per checkpoint.
 pub(crate) fn print_table<'a>(checkpoints: impl IntoIterator<Item = &'a CheckpointRow>) {
     let rows = checkpoints.into_iter().map(|CheckpointRow { status, .. }| {
         vec![
@@ -63,11 +63,11 @@ pub(crate) fn print_table<'a>(checkpoints: impl IntoIterator<Item = &'a Checkpoi
             calendar::format_age(age(status)),
         ]
     });
-    let header = "id|cut|strategy|pages|changed|snooped|carried|size|took|age";
+    let header = "id|position|strategy|pages|changed|snooped|compacted|size|duration|age";
     table::print(header, rows);
 }
 
-/// A generation and a commit, as messages have them.
+/// Formats a checkpoint's generation and commit number, such as `g0c17`.
 pub(super) fn format_position(status: &CheckpointStatus) -> String {
     format!("g{}c{}", status.generation, status.commit)
 }
@@ -80,24 +80,22 @@ pub(super) fn list(args: &DirArgs) -> anyhow::Result<Exit> {
         .map(|it| CheckpointRow::new(it.status()))
         .collect();
     output::print_result(args.json, &rows, |rows| match rows[..] {
-        [] => output::print_line(
-            "no checkpoint yet; 'plurix checkpoint now' has a page server take one",
-        ),
+        [] => output::print_line("no checkpoints yet; take one with 'plurix checkpoint now'"),
         _ => print_table(rows),
     })
 }
 
-/// Says what is wrong though it can be lived with.
+/// Warns about damaged data that was skipped in favor of a redundant copy.
 fn warn_skipped(inspector: &Inspector) {
     for skipped in inspector.skipped() {
         output::eprint_line(format_args!(
-            "warning: {}; the other one counts",
+            "warning: {}; using the other copy",
             skipped.reason
         ));
     }
 }
 
-/// An image in JSON.
+/// JSON description of a checkpoint file.
 #[derive(Debug, Serialize)]
 struct FileRow {
     id: u32,
@@ -117,7 +115,7 @@ impl From<&CheckpointFileInfo> for FileRow {
     }
 }
 
-/// Everything of a checkpoint in JSON.
+/// JSON output of `plurix checkpoint show`.
 #[derive(Debug, Serialize)]
 struct CheckpointDetails {
     #[serde(flatten)]
@@ -147,7 +145,7 @@ pub(super) fn show(options: &ShowOptions) -> anyhow::Result<Exit> {
     for line in [
         format!("checkpoint  {}, {}", status.id, status.strategy),
         format!(
-            "cut         commit {} of generation {}, made in term {}",
+            "position    commit {} of generation {}, term {}",
             status.commit, status.generation, status.term
         ),
         format!(
@@ -163,16 +161,16 @@ pub(super) fn show(options: &ShowOptions) -> anyhow::Result<Exit> {
             format_bytes(inspector.heap_bytes())
         ),
         format!(
-            "written     {}: {} changed pages, {} carried",
+            "written     {}: {} changed pages, {} compacted from older files",
             format_bytes(status.bytes),
             status.changed,
             status.compacted
         ),
         match status.snooped_percent {
             Some(percent) => {
-                format!("snooped     {percent} %: no station was asked for these pages")
+                format!("snooped     {percent} % of the pages needed no upload")
             }
-            None => "snooped     nothing: the page server was sent all".to_owned(),
+            None => "snooped     none".to_owned(),
         },
         format!("cluster     {}", inspector.cluster()),
     ] {
@@ -191,11 +189,11 @@ pub(super) fn show(options: &ShowOptions) -> anyhow::Result<Exit> {
             state.to_owned(),
         ]
     });
-    table::print("image|pages|size|", rows);
+    table::print("file|pages|size|", rows);
     Ok(Exit::Done)
 }
 
-/// What was found, in JSON.
+/// JSON output of `plurix checkpoint verify`.
 #[derive(Debug, Serialize)]
 struct VerifyOutput {
     is_intact: bool,
@@ -251,12 +249,12 @@ pub(super) fn verify(options: &VerifyOptions) -> anyhow::Result<Exit> {
             output::print_line(result);
         }
         for CheckpointResult { id, is_intact } in checkpoints {
-            let state = if is_intact { "whole" } else { "damaged" };
+            let state = if is_intact { "intact" } else { "damaged" };
             output::print_line(format_args!("checkpoint {id} is {state}"));
         }
     }
     if !all_intact {
-        output::eprint_line("error: there is damage; restore the files named from a copy");
+        output::eprint_line("error: found damaged data; restore the listed files from a backup");
         return Ok(Exit::Failed);
     }
     Ok(Exit::Done)
@@ -266,7 +264,7 @@ fn describe_problem(result: &FileVerification) -> Option<String> {
     match &result.state {
         FileState::Intact => None,
         FileState::Removed => Some(format!(
-            "image {} was removed by the page server meanwhile",
+            "checkpoint file {} was removed by the page server during verification",
             result.file.id.0
         )),
         FileState::Damaged(error) => Some(error.to_string()),

@@ -1,4 +1,5 @@
-//! `plurix checkpoint`: takes checkpoints, and looks at, moves and removes those of a directory.
+//! `plurix checkpoint`: takes checkpoints, and inspects, exports and removes those in a data
+//! directory.
 //!
 //! ```text
 //!   now, servers ──ask──► page server ──writes──► DIR ◄──reads── list, show, verify, diff
@@ -36,12 +37,12 @@ Examples:
   plurix checkpoint list --dir heap
   plurix checkpoint diff 16 17 --dir heap
   plurix page-server --dir heap --restore 16
-      the heap goes back to checkpoint 16
+      Roll the heap back to checkpoint 16
   plurix checkpoint export heap.plurix --dir heap
   plurix checkpoint import heap.plurix --dir copy
-      the same heap in another directory, or on another machine
+      Copy the heap to another directory or machine
 
-Exit codes: 0 done, 1 failed or damaged, 2 wrong usage.";
+Exit codes: 0 success, 1 failure or damaged data, 2 usage error.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -52,23 +53,23 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Action {
-    /// Have a page server take a checkpoint now; returns when it is on disk.
+    /// Take a checkpoint now, and wait until it is on disk.
     Now(NowOptions),
-    /// Show how far the disks of several page servers reach together, and what each of them adds.
+    /// Show the newest checkpoint of each page server in a replicated cluster.
     Servers(QueryArgs),
-    /// List the checkpoints of a directory.
+    /// List the checkpoints in a data directory.
     List(DirArgs),
-    /// Show all there is to know of one checkpoint.
+    /// Show the details of one checkpoint.
     Show(ShowOptions),
-    /// Read every byte of checkpoints, and compare the checksums.
+    /// Read checkpoints completely and verify their checksums.
     Verify(VerifyOptions),
     /// Show which pages differ between two checkpoints.
     Diff(diff::DiffOptions),
-    /// Remove all but the newest checkpoints of a directory that no page server uses.
+    /// Remove old checkpoints from the directory of a stopped page server.
     Prune(export_import::PruneOptions),
-    /// Write a checkpoint as one file that needs nothing else.
+    /// Export a checkpoint as a single self-contained file.
     Export(export_import::ExportOptions),
-    /// Make a directory of an exported checkpoint, from which a page server can start.
+    /// Create a data directory from an exported checkpoint.
     Import(export_import::ImportOptions),
 }
 
@@ -77,15 +78,15 @@ Examples:
   plurix checkpoint now --join 127.0.0.1:7700
   plurix checkpoint now --join node-1:7700 --keys keys --json | jq .id
 
-It holds everything that was committed before the command. If nothing was since the newest one, that
-is the answer.";
+The checkpoint includes every commit made before this command. If nothing was committed since the
+newest checkpoint, that checkpoint is reported instead.";
 
 #[derive(Debug, Args)]
 #[command(after_help = NOW_EXAMPLES)]
 struct NowOptions {
     #[command(flatten)]
     contact: ConnectArgs,
-    /// How long to wait for it.
+    /// Maximum time to wait for the checkpoint.
     #[arg(long, value_name = "TIME", default_value = "10min", value_parser = parse_duration)]
     timeout: Duration,
     /// Print JSON.
@@ -93,10 +94,10 @@ struct NowOptions {
     json: bool,
 }
 
-/// The directory, and how to print.
+/// Options of the subcommands that read a data directory.
 #[derive(Debug, Args)]
 struct DirArgs {
-    /// The page server's directory; it may be running.
+    /// Data directory of the page server, which may be running.
     #[arg(long)]
     dir: PathBuf,
     /// Print JSON.
@@ -106,7 +107,7 @@ struct DirArgs {
 
 #[derive(Debug, Args)]
 struct ShowOptions {
-    /// Which one [default: the newest].
+    /// Checkpoint to show [default: the newest].
     #[arg(value_name = "N", value_parser = parse_id)]
     id: Option<CheckpointId>,
     #[command(flatten)]
@@ -116,15 +117,15 @@ struct ShowOptions {
 const VERIFY_EXAMPLES: &str = "\
 Examples:
   plurix checkpoint verify --dir heap
-      reads the images of all checkpoints, each once
+      Verify all checkpoints, reading each checkpoint file once
   plurix checkpoint verify 17 --dir heap --json
 
-Exit code 1 says that something is damaged.";
+Exits with code 1 if a checkpoint is damaged.";
 
 #[derive(Debug, Args)]
 #[command(after_help = VERIFY_EXAMPLES)]
 struct VerifyOptions {
-    /// Which one [default: all].
+    /// Checkpoint to verify [default: all].
     #[arg(value_name = "N", value_parser = parse_id)]
     id: Option<CheckpointId>,
     #[command(flatten)]
@@ -159,7 +160,7 @@ pub(crate) fn parse_id(text: &str) -> Result<CheckpointId, String> {
     match text.parse() {
         Ok(id @ 1..) => Ok(CheckpointId(id)),
         _ => Err(format!(
-            "'{text}' is no number of a checkpoint; 'plurix checkpoint list' shows them"
+            "invalid checkpoint id '{text}': use an id from 'plurix checkpoint list'"
         )),
     }
 }

@@ -1,5 +1,5 @@
-//! Showing that a long operation goes on: a bar or a spinner on a terminal, a line now and then
-//! elsewhere. All of it goes to standard error.
+//! Progress display for long operations, on standard error: a bar or spinner on a terminal, and
+//! periodic lines otherwise.
 
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -11,10 +11,11 @@ use crate::output;
 const BAR_TEMPLATE: &str = "{msg} {bar:32} {percent} %, {elapsed} of {duration}";
 const SPINNER_TEMPLATE: &str = "{spinner} {msg}, {elapsed}";
 const SPINNER_PERIOD: Duration = Duration::from_millis(100);
-/// Without a terminal, whoever waits is told so often.
+/// Interval between progress lines when stderr is not a terminal.
 const LINE_PERIOD: Duration = Duration::from_secs(2);
 
-/// Does something that tells how much is done of all, and shows that.
+/// Runs `work` and displays its progress. `work` reports progress by calling its argument with the
+/// completed and total amounts.
 pub(crate) fn with_progress<T>(
     label: &'static str,
     work: impl FnOnce(&mut dyn FnMut(u64, u64)) -> T,
@@ -25,7 +26,7 @@ pub(crate) fn with_progress<T>(
     result
 }
 
-/// How far something is of which the end is known.
+/// Progress display for an operation of known size.
 struct Bar {
     label: &'static str,
     bar: Option<ProgressBar>,
@@ -41,7 +42,7 @@ impl Bar {
         }
     }
 
-    /// So much is done of all.
+    /// Displays that `done` of `total` units are complete.
     fn update(&mut self, done: u64, total: u64) {
         if let Some(bar) = &self.bar {
             bar.set_length(total);
@@ -54,7 +55,7 @@ impl Bar {
     }
 }
 
-/// Something of which the end is not known.
+/// Progress display for an operation of unknown length.
 pub(super) struct Spinner(Option<ProgressBar>);
 
 impl Spinner {
@@ -75,6 +76,6 @@ fn terminal_bar(label: &'static str, template: &str) -> Option<ProgressBar> {
         return None;
     }
     let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
-    let style = ProgressStyle::with_template(template).expect("a constant that is well-formed");
+    let style = ProgressStyle::with_template(template).expect("the template is a valid constant");
     Some(bar.with_style(style).with_message(label))
 }

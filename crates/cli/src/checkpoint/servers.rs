@@ -1,4 +1,5 @@
-//! `plurix checkpoint servers`: how far the disks of several page servers reach together, and what each of them adds.
+//! `plurix checkpoint servers`: shows each page server's newest checkpoint, and the commits that
+//! these checkpoints cover together.
 
 use plurix::{ServerStatus, Status};
 use serde::Serialize;
@@ -15,17 +16,17 @@ struct ServerRow {
     address: String,
     role: String,
     checkpoint: Option<CheckpointRow>,
-    /// Commits that no older checkpoint of another page server holds: what would have to come from the log if this
-    /// disk were lost.
+    /// Number of commits by which this checkpoint is ahead of the next older one on another page
+    /// server. If this disk were lost, they would have to be replayed from the log.
     unique_commits: u64,
 }
 
-/// All of them.
+/// The newest checkpoints of all page servers, newest first.
 #[derive(Debug, Serialize)]
 struct ServersOutput {
-    /// Everything through this commit is in a checkpoint.
+    /// All commits up to and including this one are in a checkpoint.
     commit: u64,
-    /// The newest commit of all.
+    /// The cluster's newest commit.
     newest: u64,
     servers: Vec<ServerRow>,
 }
@@ -62,15 +63,15 @@ pub(super) fn show(query: &QueryArgs) -> anyhow::Result<Exit> {
     let status = plurix::status(&query.contact.address, query.contact.credentials()?)?;
     anyhow::ensure!(
         !status.servers.is_empty(),
-        "there is one page server; plurix checkpoint list --dir DIR shows what it has"
+        "the page server is standalone; use 'plurix checkpoint list --dir DIR' instead"
     );
     output::print_result(query.json, &ServersOutput::new(&status), |summary| {
         output::print_line(format_args!(
-            "checkpoints hold everything through commit {} of {}; the rest is in the log",
+            "checkpoints cover commits up to {} of {}; later commits are in the log",
             summary.commit, summary.newest
         ));
         table::print(
-            "page server|role|checkpoint|cut|adds|size|age",
+            "page server|role|checkpoint|position|ahead by|size|age",
             summary.servers.iter().map(row),
         );
     })

@@ -1,5 +1,7 @@
-//! Which words of a command line are for a program that it runs, and which are for `plurix`: options that it knows may
-//! stand anywhere, as behind the name of an app; all others are the program's, and so is all behind `--`.
+//! Separates Plurix's options from the arguments of the user's executable.
+//!
+//! A long option that Plurix knows may appear anywhere. All other arguments after the executable,
+//! and everything after `--`, belong to the executable.
 //!
 //! ```text
 //!   plurix run ./fft -p4 --stations 4    ──►    plurix run program --stations 4 -- ./fft -p4
@@ -10,7 +12,8 @@ use std::ffi::OsString;
 
 use clap::Command;
 
-/// Puts the words of such a line into an order that its grammar can read; leaves all others as they are.
+/// Reorders a `run` or `submit` command line that names an executable, so that clap can parse it.
+/// Returns other command lines unchanged.
 pub(crate) fn separate_program_args(cli: &Command, line: Vec<OsString>) -> Vec<OsString> {
     let Some(at) = line
         .iter()
@@ -44,7 +47,7 @@ pub(crate) fn separate_program_args(cli: &Command, line: Vec<OsString>) -> Vec<O
             Some(true) => plurix_args.extend([Some(word), words.next()].into_iter().flatten()),
             Some(false) => plurix_args.push(word),
             None if program_args.is_empty() && is_option => plurix_args.push(word),
-            // The first word that is no option says whether it is a program at all.
+            // If the first positional argument is not a path, it names a built-in app.
             None if program_args.is_empty() && program.is_some() && !is_path(&word) => return line,
             None => program_args.push(word),
         }
@@ -60,12 +63,12 @@ pub(crate) fn separate_program_args(cli: &Command, line: Vec<OsString>) -> Vec<O
     sorted
 }
 
-/// A word that names a file, as a shell has it.
+/// Returns whether `word` is a path. As in a shell, a path contains a slash.
 fn is_path(word: &OsString) -> bool {
     word.to_str().is_none_or(|word| word.contains('/'))
 }
 
-/// The long options of these commands, and whether each takes a value.
+/// Maps each long option of `commands` to whether it requires a value.
 fn long_options(commands: [Option<&Command>; 3]) -> BTreeMap<String, bool> {
     let all = commands.into_iter().flatten();
     let all = all.flat_map(Command::get_arguments);

@@ -1,4 +1,4 @@
-//! `plurix cancel`: ends a program, wherever it runs.
+//! `plurix cancel`: cancels a running job.
 
 use anyhow::bail;
 use clap::Args;
@@ -12,11 +12,10 @@ const EXAMPLES: &str = "\
 Example:
   plurix cancel 3 --join node-1:7700";
 
-/// See the module's text.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct CancelOptions {
-    /// The program's number.
+    /// Job number.
     number: u64,
     #[command(flatten)]
     contact: ConnectArgs,
@@ -27,7 +26,7 @@ pub(crate) fn cancel(options: &CancelOptions) -> anyhow::Result<Exit> {
     let job = find(&mut station, options.number)?;
     if !plurix_programs::cancel(&mut station, options.number)? {
         bail!(
-            "program {} has ended before: {}",
+            "job {} has already finished: {}",
             options.number,
             job.state.name()
         );

@@ -1,4 +1,4 @@
-//! `plurix programs`: what programs the heap has, and what has become of them.
+//! `plurix jobs`: lists the jobs in a heap and their states.
 
 use clap::Args;
 use plurix_programs::{Job, State, list};
@@ -12,15 +12,14 @@ use crate::{Exit, output};
 
 const EXAMPLES: &str = "\
 Example:
-  plurix programs --join node-1:7700 --json";
+  plurix jobs --join node-1:7700 --json";
 
-/// See the module's text.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct JobsOptions {
     #[command(flatten)]
     contact: ConnectArgs,
-    /// Print them in JSON.
+    /// Print JSON.
     #[arg(long)]
     json: bool,
 }
@@ -33,10 +32,10 @@ pub(crate) fn list_jobs(options: &JobsOptions) -> anyhow::Result<Exit> {
         return Ok(Exit::Done);
     }
     if jobs.is_empty() {
-        output::eprint_line("no programs; 'plurix submit' brings one");
+        output::eprint_line("no jobs; submit one with 'plurix submit'");
         return Ok(Exit::Done);
     }
-    let header = "number|state|exit code|workers|lines|lasted|command";
+    let header = "number|state|exit code|workers|checkpoints|elapsed|command";
     table::print(header, jobs.iter().map(row));
     for job in &jobs {
         if let Some(reason) = &job.waiting {

@@ -1,4 +1,5 @@
-//! `plurix output`: what a program has printed, as far as no death can take it back.
+//! `plurix logs`: prints a job's committed output, which a rollback after a station failure cannot
+//! undo.
 
 use std::time::{Duration, SystemTime};
 
@@ -12,29 +13,28 @@ use crate::connect_args::ConnectArgs;
 use crate::join::{is_lost_session, is_shutdown, join, join_running, report_wait};
 use crate::{Exit, output};
 
-/// Between two looks, if nothing is heard.
+/// Maximum interval between two checks for new output.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of consecutive sessions that are lost before they could read anything.
 const RECONNECTS_MAX: u32 = 20;
 
 const EXAMPLES: &str = "\
 Examples:
-  plurix output 3 --join node-1:7700
-  plurix output 3 --join node-1:7700 --follow
-      until the program has ended; the exit code is its own";
+  plurix logs 3 --join node-1:7700
+  plurix logs 3 --join node-1:7700 --follow
+      Stream the output until the job finishes, and exit with the job's exit code";
 
-/// See the module's text.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct LogsOptions {
-    /// The program's number.
+    /// Job number.
     number: u64,
     #[command(flatten)]
     contact: ConnectArgs,
-    /// Go on until the program has ended, and end with its exit code.
+    /// Stream the output until the job finishes, and exit with its exit code.
     #[arg(long, short)]
     follow: bool,
-    /// Print each part as a line of JSON, with where it was printed.
+    /// Print each chunk of output as a JSON line that names its stream (stdout or stderr).
     #[arg(long)]
     json: bool,
 }

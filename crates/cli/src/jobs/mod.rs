@@ -1,4 +1,4 @@
-//! Programs that the heap holds, seen from outside: bringing one, listing them, reading what they print, ending one.
+//! Client commands for jobs: `submit`, `jobs`, `logs` and `cancel`.
 
 mod arguments;
 mod cancel;
@@ -17,7 +17,7 @@ use plurix::Station;
 use crate::connect_args::ConnectArgs;
 use crate::join::join_running;
 
-/// A station that looks at programs and works on none.
+/// Joins the cluster as an observer, which can read and submit jobs but runs none.
 fn join_observer(args: &ConnectArgs) -> anyhow::Result<Station> {
     Ok(join_running(&args.address, &observer_options(args)?)?)
 }

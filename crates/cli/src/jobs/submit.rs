@@ -1,4 +1,4 @@
-//! `plurix submit`: brings a program into the heap, where stations find it.
+//! `plurix submit`: stores an executable in the heap as a job for the stations to run.
 
 use std::ffi::OsString;
 
@@ -14,11 +14,10 @@ use crate::{Exit, output};
 const EXAMPLES: &str = "\
 Examples:
   plurix submit --join node-1:7700 --workers 4 ./fft -m20 -p4
-      prints the program's number, and returns; stations of the cluster run it
-  plurix output 1 --join node-1:7700 --follow
+      Print the job number and return; the cluster's stations run the job
+  plurix logs 1 --join node-1:7700 --follow
   plurix submit --join node-1:7700 ./barnes < input";
 
-/// See the module's text.
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct SubmitOptions {
@@ -26,13 +25,13 @@ pub(crate) struct SubmitOptions {
     contact: ConnectArgs,
     #[command(flatten)]
     start: StartOptions,
-    /// From one recovery line to the next.
+    /// Interval between the job's checkpoints.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     every: std::time::Duration,
-    /// Print the number in JSON.
+    /// Print the job number as JSON.
     #[arg(long)]
     json: bool,
-    /// The executable, and its arguments.
+    /// The executable and its arguments.
     #[arg(
         required = true,
         trailing_var_arg = true,

@@ -1,7 +1,8 @@
-//! As much of HTTP as pages of text need: each connection brings one request.
+//! A minimal HTTP server for plain-text responses, with one request per connection.
 //!
-//! Whoever connects may be slow, or mean harm. So a request has limits in bytes and in time, and of too many
-//! connections the oldest are ended: nobody keeps a probe out by saying nothing.
+//! Clients may be slow or malicious, so each request has a size limit and a deadline. When there
+//! are too many connections, the oldest is closed. Idle clients therefore cannot lock out a health
+//! probe.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -14,26 +15,27 @@ use rustix::process::{Resource, getrlimit};
 
 use crate::output;
 
-/// When there are more, the oldest is ended.
+/// Maximum number of open connections. Beyond it, the oldest is closed.
 const CONNECTIONS_MAX: usize = 64;
-/// For a request and what it is told.
+/// Deadline for reading a request and sending its response.
 const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Bytes of a request.
+/// Maximum size of a request, in bytes.
 const REQUEST_BYTES_MAX: usize = 8 << 10;
 const HEADERS_MAX: usize = 64;
 /// Pause after `accept` has failed, usually for lack of descriptors.
 const BACK_OFF: Duration = Duration::from_millis(100);
-/// Until somebody has gone.
+/// Polling interval while waiting for an evicted connection's thread to exit.
 const EVICTION_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
-/// A status, and a text.
+/// An HTTP status line and a body.
 pub(super) type Response = (&'static str, String);
 
 pub(super) const OK: &str = "200 OK";
 pub(super) const NOT_FOUND: &str = "404 Not Found";
 pub(super) const UNAVAILABLE: &str = "503 Service Unavailable";
 
-/// Shows `handler` to whoever connects and names its path, for as long as the process lives.
+/// Serves requests on background threads until the process exits. `handler` maps a path to its
+/// response.
 pub(super) fn serve(
     listener: TcpListener,
     handler: impl Fn(&str) -> Response + Send + Sync + 'static,
@@ -60,7 +62,7 @@ pub(super) fn serve(
             let budget = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 16;
             let open_max = budget.clamp(1, CONNECTIONS_MAX as u64) as usize;
             loop {
-                // The thread of a connection has a part in it until it ends.
+                // Each connection's thread holds a strong reference until it exits.
                 open.retain(|stream| stream.strong_count() > 0);
                 if open.len() < open_max {
                     break;
@@ -72,7 +74,7 @@ pub(super) fn serve(
             open.push(Arc::downgrade(&stream));
             let handler = Arc::clone(&handler);
             let thread = Builder::new().name("plurix-http".to_owned());
-            // Who cannot be served finds the connection closed.
+            // If the thread cannot be spawned, the connection is dropped.
             let _ = thread.spawn(move || serve_connection(&stream, &*handler));
         }
     };
@@ -80,19 +82,19 @@ pub(super) fn serve(
     thread.spawn(accept).map(drop)
 }
 
-/// Ends a connection, unless it has already ended.
+/// Closes a connection if it is still open.
 fn close_connection(stream: &Weak<TcpStream>) {
     if let Some(stream) = stream.upgrade() {
         let _ = stream.shutdown(Shutdown::Both);
     }
 }
 
-/// Takes one request and shows the page. Whoever goes away misses nothing that it wanted.
+/// Reads one request and sends the response. A client that disconnects early is ignored.
 fn serve_connection(stream: &TcpStream, handler: &impl Fn(&str) -> Response) -> io::Result<()> {
     let deadline = Instant::now() + CONNECTION_TIMEOUT;
     let set_timeouts = || {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        // The system takes zero for no limit.
+        // A socket timeout of zero would mean no timeout.
         let remaining = Some(remaining.max(Duration::from_millis(1)));
         stream.set_read_timeout(remaining)?;
         stream.set_write_timeout(remaining)
@@ -112,13 +114,14 @@ fn serve_connection(stream: &TcpStream, handler: &impl Fn(&str) -> Response) -> 
     };
     set_timeouts()?;
     socket.write_all(response.as_bytes())?;
-    // To close a connection on which something is unread would destroy what is on its way.
+    // Drain the input first. Closing a socket with unread data resets the connection, which can
+    // discard the response.
     socket.shutdown(Shutdown::Write)?;
     while Instant::now() < deadline && socket.read(&mut request)? > 0 {}
     Ok(())
 }
 
-/// What is said to `request`; nothing if there is more of it to come.
+/// Returns the serialized response to `request`, or `None` if the request is incomplete.
 fn respond(request: &[u8], handler: &impl Fn(&str) -> Response) -> Option<String> {
     let mut headers = [EMPTY_HEADER; HEADERS_MAX];
     let mut parsed = Request::new(&mut headers);
@@ -127,7 +130,7 @@ fn respond(request: &[u8], handler: &impl Fn(&str) -> Response) -> Option<String
     let (status, text) = match status {
         Ok(Complete(_)) if !["GET", "HEAD"].contains(&method) => (
             "405 Method Not Allowed",
-            "only GET is possible here\n".to_owned(),
+            "only GET and HEAD are supported\n".to_owned(),
         ),
         Ok(Complete(_)) => handler(parsed.path.unwrap_or_default()),
         Ok(_) if request.len() < REQUEST_BYTES_MAX => return None,

@@ -1,5 +1,5 @@
-//! What a page server tells a monitoring system: its numbers in Prometheus' text format, over HTTP, on a
-//! thread of its own that asks the server's loop when it is asked itself.
+//! The page server's HTTP endpoint for Prometheus metrics and health checks. It runs on its own
+//! threads, and queries the server's event loop on each request.
 
 mod http;
 mod prometheus;
@@ -16,22 +16,23 @@ use crate::UsageError;
 use crate::backup::{BackupStatus, SharedBackupStatus};
 use http::{NOT_FOUND, OK, Response, UNAVAILABLE};
 
-/// A page server that takes longer to answer is said to be unavailable.
+/// A page server that takes longer than this to return its status is reported as unavailable.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct MetricsOptions {
-    /// Serve metrics for Prometheus on http://ADDR/metrics; /healthz tells whether the page server lives,
-    /// /readyz whether stations can join.
+    /// Serve Prometheus metrics at http://ADDR/metrics, a liveness check at /healthz, and a
+    /// readiness check at /readyz.
     #[arg(long = "metrics", value_name = "HOST:PORT")]
     address: Option<String>,
-    /// Let other machines read the metrics; they are told to whoever asks.
+    /// Allow --metrics on a non-loopback address. The endpoint has no authentication.
     #[arg(long, requires = "address")]
     metrics_public: bool,
 }
 
 impl MetricsOptions {
-    /// Begins to serve, if that is wished; returns where. `server` is there when it has read its heap.
+    /// Starts the endpoint if `--metrics` is set, and returns its address. The caller initializes
+    /// `server` after the heap has been loaded.
     pub(crate) fn serve(
         &self,
         server: Arc<OnceLock<Monitor>>,
@@ -47,8 +48,8 @@ impl MetricsOptions {
         let is_local = addresses.iter().all(|address| address.ip().is_loopback());
         if !is_local && !self.metrics_public {
             let message = format!(
-                "other machines can reach {text}, and metrics need no secret: give a loopback address \
-                 like 127.0.0.1:9100, or --metrics-public"
+                "--metrics {text} is reachable from other machines and has no authentication; use \
+                 a loopback address such as 127.0.0.1:9100, or add --metrics-public"
             );
             return Err(UsageError(message).into());
         }
@@ -63,32 +64,36 @@ impl MetricsOptions {
     }
 }
 
-/// What is at `path`. Whoever watches a page server must let it read its heap, however long that takes.
+/// Returns the response for `path`. `/healthz` succeeds while the heap is loading, so that a
+/// liveness probe does not kill a server during a long recovery.
 fn handle_request(path: &str, server: Option<&Monitor>, backups: &Mutex<BackupStatus>) -> Response {
     let path = path.split('?').next().unwrap_or_default();
     if !["/metrics", "/healthz", "/readyz"].contains(&path) {
-        let body = "there are /metrics, /healthz and /readyz\n";
+        let body = "not found; available paths: /metrics, /healthz, /readyz\n";
         return (NOT_FOUND, body.to_owned());
     }
     let Some(server) = server else {
         let status = if path == "/healthz" { OK } else { UNAVAILABLE };
-        return (status, "alive, not ready: the heap is read\n".to_owned());
+        return (status, "alive, not ready: loading the heap\n".to_owned());
     };
     match server.status(STATUS_TIMEOUT) {
-        None => (UNAVAILABLE, "the page server does not answer\n".to_owned()),
+        None => (
+            UNAVAILABLE,
+            "the page server is not responding\n".to_owned(),
+        ),
         Some(status) if path == "/metrics" => {
             let backups = backups.lock().unwrap_or_else(PoisonError::into_inner);
             (OK, prometheus::encode(&status, &backups))
         }
         Some(status) if path == "/readyz" && !has_leader(&status) => {
-            let text = "alive, not ready: too few page servers are there for one to lead\n";
+            let text = "alive, not ready: no quorum of page servers to elect a leader\n";
             (UNAVAILABLE, text.to_owned())
         }
         Some(_) => (OK, "ok\n".to_owned()),
     }
 }
 
-/// Whether there is one page server, or one leads.
+/// Returns whether the page server is standalone or the cluster has a leader.
 fn has_leader(status: &Status) -> bool {
     let servers = &status.servers;
     servers.is_empty() || servers.iter().any(|server| server.role == "leader")

@@ -1,4 +1,4 @@
-//! A status in Prometheus' text format (exposition format 0.0.4).
+//! Encodes a page server's status in the Prometheus text exposition format 0.0.4.
 
 use std::fmt::Write;
 
@@ -8,17 +8,18 @@ use plurix::{
 
 use crate::backup::BackupStatus;
 
-/// The ends of the buckets that are told of a histogram: 1, 2, 5 and so on.
+/// Upper bounds of the exported histogram buckets, in microseconds.
 const BUCKETS_US: [u64; 19] = [
     1, 2, 5, 10, 20, 50, 100, 200, 500, 1_000, 2_000, 5_000, 10_000, 20_000, 50_000, 100_000,
     200_000, 500_000, 1_000_000,
 ];
 
-/// Metrics of one `T`: name, kind and help in one text, and the value.
+/// Metric definitions for a `T`. Each is a string with the name, type and help text, and a function
+/// that extracts the value.
 type Metrics<T> = &'static [(&'static str, fn(&T) -> f64)];
 
-/// Makes [`Metrics`] of a line for each: its name and kind, the field that has its value, what that is multiplied
-/// with or divided by, and its help.
+/// Builds [`Metrics`] from one line per metric: name, type, source field, optional scale factor,
+/// and help text.
 macro_rules! metrics {
     ($type:ty: $($name:ident $kind:ident $field:ident $(* $by:literal)? $(/ $parts:literal)? $help:literal)+) => {
         &[$((
@@ -30,61 +31,61 @@ macro_rules! metrics {
 
 const SERVER: Metrics<Status> = metrics! { Status:
     plurix_uptime_seconds gauge uptime_ms / 1e3 "Time since this term began."
-    plurix_term gauge term "The leadership."
-    plurix_generation gauge generation "How often commits were lost."
-    plurix_commit_number gauge commit "The newest commit."
-    plurix_durable_commit_number gauge durable "The newest commit that a loss of power cannot take back."
+    plurix_term gauge term "Current leader term."
+    plurix_generation gauge generation "Number of rollbacks of the heap."
+    plurix_commit_number gauge commit "Newest commit number."
+    plurix_durable_commit_number gauge durable "Newest commit number that is synced to disk."
     plurix_commits_total counter commits "Commits ordered in this term."
-    plurix_conflicts_total counter conflicts "Transactions refused for a conflict in this term."
-    plurix_log_full_total counter log_full "Transactions refused for a full log in this term."
+    plurix_conflicts_total counter conflicts "Transactions rejected for a conflict in this term."
+    plurix_log_full_total counter log_full "Transactions rejected for a full log in this term."
     plurix_pages_served_total counter fetches "Pages served in this term."
     plurix_heap_bytes gauge heap_bytes "Size of the heap."
-    plurix_heap_written_bytes gauge pages * 4096.0 "Pages that were ever written."
-    plurix_cache_bytes gauge cached_pages * 4096.0 "Pages that the page server has in memory."
-    plurix_log_bytes gauge log_bytes "What the log takes on disk."
-    plurix_lost_commits gauge lost_commits "Commits known to be lost since the heap went back."
+    plurix_heap_written_bytes gauge pages * 4096.0 "Size of all pages ever written."
+    plurix_cache_bytes gauge cached_pages * 4096.0 "Size of the pages in the server's memory."
+    plurix_log_bytes gauge log_bytes "Size of the write-ahead log on disk."
+    plurix_lost_commits gauge lost_commits "Commits known to be lost in the last rollback."
 };
 
 const CHECKPOINT: Metrics<CheckpointStatus> = metrics! { CheckpointStatus:
-    plurix_checkpoint_id gauge id "The newest checkpoint."
-    plurix_checkpoint_commit_number gauge commit "The newest commit in it."
-    plurix_checkpoint_timestamp_seconds gauge taken_at_ms / 1e3 "When it was complete."
-    plurix_checkpoint_duration_seconds gauge duration_us / 1e6 "How long it took."
-    plurix_checkpoint_bytes gauge bytes "Length of its image."
+    plurix_checkpoint_id gauge id "Id of the newest checkpoint."
+    plurix_checkpoint_commit_number gauge commit "Last commit in the newest checkpoint."
+    plurix_checkpoint_timestamp_seconds gauge taken_at_ms / 1e3 "Completion time of the newest checkpoint."
+    plurix_checkpoint_duration_seconds gauge duration_us / 1e6 "Duration of the newest checkpoint."
+    plurix_checkpoint_bytes gauge bytes "Size of the newest checkpoint's file."
 };
 
-/// Of a checkpoint that was copied to another machine.
+/// Metrics of the newest checkpoint that has been backed up.
 const NEWEST_BACKUP: Metrics<CheckpointStatus> = metrics! { CheckpointStatus:
-    plurix_copied_checkpoint_commit_number gauge commit "The newest commit in a copy elsewhere."
-    plurix_copied_checkpoint_timestamp_seconds gauge taken_at_ms / 1e3 "When the checkpoint was complete that was copied."
+    plurix_copied_checkpoint_commit_number gauge commit "Last commit in the newest backup."
+    plurix_copied_checkpoint_timestamp_seconds gauge taken_at_ms / 1e3 "Completion time of the newest backed-up checkpoint."
 };
 
 const BACKUPS: Metrics<BackupStatus> = metrics! { BackupStatus:
-    plurix_copies_failing gauge is_failing "Whether checkpoints cannot be copied."
+    plurix_copies_failing gauge is_failing "Whether backups are failing."
     plurix_backup_objects_repaired_total counter repaired "Backup objects that disappeared and were uploaded again."
     plurix_backups_incomplete gauge incomplete "Retained backups that lack objects and cannot be repaired."
 };
 
 const STATION: Metrics<StationStatus> = metrics! { StationStatus:
-    plurix_station_connected gauge connected "Whether the station has a connection."
+    plurix_station_connected gauge connected "Whether the station is connected."
     plurix_station_commits_total counter commits "Commits of the station in this term."
-    plurix_station_conflicts_total counter conflicts "Its transactions refused for a conflict."
-    plurix_station_pages_served_total counter fetches "Pages served to it."
-    plurix_station_received_bytes_total counter bytes_in "Bytes received from it over the present connection."
-    plurix_station_sent_bytes_total counter bytes_out "Bytes sent to it over the present connection."
-    plurix_station_backlog_bytes gauge backlog_bytes "Bytes waiting for it."
-    plurix_station_held_pages gauge pages "Pages it holds."
+    plurix_station_conflicts_total counter conflicts "Transactions of the station rejected for a conflict."
+    plurix_station_pages_served_total counter fetches "Pages served to the station."
+    plurix_station_received_bytes_total counter bytes_in "Bytes received from the station on its current connection."
+    plurix_station_sent_bytes_total counter bytes_out "Bytes sent to the station on its current connection."
+    plurix_station_backlog_bytes gauge backlog_bytes "Bytes queued for the station."
+    plurix_station_held_pages gauge pages "Pages cached by the station."
 };
 
-/// What only the station itself knows.
+/// Metrics that each station measures locally and reports to the page server.
 const STATION_STATS: Metrics<StationStats> = metrics! { StationStats:
-    plurix_station_attempts_total counter attempts "Transactions begun, repetitions among them."
-    plurix_station_restarts_total counter restarts "Attempts that had to run again."
-    plurix_station_reads_total counter reads "Transactions that only read."
-    plurix_station_misses_total counter misses "Pages waited for."
-    plurix_station_reconnects_total counter reconnects "Connections made again."
+    plurix_station_attempts_total counter attempts "Transaction attempts, including retries."
+    plurix_station_restarts_total counter restarts "Transaction attempts that were retried."
+    plurix_station_reads_total counter reads "Read-only transactions."
+    plurix_station_misses_total counter misses "Page cache misses."
+    plurix_station_reconnects_total counter reconnects "Reconnections to the page server."
     plurix_station_waited_seconds_total counter waited_us / 1e6 "Time spent waiting."
-    plurix_station_cache_bytes gauge cache_bytes "Pages in the station's memory."
+    plurix_station_cache_bytes gauge cache_bytes "Size of the station's page cache."
 };
 
 const TEAM: Metrics<StationStats> = &[
@@ -106,19 +107,19 @@ const LATENCIES: [(&str, HistogramGetter); 2] = [
         |stats| &stats.commit_latency,
     ),
     (
-        "plurix_station_miss_seconds histogram Time until a missing page is there.",
+        "plurix_station_miss_seconds histogram Time to fetch a page after a cache miss.",
         |stats| &stats.miss_latency,
     ),
 ];
 
-/// The metrics of a page server and its stations.
+/// Encodes the metrics of a page server and its stations.
 pub(super) fn encode(status: &Status, backups: &BackupStatus) -> String {
     let mut text = Encoder(String::new());
     let labels = format!(
         "cluster=\"{}\",durability=\"{}\"",
         status.cluster, status.durability
     );
-    let name = text.family("plurix_info gauge The cluster, and what commits promise.");
+    let name = text.family("plurix_info gauge Cluster id and durability level.");
     text.sample(name, &labels, 1.0);
     text.metrics(SERVER, &[("", status)]);
     if let Some(newest) = &status.checkpoint {
@@ -155,18 +156,19 @@ fn labels_of(station: &StationStatus) -> String {
 struct Encoder(String);
 
 impl Encoder {
-    /// Who leads of several page servers, and how far the others are, if this one knows.
+    /// Writes the leadership, reachability and replication lag of each page server, as far as this
+    /// server knows them.
     fn servers(&mut self, servers: &[ServerStatus]) {
         let labels = |server: &ServerStatus| format!("server=\"{}\"", server.address);
         if !servers.is_empty() {
             type RolePredicate = fn(&str) -> bool;
             let families: [(&str, RolePredicate); 2] = [
                 (
-                    "plurix_server_leads gauge Whether the page server leads.",
+                    "plurix_server_leads gauge Whether the page server is the leader.",
                     |role| role == "leader",
                 ),
                 (
-                    "plurix_server_reached gauge Whether there is a connection with it.",
+                    "plurix_server_reached gauge Whether the page server is reachable.",
                     |role| role != "lost",
                 ),
             ];
@@ -181,16 +183,16 @@ impl Encoder {
         let lags = servers.iter().filter_map(|it| Some((it, it.lag?)));
         let lags: Vec<_> = lags.collect();
         if !lags.is_empty() {
-            let name = self.family(
-                "plurix_server_behind_records gauge Records of the log that the page server lacks.",
-            );
+            let name =
+                self.family("plurix_server_behind_records gauge Replication lag in log records.");
             for (server, records) in lags {
                 self.sample(name, &labels(server), records as f64);
             }
         }
     }
 
-    /// Begins a family, given as name, kind and help; returns its name.
+    /// Writes the `HELP` and `TYPE` lines for `family`, given as "name type help". Returns the
+    /// name.
     fn family<'a>(&mut self, family: &'a str) -> &'a str {
         let mut words = family.splitn(3, ' ');
         let [name, kind, help] = [(); 3].map(|()| words.next().unwrap_or_default());
@@ -205,7 +207,7 @@ impl Encoder {
         };
     }
 
-    /// Each metric of all `sources`, which are given with their labels.
+    /// Writes each metric with one sample per source. `sources` pairs labels with values.
     fn metrics<T>(&mut self, metrics: Metrics<T>, sources: &[(&str, &T)]) {
         for (family, value) in metrics {
             let name = self.family(family);

@@ -1,4 +1,5 @@
-//! What chaos has done and how it healed: kill by kill, and in figures by kind.
+//! The report of a `--chaos` run: the recovery times of each injected fault, and percentiles by
+//! kind of fault.
 
 use std::fmt;
 use std::time::Duration;
@@ -12,30 +13,31 @@ use super::stats::TimePercentiles;
 use crate::table;
 use crate::units::format_duration;
 
-/// So many kills are shown to people, those that took the longest; JSON has all of them.
+/// Maximum number of faults in the text report, which shows the slowest recoveries. The JSON report
+/// has all faults.
 const MAX_FAULTS_SHOWN: usize = 40;
 const LEGEND: &str = "\
-at s: since the set up; was: what the victim was doing; log: records replayed
-back: ms from the kill until a successor was a member, or led; any: until a
-commit after the kill was seen, anybody's; own: until one of a successor was.
-The leader is asked each millisecond; to see a commit takes it two answers.
-pause, stall and hang are SIGSTOP; a process that resumes may need no successor.";
+time: seconds since setup; state: of the victim; log: records replayed
+ready: ms from the fault until the replacement process was ready
+any, own: ms until the first commit by any station, and by the replacement
+The leader is polled every millisecond; detecting a commit takes two polls.
+pause, stall and hang send SIGSTOP; a resumed process may not be replaced.";
 
-/// The report of `--chaos`. Names end in their units.
+/// The report of a `--chaos` run. Field names end in their unit.
 #[derive(Debug, Serialize)]
 pub(super) struct ChaosReport {
     pub(super) seed: u64,
     pub(super) duration_s: f64,
     pub(super) interval_s: f64,
-    /// The program had ended before chaos was over.
+    /// Set if the program finished before all faults were injected.
     pub(super) ended_early: bool,
-    /// Page servers that came back with less than was answered.
+    /// Number of page server restarts that lost acknowledged commits.
     pub(super) rollbacks: usize,
     pub(super) by_kind: Vec<KindSummary>,
     pub(super) faults: Vec<FaultRecord>,
 }
 
-/// The kills of one kind.
+/// Recovery time percentiles for one category of faults.
 #[derive(Debug, Serialize)]
 pub(super) struct KindSummary {
     pub(super) kind: &'static str,
@@ -57,15 +59,15 @@ impl KindSummary {
     }
 }
 
-/// The row of the figures that a kill counts in.
+/// Returns the category under which a fault is summarized.
 fn category(fault: &FaultRecord) -> &'static str {
     match (fault.kind, fault.state, fault.member) {
         (FaultKind::Pause, ..) => "paused",
         (FaultKind::Stall, ..) => "stalled",
         (FaultKind::Hang, ..) => "hung",
         (_, MemberState::Recovering, _) => "while recovering",
-        (FaultKind::Two, ..) => "two at once",
-        (FaultKind::All, ..) => "all at once",
+        (FaultKind::Two, ..) => "two processes",
+        (FaultKind::All, ..) => "all processes",
         (_, _, MemberId::Server(_)) => "page server",
         (_, _, MemberId::Station(_)) => "station",
     }
@@ -74,8 +76,8 @@ fn category(fault: &FaultRecord) -> &'static str {
 const CATEGORIES: [&str; 8] = [
     "station",
     "page server",
-    "two at once",
-    "all at once",
+    "two processes",
+    "all processes",
     "while recovering",
     "paused",
     "stalled",
@@ -112,22 +114,22 @@ impl ChaosReport {
             count => format!("{count} faults"),
         };
         let rollbacks = match self.rollbacks {
-            0 => "nothing was rolled back".to_owned(),
+            0 => "no rollbacks".to_owned(),
             count => format!("ROLLED BACK {count} times"),
         };
         let early = match self.ended_early {
-            true => "; ended early, because the program had no more work",
+            true => "; ended early because the program finished",
             false => "",
         };
         format!(
-            "chaos of seed {}: {faults} in {}, a strike each {}\n{rollbacks}{early}",
+            "chaos seed {}: {faults} in {}, one injection every {}\n{rollbacks}{early}",
             self.seed,
             format_seconds(self.duration_s),
             format_seconds(self.interval_s),
         )
     }
 
-    /// The kills to show, in their order.
+    /// Returns the faults for the text report, in chronological order.
     fn shown(&self) -> Vec<&FaultRecord> {
         let mut faults: Vec<_> = self.faults.iter().collect();
         if faults.len() > MAX_FAULTS_SHOWN {
@@ -145,7 +147,7 @@ impl ChaosReport {
     }
 }
 
-/// A time in a narrow column.
+/// Formats milliseconds for a narrow column.
 fn format_ms(time: Option<f64>) -> String {
     match time {
         None => "-".to_owned(),
@@ -156,11 +158,11 @@ fn format_ms(time: Option<f64>) -> String {
 
 fn row(fault: &FaultRecord) -> Vec<String> {
     let state = match fault.state {
-        MemberState::Working => "works",
-        MemberState::Leading => "leads",
-        MemberState::Following => "follows",
-        MemberState::Starting => "starts",
-        MemberState::Recovering => "recovers",
+        MemberState::Working => "running",
+        MemberState::Leading => "leader",
+        MemberState::Following => "follower",
+        MemberState::Starting => "starting",
+        MemberState::Recovering => "restarting",
     };
     let member = match fault.member {
         MemberId::Server(0) => "server".to_owned(),
@@ -188,7 +190,7 @@ fn row(fault: &FaultRecord) -> Vec<String> {
     ]
 }
 
-/// The longer a run, the less the hundredths matter.
+/// Formats seconds since setup, with fewer decimals from 100 s on.
 fn format_time(seconds: f64) -> String {
     match seconds {
         ..100.0 => format!("{seconds:.2}"),
@@ -196,7 +198,7 @@ fn format_time(seconds: f64) -> String {
     }
 }
 
-/// In six characters at most.
+/// Formats a record count in at most six characters.
 fn format_records(records: u64) -> String {
     match records {
         ..1_000_000 => records.to_string(),
@@ -227,14 +229,14 @@ impl fmt::Display for ChaosReport {
         }
         let shown = self.shown();
         if shown.len() < self.faults.len() {
-            write!(f, "\nthe {} that took the longest:", shown.len())?;
+            write!(f, "\nthe {} slowest recoveries:", shown.len())?;
         }
-        let header = "at s|kill|who|pid|was|back|any|own|term|log";
+        let header = "time|fault|member|pid|state|ready|any|own|term|log";
         for line in table::format(header, shown.into_iter().map(row)) {
             write!(f, "\n{line}")?;
         }
         write!(f, "\n{LEGEND}\n")?;
-        let header = "hit|kills|back p50|p99|max|any p50|max|own p50|max";
+        let header = "fault|count|ready p50|p99|max|any p50|max|own p50|max";
         for line in table::format(header, self.by_kind.iter().map(summary_row)) {
             write!(f, "\n{line}")?;
         }
@@ -285,7 +287,7 @@ mod tests {
             for line in text.lines() {
                 assert!(line.chars().count() <= 80, "{line}");
             }
-            let shown = text.matches("recovers").count();
+            let shown = text.matches("restarting").count();
             assert_eq!(shown, count.min(MAX_FAULTS_SHOWN), "{text}");
         }
     }

@@ -1,4 +1,4 @@
-//! The checkpoints of a run, counted as the page server tells of them.
+//! Checkpoint statistics of a run, collected from the page servers' events.
 
 use std::fmt;
 use std::time::Duration;
@@ -8,15 +8,15 @@ use serde::Serialize;
 use crate::member_events::MemberEvent;
 use crate::units::{format_bytes, format_duration};
 
-/// How many were taken, and what they took.
+/// Number, size and duration of the checkpoints in a run.
 #[derive(Debug, Clone, Default, Serialize)]
 pub(super) struct CheckpointTotals {
     pub(super) taken: u64,
-    /// For want of room, mostly; each was tried again.
+    /// Number of failed attempts, usually caused by a full disk. Each was retried.
     pub(super) failed: u64,
     pub(super) pages_written: u64,
     pub(super) bytes_written: u64,
-    /// From the cut to the disk.
+    /// Median time from the start of a checkpoint until it is on disk.
     pub(super) p50_ms: f64,
     pub(super) max_ms: f64,
     #[serde(skip)]
@@ -24,7 +24,7 @@ pub(super) struct CheckpointTotals {
 }
 
 impl CheckpointTotals {
-    /// The page server told of something; counts it if it is the end of a checkpoint.
+    /// Counts `event` if it ends a checkpoint.
     pub(super) fn on_event(&mut self, event: &MemberEvent) {
         let Some(end) = event.checkpoint_end() else {
             return;
@@ -42,7 +42,7 @@ impl CheckpointTotals {
         self.max_ms = *self.times_ms.last().expect("pushed above");
     }
 
-    /// Whether there is anything to tell.
+    /// Returns whether no checkpoint was attempted.
     pub(super) fn is_empty(&self) -> bool {
         self.taken + self.failed == 0
     }
@@ -60,7 +60,7 @@ impl fmt::Display for CheckpointTotals {
             ms(self.max_ms)
         )?;
         if self.failed > 0 {
-            write!(f, "; {} failed and were tried again", self.failed)?;
+            write!(f, "; {} failed and were retried", self.failed)?;
         }
         Ok(())
     }

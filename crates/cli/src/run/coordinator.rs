@@ -1,4 +1,5 @@
-//! The run's own member: an observer that sets the program up, looks how far it is, and finishes it.
+//! The coordinator of a run: an observer station that sets up the program, polls its progress, and
+//! collects its result.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc::Sender;
@@ -11,23 +12,23 @@ use super::event::{CoordinatorEvent, Event};
 use crate::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
 use crate::output;
 
-/// It looks this often how far the program is.
+/// Interval between two polls of the program's progress.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// So many lives it has at most; each ends with a session that was lost.
+/// Maximum number of sessions. The coordinator rejoins each time that it loses its session.
 const MAX_SESSIONS: u32 = 100;
 
-/// What the thread needs.
+/// State of the coordinator thread.
 pub(super) struct Coordinator {
     pub(super) app: Box<dyn App>,
     pub(super) address: Address,
     pub(super) options: plurix::Options,
     pub(super) events: Sender<Event>,
-    /// Whether an earlier session has got as far as the setup.
+    /// Whether an earlier session has reached the setup stage.
     pub(super) has_joined: bool,
 }
 
 impl Coordinator {
-    /// Does everything, on a thread of its own, and ends with [`CoordinatorEvent::Finished`].
+    /// Runs the coordinator on a new thread. Its last event is [`CoordinatorEvent::Finished`].
     pub(super) fn spawn(mut self) -> std::io::Result<()> {
         std::thread::Builder::new()
             .name("plurix-coordinator".to_owned())
@@ -43,7 +44,8 @@ impl Coordinator {
             .map(drop)
     }
 
-    /// Goes on after a lost session: what was done is in the heap, and each step can be repeated.
+    /// Runs the program, and rejoins after a lost session. This is safe because all progress is in
+    /// the heap and every stage is idempotent.
     fn run_with_retries(&mut self) -> Result<Report, AppError> {
         for _ in 1..MAX_SESSIONS {
             match self.run_session() {
@@ -56,7 +58,7 @@ impl Coordinator {
         self.run_session()
     }
 
-    /// One membership; it is over when this returns.
+    /// Joins the cluster, drives the program to completion, and leaves.
     fn run_session(&mut self) -> Result<Report, AppError> {
         let mut station = join(&self.address, &self.options, |_| {})?;
         self.send(CoordinatorEvent::Joined(station.interrupt_handle()));
@@ -84,7 +86,7 @@ impl Coordinator {
             if progress.is_finished() {
                 break;
             }
-            // News alone would wake it for every commit, at the workers' cost.
+            // Poll instead of subscribing: a wake-up for every commit would slow down the workers.
             std::thread::sleep(POLL_INTERVAL);
         }
         self.send(CoordinatorEvent::WorkDone);
@@ -94,14 +96,14 @@ impl Coordinator {
     }
 
     fn report_status(&self) {
-        // A leader that is away just now is asked again later.
+        // Ignore errors: the status is requested again later.
         if let Ok(status) = plurix::status(&self.address, &self.options.credentials) {
             self.send(CoordinatorEvent::Status(Box::new(status)));
         }
     }
 
     fn send(&self, event: CoordinatorEvent) {
-        // Without a supervisor there is nobody to tell.
+        // The supervisor may already have exited.
         let _ = self.events.send(Event::Coordinator(event));
     }
 }

@@ -1,4 +1,4 @@
-//! What the supervisor hears from the threads around it.
+//! Events that the supervisor receives from its helper threads.
 
 use std::time::Instant;
 
@@ -9,7 +9,8 @@ use super::kill_spec::MemberId;
 
 #[derive(Debug)]
 pub(super) enum Event {
-    /// Of one life of a process. What comes from an earlier life than the present one is stale.
+    /// An event of the process with start count `attempt`. Events of a member's earlier processes
+    /// are stale.
     Process {
         member: MemberId,
         attempt: u32,
@@ -17,7 +18,7 @@ pub(super) enum Event {
         event: ProcessEvent,
     },
     Coordinator(CoordinatorEvent),
-    /// The leader was asked how it stands, and has answered.
+    /// The leader's reply to a status request.
     Probe {
         requested_at: Instant,
         at: Instant,
@@ -31,24 +32,24 @@ pub(super) enum Event {
 
 #[derive(Debug)]
 pub(super) enum ProcessEvent {
-    /// It wrote a line.
+    /// The process printed a line.
     Line(String),
-    /// It has closed its output, which it does by ending.
+    /// The process closed its output, which means that it has exited.
     Exited,
 }
 
 #[derive(Debug)]
 pub(super) enum CoordinatorEvent {
-    /// It is a member now, and can be interrupted.
+    /// The coordinator has joined the cluster, and this handle interrupts it.
     Joined(Interrupt),
-    /// The program is set up, as of this commit.
+    /// The program's setup is complete as of this commit.
     SetUp(u64),
-    /// How far it is, as of this commit.
+    /// The program's progress as of `commit`.
     Progress { progress: Progress, commit: u64 },
-    /// How the leader stands.
+    /// The leader's status.
     Status(Box<Status>),
-    /// All units are done; the result is being checked.
+    /// All work is done, and the result is being verified.
     WorkDone,
-    /// The end.
+    /// The coordinator has finished with this result.
     Finished(Result<Report, AppError>),
 }

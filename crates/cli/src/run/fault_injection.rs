@@ -1,5 +1,5 @@
-//! Fault injection by the supervisor: planned kills, the kills and stops of `--chaos`, and kills of
-//! processes that are just restarting.
+//! Fault injection by the supervisor: the kills of `--kill`, the kills and stops of `--chaos`, and
+//! kills of processes that are restarting.
 
 use std::time::Instant;
 
@@ -20,7 +20,7 @@ pub(super) struct StoppedProcess {
 }
 
 impl Supervisor {
-    /// Kills whoever is due.
+    /// Injects all faults that are due.
     pub(super) fn inject_due_faults(&mut self) {
         let now = Instant::now();
         let Some(since) = self.since_set_up(now) else {
@@ -81,7 +81,8 @@ impl Supervisor {
         self.stopped = None;
     }
 
-    /// Kills the process of `member`, or stops it until `resume_at` if the strike is silent.
+    /// Kills the process of `member`. For a fault that uses SIGSTOP, stops it until `resume_at`
+    /// instead.
     fn inject(&mut self, member: MemberId, kind: FaultKind, resume_at: Option<Instant>) {
         let at = Instant::now();
         let since = self.since_set_up(at).unwrap_or_default();
@@ -92,7 +93,7 @@ impl Supervisor {
         let Some(process) = &slot.process else {
             return;
         };
-        // Who is dying already cannot be killed once more.
+        // The process has already been killed but not yet reaped.
         if slot.is_killed {
             return;
         }
@@ -114,7 +115,7 @@ impl Supervisor {
         self.faults.push(record);
     }
 
-    /// The next kill, as far as it is known.
+    /// Returns the time until the next scheduled fault or resume.
     pub(super) fn until_next_fault(&self, now: Instant) -> Option<std::time::Duration> {
         let since = self.since_set_up(now)?;
         let chaos = self
@@ -131,7 +132,7 @@ impl Supervisor {
             .min()
     }
 
-    /// What chaos has come to, if there was any.
+    /// Returns the chaos report, or `None` without `--chaos`.
     pub(super) fn chaos_report(&self) -> Option<ChaosReport> {
         let chaos = self.chaos.as_ref()?;
         Some(ChaosReport::new(chaos, self.faults.all()))

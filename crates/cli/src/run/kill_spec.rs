@@ -1,4 +1,4 @@
-//! Who is killed when.
+//! Parsing and scheduling of `--kill`, and the ids of a run's members.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::units::{format_duration, parse_duration};
 
-/// A process of the run.
+/// Identifies a member of a run. The id stays the same when its process is restarted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum MemberId {
-    /// By its number, from 1; 0 if it is the only one.
+    /// A page server. Replicas are numbered from 1, and a standalone server is 0.
     Server(u32),
-    /// By its number, from 1.
+    /// A station, numbered from 1.
     Station(u32),
 }
 
@@ -33,11 +33,11 @@ impl MemberId {
     }
 }
 
-/// Who is to be killed.
+/// The target of a `--kill` option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Victim {
     Member(MemberId),
-    /// Whichever page server leads then.
+    /// The page server that is the leader at the time of the kill.
     Leader,
 }
 
@@ -50,11 +50,11 @@ impl fmt::Display for Victim {
     }
 }
 
-/// A planned death.
+/// One parsed `--kill` option.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct KillSpec {
     pub(crate) target: Victim,
-    /// After the program was set up.
+    /// Time of the kill, since the program's setup.
     pub(crate) at: Duration,
 }
 
@@ -63,7 +63,7 @@ impl FromStr for KillSpec {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let invalid =
-            || format!("'{text}' is no plan; write it like 2@1s, leader@1s or server@500ms");
+            || format!("invalid kill '{text}': expected TARGET@TIME, such as 2@1s or leader@500ms");
         let (target, at) = text.split_once('@').ok_or_else(invalid)?;
         let target = match target {
             "leader" => Victim::Leader,
@@ -88,7 +88,7 @@ impl fmt::Display for KillSpec {
     }
 }
 
-/// The kills still to come, the next one last.
+/// The pending kills, sorted so that the next one is last.
 #[derive(Debug)]
 pub(super) struct KillSchedule(Vec<KillSpec>);
 
@@ -98,17 +98,17 @@ impl KillSchedule {
         Self(kills)
     }
 
-    /// When the next one is due.
+    /// Returns the time of the next kill.
     pub(super) fn next_due(&self) -> Option<Duration> {
         self.0.last().map(|kill| kill.at)
     }
 
-    /// Takes one that is due at `now`.
+    /// Removes and returns the next kill if it is due at `now`.
     pub(super) fn take_due(&mut self, now: Duration) -> Option<Victim> {
         self.0.pop_if(|kill| kill.at <= now).map(|kill| kill.target)
     }
 
-    /// Those that did not come, in order.
+    /// Describes the pending kills, in chronological order.
     pub(super) fn remaining(&self) -> Vec<String> {
         self.0.iter().rev().map(ToString::to_string).collect()
     }

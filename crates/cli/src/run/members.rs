@@ -48,7 +48,7 @@ impl Supervisor {
             MemberId::Server(number) => {
                 arguments.extend(["page-server".into(), "--json".into(), "--dir".into()]);
                 arguments.push(self.run_dir.dir(number).into());
-                // A port that was left to the system stays the same for the successor.
+                // If the OS chose the port, a restarted server must listen on the same one.
                 let listen = match &self.server {
                     Some(_) if number == 0 => self.join_address()?,
                     _ => self.run_dir.address(number),
@@ -58,7 +58,7 @@ impl Supervisor {
                 arguments.push(format!("--listen={listen}").into());
                 arguments.extend_from_slice(&forwarded.settings);
                 arguments.extend(self.options.images.forwarded_args(number));
-                // Its successors go on from where it was.
+                // Only the first start applies `--restore`. A restart must not roll back again.
                 if self.server.is_none() {
                     arguments.extend_from_slice(&forwarded.restore);
                 }
@@ -76,16 +76,16 @@ impl Supervisor {
         Ok(arguments)
     }
 
-    /// Where the page server listens indeed.
+    /// Returns the address at which stations reach the page servers.
     pub(super) fn join_address(&self) -> anyhow::Result<Address> {
         if let Some(peers) = self.run_dir.addresses() {
             return Ok(peers);
         }
         let addresses = self.server.iter().flat_map(|server| &server.addresses);
-        // Beside a TCP port it may have made a Unix socket, which it names first.
+        // A server on a TCP port may also have a Unix socket, which it lists first.
         let address = addresses
             .last()
-            .ok_or_else(|| anyhow!("the page server listens nowhere"))?;
+            .ok_or_else(|| anyhow!("the page server reported no listen address"))?;
         Ok(address.parse()?)
     }
 
@@ -127,7 +127,7 @@ impl Supervisor {
         }
     }
 
-    /// A process has said something that is for people.
+    /// Shows a member's message to the user, and remembers it as a possible exit reason.
     fn show_message(&mut self, member: MemberId, text: String) {
         if text.starts_with("warning: ") || text.contains(" WARN ") {
             self.view.announce(format_args!("{member}: {text}"));
@@ -137,7 +137,8 @@ impl Supervisor {
         self.slots.entry(member).or_default().last_line = text;
     }
 
-    /// A process has ended: records it and starts its successor, unless others take its work over.
+    /// Records the exit of a member's process and restarts it, unless the surviving stations take
+    /// over its work.
     fn handle_exit(&mut self, member: MemberId, at: Instant) -> anyhow::Result<()> {
         let slot = self.slots.entry(member).or_default();
         let Some(Exited { pid, cause, reason }) = slot.exited(member, at)? else {
@@ -156,11 +157,11 @@ impl Supervisor {
         self.restart_due()
     }
 
-    /// Announces the death of a member, and adds it to the summary.
+    /// Prints the failure of a member and adds it to the summary.
     pub(super) fn record_failure(&mut self, member: MemberId, at: Instant, cause: &str) {
         let since = self.since_set_up(at);
         let slot = self.slots.entry(member).or_default();
-        // One that died again before it was back is still away since the first time.
+        // If the member fails again before it is ready, its downtime counts from the first failure.
         if slot.failure.is_none() {
             slot.failure = Some((at, self.stats.failures.len()));
             self.stats.failures.push(Failure {
@@ -175,16 +176,17 @@ impl Supervisor {
             format!("at {:.2} s", since.as_secs_f64())
         });
         self.view
-            .info(format_args!("{member} died ({cause}) {when}"));
+            .info(format_args!("{member} failed ({cause}) {when}"));
     }
 
-    /// Whether some station has a process.
+    /// Returns whether any station process is running.
     fn has_station(&self) -> bool {
         let mut slots = self.slots.iter();
         slots.any(|(member, slot)| !member.is_server() && slot.process.is_some())
     }
 
-    /// In chaos one of several page servers loses its disk as well, once.
+    /// Deletes the data directory of a failed page server. This happens once per `--chaos` run, and
+    /// only if the heap is replicated.
     fn inject_disk_loss(&mut self, member: MemberId) {
         let (MemberId::Server(number @ 1..), Some(_)) = (member, &self.chaos) else {
             return;
@@ -201,16 +203,16 @@ impl Supervisor {
                 self.has_lost_disk = true;
                 let dir = dir.display();
                 self.view.info(format_args!(
-                    "{member} has lost its disk, too: {dir} is gone"
+                    "simulating disk loss of {member}: deleted {dir}"
                 ));
             }
-            Err(error) => self
-                .view
-                .info(format_args!("{member} keeps its disk: {error}")),
+            Err(error) => self.view.info(format_args!(
+                "cannot simulate disk loss of {member}: {error}"
+            )),
         }
     }
 
-    /// A process says that it is ready.
+    /// Handles the ready message of a member.
     fn handle_ready(&mut self, member: MemberId, at: Instant, handle_ready: Ready) {
         let (incarnation, detail) = match &handle_ready {
             Ready::PageServer(server) => {
@@ -244,7 +246,7 @@ impl Supervisor {
             failure.incarnation = incarnation;
             let after = format_duration(after);
             self.view
-                .info(format_args!("{member} is back after {after} {detail}"));
+                .info(format_args!("{member} recovered after {after} {detail}"));
         }
         let term = match &handle_ready {
             Ready::PageServer(server) => server.term,

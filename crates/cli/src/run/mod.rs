@@ -1,16 +1,17 @@
-//! `plurix run`: a program on a page server and several stations, on this machine or, through
-//! [`hosts`], on several.
+//! `plurix run`: starts page servers and stations and runs a program on them, on this machine or on
+//! several [`hosts`].
 //!
 //! ```text
-//!   main thread: supervisor               events              threads
-//!     starts and restarts processes  ◄──────────────  one a process: its lines, its end
-//!     kills by plan and at random    ◄──────────────  coordinator: set up, progress, finish
-//!     keeps time, and the timeline   ◄──────────────  probe: the cluster's status
-//!     shows progress and summary     ◄──────────────  signals
+//!   main thread: supervisor               events       helper threads
+//!     starts and restarts processes  ◄──────────────  one per process: output lines, exit
+//!     injects faults                 ◄──────────────  coordinator: setup, progress, result
+//!     records times and the timeline ◄──────────────  probe: cluster status
+//!     prints progress and summary    ◄──────────────  signals
 //! ```
 //!
-//! Nothing is saved here: the program's whole state is in the heap. Any process may die, this one
-//! too, and whoever runs the same command on the same directory goes on from there.
+//! The supervisor has no persistent state, because the program's entire state is in the heap. Any
+//! process may crash, including this one. Running the same command on the same directory resumes
+//! the program.
 
 mod chaos;
 mod chaos_report;
@@ -62,25 +63,25 @@ use supervisor::{Outcome, Supervisor};
 const EXAMPLES: &str = "\
 Examples:
   plurix run raytrace --stations 3 --kill 2@1s --out balls.png
-      three stations render a picture; after a second number 2 is killed, and replaced
+      Render on three stations; station 2 is killed after one second and restarted
   plurix run --hosts a,b,c --dir job ./program
-      runs on three hosts over SSH; if this machine fails, the same command attaches again
+      Run on three hosts over SSH; if this machine fails, the same command attaches again
   plurix run wordcount book.txt --stations 2 --json
   plurix run bank --stations 4 --kill server@500ms --durability durable
   plurix run bank --stations 3 --chaos 30s --timeline chaos.html
-      random kills, a report of how each healed, and a page that shows it
+      Inject random faults, report the recovery times, and write a timeline
   plurix run raytrace --dir heap --out balls.png
-      keeps the heap; after Ctrl-C, or kill -9, the same command goes on
+      Keep the heap on disk; after Ctrl-C or kill -9, the same command resumes
   plurix run raytrace --dir heap --restore 3 --out balls.png
-      goes on from checkpoint 3 of 'plurix checkpoint list --dir heap'
+      Resume from checkpoint 3, as listed by 'plurix checkpoint list --dir heap'
   plurix run jacobi --stations 2 --iterations 5000 --kill 1@2s
-      the team goes back to its last recovery line, and finds the same bits
+      The team rolls back to its last checkpoint and computes a bit-identical result
   plurix run bank --page-servers 3 --kill leader@1s
-      three page servers have the heap; when the one that leads is lost, another one does
-  plurix run sor --stations 3 --iterations 5000 --kill 2@2s --spread
-      the two that are left share the work of the third
+      Replicate the heap on three page servers; a follower takes over from the killed leader
+  plurix run sor --stations 3 --iterations 5000 --kill 2@2s --on-failure shrink
+      The two surviving stations take over the work of the killed one
 
-Exit codes: 0 success, 1 failure or wrong result, 2 wrong usage, 130 interrupted.";
+Exit codes: 0 success, 1 failure or wrong result, 2 usage error, 130 interrupted.";
 
 #[derive(Debug, Args)]
 #[command(
@@ -94,38 +95,39 @@ pub(crate) struct Options {
     pub(crate) app: AppCommand,
     #[arg(skip)]
     pub(crate) passed_on: ForwardedArgs,
-    /// How many stations work. With several hosts, the default is one per host.
+    /// Number of stations. With several hosts, the default is one per host.
     #[arg(
         long, global = true, value_name = "N", default_value_t = 2,
         value_parser = clap::value_parser!(u32).range(1..=1000)
     )]
     pub(crate) stations: u32,
-    /// How many page servers have the heap. Of three or five, a minority may be lost with their disks.
-    /// With three or more hosts, the default is 3.
+    /// Number of page servers that replicate the heap. With 3 or 5, a minority may fail and lose
+    /// their disks. With three or more hosts, the default is 3.
     #[arg(
         long, global = true, value_name = "N", default_value_t = 1,
         value_parser = clap::value_parser!(u32).range(1..=9)
     )]
     pub(crate) page_servers: u32,
-    /// Kill this station, `server`, or of several page servers `leader` or `server2`, so long after the program
-    /// was set up; may be given several times.
+    /// Kill a process at TIME after the program's setup. The target is a station number, `server`,
+    /// or with several page servers `leader` or `server2`. May be repeated.
     #[arg(long, global = true, value_name = "STATION@TIME")]
     pub(crate) kill: Vec<KillSpec>,
-    /// Replace no station that dies: the others take its work over. One is left at least.
+    /// Do not restart failed stations: the surviving stations take over their work. The last
+    /// station is always restarted.
     #[arg(long, global = true)]
     pub(crate) spread: bool,
-    /// Keep the heap here, and continue with the one that is there [default: a temporary one].
+    /// Data directory for the heap. An existing heap is resumed [default: a temporary directory].
     #[arg(long, global = true)]
     dir: Option<PathBuf>,
-    /// Where the page server listens; stations of other machines can then join the run [default: a
-    /// Unix socket in the heap's directory].
+    /// Address for the page server to listen on, so that stations on other machines can join
+    /// [default: a Unix socket in the data directory].
     #[arg(long, global = true, value_name = "ADDR")]
     listen: Option<Address>,
-    /// Memory of each station for pages of the heap; what was used the longest ago is given up for
-    /// others [default: no limit].
+    /// Memory limit for each station's page cache. The least recently used pages are evicted
+    /// [default: no limit].
     #[arg(long, global = true, value_name = "SIZE", value_parser = parse_bytes)]
     pub(crate) station_cache_bytes: Option<u64>,
-    /// Give up after this time.
+    /// Abort the run after this time.
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     timeout: Option<Duration>,
     #[command(flatten)]
@@ -134,14 +136,14 @@ pub(crate) struct Options {
     chaos: ChaosOptions,
     #[command(flatten)]
     pub(crate) images: BackupArgs,
-    /// Write what happened when to this file, also if the run fails or is interrupted: a page
-    /// (.html), a picture (.svg), or a trace for ui.perfetto.dev and chrome://tracing (.json).
+    /// Write a timeline of events to this file, even if the run fails or is interrupted: .html,
+    /// .svg, or .json for ui.perfetto.dev and chrome://tracing.
     #[arg(long, global = true, value_name = "FILE")]
     timeline: Option<TimelineFile>,
-    /// Print the summary in JSON, on standard output.
+    /// Print the summary as JSON on standard output.
     #[arg(long, global = true)]
     json: bool,
-    /// Show no progress, only the summary.
+    /// Print only the summary, without progress.
     #[arg(long, short, global = true)]
     quiet: bool,
     #[command(flatten)]
@@ -150,7 +152,7 @@ pub(crate) struct Options {
     settings: ServerSettings,
 }
 
-/// Options that members take as the run did.
+/// Options of `plurix run` that are forwarded to its member processes.
 #[derive(Debug, Default)]
 pub(crate) struct ForwardedArgs {
     pub(crate) settings: Vec<OsString>,
@@ -176,7 +178,8 @@ impl ForwardedArgs {
         }
     }
 
-    /// Has page servers take checkpoints no more often than by default.
+    /// Stops forwarding a checkpoint interval that is shorter than the default, so that the page
+    /// servers use the default.
     fn drop_short_checkpoint_interval(&mut self, settings: &ServerSettings) {
         if settings.has_short_interval() {
             let is_interval = |option: &OsString| option.to_string_lossy().starts_with("--every=");
@@ -206,7 +209,8 @@ pub(crate) fn run(mut options: Options) -> anyhow::Result<Exit> {
     let json = options.json;
     if let AppCommand::Program(program) = &mut options.app {
         program.keeps_output = json;
-        // Its heap changes by recovery lines alone, which are in the log at once.
+        // A job changes the heap through team checkpoints, which go straight to the write-ahead
+        // log, so frequent heap checkpoints gain nothing.
         options
             .passed_on
             .drop_short_checkpoint_interval(&options.settings);
@@ -219,7 +223,7 @@ pub(crate) fn run(mut options: Options) -> anyhow::Result<Exit> {
             if json {
                 output::print_line(serde_json::to_string_pretty(&summary)?);
             } else {
-                // Standard output may hold what the program has computed.
+                // Print the summary on stderr, because stdout may carry the program's result.
                 output::eprint_line(&summary);
             }
             Ok(if let Some(code) = summary.exit_code {
@@ -227,14 +231,15 @@ pub(crate) fn run(mut options: Options) -> anyhow::Result<Exit> {
             } else if summary.verified != Some(false) {
                 Exit::Done
             } else {
-                output::eprint_line("error: the program's own check of its result failed");
+                output::eprint_line("error: the program's result failed verification");
                 Exit::Failed
             })
         }
     }
 }
 
-/// Whether there is everybody who is to be killed, and what is asked of several page servers can be had.
+/// Checks that every `--kill` target exists, and that the options are supported with this number of
+/// page servers.
 fn check_servers(options: &Options) -> Result<(), UsageError> {
     let (stations, servers) = (options.stations, options.page_servers);
     for kill in &options.kill {
@@ -243,23 +248,25 @@ fn check_servers(options: &Options) -> Result<(), UsageError> {
                 format!("stations 1 to {stations}")
             }
             Victim::Member(MemberId::Server(0)) if servers > 1 => {
-                format!("{servers} page servers; say leader, or server1 to server{servers}")
+                format!("{servers} page servers; use leader, or server1 to server{servers}")
             }
             Victim::Member(MemberId::Server(number))
                 if number > 0 && (servers == 1 || number > servers) =>
             {
                 match servers {
-                    1 => "one page server; say server".to_owned(),
+                    1 => "one page server; use server".to_owned(),
                     _ => format!("page servers server1 to server{servers}"),
                 }
             }
             _ => continue,
         };
-        return Err(UsageError(format!("--kill {kill}: there are {available}")));
+        return Err(UsageError(format!(
+            "--kill {kill}: the run has {available}"
+        )));
     }
     if servers > 1 && options.listen.is_some() {
         let text =
-            "--listen is for one page server; start several by hand to have them on other machines";
+            "--listen requires a single page server; use --hosts, or start the servers manually";
         return Err(UsageError(text.to_owned()));
     }
     options.settings.check_servers(servers as usize)

@@ -1,4 +1,4 @@
-//! One process of the run: starting it, hearing what it says, and ending it.
+//! Spawns one member process, forwards its output to the supervisor, and signals and reaps it.
 
 use std::ffi::OsString;
 use std::io::{self, BufRead, BufReader, PipeReader};
@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use super::event::{Event, ProcessEvent};
 use super::kill_spec::MemberId;
 
-/// A process that was started and not waited for.
+/// A child process that has not been reaped yet.
 #[derive(Debug)]
 pub(super) struct Process {
     child: Child,
@@ -22,8 +22,8 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// Starts `program` as the `attempt`-th process for `member`. Must be called by the main thread: the
-    /// kernel ends the process when the thread that started it ends.
+    /// Starts `program` as process number `attempt` of `member`. Must be called on the main thread,
+    /// because the parent-death signal fires when the spawning thread exits.
     pub(super) fn start(
         member: MemberId,
         attempt: u32,
@@ -31,7 +31,7 @@ impl Process {
         arguments: &[OsString],
         events: Sender<Event>,
     ) -> io::Result<Self> {
-        // One pipe for both outputs keeps their order.
+        // A single pipe for stdout and stderr preserves the order of their lines.
         let (reader, writer) = io::pipe()?;
         let child = Command::new(program)
             .args(arguments)
@@ -39,7 +39,8 @@ impl Process {
             .stdin(Stdio::null())
             .stdout(writer.try_clone()?)
             .stderr(writer)
-            // Ctrl-C on the terminal is the supervisor's alone, which ends the others in order.
+            // Use a separate process group, so that Ctrl-C reaches only the supervisor, which then
+            // shuts the members down gracefully.
             .process_group(0)
             .spawn()?;
         let started = Instant::now();
@@ -57,7 +58,7 @@ impl Process {
         Pid::from_child(&self.child).as_raw_nonzero().get()
     }
 
-    /// The most resident memory that it has had, in bytes; `None` if it has ended.
+    /// Returns the peak resident memory in bytes, or `None` if the process has exited.
     pub(super) fn peak_bytes(&self) -> Option<u64> {
         let status = std::fs::read_to_string(format!("/proc/{}/status", self.pid())).ok()?;
         let line = status
@@ -75,28 +76,28 @@ impl Process {
         })
     }
 
-    /// Sends a signal. The process cannot be mistaken for another: it has not been waited for.
+    /// Sends a signal. The pid cannot have been reused, because the process has not been reaped.
     pub(super) fn signal(&self, signal: Signal) {
-        // One that has ended just now needs no signal.
+        // The process may already have exited.
         let _ = kill_process(Pid::from_child(&self.child), signal);
     }
 
-    /// Whether it has exited, in which case this also reaps it.
+    /// Returns whether the process has exited, and reaps it if so.
     pub(super) fn has_exited(&mut self) -> bool {
         !matches!(self.child.try_wait(), Ok(None))
     }
 
-    /// Waits for its end; it has closed its output.
+    /// Waits for the process to exit and reaps it. Called after it has closed its output.
     pub(super) fn wait(mut self) -> io::Result<ExitStatus> {
         self.child.wait()
     }
 }
 
-/// Passes on the lines of a process, and its end.
+/// Sends an event for each line of a process's output, and a final one when the output closes.
 fn forward_output(member: MemberId, attempt: u32, reader: PipeReader, events: &Sender<Event>) {
     let send = |event| {
         let at = Instant::now();
-        // Without a supervisor there is nobody to tell.
+        // The supervisor may already have exited.
         let _ = events.send(Event::Process {
             member,
             attempt,
@@ -117,13 +118,13 @@ fn forward_output(member: MemberId, attempt: u32, reader: PipeReader, events: &S
     send(ProcessEvent::Exited);
 }
 
-/// How a process ended, in words.
+/// Describes an exit status for the user.
 pub(super) fn describe_exit(status: ExitStatus) -> String {
     match (status.code(), status.signal()) {
-        (Some(0), _) => "ended by itself".to_owned(),
+        (Some(0), _) => "exit code 0".to_owned(),
         (Some(code), _) => format!("exit code {code}"),
         (None, Some(9)) => "killed, signal 9".to_owned(),
         (None, Some(signal)) => format!("signal {signal}"),
-        (None, None) => "for an unknown reason".to_owned(),
+        (None, None) => "unknown reason".to_owned(),
     }
 }

@@ -1,5 +1,5 @@
-//! Showing how far the run is: a bar on a terminal, a line each second elsewhere. All of it goes to
-//! standard error; standard output belongs to the program and to `--json`.
+//! Progress display of a run: a bar on a terminal, and one line per second otherwise. It writes to
+//! standard error, because standard output is reserved for the program and for `--json`.
 
 use std::fmt::Display;
 use std::io::IsTerminal;
@@ -16,7 +16,7 @@ use crate::units::{format_count, format_duration};
 const BAR_TEMPLATE: &str = "{bar:32} {pos}/{len} {prefix}, {msg}";
 const BAR_PERIOD: Duration = Duration::from_millis(100);
 const LINE_PERIOD: Duration = Duration::from_secs(1);
-/// Commits are counted over this time to tell how many there are in a second.
+/// Window over which the commit rate is averaged.
 const RATE_PERIOD: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
@@ -29,9 +29,9 @@ enum Mode {
 #[derive(Debug)]
 pub(super) struct ProgressView {
     mode: Mode,
-    /// When to show again; none before the first time.
+    /// Time of the next redraw. `None` before the first update.
     next_update: Option<Instant>,
-    /// Since when commits are counted, and the commit at that time.
+    /// Start time of the current rate window, and the commit number at that time.
     rate_window: Option<(Instant, u64)>,
     commits_per_second: f64,
 }
@@ -42,8 +42,8 @@ impl ProgressView {
             Mode::Quiet
         } else if std::io::stderr().is_terminal() {
             let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
-            let style =
-                ProgressStyle::with_template(BAR_TEMPLATE).expect("a constant that is well-formed");
+            let style = ProgressStyle::with_template(BAR_TEMPLATE)
+                .expect("the template is a valid constant");
             Mode::Bar(bar.with_style(style))
         } else {
             Mode::Lines
@@ -56,7 +56,7 @@ impl ProgressView {
         }
     }
 
-    /// Passes on what a member logs for a program to read, which nothing but `--log` asks for.
+    /// Prints a member's JSON log record with the member's name added, even with `--quiet`.
     pub(super) fn forward_log(&self, member: MemberId, mut line: Map<String, Value>) {
         line.insert("member".to_owned(), member.to_string().into());
         let line = Value::Object(line);
@@ -66,7 +66,7 @@ impl ProgressView {
         }
     }
 
-    /// Says that something happened.
+    /// Prints a line, unless `--quiet` is set.
     pub(super) fn info(&self, text: impl Display) {
         match &self.mode {
             Mode::Quiet => {}
@@ -88,7 +88,7 @@ impl ProgressView {
         self.announce(format_args!("warning: {text}"));
     }
 
-    /// Shows how far the program is, `since` it was set up; often enough is when it is due.
+    /// Displays the program's progress if a redraw is due. `since` is the time since its setup.
     pub(super) fn update(
         &mut self,
         progress: &Progress,

@@ -1,13 +1,13 @@
-//! The processes that were killed or stopped on purpose, and how each fault healed.
+//! Measures how long the cluster takes to recover from each injected fault.
 //!
 //! ```text
-//!   kill ──────► its successor is back ──────► the successor's first commit
-//!     └───────────────► anybody's first commit after the kill
+//!   fault ──────► replacement process is ready ──────► first commit by the replacement
+//!     └───────────────► first commit by any station
 //! ```
 //!
-//! That somebody is back is said by the process itself. Commits are seen by the [probe](super::probe),
-//! which asks the leader: a first commit is a little earlier than the time noted here, by one pause
-//! of the probe and one question.
+//! A process reports its own readiness. Commits are detected by the [probe](super::status_probe),
+//! which polls the leader, so the recorded time can be late by one polling interval plus one
+//! request.
 
 use std::time::{Duration, Instant};
 
@@ -18,68 +18,72 @@ use super::chaos::FaultKind;
 use super::kill_spec::MemberId;
 use crate::ready::Ready;
 
-/// A successor that has not committed so long after it was back has nothing to do.
+/// A replacement station that has not committed within this time of becoming ready is assumed to
+/// have no work.
 const IDLE_TIMEOUT: Duration = Duration::from_millis(500);
-/// The leader is asked eagerly for so long at most.
+/// Maximum time after a fault for which the leader is polled at the fast rate.
 const MAX_TRACKING_TIME: Duration = Duration::from_secs(20);
 
-/// What a process was doing when it was killed.
+/// State of a member process at the time of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum MemberState {
-    /// A station, a member.
+    /// A station that has joined the cluster.
     Working,
-    /// A page server that leads.
+    /// A page server that is the leader.
     Leading,
-    /// One of several page servers that does not.
+    /// A page server that is a follower.
     Following,
-    /// It was the first of its place, and not ready yet.
+    /// The member's first process, which is not ready yet.
     Starting,
-    /// It came after one that died, and was not ready yet.
+    /// A restarted process that is not ready yet.
     Recovering,
 }
 
-/// One kill or stop. Names end in their units; a time that was not seen before the run was over is absent.
+/// One injected kill or stop, and its recovery times. Field names end in their unit. A time is
+/// `None` if the event was not observed before the run ended.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct FaultRecord {
-    /// Since the program was set up.
+    /// Time of the fault, since the program's setup.
     pub(super) at_s: f64,
     pub(super) kind: FaultKind,
     #[serde(serialize_with = "super::stats::as_text")]
     pub(super) member: MemberId,
     pub(super) pid: i32,
     pub(super) state: MemberState,
-    /// From SIGSTOP until SIGCONT; absent if the process was killed instead.
+    /// Time from SIGSTOP to SIGCONT. `None` if the process was killed instead.
     pub(super) resumed_after_ms: Option<f64>,
-    /// From the kill until a successor said that it is a member, or that it leads.
+    /// Time from the fault until the replacement process reported that it was ready.
     pub(super) ready_after_ms: Option<f64>,
-    /// From the kill until anybody's commit after it was seen.
+    /// Time from the fault until a later commit by any station was observed.
     pub(super) any_commit_after_ms: Option<f64>,
-    /// From the kill until the first commit of a successor was seen; absent for a page server, and
-    /// for a successor that finds no work.
+    /// Time from the fault until the replacement's first commit was observed. `None` for a page
+    /// server, and for a station that finds no work.
     pub(super) own_commit_after_ms: Option<f64>,
     pub(super) term_before: u64,
-    /// When the successor was back.
+    /// The term in which the replacement became ready.
     pub(super) term_after: Option<u64>,
-    /// By a page server that came back.
+    /// Number of log records that a restarted page server replayed.
     pub(super) records_replayed: Option<u64>,
     pub(super) replay_ms: Option<f64>,
-    /// Answered commits were lost, so a new generation has begun; of a page server that came back.
+    /// Whether a restarted page server lost acknowledged commits and started a new generation.
     pub(super) rolled_back: Option<bool>,
     #[serde(skip)]
     tracking: RecoveryTracking,
 }
 
-/// What must be known to see a kill heal.
+/// State for detecting the recovery from one fault.
 #[derive(Debug, Clone)]
 struct RecoveryTracking {
     at: Instant,
     ready_at: Option<Instant>,
-    /// The newest commit when the leader was first asked after the kill, if its term is the same.
+    /// The newest commit in the first status after the fault. Used only while the term is
+    /// unchanged.
     baseline_commit: Option<u64>,
-    /// The successor's.
+    /// Incarnation of the replacement station.
     incarnation: Option<u64>,
-    /// The victim was resumed and then struck again, so its next restart belongs to that strike.
+    /// Set if the victim was resumed and then hit by another fault, to which its next restart
+    /// belongs.
     is_superseded: bool,
 }
 
@@ -123,9 +127,10 @@ impl FaultRecord {
 
     fn on_ready(&mut self, at: Instant, ready: &Ready, term: u64) {
         if at < self.tracking.at {
-            return; // The victim itself had just become ready.
+            return; // This report came from the victim, just before the fault.
         }
-        // A resumed process may report that it has joined again, but its own first report is no recovery.
+        // A resumed process may report that it has rejoined, but its first ready report is not a
+        // recovery.
         let is_first_report = matches!(self.state, MemberState::Starting | MemberState::Recovering);
         if self.tracking.is_superseded || (self.resumed_after_ms.is_some() && is_first_report) {
             return;
@@ -147,7 +152,7 @@ impl FaultRecord {
     }
 
     fn status(&mut self, requested_at: Instant, at: Instant, status: &Status) {
-        // What was asked before the kill says nothing of the time after it.
+        // A status that was requested before the fault may not reflect it.
         if requested_at < self.tracking.at {
             return;
         }
@@ -169,10 +174,10 @@ impl FaultRecord {
         }
     }
 
-    /// Whether something of it may still be seen at `now`.
+    /// Returns whether any recovery time of this fault may still be measured at `now`.
     fn is_recovering(&self, now: Instant) -> bool {
         if self.resumed_after_ms.is_some() && self.tracking.ready_at.is_none() {
-            // It may never need a successor.
+            // A resumed process may never need a replacement.
             return self.any_commit_after_ms.is_none()
                 && now < self.tracking.at + MAX_TRACKING_TIME;
         }
@@ -190,11 +195,11 @@ impl FaultRecord {
     }
 }
 
-/// All kills of a run, in their order.
+/// All faults injected in a run, in chronological order.
 #[derive(Debug, Default)]
 pub(super) struct FaultLog {
     records: Vec<FaultRecord>,
-    /// Earlier ones have healed.
+    /// Index of the first fault that may still be recovering.
     first_unrecovered: usize,
 }
 
@@ -219,20 +224,21 @@ impl FaultLog {
         }
     }
 
-    /// A successor of `member` is ready, in this term.
+    /// Records that a replacement process for `member` became ready in `term`.
     pub(super) fn on_ready(&mut self, member: MemberId, at: Instant, ready: &Ready, term: u64) {
         let open = self.records[self.first_unrecovered..].iter_mut();
         let of_member = open.filter(|fault| fault.member == member);
         of_member.for_each(|fault| fault.on_ready(at, ready, term));
     }
 
-    /// The leader has answered.
+    /// Updates the commit times from a status that was requested at `requested_at` and received at
+    /// `at`.
     pub(super) fn status(&mut self, requested_at: Instant, at: Instant, status: &Status) {
         let open = self.records[self.first_unrecovered..].iter_mut();
         open.for_each(|fault| fault.status(requested_at, at, status));
     }
 
-    /// Whether a kill still heals at `now`.
+    /// Returns whether the cluster is still recovering from any fault at `now`.
     pub(super) fn any_recovering(&mut self, now: Instant) -> bool {
         let open = &self.records[self.first_unrecovered..];
         match open.iter().position(|fault| fault.is_recovering(now)) {
@@ -321,7 +327,11 @@ mod tests {
                 incarnation,
             });
             faults.on_ready(member, begin - Duration::from_millis(1), &ready, 1);
-            assert_eq!(faults.all()[0].ready_after_ms, None, "that was the victim");
+            assert_eq!(
+                faults.all()[0].ready_after_ms,
+                None,
+                "the victim's own report is ignored"
+            );
             faults.on_ready(member, at(12), &ready, 1);
             faults.status(at(13), at(14), &status(1, 102, 102, commits));
             assert_eq!(faults.all()[0].ready_after_ms, Some(12.0));

@@ -1,4 +1,4 @@
-//! Where a run keeps its heap and its socket.
+//! Data directories and socket addresses of a local run's page servers.
 
 use std::path::PathBuf;
 
@@ -6,12 +6,12 @@ use anyhow::anyhow;
 use plurix::TemporaryDir;
 use plurix::net::Address;
 
-/// The directory of a run; a temporary one is removed with it.
+/// The data directory of a run. A temporary directory is removed on drop.
 #[derive(Debug)]
 pub(super) struct RunDir {
-    /// The page server's directory.
+    /// Path of the data directory. Replicated page servers each use a subdirectory.
     pub(super) heap: PathBuf,
-    /// Where it listens, if there is one.
+    /// Listen address of a standalone page server.
     listen: Address,
     servers: u32,
     /// Whether the heap outlives the run.
@@ -33,7 +33,7 @@ impl RunDir {
                     let parent = std::env::temp_dir();
                     let parent = parent.display();
                     anyhow!(
-                        "cannot make a directory in {parent}: {error}; set TMPDIR, or give --dir"
+                        "cannot create a directory in {parent}: {error}; set TMPDIR or use --dir"
                     )
                 })?;
                 (created.heap(), Some(created))
@@ -48,7 +48,7 @@ impl RunDir {
         })
     }
 
-    /// The directory of a page server.
+    /// Returns the data directory of a page server. Number 0 is the standalone server.
     pub(super) fn dir(&self, server: u32) -> PathBuf {
         match server {
             0 => self.heap.clone(),
@@ -56,7 +56,7 @@ impl RunDir {
         }
     }
 
-    /// Where a page server listens.
+    /// Returns the listen address of a page server. Number 0 is the standalone server.
     pub(super) fn address(&self, server: u32) -> Address {
         match server {
             0 => self.listen.clone(),
@@ -64,7 +64,7 @@ impl RunDir {
         }
     }
 
-    /// Where all page servers listen, if there are several.
+    /// Returns the addresses of all page servers, or `None` if there is only one.
     pub(super) fn addresses(&self) -> Option<Address> {
         let all = (1..=self.servers).map(|number| self.address(number));
         (self.servers > 1).then(|| Address::Any(all.collect()))

@@ -33,7 +33,7 @@ const QUICK_FAILURES_MAX: u32 = 5;
 /// Maximum number of other consecutive quick exits. It is higher because a task that kills its
 /// station is abandoned after a few attempts, which ends the loop.
 const QUICK_EXITS_MAX: u32 = 50;
-/// Number of OOM kills of one member at which the run stops. A process that lives for
+/// Number of OOM kills of one member at which the run stops. A process that runs for
 /// [`OOM_COUNT_RESET_AFTER`] starts a new count.
 const OOM_KILLS_MAX: u32 = 3;
 const OOM_COUNT_RESET_AFTER: Duration = Duration::from_secs(3600);
@@ -57,7 +57,8 @@ pub(super) struct Slot {
     pub(super) ready_at: Option<Instant>,
     /// The last message of the current process, which usually explains its exit.
     pub(super) last_line: String,
-    /// Time and tally index of the exit that the member has not yet recovered from.
+    /// Time of the failure that the member has not yet recovered from, and its index in the run's
+    /// statistics.
     pub(super) failure: Option<(Instant, usize)>,
     /// Earliest time for the next start, while there is no process.
     pub(super) restart_at: Option<Instant>,
@@ -86,14 +87,15 @@ impl Slot {
         self.ready_at.is_some()
     }
 
-    /// Whether the slot's process is the one with this start count. Other events are stale.
+    /// Returns whether the slot's process has the start count `attempt`. Events of other processes
+    /// are stale.
     pub(super) fn is_current(&self, attempt: u32) -> bool {
         self.process
             .as_ref()
             .is_some_and(|it| it.attempt == attempt)
     }
 
-    /// What the current process of `member` is doing.
+    /// Returns the state of the current process of `member`.
     pub(super) fn state(&self, member: MemberId, is_leader: bool) -> MemberState {
         match (self.is_ready(), member) {
             (true, MemberId::Server(_)) if is_leader => MemberState::Leading,
@@ -128,7 +130,7 @@ impl Slot {
     /// Reaps the process, which closed its output at `at`, and schedules its restart.
     ///
     /// # Errors
-    /// If a restart cannot help: the process said so, or it is in a crash loop.
+    /// If a restart cannot help: the process exited with a fatal error, or it is in a crash loop.
     pub(super) fn exited(
         &mut self,
         member: MemberId,
@@ -152,8 +154,8 @@ impl Slot {
             };
             if self.oom_kills >= OOM_KILLS_MAX {
                 bail!(
-                    "{member} was killed {OOM_KILLS_MAX} times ({cause}); provide more memory, or use \
-                     a smaller problem or more hosts"
+                    "{member} was killed {OOM_KILLS_MAX} times ({cause}); provide more memory, or \
+                     use a smaller problem or more hosts"
                 );
             }
             cause
@@ -175,7 +177,7 @@ impl Slot {
         };
         let exits = self.quick_exits;
         if exits >= limit {
-            bail!("{member} died {exits} times soon after its start; the last time: {reason}");
+            bail!("{member} failed {exits} times right after starting; last error: {reason}");
         }
         self.restart_at = Some(at + backoff(exits));
         Ok(Some(Exited { pid, cause, reason }))
@@ -213,8 +215,8 @@ pub(super) fn peak_bytes(slots: &BTreeMap<MemberId, Slot>, of_servers: bool) -> 
     peaks.max().unwrap_or(0)
 }
 
-/// Kills the stations that are missing from `status`, which was requested at `requested_at`: the cluster
-/// has declared them failed, and they have not rejoined. Returns a message for each.
+/// Kills the stations that are missing from `status`, which was requested at `requested_at`: the
+/// cluster has declared them failed, and they have not rejoined. Returns a message for each.
 pub(super) fn kill_dropped(
     slots: &mut BTreeMap<MemberId, Slot>,
     requested_at: Instant,
@@ -240,8 +242,9 @@ pub(super) fn kill_dropped(
 }
 
 /// Kills the processes that a signal has stopped for longer than `timeout`, and returns a message
-/// for each. This covers those that the membership cannot judge: page servers, and stations that
-/// have not joined yet. `now` is the time on an [`ActiveClock`](super::clock::ActiveClock).
+/// for each. This covers processes that the cluster's failure detector does not monitor: page
+/// servers, and stations that have not joined yet. `now` is the time on an
+/// [`ActiveClock`](super::clock::ActiveClock).
 pub(super) fn kill_stopped(
     slots: &mut BTreeMap<MemberId, Slot>,
     now: Duration,
@@ -271,7 +274,8 @@ pub(super) fn kill_stopped(
         if is_overdue && (member.is_server() || !slot.is_ready()) && slot.declare_failed() {
             let timeout = format_duration(timeout);
             messages.push(format!(
-                "{member} has been stopped for more than {timeout}; killing and replacing its process"
+                "{member} has been stopped for more than {timeout}; killing and replacing its \
+                 process"
             ));
         }
     }

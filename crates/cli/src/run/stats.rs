@@ -1,4 +1,4 @@
-//! What happened to the processes of a run, and what the leader said of conflicts and checkpoints.
+//! Statistics of a run: process failures, recovery times, conflicts and checkpoints.
 
 use plurix::Status;
 use serde::Serialize;
@@ -6,18 +6,18 @@ use serde::Serialize;
 use super::checkpoint_stats::CheckpointTotals;
 use super::kill_spec::MemberId;
 
-/// One process that died, and when its successor was back.
+/// The failure of one process, and its recovery time.
 #[derive(Debug, Clone, Serialize)]
 pub(super) struct Failure {
     #[serde(serialize_with = "as_text")]
     pub(super) member: MemberId,
-    /// In seconds since the program was set up; absent if it was not yet.
+    /// Time of the failure in seconds since the program's setup. `None` if it happened earlier.
     pub(super) at_s: Option<f64>,
     pub(super) cause: String,
-    /// From the death to the successor being a member, in milliseconds; absent if the run was over
-    /// before.
+    /// Milliseconds from the failure until the replacement process was ready. `None` if the run
+    /// ended first.
     pub(super) ready_after_ms: Option<f64>,
-    /// The successor's, of a station.
+    /// Incarnation of the replacement station. `None` for a page server.
     pub(super) incarnation: Option<u64>,
 }
 
@@ -28,7 +28,7 @@ pub(super) fn as_text<S: serde::Serializer>(
     serializer.collect_str(member)
 }
 
-/// Of times that were seen.
+/// Percentiles of a set of times.
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct TimePercentiles {
     pub(super) p50_ms: f64,
@@ -37,7 +37,7 @@ pub(super) struct TimePercentiles {
 }
 
 impl TimePercentiles {
-    /// By nearest rank.
+    /// Computes nearest-rank percentiles, ignoring `None`. Returns `None` if there are no times.
     pub(super) fn of(times: impl Iterator<Item = Option<f64>>) -> Option<Self> {
         let mut times: Vec<f64> = times.flatten().collect();
         times.sort_by(f64::total_cmp);
@@ -51,22 +51,22 @@ impl TimePercentiles {
     }
 }
 
-/// Deaths, checkpoints and conflicts.
+/// Failures, checkpoints and conflicts of a run.
 #[derive(Debug, Default)]
 pub(super) struct RunStats {
     pub(super) failures: Vec<Failure>,
     pub(super) checkpoints: CheckpointTotals,
     /// The cluster's id, from the latest status or page server.
     pub(super) cluster: String,
-    /// Of earlier terms, as far as they were asked.
+    /// Sum of the last conflict counts that were observed in earlier terms.
     earlier_conflicts: u64,
     term: u64,
-    /// Of this term.
+    /// Conflicts in the current term.
     conflicts: u64,
 }
 
 impl RunStats {
-    /// A leader counts from the beginning of its term.
+    /// Updates the conflict count. A leader's counter restarts at zero in each term.
     pub(super) fn status(&mut self, status: &Status) {
         self.cluster.clone_from(&status.cluster);
         if status.term != self.term {
@@ -80,20 +80,20 @@ impl RunStats {
         self.earlier_conflicts + self.conflicts
     }
 
-    /// How often `member` was started again.
+    /// Returns the number of successful restarts of `member`.
     pub(super) fn restarts(&self, member: MemberId) -> usize {
         let is_restart =
             |failure: &&Failure| failure.member == member && failure.ready_after_ms.is_some();
         self.failures.iter().filter(is_restart).count()
     }
 
-    /// All of them.
+    /// Returns the number of successful restarts of all members.
     pub(super) fn restarts_total(&self) -> usize {
         let has_recovered = |failure: &&Failure| failure.ready_after_ms.is_some();
         self.failures.iter().filter(has_recovered).count()
     }
 
-    /// The times of recovery; `None` if there was none.
+    /// Returns percentiles of the recovery times, or `None` if no process has recovered.
     pub(super) fn recovery(&self) -> Option<TimePercentiles> {
         TimePercentiles::of(self.failures.iter().map(|failure| failure.ready_after_ms))
     }

@@ -14,8 +14,8 @@ use plurix::net::{Address, Credentials};
 
 use super::event::Event;
 
-/// The pause between two questions while something heals, which is how exactly the first commit is
-/// known. A question takes the leader a tenth of that.
+/// Interval between status requests during a recovery. It is the resolution of the measured commit
+/// times. A request takes the leader about a tenth of it.
 pub(super) const FAST_PERIOD: Duration = Duration::from_millis(1);
 /// Interval between requests to a page server on this machine.
 pub(super) const LOCAL_PERIOD: Duration = Duration::from_millis(100);
@@ -24,7 +24,7 @@ const NORMAL: u8 = 0;
 const FAST: u8 = 1;
 const STOPPED: u8 = 2;
 
-/// The thread that asks.
+/// Handle to the thread that polls the leader's status.
 #[derive(Debug)]
 pub(super) struct Probe {
     mode: Arc<AtomicU8>,
@@ -47,7 +47,7 @@ impl Probe {
         Ok(Self { mode, thread })
     }
 
-    /// Whether something heals now.
+    /// Switches fast polling on or off. It is on while the cluster recovers from a fault.
     pub(super) fn set_fast(&self, is_fast: bool) {
         let mode = if is_fast { FAST } else { NORMAL };
         if self.mode.swap(mode, Ordering::Relaxed) != mode && is_fast {
@@ -60,7 +60,7 @@ impl Probe {
         self.thread.thread().unpark();
     }
 
-    /// No more questions; one that is being asked is not waited for.
+    /// Stops polling, without waiting for a request in flight.
     pub(super) fn stop(&self) {
         self.mode.store(STOPPED, Ordering::Relaxed);
         self.thread.thread().unpark();

@@ -1,4 +1,4 @@
-//! What a run says at its end, for people and as JSON.
+//! The summary that `plurix run` prints at the end, as text or JSON.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -15,49 +15,52 @@ use super::stats::{Failure, TimePercentiles};
 use super::supervisor::{StageTimes, Supervisor};
 use crate::units::{format_count, format_duration};
 
-/// The result of a run. Names end in their units: `_s` seconds, `_ms` milliseconds.
+/// The result of a run. Field names end in their unit: `_s` for seconds, `_ms` for milliseconds.
 #[derive(Debug, Serialize)]
 pub(crate) struct Summary {
     pub(super) app: &'static str,
-    /// What the program says.
+    /// Named results reported by the program.
     pub(super) facts: BTreeMap<String, Value>,
-    /// The names of the facts, in the order to show them.
+    /// The keys of `facts`, in display order.
     #[serde(skip)]
     pub(super) order: Vec<String>,
     /// Whether the check of the result succeeded; absent if no check ran.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) verified: Option<bool>,
-    /// With what the program has ended, if it was one of its own.
+    /// Exit code of the user's executable. `None` for a built-in app.
     #[serde(skip)]
     pub(crate) exit_code: Option<i32>,
     pub(super) stations: u32,
     pub(super) cluster: String,
-    /// From the command's start to here.
+    /// Total wall-clock time of the command.
     pub(super) wall_s: f64,
-    /// Of it, until the program was set up.
+    /// Time from the start of the command until the program's setup was complete.
     pub(super) setup_s: f64,
-    /// From there until all units were done.
+    /// Time from the end of the setup until all work was done.
     pub(super) work_s: f64,
-    /// From there until the result was checked and written.
+    /// Time for verifying and writing the result.
     pub(super) finish_s: f64,
-    /// Since the program was set up.
+    /// Number of commits since the program's setup.
     pub(super) commits: u64,
     pub(super) commits_per_s: f64,
-    /// As far as leaders could be asked before they died.
+    /// Number of conflicts. Misses those that a failed leader counted after its last status reply.
     pub(super) conflicts: u64,
     pub(super) checkpoints: CheckpointTotals,
     pub(super) memory: PeakMemory,
     pub(super) restarts: Restarts,
-    /// How long it took from a death to the successor being a member.
+    /// Percentiles of the time from a failure until the replacement process was ready.
     pub(super) recovery: Option<TimePercentiles>,
+    // `plurix compare` and `cargo xtask compare` read this key.
+    #[serde(rename = "deaths")]
     pub(super) failures: Vec<Failure>,
-    /// Planned kills for which the run was too short.
+    /// The `--kill` options that were not yet due when the run ended.
     pub(super) kills_skipped: Vec<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) chaos: Option<ChaosReport>,
 }
 
-/// The most resident memory that any process had which lived at the end. Workers of a program of its own are not among them.
+/// Largest peak resident memory among the stations and among the page servers that were running at
+/// the end. Excludes the worker processes of a user's executable.
 #[derive(Debug, Serialize)]
 pub(super) struct PeakMemory {
     station_bytes: u64,
@@ -65,7 +68,7 @@ pub(super) struct PeakMemory {
 }
 
 impl PeakMemory {
-    /// To be asked before the processes end.
+    /// Reads the peak memory. Must be called before the processes are shut down.
     pub(super) fn measure(run: &Supervisor) -> Self {
         let local = |of_servers| super::slot::peak_bytes(&run.slots, of_servers);
         let remote = run.remote.as_ref().map(|remote| remote.peak_bytes);
@@ -77,16 +80,16 @@ impl PeakMemory {
     }
 }
 
-/// How often processes were started again.
+/// Number of process restarts.
 #[derive(Debug, Serialize)]
 pub(super) struct Restarts {
     pub(super) server: usize,
-    /// By station, from 1.
+    /// Restarts per station, starting with station 1.
     pub(super) stations: Vec<usize>,
 }
 
 impl Summary {
-    /// What `run` has come to, `wall` after it was begun.
+    /// Summarizes `run`, which took `wall` in total.
     pub(super) fn new(
         run: &Supervisor,
         report: Report,
@@ -136,7 +139,7 @@ impl Summary {
         }
     }
 
-    /// The run in a line.
+    /// Returns a one-line summary, used as the timeline's title.
     pub(super) fn title(&self) -> String {
         let (app, stations, commits) = (self.app, self.stations, self.commits);
         let verified = match self.verified {
@@ -145,7 +148,7 @@ impl Summary {
             None => "",
         };
         let faults = match &self.chaos {
-            Some(chaos) => format!("{} kills (seed {}), ", chaos.faults.len(), chaos.seed),
+            Some(chaos) => format!("{} faults (seed {}), ", chaos.faults.len(), chaos.seed),
             None => String::new(),
         };
         let wall = format_duration(Duration::from_secs_f64(self.wall_s));
@@ -171,7 +174,7 @@ impl fmt::Display for Summary {
             rows.push(("verified".to_owned(), verified.to_owned()));
         }
         let time = format!(
-            "{} (set up {}, work {}, finish {})",
+            "{} (setup {}, work {}, finish {})",
             seconds(self.wall_s),
             seconds(self.setup_s),
             seconds(self.work_s),
@@ -179,7 +182,7 @@ impl fmt::Display for Summary {
         );
         rows.push(("time".to_owned(), time));
         let commits = format!(
-            "{} ({} a second), {} conflicts",
+            "{} ({} per second), {} conflicts",
             self.commits,
             format_count(self.commits_per_s),
             self.conflicts
@@ -198,11 +201,8 @@ impl fmt::Display for Summary {
             ));
         }
         if !self.kills_skipped.is_empty() {
-            let skipped = format!(
-                "{} (the run was over before)",
-                self.kills_skipped.join(", ")
-            );
-            rows.push(("not killed".to_owned(), skipped));
+            let skipped = format!("{} (the run ended first)", self.kills_skipped.join(", "));
+            rows.push(("skipped kills".to_owned(), skipped));
         }
         let width = rows
             .iter()

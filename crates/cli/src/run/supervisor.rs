@@ -1,9 +1,9 @@
-//! Starts the processes of a run and keeps them alive until the program is done.
+//! Starts the processes of a run and restarts them until the program has finished.
 //!
 //! ```text
-//!   page server ready ──► stations and coordinator start ──► set up ──► worked ──► finished
-//!                              any process ends: its successor starts at once, with the
-//!                              same number or on the same directory
+//!   page server ready ──► start stations and coordinator ──► setup ──► work ──► finish
+//!                              a process that exits is restarted immediately, with the
+//!                              same station number or data directory
 //! ```
 
 use std::collections::BTreeMap;
@@ -37,7 +37,7 @@ use crate::ready::ServerReady;
 use crate::units::format_duration;
 use crate::{output, signals};
 
-/// The loop looks at its clocks at least this often.
+/// Maximum time that the event loop sleeps between timer checks.
 const TICK: Duration = Duration::from_millis(100);
 /// Interval between status requests to page servers on other hosts. Each is a TLS handshake.
 const REMOTE_PERIOD: Duration = Duration::from_secs(1);
@@ -61,28 +61,27 @@ pub(super) struct Supervisor {
     pub(super) kill_schedule: KillSchedule,
     pub(super) chaos: Option<ChaosSchedule>,
     pub(super) faults: FaultLog,
-    /// Whose successors are killed, too, and when.
+    /// Restarted processes that chaos will kill again, each with the time of that kill.
     pub(super) repeat_kills: Vec<(Instant, MemberId)>,
-    /// The process that chaos has stopped.
+    /// The process that chaos has stopped with SIGSTOP.
     pub(super) stopped: Option<StoppedProcess>,
     /// Polls the cluster's status once the page servers are ready.
     pub(super) probe: Option<Probe>,
     stall: StallDetector,
     pub(super) active_clock: ActiveClock,
-    /// When [`check_health`](Self::check_health) is next due, on the `active_clock` clock.
+    /// When [`check_health`](Self::check_health) is next due, on `active_clock`.
     next_health_check: Duration,
     pub(super) recorder: TimelineRecorder,
     pub(super) view: ProgressView,
     pub(super) stats: RunStats,
-    /// Of the coordinator.
+    /// Interrupt handle of the coordinator's station.
     pub(super) interrupt: Option<Interrupt>,
-    /// The coordinator runs.
     pub(super) is_coordinator_running: bool,
-    /// What the page server said first; of several, the one that was ready last.
+    /// The latest ready message of a page server. `None` until all page servers have been ready.
     pub(super) server: Option<ServerReady>,
-    /// Which page server leads, as far as is known.
+    /// The last known leader among the page servers.
     pub(super) leader: Option<MemberId>,
-    /// One of several page servers has lost its disk.
+    /// Set after chaos has deleted a page server's data directory.
     pub(super) has_lost_disk: bool,
     pub(super) stages: StageTimes,
     progress: Option<Progress>,
@@ -90,7 +89,7 @@ pub(super) struct Supervisor {
     pub(super) commit: u64,
 }
 
-/// When the stages of the run were reached.
+/// Times at which the run reached each stage.
 pub(super) struct StageTimes {
     pub(super) started_at: Instant,
     pub(super) set_up: Option<Instant>,
@@ -107,7 +106,7 @@ impl Supervisor {
         let timeline = options.timeline.take();
         timeline.as_ref().map_or(Ok(()), |file| file.check())?;
         let program = std::env::current_exe()
-            .map_err(|error| anyhow!("cannot find this program's own file: {error}"))?;
+            .map_err(|error| anyhow!("cannot locate the plurix executable: {error}"))?;
         // A run on several hosts keeps nothing on this machine, so it needs no temporary directory.
         let unused = hosts.is_some().then(PathBuf::new);
         let run_dir = RunDir::new(
@@ -117,7 +116,7 @@ impl Supervisor {
         )?;
         let (events, inbox) = channel();
         let stop = events.clone();
-        // After the end of the supervisor there is nothing to stop.
+        // The supervisor may already have exited.
         signals::on_stop(move || drop(stop.send(Event::Stop)))?;
         let timeout = options.settings.failure_timeout();
         let remote = hosts.map(|hosts| Remote::connect(hosts, timeout));
@@ -129,7 +128,7 @@ impl Supervisor {
             repeat_kills: Vec::new(),
             stopped: None,
             probe: None,
-            // With --spread, stations that died are not expected back.
+            // With `--on-failure shrink`, failed stations are not expected to rejoin.
             stall: StallDetector::new(if options.spread { 0 } else { options.stations }),
             active_clock: ActiveClock::new(),
             next_health_check: Duration::ZERO,
@@ -159,7 +158,7 @@ impl Supervisor {
         })
     }
 
-    /// Runs `app` to its end, and ends all processes.
+    /// Runs `app` to completion and then shuts down all processes.
     pub(super) fn supervise(mut self, app: Box<dyn App>) -> anyhow::Result<Outcome> {
         let result = self.drive(app);
         self.view.clear();
@@ -187,7 +186,7 @@ impl Supervisor {
                 if let Some(heap) = self.remote.as_ref().map_or(local, Remote::dir) {
                     let heap = heap.display();
                     self.view.info(format_args!(
-                        "interrupted; the heap is in {heap}, and the same command goes on with it"
+                        "interrupted; the heap is in {heap}, run the same command to resume"
                     ));
                 }
                 Ok(Outcome::Interrupted)
@@ -195,17 +194,18 @@ impl Supervisor {
         }
     }
 
-    /// What was seen of a run that has come to no result is told all the same.
+    /// Prints the chaos report and writes the timeline of a run that failed or was interrupted.
     fn report_aborted(&mut self) {
         let report = self.chaos_report().map(|report| report.to_string());
         report.iter().for_each(output::eprint_line);
         let app = self.options.app.name();
         let stations = self.options.stations;
-        let title = format!("plurix run {app}, {stations} stations: cut short");
+        let title = format!("plurix run {app}, {stations} stations: aborted");
         self.recorder.write(title, report);
     }
 
-    /// The program's report, or `None` if the user wants no more of it.
+    /// Runs the event loop. Returns the program's report, or `None` if the user interrupted the
+    /// run.
     fn drive(&mut self, app: Box<dyn App>) -> anyhow::Result<Option<Report>> {
         let mut app = Some(app);
         if let Some(mut remote) = self.remote.take() {
@@ -300,7 +300,7 @@ impl Supervisor {
         coordinator.spawn()?;
         self.is_coordinator_running = true;
         if let Some(chaos) = &self.chaos {
-            self.view.info(format_args!("chaos of seed {}", chaos.seed));
+            self.view.info(format_args!("chaos seed {}", chaos.seed));
         }
         let probe = Probe::spawn(
             address,
@@ -341,7 +341,8 @@ impl Supervisor {
             CoordinatorEvent::Joined(interrupt) => self.interrupt = Some(interrupt),
             CoordinatorEvent::SetUp(commit) => {
                 if let Some(remote) = &mut self.remote {
-                    // The heap holds this command's job, not another one.
+                    // Setup has succeeded, so the running job is this command's and may be stopped
+                    // by it.
                     remote.is_owner = true;
                 }
                 if self.stages.set_up.is_none() {
@@ -363,7 +364,8 @@ impl Supervisor {
         }
     }
 
-    /// The coordinator may be behind the leader.
+    /// Records a commit number. Keeps the maximum, because the coordinator's snapshot may be older
+    /// than the leader's.
     fn observe_commit(&mut self, at: Instant, commit: u64) {
         self.commit = self.commit.max(commit);
         self.recorder.commit(at, self.commit);
@@ -383,12 +385,12 @@ impl Supervisor {
             && self.stages.started_at.elapsed() >= limit
         {
             let limit = format_duration(limit);
-            bail!("the run was not over after {limit}; raise --timeout (--dir keeps the heap)");
+            bail!("the run timed out after {limit}; raise --timeout, or use --dir to resume later");
         }
         Ok(())
     }
 
-    /// How long nothing is to be done unless something happens.
+    /// Returns how long the event loop may sleep if no event arrives.
     fn until_due(&self) -> Duration {
         let now = Instant::now();
         let fault = self.until_next_fault(now);
@@ -409,11 +411,11 @@ impl Supervisor {
     }
 }
 
-/// What a user can make of the coordinator's error.
+/// Adds context for the user to an error of the coordinator.
 fn with_hint(error: AppError) -> anyhow::Error {
     match &error {
         AppError::Heap(heap) if matches!(heap.kind(), ErrorKind::ServerUnreachable { .. }) => {
-            anyhow!("the page server did not come back: {error}")
+            anyhow!("the page server did not recover: {error}")
         }
         _ => error.into(),
     }

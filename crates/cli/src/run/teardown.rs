@@ -1,5 +1,5 @@
-//! The end of a run: the coordinator leaves, then the stations, then the page server, which marks
-//! its log clean. Who does not end in time is killed; that does no harm either.
+//! Shuts a run down: first the coordinator, then the stations, and last the page servers, which
+//! mark their logs clean. A process that exceeds its grace period is killed, which is safe.
 
 use std::time::{Duration, Instant};
 
@@ -11,11 +11,11 @@ use super::status_probe::Probe;
 use super::supervisor::Supervisor;
 use crate::member_events::{MemberEvent, MemberLine};
 
-/// The coordinator may be in the middle of a computation.
+/// Grace period for the coordinator, which may be in the middle of a computation.
 const COORDINATOR_GRACE: Duration = Duration::from_millis(500);
-/// A station may be in the middle of an activity.
+/// Grace period for a station, which may be in the middle of a task.
 pub(super) const STATION_GRACE: Duration = Duration::from_secs(1);
-/// A page server may have to wait for its disk.
+/// Grace period for a page server, which may have to wait for its disk.
 pub(super) const SERVER_GRACE: Duration = Duration::from_secs(10);
 
 impl Supervisor {
@@ -31,7 +31,8 @@ impl Supervisor {
             let should_abort = || self.inbox.try_iter().any(|it| matches!(it, Event::Stop));
             for host in remote.shut_down(should_abort) {
                 self.view.info(format_args!(
-                    "host {host} is unreachable; if it is still running, its agent will exit after a timeout"
+                    "host {host} is unreachable; if it is still running, its agent will exit after \
+                     a timeout"
                 ));
             }
         }
@@ -40,7 +41,7 @@ impl Supervisor {
     }
 
     fn stop_members(&mut self, grace: Duration, is_selected: fn(MemberId) -> bool) {
-        // A stopped process hears no other signal before it goes on.
+        // A stopped process handles SIGTERM only after SIGCONT.
         self.signal(is_selected, &[Signal::TERM, Signal::CONT]);
         if !self.wait(grace, |run| run.count_running(is_selected) == 0) {
             if self
@@ -80,8 +81,8 @@ impl Supervisor {
         }
     }
 
-    /// Takes events until `done`; returns whether it came to that within `limit`. A user who asks a
-    /// second time has no more patience.
+    /// Handles events until `done` holds. Returns `false` if `limit` expires, or if another SIGINT
+    /// or SIGTERM cuts a finite wait short.
     fn wait(&mut self, limit: Duration, done: impl Fn(&Self) -> bool) -> bool {
         let begin = Instant::now();
         while !done(self) {
@@ -132,7 +133,7 @@ impl Supervisor {
         self.recorder.exited(member);
         if let Err(error) = process.wait() {
             self.view
-                .info(format_args!("cannot wait for the end of {member}: {error}"));
+                .info(format_args!("cannot wait for {member} to exit: {error}"));
         }
     }
 }

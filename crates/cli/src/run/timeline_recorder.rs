@@ -1,4 +1,4 @@
-//! Puts what happens in a run into a timeline, if the user wants one.
+//! Records the events of a run for `--timeline`.
 
 use std::time::Instant;
 
@@ -11,7 +11,7 @@ use crate::ready::Ready;
 use crate::timeline::{Details, Lane, MarkKind, SpanKind, Timeline, TimelineFile, details};
 use crate::timestamp::Timestamp;
 
-/// The timeline, and where it goes. Nothing is kept if it goes nowhere.
+/// A run's timeline and its output file. Records nothing if there is no file.
 #[derive(Debug)]
 pub(super) struct TimelineRecorder {
     file: Option<TimelineFile>,
@@ -26,18 +26,18 @@ fn lane(member: MemberId) -> Lane {
 }
 
 impl TimelineRecorder {
-    /// Begins with the set-up of the program.
+    /// Creates a recorder and begins the setup stage.
     pub(super) fn new(file: Option<TimelineFile>) -> Self {
         let now = Timestamp::now();
         let mut recorder = Self {
             file,
             timeline: Timeline::new(String::new(), now),
         };
-        recorder.begin_stage("set up", Instant::now());
+        recorder.begin_stage("setup", Instant::now());
         recorder
     }
 
-    /// The timeline, if it is wanted.
+    /// Returns the timeline if `--timeline` was given.
     fn enabled(&mut self) -> Option<&mut Timeline> {
         self.file.as_ref().map(|_| &mut self.timeline)
     }
@@ -57,12 +57,12 @@ impl TimelineRecorder {
         }
     }
 
-    /// The program's next stage begins.
+    /// Ends the program's current stage and begins the next.
     pub(super) fn begin_stage(&mut self, name: &str, at: Instant) {
         self.switch_span(Lane::Program, SpanKind::Stage, name, at, Details::new());
     }
 
-    /// The first process of a place was started.
+    /// Records the start of a member's first process.
     pub(super) fn started(&mut self, member: MemberId, pid: i32, at: Instant) {
         let details = details([("pid", pid.into())]);
         self.switch_span(lane(member), SpanKind::Start, "start", at, details);
@@ -81,7 +81,7 @@ impl TimelineRecorder {
         }
     }
 
-    /// A process has ended, and a successor is wanted.
+    /// Records an unexpected exit, and begins the member's recovery span.
     pub(super) fn failed(
         &mut self,
         member: MemberId,
@@ -92,7 +92,7 @@ impl TimelineRecorder {
     ) {
         let attributes = details([("pid", pid.into()), ("cause", cause.into())]);
         if !is_killed && let Some(timeline) = self.enabled() {
-            let (name, at) = (format!("died, {cause}"), Timestamp::from_instant(at));
+            let (name, at) = (format!("failed, {cause}"), Timestamp::from_instant(at));
             timeline.mark(
                 lane(member),
                 MarkKind::Failure,
@@ -124,34 +124,34 @@ impl TimelineRecorder {
         }
     }
 
-    /// A member has told something of itself.
+    /// Records an event that a member has reported.
     pub(super) fn on_event(&mut self, member: MemberId, event: &MemberEvent) {
         if let Some(timeline) = self.enabled() {
             event.record(timeline, lane(member));
         }
     }
 
-    /// A process has ended, as it should.
+    /// Records the exit of a process during shutdown.
     pub(super) fn exited(&mut self, member: MemberId) {
         if let Some(timeline) = self.enabled() {
             timeline.close(lane(member), Timestamp::now());
         }
     }
 
-    /// The newest commit at this time.
+    /// Records a sample of the newest commit number.
     pub(super) fn commit(&mut self, at: Instant, number: u64) {
         if let Some(timeline) = self.enabled() {
             timeline.commit(Timestamp::from_instant(at), number);
         }
     }
 
-    /// Writes the file, also of a run that has failed.
+    /// Writes the timeline file. Also called for a run that has failed.
     pub(super) fn write(&mut self, title: String, report: Option<String>) {
         let Some(file) = &self.file else {
             return;
         };
         self.timeline.finish(Timestamp::now(), title, report);
-        // What the program has come to stands without it.
+        // Only warn, because the program's result is valid without the timeline.
         if let Err(error) = file.write(&self.timeline) {
             output::eprint_line(format_args!("warning: {error}"));
         }

@@ -1,11 +1,10 @@
-//! A timeline in the Trace Event Format, which <https://ui.perfetto.dev> and `chrome://tracing` open.
+//! Writes a timeline in the Trace Event Format (Google, 2016), which <https://ui.perfetto.dev> and
+//! `chrome://tracing` open.
 //!
-//! Each lane is a process to them, whose name and place are metadata events (`M`). Bars are complete
-//! events (`X`), marks are instants (`i`), and commits a second are a counter (`C`). Times are in
-//! microseconds since the timeline begins. Bars of one thread must nest, so what overlaps stands in
-//! threads of its own.
-//!
-//! The format: *Trace Event Format*, Google, 2016.
+//! Each lane becomes a process, with metadata events (`M`) for its name and sort order. Spans
+//! become complete events (`X`), marks become instant events (`i`), and the commit rate becomes a
+//! counter (`C`). Times are in microseconds since the start of the timeline. The spans of one
+//! thread must nest, so overlapping spans use separate threads.
 
 use serde_json::{Value, json};
 
@@ -13,12 +12,12 @@ use super::layout::rows;
 use super::model::{Lane, SpanKind, Timeline};
 use crate::timestamp::Timestamp;
 
-/// Pieces of the counter; a viewer zooms, so these are many.
+/// Maximum number of samples of the commit rate. It is high because trace viewers can zoom.
 const MAX_RATE_BUCKETS: u32 = 20_000;
-/// Marks and bars of the process itself.
+/// Thread id for a lane's marks and process lifecycle spans.
 const MAIN_THREAD: usize = 1;
 
-/// The trace as JSON.
+/// Returns the timeline as trace JSON.
 pub(super) fn trace(timeline: &Timeline) -> String {
     let mut events = Vec::new();
     let us = |at: Timestamp| at.since(timeline.begin).as_nanos() as f64 / 1e3;
@@ -41,7 +40,7 @@ pub(super) fn trace(timeline: &Timeline) -> String {
         let reported = (MAIN_THREAD + 1..).zip(reported);
         for (tid, row) in std::iter::once((MAIN_THREAD, lifecycle)).chain(reported) {
             if tid > MAIN_THREAD {
-                events.push(meta("thread_name", pid, tid, json!({"name": "told"})));
+                events.push(meta("thread_name", pid, tid, json!({"name": "operations"})));
             }
             events.extend(row.iter().map(|span| {
                 let end = span.end.unwrap_or(timeline.end);
@@ -80,12 +79,12 @@ pub(super) fn trace(timeline: &Timeline) -> String {
     .to_string()
 }
 
-/// A lane is no process of the system: many processes take its place one after the other.
+/// Returns a synthetic pid for `lane`. A lane spans several real processes, one per restart.
 fn pid(lane: Lane) -> u32 {
     match lane {
         Lane::Program => 1,
         Lane::Server(0) => 2,
-        // There are at most nine of them, and no station has such a number.
+        // There are at most nine page servers, so this cannot collide with a station's pid.
         Lane::Server(number) => u32::MAX - number,
         Lane::Station(number) => number.saturating_add(2),
     }
@@ -116,7 +115,7 @@ mod tests {
                 assert!(event["dur"].as_f64().unwrap() >= 0.0, "{event}");
             }
         }
-        // Seven bars, one mark, and metadata of three processes and their threads.
+        // Seven spans, one mark, and the metadata of three processes and their threads.
         assert_eq!((phases["X"], phases["i"]), (7, 1), "{phases:?}");
         assert!(phases["M"] >= 9 && phases["C"] > 5);
     }

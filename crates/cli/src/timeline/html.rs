@@ -1,10 +1,10 @@
-//! A timeline as one page that needs nothing else: the picture, wide enough to see what is short,
-//! and below it what the run has reported.
+//! Writes a timeline as a self-contained HTML page: a scrollable SVG chart, followed by the run's
+//! report.
 
 use super::model::Timeline;
 use super::svg::{self, WIDTH, escape};
 
-/// So wide is a second, within bounds.
+/// Horizontal scale of the chart. The total width is clamped to [`WIDTH`] and [`WIDTH_MAX`].
 const PIXELS_PER_SECOND: f64 = 150.0;
 const WIDTH_MAX: f64 = 12_000.0;
 
@@ -18,14 +18,14 @@ label{display:inline-block;margin:0 0 8px;cursor:pointer;color:#6b7484}
 pre{overflow-x:auto;background:#fff;padding:16px 20px;border-radius:8px;box-shadow:0 1px 4px #0002;font:12px/1.5 ui-monospace,\"DejaVu Sans Mono\",monospace}
 @media (prefers-color-scheme:dark){body{background:#0d1015;color:#e6eaf0}.box,pre{background:#14181f}}";
 
-/// Names and title stay where they are while the picture moves under them.
+/// Script that keeps the title and lane names in place while the chart scrolls.
 const SCRIPT: &str = "\
 const box=document.querySelector('.box'),still=document.querySelectorAll('.still');
 const stay=()=>{const scale=box.querySelector('svg').viewBox.baseVal.width/box.querySelector('svg').clientWidth;
 still.forEach(g=>g.setAttribute('transform',`translate(${box.scrollLeft*scale} 0)`))};
 box.addEventListener('scroll',stay);document.querySelector('#fit').addEventListener('change',stay);";
 
-/// The page.
+/// Returns the timeline as an HTML document.
 pub(super) fn page(timeline: &Timeline) -> String {
     let width = timeline.duration().as_secs_f64() * PIXELS_PER_SECOND;
     let chart = svg::render(timeline, width.clamp(WIDTH, WIDTH_MAX).round());

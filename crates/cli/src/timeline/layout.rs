@@ -1,11 +1,11 @@
-//! Where things stand: rows for bars that overlap, and times at round numbers.
+//! Timeline layout: assigns overlapping spans to rows, and chooses the ticks of the time axis.
 
 use std::time::Duration;
 
 use super::model::Span;
 use crate::timestamp::Timestamp;
 
-/// Puts each bar into the first row where it overlaps none.
+/// Assigns each span to the first row in which it overlaps no other span.
 pub(super) fn rows<'a>(spans: &[&'a Span], end: Timestamp) -> Vec<Vec<&'a Span>> {
     let mut ordered: Vec<_> = spans.to_vec();
     ordered.sort_by_key(|span| span.begin);
@@ -23,8 +23,8 @@ pub(super) fn rows<'a>(spans: &[&'a Span], end: Timestamp) -> Vec<Vec<&'a Span>>
     rows
 }
 
-/// The distance of ticks that divides `total` into at most so many parts: 1, 2 or 5 of a power of
-/// ten.
+/// Returns the smallest tick interval that divides `total` into at most `max_ticks` parts. The
+/// interval is 1, 2 or 5 times a power of ten.
 pub(super) fn tick_interval(total: Duration, max_ticks: u32) -> Duration {
     let mut unit = Duration::from_micros(1);
     loop {
@@ -38,7 +38,7 @@ pub(super) fn tick_interval(total: Duration, max_ticks: u32) -> Duration {
     }
 }
 
-/// A time at a tick, without digits that are the same at each.
+/// Formats an axis label with the precision that the tick interval `step` requires.
 pub(super) fn format_tick(at: Duration, step: Duration) -> String {
     match step {
         step if step >= Duration::from_secs(1) => format!("{} s", at.as_secs()),

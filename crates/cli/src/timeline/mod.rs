@@ -1,12 +1,12 @@
-//! What happened when to whom, as a file: for people, a page or a picture; for tools, a trace.
+//! Event timelines for `--timeline`, and their output as HTML, SVG or a Chrome trace.
 //!
 //! ```text
-//!  supervisor, members ──events──► Timeline ──┬─► .html  a page, with the picture in it
-//!                                  (model)    ├─► .svg   the picture
+//!  supervisor, members ──events──► Timeline ──┬─► .html  web page with the SVG and the summary
+//!                                  (model)    ├─► .svg   chart
 //!                                             └─► .json  trace events, for ui.perfetto.dev
 //! ```
 //!
-//! Nothing here knows of processes or sockets. Who records decides what the lanes are.
+//! This module does not depend on processes or sockets. The caller assigns events to lanes.
 
 mod chrome;
 mod html;
@@ -25,10 +25,10 @@ use tempfile::{Builder, NamedTempFile};
 
 pub(crate) use model::{Details, Lane, MarkKind, SpanKind, Timeline, details};
 
-/// Readable and writable for whom the user's mask allows it, as of any new file.
+/// Permissions of the output file before the umask is applied, as for any new file.
 const MODE: u32 = 0o666;
 
-/// Where a timeline goes, and as what.
+/// Path and format of a timeline's output file.
 #[derive(Debug, Clone)]
 pub(crate) struct TimelineFile {
     path: PathBuf,
@@ -53,7 +53,7 @@ impl ValueParserFactory for TimelineFile {
 impl TryFrom<PathBuf> for TimelineFile {
     type Error = String;
 
-    /// The ending of the name says which format it is.
+    /// Selects the format by the file extension.
     fn try_from(path: PathBuf) -> Result<Self, String> {
         let text = path.display();
         let format = match path.extension().and_then(|extension| extension.to_str()) {
@@ -62,8 +62,8 @@ impl TryFrom<PathBuf> for TimelineFile {
             Some("svg") => Format::Svg,
             _ => {
                 return Err(format!(
-                    "'{text}' must end in .html (a page), .svg (a picture) or .json (a trace for \
-                     ui.perfetto.dev)"
+                    "invalid timeline file '{text}': expected the extension .html, .svg, or .json \
+                     for ui.perfetto.dev"
                 ));
             }
         };
@@ -72,14 +72,14 @@ impl TryFrom<PathBuf> for TimelineFile {
 }
 
 impl TimelineFile {
-    /// Checks that it can be written as things are now, so that a mistake shows before the work.
+    /// Checks that the file is writable, so that a bad path is reported before the run starts.
     pub(crate) fn check(&self) -> anyhow::Result<()> {
         self.temp_file()
             .map(drop)
             .map_err(|error| self.write_error(error))
     }
 
-    /// Writes it; a file that was there is replaced as a whole.
+    /// Writes `timeline`, atomically replacing an existing file.
     pub(crate) fn write(&self, timeline: &Timeline) -> anyhow::Result<()> {
         let text = match self.format {
             Format::Chrome => chrome::trace(timeline),
@@ -96,7 +96,7 @@ impl TimelineFile {
         Ok(())
     }
 
-    /// A temporary file in the same directory.
+    /// Creates a temporary file in the output file's directory.
     fn temp_file(&self) -> io::Result<NamedTempFile> {
         if self.path.is_dir() {
             return Err(io::ErrorKind::IsADirectory.into());

@@ -1,5 +1,5 @@
-//! The events of a timeline, by lane: bars that last, marks of a moment, and how many commits there
-//! were when.
+//! The timeline's data model: spans and instantaneous marks per lane, and samples of the commit
+//! number.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -8,20 +8,20 @@ use serde_json::Value;
 
 use crate::timestamp::Timestamp;
 
-/// What else is known of an event; names end in their units.
+/// Attributes of an event. Keys end in their unit, such as `_ms`.
 pub(crate) type Details = BTreeMap<String, Value>;
 
-/// Rates are told for times no shorter than this: commits are counted every 20 ms.
+/// Minimum bucket length for the commit rate. The commit number is sampled every 20 ms.
 const BUCKET_MIN: Duration = Duration::from_millis(60);
 
-/// Whose event it is; lanes are shown in this order.
+/// A row of the timeline. Lanes are displayed in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
-    /// The program as a whole, as its supervisor sees it.
+    /// The stages of the whole program, as the supervisor observes them.
     Program,
-    /// By its number; 0 if it is the only one.
+    /// A page server, by number. A standalone server is 0.
     Server(u32),
-    /// By its number; 0 if that is not known.
+    /// A station, by number. 0 if the number is unknown.
     Station(u32),
 }
 
@@ -37,23 +37,24 @@ impl Lane {
     }
 }
 
-/// What lasts.
+/// The kind of a span.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum SpanKind {
-    /// A stage of the program.
+    /// A stage of the program: setup, work or finish.
     Stage,
-    /// A process from its start to its first word that it is ready.
+    /// From the start of a process until it reports that it is ready.
     Start,
-    /// A member, a leader.
+    /// A station's session or a page server's term.
     Running,
-    /// From a death until a successor is ready.
+    /// From a failure until the replacement process is ready.
     Recovery,
-    /// What the process itself has told: replay, checkpoint. These may overlap.
+    /// An operation that the process has reported, such as a log replay or a checkpoint. These
+    /// spans may overlap.
     Reported,
 }
 
 impl SpanKind {
-    /// As a class and a category.
+    /// Returns the CSS class and trace category of this kind.
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Stage => "phase",
@@ -65,27 +66,27 @@ impl SpanKind {
     }
 }
 
-/// A bar.
+/// An event with a duration, drawn as a bar.
 #[derive(Debug)]
 pub(super) struct Span {
     pub(super) kind: SpanKind,
     pub(super) name: String,
     pub(super) begin: Timestamp,
-    /// `None` while it lasts.
+    /// `None` while the span is open.
     pub(super) end: Option<Timestamp>,
     pub(super) details: Details,
 }
 
-/// What happens in a moment.
+/// The kind of an instantaneous event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum MarkKind {
-    /// It was killed on purpose.
+    /// A fault was injected.
     Kill,
-    /// It died.
+    /// The process exited unexpectedly.
     Failure,
-    /// A generation was begun, because commits were lost.
+    /// Commits were lost, and a new generation began.
     Rollback,
-    /// It had something to say.
+    /// The process reported a message.
     Notice,
 }
 
@@ -100,7 +101,7 @@ impl MarkKind {
     }
 }
 
-/// A mark.
+/// An instantaneous event.
 #[derive(Debug)]
 pub(super) struct Mark {
     pub(super) kind: MarkKind,
@@ -116,16 +117,16 @@ pub(super) struct Track {
     pub(super) marks: Vec<Mark>,
 }
 
-/// Everything that is known of a run.
+/// All recorded events of a run.
 #[derive(Debug)]
 pub(crate) struct Timeline {
     pub(super) title: String,
-    /// For the page: what else is to be said.
+    /// Text that the HTML page shows below the chart.
     pub(super) report: Option<String>,
     pub(super) begin: Timestamp,
     pub(super) end: Timestamp,
     pub(super) tracks: BTreeMap<Lane, Track>,
-    /// The newest commit that was seen when, in order of time.
+    /// Samples of the newest commit number, in chronological order.
     commits: Vec<(Timestamp, u64)>,
 }
 
@@ -141,7 +142,7 @@ impl Timeline {
         }
     }
 
-    /// Something that lasts begins.
+    /// Opens a span in `lane`.
     pub(crate) fn open(
         &mut self,
         lane: Lane,
@@ -159,7 +160,7 @@ impl Timeline {
         });
     }
 
-    /// What lasts in this lane ends, if there is something.
+    /// Closes all open spans in `lane`.
     pub(crate) fn close(&mut self, lane: Lane, at: Timestamp) {
         let spans = &mut self.tracks.entry(lane).or_default().spans;
         for span in spans.iter_mut().filter(|span| span.end.is_none()) {
@@ -167,7 +168,8 @@ impl Timeline {
         }
     }
 
-    /// What the lane's process has told to begin under this name ends, and more is known of it.
+    /// Closes the most recent open [`SpanKind::Reported`] span with this name, and adds `details`
+    /// to it.
     pub(crate) fn close_reported(
         &mut self,
         lane: Lane,
@@ -179,14 +181,14 @@ impl Timeline {
         let is_match = |span: &&mut Span| {
             span.kind == SpanKind::Reported && span.end.is_none() && span.name == name
         };
-        // One whose begin was not seen has none.
+        // Ignore an end event whose begin event was not recorded.
         if let Some(span) = spans.rev().find(is_match) {
             span.end = Some(at.max(span.begin));
             span.details.extend(details);
         }
     }
 
-    /// Something happens.
+    /// Adds an instantaneous event to `lane`.
     pub(crate) fn mark(
         &mut self,
         lane: Lane,
@@ -203,14 +205,14 @@ impl Timeline {
         });
     }
 
-    /// The newest commit at this time.
+    /// Adds a sample of the newest commit number. Out-of-order samples are ignored.
     pub(crate) fn commit(&mut self, at: Timestamp, number: u64) {
         if self.commits.last().is_none_or(|(last, _)| *last <= at) {
             self.commits.push((at, number));
         }
     }
 
-    /// What still lasts ends here.
+    /// Ends the timeline at `at` and closes all open spans.
     pub(crate) fn finish(&mut self, at: Timestamp, title: String, report: Option<String>) {
         (self.end, self.title, self.report) = (at, title, report);
         let lanes: Vec<_> = self.tracks.keys().copied().collect();
@@ -221,8 +223,8 @@ impl Timeline {
         self.end.since(self.begin)
     }
 
-    /// Commits a second, in at most so many pieces of the same length: when each begins, and the
-    /// rate in it.
+    /// Computes the commit rate in at most `max_buckets` buckets of equal length. Returns the
+    /// bucket length, and each bucket's start time and commits per second.
     pub(super) fn rates(&self, max_buckets: u32) -> (Duration, Vec<(Timestamp, f64)>) {
         let length = (self.duration() / max_buckets.max(1)).max(BUCKET_MIN);
         let (Some((first, _)), Some((last, _))) = (self.commits.first(), self.commits.last())
@@ -237,7 +239,7 @@ impl Timeline {
             while let Some((_, number)) = samples.next_if(|(when, _)| *when < end) {
                 newest = *number;
             }
-            // After a rollback numbers begin anew from a smaller one.
+            // The commit number decreases after a rollback.
             let count = newest.saturating_sub(before);
             rates.push((at, count as f64 / length.as_secs_f64()));
             (at, before) = (end, newest);
@@ -246,7 +248,7 @@ impl Timeline {
     }
 }
 
-/// Details from pairs.
+/// Builds [`Details`] from key-value pairs.
 pub(crate) fn details<const N: usize>(pairs: [(&str, Value); N]) -> Details {
     let pairs = pairs.into_iter();
     pairs
@@ -258,7 +260,8 @@ pub(crate) fn details<const N: usize>(pairs: [(&str, Value); N]) -> Details {
 pub(super) mod tests {
     use super::*;
 
-    /// A run of a second: a station dies in the middle of it, and its page server tells something.
+    /// Returns a one-second timeline in which a station is killed and the page server reports two
+    /// overlapping operations.
     pub(in crate::timeline) fn example() -> Timeline {
         let begin = Timestamp::now();
         let at = |ms| begin.after(Duration::from_millis(ms));
@@ -290,7 +293,7 @@ pub(super) mod tests {
         let (length, rates) = example().rates(10);
         assert_eq!((length, rates.len()), (Duration::from_millis(100), 10));
         let all: f64 = rates.iter().map(|(_, rate)| rate * 0.1).sum();
-        // Each piece ends before the sample at its end, and so does the last.
+        // A bucket excludes the sample at its end, so the final sample is not counted.
         assert!((all - 98.0).abs() < 1e-6, "{all}");
     }
 

@@ -1,12 +1,12 @@
-//! A timeline as a picture.
+//! Renders a timeline as an SVG chart.
 //!
 //! ```text
 //!  title
 //!               0 s       1 s       2 s       3 s
 //!   commits/s   ▂▄▆▇▇▁▇▇▇▇▇▇▇▁▁▇▇▇▇▇▇▇▇
-//!     program   set up│work                │finish      bars; what they are is told when
-//!  page server   term 1    ✕▓ term 2                    they are pointed at
-//!                  ░░checkpoint░░                       what the process has told
+//!     program   setup │work                │finish      spans, with details in tooltips
+//!  page server   term 1    ✕▓ term 2
+//!                  ░░checkpoint░░                       operations reported by the process
 //!   station 1   i1    ✕▓ i3
 //! ```
 
@@ -19,27 +19,27 @@ use super::model::{Details, Lane, Mark, MarkKind, Span, SpanKind, Timeline, Trac
 use crate::timestamp::Timestamp;
 use crate::units::{format_count, format_duration};
 
-/// Of a picture that stands alone.
+/// Width of a standalone SVG file, in pixels.
 pub(super) const WIDTH: f64 = 1200.0;
-/// Where the lanes begin, and how much is left beside them.
+/// Left margin in pixels, which holds the lane labels.
 pub(super) const LEFT: f64 = 110.0;
 const RIGHT: f64 = 24.0;
-/// Of the first lane; title and times stand above.
+/// Top margin in pixels, which holds the title and the time axis.
 const TOP: f64 = 86.0;
 const CHART_HEIGHT: f64 = 64.0;
 const LANE_HEIGHT: f64 = 24.0;
 const ROW_HEIGHT: f64 = 15.0;
 const GAP: f64 = 9.0;
 const LEGEND_HEIGHT: f64 = 34.0;
-/// What is shorter is drawn as long, or it could not be seen.
+/// Minimum width of a bar in pixels, so that short spans stay visible.
 const MIN_BAR_WIDTH: f64 = 1.5;
-/// The width of a letter, about.
+/// Approximate width of a character, in pixels.
 const CHAR_WIDTH: f64 = 6.4;
-/// The room that a time needs.
+/// Minimum distance between two axis labels, in pixels.
 const TICK_SPACING: f64 = 80.0;
 const CSS: &str = include_str!("svg.css");
 
-/// The picture, so wide in pixels.
+/// Renders `timeline` as an SVG document that is `width` pixels wide.
 pub(super) fn render(timeline: &Timeline, width: f64) -> String {
     let mut renderer = Renderer::new(timeline, width);
     renderer.rate_chart();
@@ -52,7 +52,7 @@ pub(super) fn render(timeline: &Timeline, width: f64) -> String {
 struct Renderer<'a> {
     timeline: &'a Timeline,
     width: f64,
-    /// Where the next lane begins.
+    /// Vertical position of the next lane.
     y: f64,
     bars: String,
     marks: String,
@@ -81,7 +81,7 @@ impl<'a> Renderer<'a> {
         LEFT + fraction.min(1.0) * self.plot_width()
     }
 
-    /// Commits a second, as an area.
+    /// Draws the commit rate as an area chart.
     fn rate_chart(&mut self) {
         let (length, rates) = self.timeline.rates((self.plot_width() / 3.0) as u32);
         let max_rate = rates.iter().map(|(_, rate)| *rate).fold(0.0, f64::max);
@@ -193,7 +193,7 @@ impl<'a> Renderer<'a> {
                     &mut self.bars,
                     format_args!("<path class=\"strike\" d=\"M{x:.1} {TOP}V"),
                 );
-                // Down to where the lanes will end.
+                // The line extends to the bottom of the last lane, which is not known yet.
                 self.bars.push_str(BOTTOM_PLACEHOLDER);
                 self.bars.push_str("\"/>\n");
                 cross("x", x, y, 4.5)
@@ -217,7 +217,7 @@ impl<'a> Renderer<'a> {
         );
     }
 
-    /// What is shown of an event that is pointed at.
+    /// Returns the escaped tooltip text of an event.
     fn tooltip(&self, text: &str, at: Timestamp, details: &Details) -> String {
         let at = at.since(self.timeline.begin).as_secs_f64();
         let mut lines = vec![text.to_owned(), format!("at {at:.4} s")];
@@ -253,12 +253,12 @@ impl<'a> Renderer<'a> {
         let mut out = String::new();
         let mut x = LEFT;
         for (class, text) in [
-            ("leader", "leads"),
-            ("life", "is a member"),
-            ("recovery", "from a death to a successor that is ready"),
-            ("start", "starts"),
-            ("replay", "replays the log"),
-            ("told", "else told by the process"),
+            ("leader", "page server running"),
+            ("life", "station running"),
+            ("recovery", "recovering"),
+            ("start", "starting"),
+            ("replay", "replaying the log"),
+            ("told", "other operation"),
         ] {
             append(
                 &mut out,
@@ -307,10 +307,11 @@ impl<'a> Renderer<'a> {
     }
 }
 
-/// Stands for the end of the lanes, which is known last.
+/// Placeholder for the bottom coordinate of the last lane. It is substituted after all lanes are
+/// drawn.
 const BOTTOM_PLACEHOLDER: &str = "\u{1}";
 
-/// The title, and what comes after its first colon.
+/// Splits a title at its first colon into an escaped heading and subheading.
 fn split_title(title: &str) -> (String, String) {
     let (title, sub) = title.split_once(": ").unwrap_or((title, ""));
     (escape(title), escape(sub))
@@ -324,7 +325,7 @@ fn cross(class: &str, x: f64, y: f64, arm: f64) -> String {
     )
 }
 
-/// Text between tags.
+/// Escapes text for XML.
 pub(super) fn escape(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     for character in text.chars() {
@@ -333,7 +334,7 @@ pub(super) fn escape(text: &str) -> String {
             '<' => safe.push_str("&lt;"),
             '>' => safe.push_str("&gt;"),
             '"' => safe.push_str("&quot;"),
-            // XML has no other control characters.
+            // These are the only control characters that are kept, because XML forbids most others.
             '\n' | '\t' => safe.push(character),
             character if character.is_control() => safe.push('\u{fffd}'),
             character => safe.push(character),
@@ -343,7 +344,7 @@ pub(super) fn escape(text: &str) -> String {
 }
 
 fn append(out: &mut String, text: std::fmt::Arguments<'_>) {
-    // A string takes everything.
+    // Writing to a `String` cannot fail.
     let _ = out.write_fmt(text);
 }
 

@@ -1,5 +1,4 @@
-//! What is shown of the heap and its stations: two looks at what the page server tells, and what lies
-//! between them.
+//! Computes the heap and station statistics of `plurix top` from two consecutive status samples.
 
 use std::collections::BTreeMap;
 
@@ -8,14 +7,14 @@ use serde::Serialize;
 
 use crate::checkpoint::age_ms;
 
-/// A heap and its stations.
+/// Statistics of a heap and its stations.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct HeapView {
     pub(crate) heap: HeapSummary,
     pub(crate) stations: Vec<StationRow>,
 }
 
-/// All stations together, and the page server.
+/// Page server state, and totals over all stations.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(crate) struct HeapSummary {
     pub(crate) cluster: String,
@@ -30,14 +29,14 @@ pub(crate) struct HeapSummary {
     pub(crate) checkpoint: Option<u32>,
     pub(crate) checkpoint_commit: Option<u64>,
     pub(crate) checkpoint_age_ms: Option<u64>,
-    /// If there are several page servers.
+    /// The replicated page servers. Empty for a standalone server.
     pub(crate) servers: Vec<ServerStatus>,
     pub(crate) recent: Rates,
     pub(crate) commit_latency: Percentiles,
     pub(crate) miss_latency: Percentiles,
 }
 
-/// One station.
+/// Statistics of one station.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct StationRow {
     pub(crate) station: u32,
@@ -49,7 +48,8 @@ pub(crate) struct StationRow {
     pub(crate) conflicts: u64,
     pub(crate) pages: u64,
     pub(crate) backlog_bytes: u64,
-    /// What it told of itself; nothing before its first second is over.
+    /// This and the other optional counters are reported by the station. They are `None` until its
+    /// first report, after one second.
     pub(crate) cache_bytes: Option<u64>,
     pub(crate) attempts: Option<u64>,
     pub(crate) restarts: Option<u64>,
@@ -61,7 +61,8 @@ pub(crate) struct StationRow {
     pub(crate) miss_latency: Percentiles,
 }
 
-/// What was done a second between two looks; if there was no look before, since the term began.
+/// Per-second rates between two samples. For the first sample, they cover the time since the term
+/// began.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub(crate) struct Rates {
     #[serde(rename = "commits_per_s")]
@@ -76,15 +77,16 @@ pub(crate) struct Rates {
     pub(crate) misses: f64,
     #[serde(rename = "bytes_per_s")]
     pub(crate) bytes: f64,
-    /// The share of time that a station waited; of all, the mean.
+    /// Fraction of time that the station spent waiting. For the whole heap, the mean over the
+    /// stations.
     pub(crate) wait_fraction: f64,
 }
 
-/// What stations are sorted by: a place among [`SORT_COLUMNS`].
+/// The column that stations are sorted by, as an index into [`SORT_COLUMNS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct SortColumn(usize);
 
-/// The greatest comes first.
+/// Extracts a sort key. Rows are sorted in descending order.
 type SortKey = fn(&StationRow) -> f64;
 
 const SORT_COLUMNS: [(&str, SortKey); 7] = [
@@ -108,9 +110,9 @@ impl SortColumn {
 }
 
 impl HeapView {
-    /// What is to be shown `now`, if what was known `before` is this.
+    /// Computes the statistics for the sample `now`, relative to the previous sample `before`.
     pub(crate) fn new(before: Option<&Status>, now: &Status) -> Self {
-        // Another term counts anew.
+        // Counters restart in each term.
         let before = before.filter(|before| before.term == now.term);
         let previous = before.iter().flat_map(|status| &status.stations);
         let previous: BTreeMap<u64, &StationStatus> = previous
@@ -146,7 +148,7 @@ impl HeapView {
         Self { heap, stations }
     }
 
-    /// Brings the stations into this order.
+    /// Sorts the stations by the given column.
     pub(crate) fn sort(&mut self, by: SortColumn) {
         let key = SORT_COLUMNS[by.0].1;
         let order = |a: &StationRow, b: &StationRow| key(b).total_cmp(&key(a));
@@ -209,7 +211,8 @@ impl StationRow {
     }
 }
 
-/// What was measured since `before`; all that was, if nothing was told since.
+/// Returns the latencies recorded since `before`, or the cumulative histogram if there are no new
+/// ones.
 fn recent_latencies(
     before: Option<&StationStatus>,
     now: &StationStats,
@@ -249,7 +252,7 @@ impl Rates {
         let workers = rows.iter().filter(|row| !row.observer);
         let wait_fraction: Vec<f64> = workers.map(|row| row.recent.wait_fraction).collect();
         Self {
-            // Those of stations that have left since are among them.
+            // The server's counters include stations that have since left.
             commits: rate(|status| status.commits),
             conflicts: rate(|status| status.conflicts),
             misses: rate(|status| status.fetches),
@@ -266,7 +269,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// What a page server tells of two stations after so many seconds.
+    /// Returns the status of a page server with two stations after `seconds` of uptime.
     pub(crate) fn status(seconds: u64, commits: [u64; 2], conflicts: u64) -> Status {
         let station = |(at, commits): (usize, u64)| {
             let mut stats = StationStats {

@@ -1,4 +1,4 @@
-//! The heap and its stations as lines of text.
+//! Formats the heap summary and the station table of `plurix top`.
 
 use std::time::Duration;
 
@@ -10,10 +10,11 @@ use crate::units::{format_bytes, format_count, format_duration};
 const UNKNOWN: &str = "-";
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-const COLUMNS: &str = "station|state|link|commits/s|conflicts/s|restarts/s|reads/s|misses/s|bytes/s|waits|\
-                    cache|backlog|commit p50|p99|max|miss p50";
+const COLUMNS: &str = "station|state|link|commits/s|conflicts/s|restarts/s|reads/s|misses/s|bytes/s|\
+                       wait|cache|backlog|commit p50|p99|max|miss p50";
 
-/// The lines of a heap; `commits` are those a second at the last looks, the newest last.
+/// Formats the heap summary and the station table. `commits` holds the commit rates of recent
+/// samples, oldest first.
 pub(crate) fn lines(view: &HeapView, commits: &[f64]) -> Vec<Line> {
     let mut lines = header(view, commits);
     let kinds = view.stations.iter().map(|station| match station.connected {
@@ -84,9 +85,9 @@ fn header(view: &HeapView, commits: &[f64]) -> Vec<Line> {
 
 fn row(station: &StationRow) -> Vec<String> {
     let state = match (station.connected, station.observer) {
-        (false, _) => "lost",
-        (true, true) => "observes",
-        (true, false) => "works",
+        (false, _) => "disconnected",
+        (true, true) => "observer",
+        (true, false) => "running",
     };
     let link = match station.transport.as_str() {
         "" => UNKNOWN,
@@ -124,7 +125,7 @@ fn row(station: &StationRow) -> Vec<String> {
     ]
 }
 
-/// `7.3 µs`, `1.2 ms`; what was not measured is unknown.
+/// Formats microseconds, such as `7.3 µs` or `1.2 ms`. Zero means not measured and is shown as `-`.
 pub(crate) fn format_us(us: f64) -> String {
     match us {
         0.0 => UNKNOWN.to_owned(),
@@ -134,7 +135,7 @@ pub(crate) fn format_us(us: f64) -> String {
     }
 }
 
-/// Values as bars, each against the greatest.
+/// Draws `values` as a sparkline, scaled to the maximum.
 fn sparkline(values: &[f64]) -> String {
     let max = values.iter().copied().fold(0.0, f64::max);
     if values.len() < 2 || max <= 0.0 {
@@ -161,7 +162,7 @@ mod tests {
         assert!(lines[0].text.contains("21 commits/s"), "{:?}", lines[0]);
         assert!(lines[0].text.ends_with("▂█▅"), "{:?}", lines[0]);
         let cells: Vec<_> = lines[4].text.split_whitespace().collect();
-        assert_eq!(cells[..5], ["1", "works", "-", "20", "0"]);
+        assert_eq!(cells[..5], ["1", "running", "-", "20", "0"]);
     }
 
     #[test]

@@ -1,9 +1,9 @@
-//! `plurix top`: what stations and running teams do, again and again.
+//! `plurix top`: shows live statistics of stations and teams.
 //!
 //! ```text
-//!  teams ──slots in the heap──► Observer ──► Overview ──┬─► lines ──┬─► the terminal
-//!  stations ──► page server ──► (a thread)   HeapView   │           └─► plain tables
-//!                                            (two looks)└─► JSON
+//!  teams ──slots in the heap──► Observer ──► TeamsView ──┬─► text lines ──┬─► terminal UI
+//!  stations ──► page server ──► (a thread)   HeapView    │                └─► plain tables
+//!                                        (two samples)   └─► JSON
 //! ```
 
 mod heap_stats;
@@ -38,13 +38,15 @@ Examples:
   plurix top node-1:7700 --json | jq '.teams[] | [.name, .phases, .imbalance]'
   plurix top node-1:7700 --json | jq '.stations[] | [.station, .recent.commits_per_s]'
 
-On a terminal, q, Esc and Ctrl-C end it, v switches between stations, teams and both, s sorts stations by
-another column, r reverses them; elsewhere it writes a table each time, until it is
-interrupted or the page server ends. Of what was done between two looks it shows rates; the first look
-tells them since each team began, or the page server, and so does that at a team which has ended.
-Stations say four times a second what they did for a team, and once a second what else.";
+Keys: q, Esc or Ctrl-C quits, v switches the view, s changes the sort column, r reverses the order.
+If stdout is not a terminal, a table is printed for each sample until the command is interrupted or
+the page server shuts down.
 
-/// Stations tell no more often.
+Rates cover the time between two samples. For the first sample and for finished teams, they cover
+the time since the team or the page server started. Stations publish team statistics four times per
+second, and other statistics once per second.";
+
+/// Minimum sampling interval. Stations do not publish statistics more often.
 const MIN_INTERVAL: Duration = Duration::from_millis(250);
 
 #[derive(Debug, Args)]
@@ -52,21 +54,21 @@ const MIN_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct Options {
     #[command(flatten)]
     target: ObserverArgs,
-    /// How often to look.
+    /// Interval between samples.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_interval)]
     every: Duration,
-    /// What to show.
+    /// Tables to show.
     #[arg(long, value_enum, default_value_t)]
     view: View,
-    /// Look once.
+    /// Print one sample and exit.
     #[arg(long)]
     once: bool,
-    /// Print JSON: a line for each look.
+    /// Print one line of JSON per sample.
     #[arg(long)]
     json: bool,
 }
 
-/// What is shown.
+/// Selects the tables to show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, ValueEnum)]
 pub(crate) enum View {
     /// Stations and teams.
@@ -74,7 +76,7 @@ pub(crate) enum View {
     All,
     /// The heap and its stations.
     Stations,
-    /// Teams alone.
+    /// Teams only.
     Teams,
 }
 
@@ -95,7 +97,7 @@ impl View {
         self != Self::Stations
     }
 
-    /// The lines of what it shows.
+    /// Formats the tables of this view.
     fn lines(self, heap: &HeapView, teams: &TeamsView, commits: &[f64]) -> Vec<Line> {
         let mut shown = Vec::new();
         if self.shows_stations() {
@@ -114,7 +116,7 @@ impl View {
     }
 }
 
-/// A look in JSON.
+/// JSON output for one sample.
 #[derive(Debug, Serialize)]
 struct Output<'a> {
     #[serde(flatten)]
@@ -128,7 +130,7 @@ fn parse_interval(text: &str) -> Result<Duration, String> {
     if interval < MIN_INTERVAL {
         let minimum = format_duration(MIN_INTERVAL);
         return Err(format!(
-            "stations tell what they do every {minimum}; give at least that"
+            "expected at least {minimum}, the interval at which stations publish statistics"
         ));
     }
     Ok(interval)
@@ -146,7 +148,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (events, receiver) = mpsc::channel();
     let stop = events.clone();
     signals::on_stop(move || {
-        // It has ended already if nobody hears it.
+        // The main loop may already have exited.
         let _ = stop.send(Event::Stop);
     })?;
     let _sampler =
@@ -161,13 +163,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         ExitReason::User(exit) => Ok(exit),
         ExitReason::Sampler(Event::Failed(error)) => Err(error.into()),
         ExitReason::Sampler(_) => {
-            output::eprint_line("the page server has ended");
+            output::eprint_line("the page server has shut down");
             Ok(Exit::Done)
         }
     }
 }
 
-/// Prints what is seen, until there is no more of it or nobody reads it.
+/// Prints each sample until sampling ends or stdout is closed.
 fn print_all(mut printer: Printer, receiver: &Receiver<Event>) -> ExitReason {
     for event in receiver {
         match event {
@@ -180,11 +182,11 @@ fn print_all(mut printer: Printer, receiver: &Receiver<Event>) -> ExitReason {
             Event::ServerShutdown | Event::Failed(_) => return ExitReason::Sampler(event),
         }
     }
-    // The watch has failed; what it printed says why.
+    // The sampler thread has panicked and printed the reason.
     ExitReason::User(Exit::Failed)
 }
 
-/// Writes looks to standard output.
+/// Prints samples to standard output.
 struct Printer {
     as_json: bool,
     view: View,
@@ -200,7 +202,7 @@ impl Printer {
         }
     }
 
-    /// Returns whether anybody reads it.
+    /// Prints a sample. Returns `false` if stdout is closed.
     fn print(&mut self, sample: Sample) -> bool {
         let previous = self.previous.as_ref();
         let previous_teams = previous.map_or(&[][..], |earlier| &earlier.teams);
@@ -212,7 +214,7 @@ impl Printer {
                 heap: &heap,
                 teams: &teams,
             })
-            .expect("numbers and names are JSON");
+            .expect("strings and numbers always serialize");
             text.push('\n');
         } else {
             if previous.is_some() {

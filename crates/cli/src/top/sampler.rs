@@ -1,5 +1,5 @@
-//! Looking at a heap, its stations and its teams again and again, on a thread of its own: the page server may be away
-//! for a while, and whoever is shown something can still end the command.
+//! Samples the statistics of a heap, its stations and its teams periodically. A background thread
+//! does this, so that the UI stays responsive while the page server is unavailable.
 
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::Duration;
@@ -10,32 +10,32 @@ use plurix::{Error, Station, Status};
 
 use crate::join::{is_lost_session, is_shutdown, is_unavailable, join, join_running};
 
-/// The thread has so long to leave the cluster in order; it may be waiting for the page server.
+/// Maximum time to wait for the thread to leave the cluster. It may be blocked on an unavailable
+/// page server.
 const STOP_TIMEOUT: Duration = Duration::from_millis(300);
 
-/// A pause before the page server is asked again.
+/// Delay before retrying a failed status request.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// What is seen at one moment, or nearly.
+/// The page server's status and the team statistics, read at nearly the same time.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Sample {
     pub(crate) status: Status,
     pub(crate) teams: Vec<TeamStatistics>,
 }
 
-/// What becomes of a watch.
+/// An event for the display loop.
 #[derive(Debug)]
 pub(crate) enum Event {
-    /// What was seen.
     Sample(Box<Sample>),
-    /// The page server has ended in order.
+    /// The page server has shut down gracefully.
     ServerShutdown,
     Failed(Error),
-    /// A signal asks for the end.
+    /// SIGINT or SIGTERM was received.
     Stop,
 }
 
-/// An observer of a heap.
+/// An observer station that takes samples.
 #[derive(Debug)]
 pub(crate) struct Observer {
     address: Address,
@@ -55,13 +55,14 @@ impl Observer {
         })
     }
 
-    /// Looks once. A session that was lost is followed by another one.
+    /// Takes one sample. Rejoins the cluster if the session was lost.
     pub(crate) fn sample(&mut self) -> plurix::Result<Sample> {
         loop {
             let teams = self.teams()?;
             match plurix::status(&self.address, self.options.credentials.clone()) {
                 Ok(status) => return Ok(Sample { status, teams }),
-                // The station waits until it is back, or knows that it will not be.
+                // Retry. Reading the teams blocks until the page server is available, or fails on
+                // timeout.
                 Err(error) if is_unavailable(&error) => std::thread::sleep(RETRY_DELAY),
                 Err(error) => return Err(error),
             }
@@ -92,7 +93,7 @@ fn read_teams(station: &mut Station) -> plurix::Result<Vec<TeamStatistics>> {
     })
 }
 
-/// A watch under way; it ends when this is dropped.
+/// Handle to the sampling thread. Dropping it stops the thread.
 #[derive(Debug)]
 pub(crate) struct Sampler {
     quit: Option<Sender<()>>,
@@ -100,14 +101,14 @@ pub(crate) struct Sampler {
 }
 
 impl Sampler {
-    /// Looks at once and then every so often, and tells what is seen.
+    /// Starts a thread that sends a sample to `events` immediately and then every `interval`.
     pub(crate) fn spawn(
         observer: Observer,
         interval: Duration,
         events: Sender<Event>,
     ) -> std::io::Result<Self> {
         let (quit, quit_rx) = mpsc::channel();
-        // Nothing is sent: it is closed when the thread ends.
+        // Nothing is sent on this channel. It disconnects when the thread exits.
         let (running, ended) = mpsc::channel();
         std::thread::Builder::new()
             .name("plurix-watch".to_owned())

@@ -1,4 +1,4 @@
-//! Stations and teams on a terminal, until a key ends it.
+//! The interactive terminal UI of `plurix top`.
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
@@ -22,12 +22,12 @@ use super::{Options, View};
 use crate::Exit;
 use crate::units::format_duration;
 
-/// Keys are looked for at least so often, and what was seen is shown with as little delay.
+/// Timeout for polling the keyboard. It also bounds the delay before a new sample is drawn.
 const TICK: Duration = Duration::from_millis(50);
-/// Looks whose commits a second are drawn.
+/// Number of samples in the sparkline of the commit rate.
 const SPARKLINE_SAMPLES: usize = 40;
 
-/// What is on the screen.
+/// State of the terminal UI.
 #[derive(Debug)]
 struct Screen {
     address: String,
@@ -36,24 +36,24 @@ struct Screen {
     sort: SortColumn,
     is_reversed: bool,
     previous: Option<Box<Sample>>,
-    /// `None` until something was seen.
+    /// `None` until the first sample arrives.
     stats: Option<(HeapView, TeamsView)>,
     lines: Option<Vec<Line>>,
-    /// Commits a second at the last looks, the newest last.
+    /// Commit rates of recent samples, oldest first.
     commits: VecDeque<f64>,
-    /// How many lines are above the screen.
+    /// Number of lines scrolled off the top.
     scroll_offset: usize,
 }
 
-/// How the screen was left.
+/// Why the display loop ended.
 #[derive(Debug)]
 pub(super) enum ExitReason {
     User(Exit),
-    /// By what the watch has come to.
+    /// The sampler sent this final event.
     Sampler(Event),
 }
 
-/// Puts the terminal back, whatever happens.
+/// Restores the terminal on drop.
 struct TerminalGuard;
 
 impl Drop for TerminalGuard {
@@ -63,12 +63,12 @@ impl Drop for TerminalGuard {
 }
 
 fn restore_terminal() {
-    // If it does not work there is nobody to tell.
+    // Ignore errors, because a broken terminal cannot display them.
     let _ = execute!(io::stdout(), LeaveAlternateScreen, Show);
     let _ = disable_raw_mode();
 }
 
-/// Shows what is seen until a key or an event ends it.
+/// Runs the terminal UI until the user quits or sampling ends.
 pub(super) fn show(
     address: String,
     options: &Options,
@@ -76,7 +76,7 @@ pub(super) fn show(
 ) -> io::Result<ExitReason> {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
-        // Else nobody could read it.
+        // Leave the alternate screen first, so that the panic message stays visible.
         restore_terminal();
         print(panic);
     }));
@@ -124,7 +124,7 @@ impl Screen {
                 Ok(Event::Stop) => return Ok(ExitReason::User(Exit::Interrupted)),
                 Ok(event) => return Ok(ExitReason::Sampler(event)),
                 Err(TryRecvError::Empty) => {}
-                // The watch has failed; what it printed says why.
+                // The sampler thread has panicked and printed the reason.
                 Err(TryRecvError::Disconnected) => return Ok(ExitReason::User(Exit::Failed)),
             }
         }
@@ -146,7 +146,7 @@ impl Screen {
         self.layout();
     }
 
-    /// Makes lines of what was seen.
+    /// Sorts and formats the latest statistics.
     fn layout(&mut self) {
         let Some((heap, teams)) = &mut self.stats else {
             return;
@@ -158,7 +158,7 @@ impl Screen {
         self.lines = Some(self.view.lines(heap, teams, self.commits.make_contiguous()));
     }
 
-    /// Does what a key asks for; returns whether that is the end.
+    /// Handles a key press. Returns the exit status if the key quits.
     fn handle_key(&mut self, key: KeyEvent) -> Option<Exit> {
         let is_control = key.modifiers.contains(KeyModifiers::CONTROL);
         let max_offset = self.lines.as_ref().map_or(0, Vec::len).saturating_sub(1);
@@ -183,7 +183,7 @@ impl Screen {
         None
     }
 
-    /// What is shown, from the top of the screen on.
+    /// Returns the rows to draw, starting at the top of the screen.
     fn rows(&self) -> Vec<StyledContent<String>> {
         let title = format!(
             "plurix top  {}, every {}; q quits, v view, s sort ({}), r reverse",
@@ -193,7 +193,7 @@ impl Screen {
         );
         let mut rows = vec![title.bold(), String::new().stylize()];
         match &self.lines {
-            None => rows.push("looking …".to_owned().stylize()),
+            None => rows.push("loading …".to_owned().stylize()),
             Some(lines) => rows.extend(lines.iter().skip(self.scroll_offset).map(styled)),
         }
         rows
@@ -241,7 +241,7 @@ mod tests {
         )
     }
 
-    /// Two looks at a team, and at a heap with two stations.
+    /// Returns two samples of a team and of a heap with two stations.
     fn test_samples() -> [Box<Sample>; 2] {
         let [previous, now] = samples();
         let sample = |status, teams| Box::new(Sample { status, teams });
@@ -260,7 +260,7 @@ mod tests {
     #[test]
     fn team_table_is_drawn_below_the_title() {
         let mut screen = screen();
-        assert!(rows(&screen)[2].contains("looking"));
+        assert!(rows(&screen)[2].contains("loading"));
         for sample in test_samples() {
             screen.update(sample);
         }
@@ -269,11 +269,11 @@ mod tests {
             [
                 "plurix top  node-1:7700, every 1.00 s; q quits, v view, s sort (number), r reverse",
                 "",
-                "jacobi: runs; stations 2, workers 4; 12.00 s; imbalance 25 %",
-                "rank  state  phase  waits  phases/s  faults/s  fetches/s  pages/s  changes/s  notices/s  bytes/s",
-                "   0  works    140    0 %        20       300          0        0          0          0  1.2 MiB",
-                "   1  works    140   50 %        20         0          0        0          0          0      0 B",
-                " all           140   25 %        20       300          0        0          0          0  1.2 MiB",
+                "jacobi: running; stations 2, workers 4; 12.00 s; imbalance 25 %",
+                "rank    state  phase  wait  phases/s  faults/s  fetches/s  pages/s  diffs/s  notices/s  bytes/s",
+                "   0  running    140   0 %        20       300          0        0        0          0  1.2 MiB",
+                "   1  running    140  50 %        20         0          0        0        0          0      0 B",
+                " all             140  25 %        20       300          0        0        0          0  1.2 MiB",
             ]
         );
     }
@@ -288,11 +288,14 @@ mod tests {
         for _ in 0..2 {
             assert_eq!(press(&mut screen, KeyCode::Down), None);
         }
-        assert!(rows(&screen)[2].starts_with("   0  works"));
+        assert!(rows(&screen)[2].starts_with("   0  running"));
         for _ in 0..100 {
             assert_eq!(press(&mut screen, KeyCode::Char('j')), None);
         }
-        assert!(rows(&screen)[2].starts_with(" all"), "the last line stays");
+        assert!(
+            rows(&screen)[2].starts_with(" all"),
+            "the last line stays visible"
+        );
         assert_eq!(press(&mut screen, KeyCode::Home), None);
         assert!(rows(&screen)[2].starts_with("jacobi"));
     }
@@ -318,7 +321,7 @@ mod tests {
         assert_eq!(first(&screen), "2");
         press(&mut screen, 's');
         press(&mut screen, 'r');
-        assert_eq!(first(&screen), "1", "it made more commits");
+        assert_eq!(first(&screen), "1", "station 1 has the higher commit rate");
         assert_eq!(screen.commits, [15.0]);
     }
 

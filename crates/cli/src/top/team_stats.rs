@@ -1,41 +1,46 @@
-//! What is shown of teams: two looks at what their stations have told, and what lies between them.
+//! Computes the team statistics of `plurix top` from two consecutive samples of the stations'
+//! counters.
 
 use std::time::Duration;
 
 use plurix::team::{RegionStatistics, StationSample, StationStatistics, TeamStatistics};
 use serde::Serialize;
 
-/// All teams of a heap.
+/// Statistics of all teams in a heap.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct TeamsView {
     pub(crate) teams: Vec<Team>,
 }
 
-/// One team. What is not known is `None`: before it was told, or if nothing new was told.
+/// Statistics of one team. A value is `None` if the stations have published nothing yet, or nothing
+/// new.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct Team {
     pub(crate) name: String,
     pub(crate) state: TeamState,
-    /// Phases that all its stations have run, those before a recovery line among them.
+    /// Number of phases that all stations have completed, including those before the checkpoint
+    /// that the team resumed from.
     pub(crate) phases: Option<u64>,
     pub(crate) workers: u64,
-    /// Since it began, or began again.
+    /// Time since the team started or last restarted.
     pub(crate) elapsed_ms: Option<u64>,
-    /// How much of its time the mean worker waits for the busiest one.
+    /// Load imbalance: 1 minus the ratio of the mean worker's compute time to the busiest worker's.
     pub(crate) imbalance: Option<f64>,
-    /// Of all its stations together; but phases are run by all at once, and waits are the mean.
+    /// Rates summed over all stations. The phase rate is the maximum instead, and the wait fraction
+    /// is the mean.
     pub(crate) recent: Option<TeamRates>,
     pub(crate) stations: Vec<Station>,
-    /// As the program has made them.
+    /// The team's regions, in order of creation.
     pub(crate) regions: Vec<Region>,
 }
 
-/// A region, and what all stations together have done for it since their workers began.
+/// Statistics of one region, summed over all stations since their workers started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Region {
     pub(crate) model: String,
     pub(crate) bytes: u64,
-    /// Loads and stores that had to wait, and how long.
+    /// Number of loads that had to wait. `stores` counts such stores, and `waited_ms` is the total
+    /// wait.
     pub(crate) loads: u64,
     pub(crate) stores: u64,
     pub(crate) waited_ms: u64,
@@ -48,7 +53,7 @@ pub(crate) struct Region {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum TeamState {
-    /// Some station is missing, or has not begun yet.
+    /// At least one station is missing or has not started yet.
     Forming,
     Running,
     Ended,
@@ -67,18 +72,18 @@ pub(crate) struct Station {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum StationState {
-    /// Nobody has taken the place yet.
+    /// No station has claimed this rank yet.
     Absent,
-    /// Whoever had it is dead.
+    /// The station that held this rank has failed.
     Failed,
-    /// It has told nothing yet.
+    /// The station has not published statistics yet.
     Starting,
     Running,
-    /// Its team has come to the end.
+    /// The team has finished.
     Done,
 }
 
-/// What a station has done since it began.
+/// Cumulative counters of a station since it started.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct Totals {
     pub(crate) elapsed_ms: u64,
@@ -89,11 +94,12 @@ pub(crate) struct Totals {
     pub(crate) pages: u64,
     pub(crate) changes: u64,
     pub(crate) write_notices: u64,
-    /// Phases and steps that ran again: those of a transactional team.
+    /// Number of phases and atomic sections that a transactional team has retried.
     pub(crate) restarts: u64,
     pub(crate) messages: u64,
     pub(crate) bytes: u64,
-    /// Of all its workers together, of the one that waited least, and of the one that waited most.
+    /// Total wait time of the station's workers. The next two fields are the minimum and maximum
+    /// per worker.
     pub(crate) waited_ms: u64,
     pub(crate) waited_least_ms: u64,
     pub(crate) waited_most_ms: u64,
@@ -103,7 +109,7 @@ pub(crate) struct Totals {
     pub(crate) snooped_pages: u64,
 }
 
-/// What was done between two looks, a second; if there was no look before, since it began.
+/// Per-second rates between two samples. For the first sample, they cover the time since the start.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize)]
 pub(crate) struct TeamRates {
     #[serde(rename = "phases_per_s")]
@@ -122,18 +128,18 @@ pub(crate) struct TeamRates {
     pub(crate) messages: f64,
     #[serde(rename = "bytes_per_s")]
     pub(crate) bytes: f64,
-    /// The share of the workers' time that they spent at barriers, for locks and for flags.
+    /// Fraction of the workers' time spent waiting for barriers, locks and flags.
     pub(crate) wait_fraction: f64,
-    /// How many workers compute all the time, on average,
+    /// Average number of workers that are computing.
     #[serde(skip)]
     computing: f64,
-    /// and how much of its time the busiest one does.
+    /// Fraction of time that the busiest worker spends computing.
     #[serde(skip)]
     busiest: f64,
 }
 
 impl TeamsView {
-    /// What is to be shown `now`, if all that was known `before` is this.
+    /// Computes the statistics for the sample `now`, relative to the previous sample `before`.
     pub(crate) fn new(before: &[TeamStatistics], now: &[TeamStatistics]) -> Self {
         let before_of = |team: &TeamStatistics| before.iter().find(|b| b.name == team.name);
         let teams = now.iter().map(|team| Team::new(before_of(team), team));
@@ -145,7 +151,7 @@ impl TeamsView {
 
 impl Team {
     fn new(before: Option<&TeamStatistics>, now: &TeamStatistics) -> Self {
-        // A team that has ended is shown as it was in all.
+        // For a finished team, show the rates over its whole run.
         let before = before.filter(|_| !now.is_over);
         let stations = now.stations.iter().map(|station| {
             let before = before.and_then(|team| team.stations.get(usize::from(station.rank)));
@@ -244,7 +250,8 @@ impl Totals {
 }
 
 impl TeamRates {
-    /// What was done since `before`; all that was done if the team has begun again since then.
+    /// Computes the rates since `before`, or since the team's restart if it has restarted in
+    /// between.
     fn between(before: Option<&StationSample>, now: &StationSample) -> Option<Self> {
         let before = before.filter(|before| before.start_commit == now.start_commit);
         let before = before.copied().unwrap_or_default();
@@ -275,7 +282,7 @@ impl TeamRates {
     }
 }
 
-/// What stations with so many workers do together.
+/// Combines the rates of several stations, each given with its number of workers.
 fn combine(stations: &[(u64, TeamRates)]) -> Option<TeamRates> {
     let workers = stations.iter().map(|(workers, _)| workers).sum::<u64>();
     if stations.is_empty() {
@@ -303,7 +310,7 @@ fn combine(stations: &[(u64, TeamRates)]) -> Option<TeamRates> {
     })
 }
 
-/// How far the mean worker's computing is behind the busiest one's.
+/// Returns the fraction by which the mean worker computes less than the busiest one.
 fn imbalance(stations: &[(u64, TeamRates)]) -> Option<f64> {
     let all = combine(stations)?;
     let workers = stations.iter().map(|(workers, _)| workers).sum::<u64>();
@@ -319,7 +326,7 @@ fn ms(time: Duration) -> u64 {
 pub(crate) mod tests {
     use super::*;
 
-    /// What a station with two workers tells after so many seconds.
+    /// Returns the statistics of a station with two workers after `seconds`.
     fn station_stats(
         seconds: u64,
         phases: u64,
@@ -339,7 +346,7 @@ pub(crate) mod tests {
         stats
     }
 
-    /// A team of stations that live, as they told.
+    /// Returns a team of live stations with these statistics.
     pub(crate) fn team(reports: &[Option<StationSample>]) -> TeamStatistics {
         let station = |(rank, stats): (usize, &Option<StationSample>)| {
             let mut station = StationStatistics::default();
@@ -355,7 +362,8 @@ pub(crate) mod tests {
         team
     }
 
-    /// Two looks at a team of two stations, the second of which waits half of its time in between.
+    /// Returns two samples of a two-station team. Between them, the second station waits half of
+    /// the time.
     pub(crate) fn samples() -> [Vec<TeamStatistics>; 2] {
         let before = [
             station_stats(10, 100, 1000, [1, 1], 9),
@@ -397,7 +405,7 @@ pub(crate) mod tests {
             (20.0, 300.0, 0.25)
         );
         assert_eq!(all.bytes, 300.0 * 4096.0);
-        // Three of four workers' time, where the busiest had no pause.
+        // On average three of the four workers compute, and the busiest never waits.
         assert_eq!(team.imbalance, Some(0.25));
     }
 
@@ -420,7 +428,10 @@ pub(crate) mod tests {
         let team = only(&before, &[now]);
         let recent = team.stations[0].recent.unwrap();
         assert_eq!((recent.faults, recent.phases), (10.0, 2.0));
-        assert_eq!(team.stations[1].recent, None, "it has told nothing new");
+        assert_eq!(
+            team.stations[1].recent, None,
+            "no new statistics were published"
+        );
         assert_eq!(team.phases, Some(30));
     }
 

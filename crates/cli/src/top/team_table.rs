@@ -1,4 +1,4 @@
-//! Teams as lines of text: the same on a terminal and elsewhere.
+//! Formats the team tables of `plurix top`, for both the terminal UI and plain output.
 
 use std::time::Duration;
 
@@ -6,12 +6,11 @@ use super::team_stats::{Station, StationState, Team, TeamRates, TeamState, Teams
 use crate::table;
 use crate::units::{format_bytes, format_count, format_duration};
 
-/// What is said where there is nothing to show.
 const NO_TEAMS: &str = "no team has run in this heap yet";
-/// For what is not known.
+/// Placeholder for an unknown value.
 const UNKNOWN: &str = "-";
 
-/// A line and what it is.
+/// A line of output, with the kind that selects its style.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Line {
     pub(crate) kind: LineKind,
@@ -20,19 +19,19 @@ pub(crate) struct Line {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LineKind {
-    /// A team's name and how it is.
+    /// The title of a team or of the heap.
     Title,
-    /// The names of columns.
+    /// Column names.
     Header,
-    /// Whoever works, or did until the end.
+    /// A row for a running or finished station, a total, or a region.
     Normal,
-    /// Whoever is missing.
+    /// A row for a station that is absent or has failed.
     Missing,
-    /// Between teams, and where there is none.
+    /// A separator or other unstyled text.
     Plain,
 }
 
-/// The lines of all teams.
+/// Formats the tables of all teams.
 pub(crate) fn lines(overview: &TeamsView) -> Vec<Line> {
     let plain = |text: &str| Line {
         kind: LineKind::Plain,
@@ -50,7 +49,7 @@ fn team(team: &Team) -> Vec<Line> {
     let kinds = kinds.chain(team.stations.iter().map(kind));
     let kinds = kinds.chain([LineKind::Normal]);
     let header =
-        "rank|state|phase|waits|phases/s|faults/s|fetches/s|pages/s|changes/s|notices/s|bytes/s";
+        "rank|state|phase|wait|phases/s|faults/s|fetches/s|pages/s|diffs/s|notices/s|bytes/s";
     let texts = table::format(header, rows(team));
     let mut lines = vec![Line {
         kind: LineKind::Title,
@@ -61,7 +60,7 @@ fn team(team: &Team) -> Vec<Line> {
     lines
 }
 
-/// What was done for each region.
+/// Formats the table of per-region statistics.
 fn regions(team: &Team) -> Vec<Line> {
     if team.regions.is_empty() {
         return Vec::new();
@@ -90,9 +89,9 @@ fn regions(team: &Team) -> Vec<Line> {
 
 fn title(team: &Team) -> String {
     let state = match team.state {
-        TeamState::Forming => "waits for stations",
-        TeamState::Running => "runs",
-        TeamState::Ended => "has ended",
+        TeamState::Forming => "waiting for stations",
+        TeamState::Running => "running",
+        TeamState::Ended => "finished",
     };
     let (stations, workers) = (team.stations.len(), team.workers);
     let mut text = format!(
@@ -139,9 +138,9 @@ fn row(prefix: [String; 2], phases: Option<u64>, recent: Option<&TeamRates>) -> 
 fn state(state: StationState) -> &'static str {
     match state {
         StationState::Absent => "absent",
-        StationState::Failed => "lost",
-        StationState::Starting => "begins",
-        StationState::Running => "works",
+        StationState::Failed => "failed",
+        StationState::Starting => "starting",
+        StationState::Running => "running",
         StationState::Done => "done",
     }
 }
@@ -178,8 +177,11 @@ mod tests {
             ]
         );
         let cells = |at: usize| lines[at].text.split_whitespace().collect::<Vec<_>>();
-        assert_eq!(cells(2)[..7], ["0", "works", "140", "0", "%", "20", "300"]);
-        assert_eq!(cells(3)[..7], ["1", "works", "140", "50", "%", "20", "0"]);
+        assert_eq!(
+            cells(2)[..7],
+            ["0", "running", "140", "0", "%", "20", "300"]
+        );
+        assert_eq!(cells(3)[..7], ["1", "running", "140", "50", "%", "20", "0"]);
         assert_eq!(cells(4)[..6], ["all", "140", "25", "%", "20", "300"]);
         assert!(lines[0].text.contains("imbalance 25 %"), "{:?}", lines[0]);
     }

@@ -1,9 +1,9 @@
-//! What an HTTP server answers.
+//! A minimal HTTP client.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
 
-/// What an HTTP server answers to `request`: the status, the headers, and the body.
+/// Sends a raw `request`, and returns the status code and the whole response, including headers.
 pub(crate) fn send_request(address: &str, request: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(request.as_bytes()).unwrap();
@@ -13,7 +13,7 @@ pub(crate) fn send_request(address: &str, request: &str) -> (u16, String) {
     (code, response)
 }
 
-/// What an HTTP server answers to a question for `path`.
+/// Sends a GET request for `path`, and returns the status code and the whole response.
 pub(crate) fn get(address: &str, path: &str) -> (u16, String) {
     let request = format!("GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n");
     send_request(address, &request)

@@ -1,5 +1,5 @@
-//! Numbers in a heap, of which each says what all others must be: how often they were changed decides
-//! everything. So any heap can be judged alone, and one that mixes two commits is found out.
+//! A self-verifying data set: an array whose content is a function of the number of changes applied
+//! to it. Any heap can be checked in isolation, and a heap that mixes two commits is detected.
 
 use std::time::Duration;
 
@@ -8,21 +8,22 @@ use plurix::{Options, Ptr, Result, Station};
 use super::wait_for;
 
 const CELLS_PER_PAGE: usize = 512;
-/// All pages of the cells. The later ones change never, so that the oldest image serves them.
+/// Size of the array in pages. The later pages never change, so they are read from the oldest
+/// checkpoint file.
 const PAGES: usize = 64;
 const CHANGING_PAGES: u64 = 24;
-/// Cells that one change writes to.
+/// Number of cells that one change modifies.
 const CELLS_PER_CHANGE: u64 = 4;
 
-/// The cells; the first one counts the changes.
+/// A station and the array of cells. Cell 0 holds the number of changes.
 pub(crate) struct Ledger {
     station: Station,
     cells: Ptr<[u64]>,
 }
 
 impl Ledger {
-    /// A station at `address`, and the cells that it finds or makes. Gives up a page server that is
-    /// gone at once.
+    /// Joins the cluster at `address`, and opens or creates the array. The station does not try to
+    /// reconnect if the page server fails.
     pub(crate) fn join(address: &str) -> Result<Self> {
         let mut options = Options::default();
         options.connect_timeout = Duration::ZERO;
@@ -38,7 +39,7 @@ impl Ledger {
         Ok(Self { station, cells })
     }
 
-    /// Makes the next change; returns how many were made.
+    /// Commits the next change, and returns the total number of changes.
     pub(crate) fn change(&mut self) -> Result<u64> {
         self.station.transaction(|tx| {
             let cells = tx.get_mut(self.cells)?;
@@ -48,12 +49,12 @@ impl Ledger {
         })
     }
 
-    /// Makes changes until so many were made in all.
+    /// Commits changes until there are at least `number` in total.
     pub(crate) fn change_until(&mut self, number: u64) {
         while self.change().unwrap() < number {}
     }
 
-    /// Checks every cell; returns how many changes were made.
+    /// Verifies every cell, and returns the total number of changes.
     #[track_caller]
     pub(crate) fn check(&mut self) -> Result<u64> {
         self.station.latest()?;
@@ -64,17 +65,21 @@ impl Ledger {
             .iter()
             .zip(expected(cells[0]))
             .position(|(a, b)| *a != b);
-        assert_eq!(mismatch, None, "a cell is not as after change {}", cells[0]);
+        assert_eq!(
+            mismatch, None,
+            "a cell has the wrong value after change {}",
+            cells[0]
+        );
         Ok(cells[0])
     }
 }
 
-/// What the page server at `address` says of itself.
+/// Queries the status of the page server at `address`.
 pub(crate) fn status(address: &str) -> plurix::Status {
     plurix::status(&address.parse().unwrap(), None).unwrap()
 }
 
-/// Waits until the newest commit is in a checkpoint.
+/// Waits until a checkpoint contains the latest commit.
 pub(crate) fn wait_for_checkpoint(address: &str) {
     wait_for("a checkpoint", || {
         let status = status(address);
@@ -91,7 +96,7 @@ fn apply_change(cells: &mut [u64], number: u64) {
     cells[0] = number;
 }
 
-/// The cells after so many changes.
+/// Computes the cells after `changes` changes.
 fn expected(changes: u64) -> Vec<u64> {
     let mut cells: Vec<u64> = (0..)
         .map(|cell| mix(7, cell))
@@ -102,7 +107,7 @@ fn expected(changes: u64) -> Vec<u64> {
     cells
 }
 
-/// A pseudo-random number from any two (the finalizer of SplitMix64).
+/// Hashes two numbers to a pseudo-random number, with the SplitMix64 finalizer.
 pub(crate) fn mix(seed: u64, value: u64) -> u64 {
     let mut x = (seed << 32 ^ value).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

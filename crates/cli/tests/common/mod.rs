@@ -1,8 +1,10 @@
-//! What the tests of the command share: processes that end with the test, and waiting for what must
-//! come.
+//! Shared helpers for the CLI tests: child processes that are killed when a test ends, and polling.
 
-#![allow(dead_code, reason = "each test file uses its part")]
-#![allow(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
+#![allow(dead_code, reason = "each test binary uses only some helpers")]
+#![allow(
+    clippy::unwrap_used,
+    reason = "a panic is the right way to fail a test"
+)]
 
 pub(crate) mod c;
 pub(crate) mod http;
@@ -22,13 +24,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// What must come comes much sooner; this only ends a test that has failed.
+/// Timeout for all waits. It is generous, because it only serves to end a failed test.
 pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Where the command is.
+/// Path of the `plurix` executable.
 pub(crate) const PLURIX: &str = env!("CARGO_BIN_EXE_plurix");
 
-/// The command, with `arguments` separated by spaces.
+/// Returns a `plurix` command. `arguments` is split at whitespace.
 pub(crate) fn plurix(arguments: &str) -> Command {
     with_arguments(Command::new(PLURIX), arguments)
 }
@@ -40,12 +42,12 @@ fn with_arguments(mut command: Command, arguments: &str) -> Command {
     command
 }
 
-/// Runs the command to its end.
+/// Runs `plurix` to completion.
 pub(crate) fn output(arguments: &str) -> Output {
     plurix(arguments).output().unwrap()
 }
 
-/// Runs the command, which must succeed; returns its standard output.
+/// Runs `plurix`, asserts success, and returns its standard output.
 #[track_caller]
 pub(crate) fn text(arguments: &str) -> String {
     let output = output(arguments);
@@ -53,12 +55,12 @@ pub(crate) fn text(arguments: &str) -> String {
     String::from_utf8(output.stdout).unwrap()
 }
 
-/// Runs the command, which must succeed; returns its standard output as JSON.
+/// Runs `plurix`, asserts success, and parses its standard output as JSON.
 pub(crate) fn json(arguments: &str) -> Value {
     json_of(plurix(arguments))
 }
 
-/// As [`json`], of a command that was made elsewhere.
+/// Like [`json`], for a prepared command.
 pub(crate) fn json_of(mut command: Command) -> Value {
     let output = command.output().unwrap();
     assert!(
@@ -84,7 +86,8 @@ pub(crate) fn stderr_text(output: &Output) -> String {
     String::from_utf8_lossy(&output.stderr).into_owned()
 }
 
-/// Whether the command failed with `code` and one line of error that names all of `parts`.
+/// Asserts that the command exited with `code` without panicking, and that its first `error:` line
+/// contains all of `parts`.
 #[track_caller]
 pub(crate) fn assert_fails(output: &Output, code: i32, parts: &[&str]) {
     let errors = stderr_text(output);
@@ -100,7 +103,7 @@ pub(crate) fn assert_fails(output: &Output, code: i32, parts: &[&str]) {
     assert!(!errors.contains("panicked"), "{errors}");
 }
 
-/// Waits until `poll` returns something.
+/// Calls `poll` until it returns a value. Panics after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub(crate) fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let begin = Instant::now();
@@ -108,12 +111,15 @@ pub(crate) fn wait_for<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T 
         if let Some(value) = poll() {
             return value;
         }
-        assert!(begin.elapsed() < WAIT_TIMEOUT, "{what} has not come");
+        assert!(
+            begin.elapsed() < WAIT_TIMEOUT,
+            "timed out waiting for {what}"
+        );
         std::thread::sleep(Duration::from_millis(5));
     }
 }
 
-/// Waits until it is so.
+/// Waits until `condition` holds. Panics after [`WAIT_TIMEOUT`].
 #[track_caller]
 pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     wait_for(what, || condition().then_some(()));
@@ -133,32 +139,32 @@ pub(crate) fn concurrently<T: Send + std::fmt::Debug>(
     });
 }
 
-/// Waits until so many processes live that `supervisor` started.
+/// Waits until exactly `count` processes started by `supervisor` are running.
 #[track_caller]
 pub(crate) fn wait_for_members(supervisor: Pid, count: usize) {
     wait_until("the members", || members_of(supervisor).len() == count);
 }
 
-/// A station of this process at `address`.
+/// Joins the cluster at `address` as a station in this process.
 #[track_caller]
 pub(crate) fn join(address: &str) -> Station {
     Station::join(&address.parse().unwrap(), Options::default()).unwrap()
 }
 
-/// The line of a page server in `dir`, on a Unix socket beside it.
+/// Returns the arguments for a page server in `dir` that listens on the Unix socket `<dir>.socket`.
 pub(crate) fn server_args(dir: &Path) -> String {
     let dir = dir.display();
     format!("page-server --dir {dir} --listen unix:{dir}.socket")
 }
 
-/// The port on which a page server says that it listens.
+/// Extracts the TCP port from a page server's ready message.
 pub(crate) fn port(ready: &Value) -> u16 {
     let address = ready["addresses"].as_array().unwrap().last().unwrap();
     let (_, port) = address.as_str().unwrap().rsplit_once(':').unwrap();
     port.parse().unwrap()
 }
 
-/// A member that runs beside the test and is killed with it.
+/// A background process, usually a cluster member, that is killed on drop.
 pub(crate) struct Member {
     child: Child,
     stdout: BufReader<ChildStdout>,
@@ -179,12 +185,12 @@ impl Member {
         Self { child, stdout }
     }
 
-    /// Starts one and waits until it says, in JSON, that it is ready.
+    /// Starts `plurix` with `--json` and waits for its ready message.
     pub(crate) fn start_ready(arguments: &str) -> (Self, Value) {
         Self::spawn_ready(plurix(arguments))
     }
 
-    /// As [`ready`](Self::ready), of a command that was made elsewhere.
+    /// Like [`start_ready`](Self::start_ready), for a prepared command.
     pub(crate) fn spawn_ready(mut command: Command) -> (Self, Value) {
         command.arg("--json");
         let mut member = Self::spawn(command);
@@ -192,21 +198,21 @@ impl Member {
         (member, ready)
     }
 
-    /// The next thing that it says, in JSON.
+    /// Reads the next line of standard output as JSON.
     pub(crate) fn next_json(&mut self) -> Value {
         let mut line = String::new();
         self.stdout.read_line(&mut line).unwrap();
         let parsed = serde_json::from_str(&line);
-        parsed.unwrap_or_else(|_| panic!("it said '{line}': {}", self.read_stderr()))
+        parsed.unwrap_or_else(|_| panic!("expected JSON, got '{line}': {}", self.read_stderr()))
     }
 
-    /// A page server in `dir`, on a Unix socket beside it, with the address for joining it.
+    /// Starts a page server in `dir`, and returns it with the address of its Unix socket.
     pub(crate) fn server(dir: &Path, extra_args: &str) -> (Self, String) {
         let (member, _) = Self::start_ready(&format!("{} {extra_args}", server_args(dir)));
         (member, format!("unix:{}.socket", dir.display()))
     }
 
-    /// Leaves hardly any room for what nobody reads.
+    /// Shrinks the standard output pipe to 4 KiB, so that unread output fills it quickly.
     pub(crate) fn shrink_stdout_pipe(&self) {
         rustix::pipe::fcntl_setpipe_size(self.stdout.get_ref(), 4096).unwrap();
     }
@@ -233,26 +239,25 @@ impl Member {
         kill_process(self.pid(), signal).unwrap();
     }
 
-    /// Whether it has ended.
     pub(crate) fn has_exited(&mut self) -> bool {
         self.child.try_wait().unwrap().is_some()
     }
 
-    /// Ends it by a signal; returns the same as [`wait`](Self::wait).
+    /// Sends `signal`, then [waits](Self::wait) for the process to exit.
     pub(crate) fn stop_with(self, signal: Signal) -> (Option<i32>, String) {
         self.signal(signal);
         self.wait()
     }
 
-    /// Waits for its end; returns its exit code and what it wrote to standard error.
+    /// Waits for the process to exit, and returns its exit code and standard error.
     pub(crate) fn wait(mut self) -> (Option<i32>, String) {
-        let status = wait_for("the end of a process", || self.child.try_wait().unwrap());
+        let status = wait_for("a process to exit", || self.child.try_wait().unwrap());
         (status.code(), self.read_stderr())
     }
 
-    /// Waits for its success; returns what it wrote to standard output and to standard error.
+    /// Waits for the process to exit successfully, and returns its standard output and error.
     pub(crate) fn wait_with_output(mut self) -> (String, String) {
-        let status = wait_for("the end of a process", || self.child.try_wait().unwrap());
+        let status = wait_for("a process to exit", || self.child.try_wait().unwrap());
         let errors = self.read_stderr();
         assert!(status.success(), "{errors}");
         let mut text = String::new();
@@ -270,14 +275,14 @@ impl Member {
 
 impl Drop for Member {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// An authority, and the keys of one machine. It is reached at an address that leads to this machine and
-/// beside which there is no Unix socket, so that what is said goes by TLS.
+/// Creates a certificate authority and one machine's keys, for the address `0.0.0.0`. That address
+/// reaches this host but has no corresponding Unix socket, so connections to it use TLS.
 pub(crate) fn issue_keys() -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
     let authority = dir.path().join("authority");
@@ -286,7 +291,7 @@ pub(crate) fn issue_keys() -> (TempDir, PathBuf) {
     (dir, node)
 }
 
-/// The keys of another machine.
+/// Issues keys for the machine `name`, and returns their directory.
 pub(crate) fn issue_machine_keys(authority: &Path, name: &str, extra_args: &str) -> PathBuf {
     let authority_text = authority.display();
     json(&format!(
@@ -295,7 +300,7 @@ pub(crate) fn issue_machine_keys(authority: &Path, name: &str, extra_args: &str)
     authority.join(name)
 }
 
-/// The processes that `supervisor` started and that live, with what they are.
+/// Returns the PID and command line of each running process that `supervisor` started.
 pub(crate) fn members_of(supervisor: Pid) -> Vec<(Pid, String)> {
     let marker = format!("--supervisor={}", supervisor.as_raw_nonzero());
     let processes = fs::read_dir("/proc").unwrap().filter_map(|entry| {
@@ -308,14 +313,14 @@ pub(crate) fn members_of(supervisor: Pid) -> Vec<(Pid, String)> {
     processes.collect()
 }
 
-/// The path of a file with `text` in `dir`.
+/// Writes `text` to the file `name` in `dir`, and returns its path.
 pub(crate) fn write_file(dir: &Path, name: &str, text: &[u8]) -> PathBuf {
     let path = dir.join(name);
     fs::write(&path, text).unwrap();
     path
 }
 
-/// Changes a bit of a file, in the byte that `at` chooses.
+/// Flips one bit of a file, in the byte at the offset that `at` returns.
 pub(crate) fn flip_bit(file: &Path, at: impl FnOnce(&[u8]) -> usize) {
     let mut bytes = fs::read(file).unwrap();
     let at = at(&bytes);
@@ -323,7 +328,7 @@ pub(crate) fn flip_bit(file: &Path, at: impl FnOnce(&[u8]) -> usize) {
     fs::write(file, bytes).unwrap();
 }
 
-/// Copies a directory as `cp -r` does: file by file, and what vanishes meanwhile is left out.
+/// Copies a directory non-atomically, like `cp -r`. Files that disappear meanwhile are skipped.
 pub(crate) fn copy_dir(from: &Path, to: &Path) {
     fs::create_dir(to).unwrap();
     for entry in fs::read_dir(from).unwrap().map(Result::unwrap) {

@@ -199,7 +199,7 @@ impl Host {
     pub(crate) fn pause(&self) {
         // A process may fork between the listing and the signal.
         let mut stopped = Vec::new();
-        wait_until("the pause of all processes", || {
+        wait_until("all processes to stop", || {
             let before = std::mem::replace(&mut stopped, self.signal_all(Signal::STOP));
             before == stopped
         });
@@ -213,7 +213,7 @@ impl Host {
     /// Kills all processes and waits for them to exit. Unless the host is detached, its kernel
     /// closes their connections.
     pub(crate) fn kill_all(&self) {
-        // Stopped first, so that no process reacts to the death of another.
+        // Stop all processes first, so that none reacts to the exit of another.
         self.signal_all(Signal::STOP);
         let start = Instant::now();
         // This runs in `drop`, so it gives up without a panic.

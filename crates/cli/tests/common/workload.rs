@@ -1,5 +1,5 @@
-//! A program that a member of the test sets up and finishes, so that the test can treat page server
-//! and stations as it likes while the work is done.
+//! Runs an app from an observer station in the test process, so that the test can kill or stop page
+//! servers and stations while the app runs.
 
 use std::path::Path;
 use std::time::Duration;
@@ -11,16 +11,16 @@ use plurix_apps::{App, Progress, Report};
 
 use super::wait_for;
 
-/// A program, and the observer that looks after it. Any station of the cluster works at it.
+/// A running app and the observer station that monitors it. Any station may execute its work.
 pub(crate) struct Workload {
     app: Box<dyn App>,
     observer: Station,
-    /// Whether it must be closed.
+    /// Whether the app is the bank, which runs until it is closed.
     is_bank: bool,
 }
 
 impl Workload {
-    /// A bank with eight tellers, open until the test [ends](Self::finish) it.
+    /// Starts the bank app with its default options. It runs until [`finish`](Self::finish).
     pub(crate) fn bank(address: &str, secret: Option<&Path>) -> Self {
         let options = Options {
             seconds: Some(Duration::from_secs(3600)),
@@ -46,7 +46,7 @@ impl Workload {
         }
     }
 
-    /// Waits for so many more commits, which show that the work goes on.
+    /// Waits for `count` more commits, which shows that the cluster makes progress.
     pub(crate) fn wait_for_commits(&mut self, count: u64) {
         let mut newest = || {
             self.observer.latest().unwrap();
@@ -62,14 +62,14 @@ impl Workload {
         self.app.progress(&mut self.observer).unwrap()
     }
 
-    /// Closes the bank, if it is one, and waits for the end of the work, for as long as it goes on; the
-    /// program's own check of its result must succeed.
+    /// Closes the bank if necessary, waits for the app to finish, and asserts that it verified its
+    /// result. The timeout restarts whenever the app makes progress.
     pub(crate) fn finish(mut self) -> Report {
         if self.is_bank {
             bank::close(&mut self.observer).unwrap();
         }
         let mut done = 0;
-        while wait_for("progress towards the end of the work", || {
+        while wait_for("the app to make progress", || {
             let progress = self.app.progress(&mut self.observer).unwrap();
             let advanced = progress.done > done;
             done = progress.done;

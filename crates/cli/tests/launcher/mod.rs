@@ -65,7 +65,11 @@ impl Launcher {
             if let Some(status) = self.child.try_wait().unwrap() {
                 return status.code();
             }
-            assert!(started.elapsed() < RUN_TIMEOUT, "it hangs: {}", self.log());
+            assert!(
+                started.elapsed() < RUN_TIMEOUT,
+                "the run timed out: {}",
+                self.log()
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
     }
@@ -82,7 +86,7 @@ impl Launcher {
 
 impl Drop for Launcher {
     fn drop(&mut self) {
-        // It has usually exited.
+        // The process has usually exited already.
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
@@ -129,7 +133,7 @@ fn path_with(dir: &Path) -> String {
     format!("{}:{}", dir.display(), std::env::var("PATH").unwrap())
 }
 
-/// A file of `/proc/PID` that holds NUL-separated words.
+/// Reads a file in `/proc/PID` that holds NUL-separated words.
 fn words_of(pid: Pid, name: &str) -> Vec<String> {
     let bytes = fs::read(format!("/proc/{}/{name}", pid.as_raw_nonzero())).unwrap_or_default();
     let text = String::from_utf8_lossy(&bytes);
@@ -149,9 +153,7 @@ fn processes_using(dir: &Path) -> Vec<(Pid, Vec<String>)> {
 /// Waits until no process uses the temporary directory `dir`, which must then be empty.
 #[track_caller]
 fn assert_clean(dir: &Path) {
-    wait_until("the end of all processes", || {
-        processes_using(dir).is_empty()
-    });
+    wait_until("all processes to exit", || processes_using(dir).is_empty());
     let files: Vec<_> = fs::read_dir(dir).unwrap().collect();
     assert!(files.is_empty(), "{files:?}");
 }

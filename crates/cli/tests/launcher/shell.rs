@@ -1,4 +1,5 @@
-//! Hosts that all are this machine, reached through a remote shell that executes its arguments directly.
+//! Launcher tests in which every host is this machine, reached through a fake remote shell that
+//! executes its arguments directly.
 
 use std::fs;
 use std::path::PathBuf;

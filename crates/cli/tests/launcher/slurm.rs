@@ -98,7 +98,7 @@ impl Slurm {
 impl Drop for Slurm {
     fn drop(&mut self) {
         for daemon in &mut self.daemons {
-            // The daemon of a crashed node is already dead.
+            // The daemon of a crashed node has already exited.
             let _ = daemon.kill();
             let _ = daemon.wait();
         }

@@ -20,7 +20,8 @@ pub(super) struct Cluster {
 }
 
 impl Cluster {
-    /// The host `bare` does not see the `plurix` executable. Returns `None` after a skip.
+    /// Starts the hosts. On host `bare`, the `plurix` executable is hidden. Returns `None` after
+    /// reporting a skip.
     pub(super) fn start(bare: Option<usize>) -> Option<Self> {
         if !rustix::process::geteuid().is_root() {
             skip("root", "sshd needs root for privilege separation");
@@ -93,7 +94,7 @@ impl Cluster {
 impl Drop for Cluster {
     fn drop(&mut self) {
         for daemon in &mut self.daemons {
-            // The daemon of a crashed host is already dead.
+            // The daemon of a crashed host has already exited.
             let _ = daemon.kill();
             let _ = daemon.wait();
         }

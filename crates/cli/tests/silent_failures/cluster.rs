@@ -128,7 +128,7 @@ impl Cluster {
         members.find_map(|(number, incarnation)| (number == host as u64).then_some(incarnation))
     }
 
-    /// The host of the page server that leads.
+    /// Returns the host of the leader.
     pub(super) fn leader(&self) -> usize {
         self.wait_for("a leader", || {
             let members = self.query("members list");

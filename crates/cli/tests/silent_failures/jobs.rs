@@ -29,7 +29,7 @@ fn stencil() -> Option<&'static (PathBuf, String)> {
 struct Job {
     cluster: Cluster,
     expected: &'static str,
-    /// `plurix output --follow`, which runs through all faults.
+    /// `plurix logs --follow`, which runs through all faults.
     follower: Member,
 }
 
@@ -69,7 +69,7 @@ impl Job {
             assert_eq!(job["state"], "running", "{job}");
             job["lines"].as_u64().unwrap()
         };
-        // One may be complete already, but not counted yet.
+        // One checkpoint may be complete already, but not counted yet.
         let goal = count() + 2;
         self.cluster.wait_until("a checkpoint", || count() >= goal);
     }

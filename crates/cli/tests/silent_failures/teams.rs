@@ -21,7 +21,7 @@ const MODELS: [(Consistency, bool); 4] = [
     (Consistency::Weak, true),
 ];
 
-/// Iterations to try in turn, until a run is still in progress when the fault comes.
+/// Iteration counts to try, until a run is still in progress when the fault is injected.
 const ITERATIONS: [u64; 5] = [200, 1_000, 5_000, 25_000, 125_000];
 
 /// Runs a team, starts `fault` in the middle of it, and then calls `recover`. The result is
@@ -115,8 +115,8 @@ fn a_suspended_team_continues_without_recovery() {
     assert_eq!(report.as_ref().map_or(0, restarts), 0, "{report:?}");
 }
 
-/// Runs `plurix run jacobi` and stops one station for good. Returns whether the run was still in
-/// progress then.
+/// Runs `plurix run jacobi` and stops one station permanently. Returns whether the run was still in
+/// progress at that time.
 fn run_with_a_stopped_station(side: u64, iterations: u64) -> bool {
     let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().display();

@@ -1,4 +1,5 @@
-//! What checkpoints cost while nothing fails: time against their interval, memory, and what a snooper saves.
+//! The failure-free cost of checkpoints: overhead by interval, memory use, and savings from
+//! snooping.
 
 use super::html::{Page, cell, ms, number, percent, row};
 use super::plot::{Curve, Group, Plot};
@@ -10,19 +11,22 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     if runs.is_empty() {
         return;
     }
-    page.heading("What do checkpoints cost while nothing fails?");
+    page.heading("Failure-free overhead of checkpoints");
     page.paragraph(
-        "Running time with checkpoints, against the same without any in the same round; of several programs the geometric mean. \
-         With blocking ones everybody waits until they are on disk. With nonblocking ones nobody does, and pages are copied \
-         before they change. Log folds the commit log into pages. Logging and snooping are nonblocking, too: stations keep what \
-         they have stored since, or the page server hears the pages that they send each other. Each memory is held \
-         against itself: transactions have paid with their commits for what the others send only now.",
+        "Running time with checkpoints, relative to the same run without them in the same round \
+         (geometric mean over the programs). Blocking checkpoints pause all workers until the data \
+         is on disk. Nonblocking checkpoints use copy-on-write instead. The log strategy builds \
+         checkpoints from the write-ahead log. Logging and snooping are also nonblocking: with \
+         logging, stations log their writes since the last checkpoint, and with snooping, the page \
+         server captures the pages that stations send each other. Each model is compared with its \
+         own baseline: transactions already pay at commit for the data that the other models send \
+         only at a checkpoint.",
     );
     plot_overheads(page, &runs);
     let intervals = runs.intervals();
-    let mut header = vec!["memory", "checkpoints"];
+    let mut header = vec!["model", "checkpoints"];
     header.extend(intervals.iter().map(|(interval, _)| interval));
-    header.push("one costs");
+    header.push("cost per checkpoint");
     page.table(
         &header,
         rows(&runs, |runs| {
@@ -37,11 +41,11 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     );
     let (frequent, interval) = runs.most_frequent();
     page.paragraph(&format!(
-        "Program by program, with a checkpoint each {interval}:"
+        "Overhead by program, with a checkpoint every {interval}:"
     ));
     let programs = frequent.programs();
     page.table(
-        &[&["memory", "checkpoints"], &programs[..]].concat(),
+        &[&["model", "checkpoints"], &programs[..]].concat(),
         rows(&frequent, |runs| {
             let overheads = programs.iter().map(|it| runs.program(it).overhead());
             overheads.map(|it| cell(it, percent)).collect()
@@ -51,7 +55,7 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     write_memory_usage(page, &frequent, interval);
 }
 
-/// A row for each model and strategy that was run.
+/// Returns one table row for each combination of model and strategy in `runs`.
 pub(super) fn rows(
     runs: &Runs<'_, '_>,
     cells: impl Fn(&Runs<'_, '_>) -> Vec<String>,
@@ -66,7 +70,7 @@ pub(super) fn rows(
     rows
 }
 
-/// A group for each model, with an estimate for each strategy.
+/// Returns one plot group per model, with an estimate for each strategy.
 pub(super) fn groups(
     runs: &Runs<'_, '_>,
     estimate: impl Fn(&Runs<'_, '_>) -> Option<Estimate>,
@@ -79,7 +83,8 @@ pub(super) fn groups(
     runs.models().into_iter().map(group).collect()
 }
 
-/// Estimates at the intervals that are times, in milliseconds.
+/// Returns the overhead as a function of the checkpoint interval in milliseconds. Skips intervals
+/// that are given as sizes.
 pub(super) fn curve(runs: &Runs<'_, '_>) -> Curve {
     let intervals = runs
         .intervals()
@@ -95,13 +100,13 @@ fn plot_overheads(page: &mut Page, runs: &Runs<'_, '_>) {
     let strategies = runs.strategies();
     let plot = |title| Plot {
         title,
-        axis: "times as long",
+        axis: "relative running time",
         is_logarithmic: true,
         series: &strategies,
     };
     if curve(runs).len() < 2 {
         let (runs, interval) = runs.most_frequent();
-        let title = format!("a checkpoint each {interval}");
+        let title = format!("checkpoint every {interval}");
         return page.figure([plot(&title).dots(&groups(&runs, |it| it.overhead()))]);
     }
     let curves = |model: &&str| -> Vec<Curve> {
@@ -131,13 +136,13 @@ fn write_snooping(page: &mut Page, runs: &Runs<'_, '_>) {
         return;
     }
     page.paragraph(
-        "The part of the pages in recovery lines that the snooping page server had heard, and did not ask for, in percent. It \
-         hears only what another station reads.",
+        "Percentage of checkpoint pages that the page server obtained by snooping and did not have \
+         to request. It can only snoop pages that another station reads.",
     );
     let share: Metric = |it| 100.0 * it.snooped_pages as f64 / it.checkpoint_pages as f64;
     let programs = runs.programs();
     page.table(
-        &[&["memory", "checkpoints"], &programs[..]].concat(),
+        &[&["model", "checkpoints"], &programs[..]].concat(),
         rows(&runs, |runs| {
             let shares = programs.iter().map(|it| runs.program(it).metric(share));
             shares.map(|it| cell(it, number)).collect()
@@ -146,11 +151,12 @@ fn write_snooping(page: &mut Page, runs: &Runs<'_, '_>) {
 }
 
 fn write_memory_usage(page: &mut Page, runs: &Runs<'_, '_>, interval: &str) {
-    page.heading("How much memory and disk do they take?");
+    page.heading("Memory and disk usage of checkpoints");
     page.paragraph(&format!(
-        "With a checkpoint each {interval}: how much more resident memory the largest station and the page server had at most than \
-         without any, and what the page server wrote for its checkpoints; means over the programs, in MB. Without checkpoints \
-         the log of a transactional heap grows for ever, and counts as memory while it is mapped."
+        "With a checkpoint every {interval}: the increase in peak resident memory of the largest \
+         station and of the page server, and the checkpoint data that the page server wrote (means \
+         over the programs, in MB). Without checkpoints, the write-ahead log of a transactional \
+         heap grows without bound, and counts as resident memory while it is mapped."
     ));
     let station: Metric = |it| it.station_memory_bytes as f64 / 1e6;
     let server: Metric = |it| it.server_memory_bytes as f64 / 1e6;
@@ -160,7 +166,7 @@ fn write_memory_usage(page: &mut Page, runs: &Runs<'_, '_>, interval: &str) {
         [("station", station), ("page server", server)].map(|(title, metric)| {
             let plot = Plot {
                 title,
-                axis: "MB more",
+                axis: "additional MB",
                 is_logarithmic: false,
                 series: &strategies,
             };
@@ -168,7 +174,7 @@ fn write_memory_usage(page: &mut Page, runs: &Runs<'_, '_>, interval: &str) {
         }),
     );
     page.table(
-        &["memory", "checkpoints", "station", "page server", "written"],
+        &["model", "checkpoints", "station", "page server", "written"],
         rows(runs, |runs| {
             let written = runs.metric(|it| it.checkpoint_bytes as f64 / 1e6);
             let estimates = [increase(runs, station), increase(runs, server), written];

@@ -1,30 +1,30 @@
-//! The same programs on all designs, without checkpoints: time, scaling, traffic, memory and granularity; and which design suits
-//! which program.
+//! Comparison of the consistency models without checkpoints: running time, speed-up, traffic,
+//! memory use and block size, and a recommendation for each program.
 
 use super::html::{Page, cell, list, number, percent, row};
 use super::plot::{Group, Plot};
 use crate::analysis::{Metric, Runs, Study, TIME, ranked};
 use crate::statistics::Estimate;
 
-/// What is asked of the runs of a program on a model.
+/// Computes an estimate from the runs of one program under one model.
 type Measure = fn(&Runs<'_, '_>) -> Option<Estimate>;
 
 const MB_SENT: Metric = |it| it.bytes_sent as f64 / 1e6;
 
-/// Each with its title, its unit, and whether its values are orders of magnitude apart.
+/// The plotted measures, each with its title, its unit, and whether its axis is logarithmic.
 const MEASURES: [(&str, &str, bool, Measure); 5] = [
     ("running time", "seconds", true, |it| it.metric(TIME)),
-    ("speed-up", "times one station", false, speed_up),
+    ("speed-up", "relative to one station", false, speed_up),
     ("bytes sent", "MB", true, |it| it.metric(MB_SENT)),
     ("messages", "thousands", true, |it| {
         it.metric(|it| it.messages as f64 / 1e3)
     }),
-    ("memory of a station", "MB", false, |it| {
+    ("memory per station", "MB", false, |it| {
         it.metric(|it| it.station_memory_bytes as f64 / 1e6)
     }),
 ];
 
-/// How many times as fast these are as one station.
+/// Estimates the speed-up of `runs` over a single station.
 pub(super) fn speed_up(runs: &Runs<'_, '_>) -> Option<Estimate> {
     let pairs = runs
         .filter(|it| it.stations > 1)
@@ -34,11 +34,12 @@ pub(super) fn speed_up(runs: &Runs<'_, '_>) -> Option<Estimate> {
 
 pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     let (runs, stations) = study.baseline().largest();
-    page.heading("How do the designs compare?");
+    page.heading("Comparison of consistency models");
     page.paragraph(&format!(
-        "The same programs with the same sizes by {stations} stations, without checkpoints. Transactional memory is that of \
-         Plurix, sequential memory that of Kerrighed, weak memory that of Mome. Invalidate is transactional memory whose \
-         commits leave their bytes with the station."
+        "The same programs and problem sizes on {stations} stations, without checkpoints. The \
+         transactional model is that of Plurix, the sequential model that of Kerrighed, and the \
+         weak model that of Mome. Invalidate is the transactional model in which committed data \
+         stays on the station that wrote it."
     ));
     let models = runs.models();
     page.figure(MEASURES.map(|(title, axis, is_logarithmic, measure)| {
@@ -59,13 +60,13 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
         .dots(&groups)
     }));
     let names = MEASURES.map(|(title, unit, ..)| format!("{title}, {unit}"));
-    let mut header = vec!["program", "memory", "stations"];
+    let mut header = vec!["program", "model", "stations"];
     header.extend(names.iter().map(String::as_str));
     let mut rows = Vec::new();
     for program in runs.programs() {
         for model in &models {
             let runs = study.baseline().program(program).model(model);
-            // One station alone is in the speed-up.
+            // Single-station runs only serve as the reference for the speed-up.
             for count in runs.values(|it| it.stations) {
                 let runs = runs.filter(|it| it.stations == count);
                 let cells = MEASURES.map(|(.., measure)| cell(measure(&runs), number));
@@ -77,13 +78,13 @@ pub(super) fn write(page: &mut Page, study: &Study<'_>) {
     page.table(&header, rows);
 }
 
-/// How many times as long these take as with the smallest unit.
+/// Estimates the running time of `runs` relative to the block size `smallest`.
 pub(super) fn block_size_slowdown(runs: &Runs<'_, '_>, smallest: u32) -> Option<Estimate> {
     runs.paired_with(|it| it.block_size_kib = smallest)
         .ratio(TIME)
 }
 
-/// The runs of a study that were given a unit.
+/// Selects the runs of a study that set a block size explicitly.
 pub(super) fn with_block_sizes<'s, 'o>(study: &'s Study<'o>) -> Runs<'s, 'o> {
     study
         .failure_free()
@@ -98,10 +99,10 @@ pub(super) fn write_granularity(page: &mut Page, study: &Study<'_>) {
     let [smallest, ref larger @ ..] = block_sizes[..] else {
         return;
     };
-    page.heading("Does the unit of coherence matter?");
+    page.heading("Effect of the block size");
     page.paragraph(&format!(
-        "A larger unit fetches more with each page fault, and more of it belongs to others. Running time, against units of \
-         {smallest} KiB:"
+        "A larger block fetches more data per page fault, but increases false sharing. Running \
+         time relative to {smallest} KiB blocks:"
     ));
     let names: Vec<String> = larger.iter().map(|kib| format!("{kib} KiB")).collect();
     let series: Vec<&str> = names.iter().map(String::as_str).collect();
@@ -114,7 +115,7 @@ pub(super) fn write_granularity(page: &mut Page, study: &Study<'_>) {
     page.figure(runs.models().into_iter().map(|title| {
         let group = |it: &str| (it.to_owned(), estimates(runs.model(title).program(it)));
         let groups: Vec<Group> = runs.programs().into_iter().map(group).collect();
-        let (axis, series) = ("times as long", &series);
+        let (axis, series) = ("relative running time", &series);
         Plot {
             title,
             axis,
@@ -131,10 +132,11 @@ pub(super) fn write_granularity(page: &mut Page, study: &Study<'_>) {
         row(&[program, model, &base], slowdown)
     });
     let base = format!("seconds with {smallest} KiB");
-    page.table(&[&["program", "memory", &base], &series[..]].concat(), rows);
+    page.table(&[&["program", "model", &base], &series[..]].concat(), rows);
 }
 
-/// The model on which a program is fastest, and for each other one how many times as long it takes there.
+/// Returns the fastest model for one program's runs, and the relative running time of each other
+/// model.
 pub(super) fn ranking<'o>(runs: &Runs<'_, 'o>) -> Option<(&'o str, Vec<(&'o str, Estimate)>)> {
     let models = runs.models();
     let (best, _) = *ranked(models.iter().map(|it| (*it, runs.model(it).metric(TIME)))).first()?;
@@ -147,17 +149,19 @@ pub(super) fn ranking<'o>(runs: &Runs<'_, 'o>) -> Option<(&'o str, Vec<(&'o str,
     Some((best, ranked(others.map(|model| (model, slowdown(model))))))
 }
 
-/// `checkpoints` is a study that has some, if there is one.
+/// Writes the table that recommends a model for each program. `checkpoints` is a study with
+/// checkpointed runs, if there is one.
 pub(super) fn write_recommendations(
     page: &mut Page,
     study: &Study<'_>,
     checkpoints: Option<&Study<'_>>,
 ) {
     let (runs, _) = study.baseline().largest();
-    page.heading("Which design for which program?");
+    page.heading("Choosing a consistency model");
     page.paragraph(
-        "Find the program that is most like yours. What transactions cost follows from how much a program stores for the time \
-         that it computes, for they send all of it to the page server; their reward is that a death takes nobody else back.",
+        "Find the program that most resembles yours. The cost of transactions depends on a \
+         program's write rate, because all written data is sent to the page server. In return, a \
+         failure does not roll back the other stations.",
     );
     let rows = runs.programs().into_iter().filter_map(|program| {
         let runs = runs.program(program);
@@ -186,7 +190,7 @@ pub(super) fn write_recommendations(
             let (strategy, cost) =
                 *ranked(strategies.map(|it| (it, runs.strategy(it).overhead()))).first()?;
             Some(format!(
-                "{strategy}\n{} each {interval}",
+                "{strategy}\n{} every {interval}",
                 percent(cost.median)
             ))
         });
@@ -206,11 +210,11 @@ pub(super) fn write_recommendations(
     });
     let header = [
         "program",
-        "stores, MB/s",
-        "fastest on",
-        "not surely slower",
+        "write rate, MB/s",
+        "fastest model",
+        "not significantly slower",
         "slower",
-        "its cheapest checkpoints",
+        "cheapest checkpoints",
     ];
     page.table(&header, rows);
 }

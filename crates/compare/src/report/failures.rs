@@ -1,4 +1,4 @@
-//! What deaths cost: one of them, and many, with the interval between checkpoints that is best then.
+//! The cost of a single failure, and the optimal checkpoint interval under periodic failures.
 
 use super::checkpoints::{curve, groups, rows};
 use super::html::{Page, cell, inline_estimate, ms, number, percent, row};
@@ -6,14 +6,15 @@ use super::plot::Plot;
 use crate::analysis::{Runs, Study, ranked};
 use crate::statistics::{Estimate, daly, young};
 
-/// How often something fails on the machines that the best interval is told for, in hours.
+/// The failure rates for which the optimal interval is predicted: a label, and the mean time
+/// between failures in hours.
 const HOURS_BETWEEN_FAILURES: [(&str, f64); 3] = [
-    ("a death an hour", 1.0),
-    ("one a day", 24.0),
-    ("one a month", 720.0),
+    ("one failure per hour", 1.0),
+    ("one failure per day", 24.0),
+    ("one failure per month", 720.0),
 ];
 
-/// Seconds from a death until the successor is a member.
+/// Estimates the time from a failure until the replacement station has joined, in seconds.
 pub(super) fn recovery_time(runs: &Runs<'_, '_>) -> Option<Estimate> {
     runs.metric(|it| it.recovery_ms / 1e3)
 }
@@ -23,11 +24,11 @@ pub(super) fn write_single_failure(page: &mut Page, study: &Study<'_>) {
     if runs.is_empty() {
         return;
     }
-    page.heading("What does the death of a station cost?");
+    page.heading("Cost of a station failure");
     page.paragraph(
-        "The first station is killed in the middle of a run. Time to recover is from there until its successor is a member. Work \
-         lost is what the run takes longer beside that: to form the team anew, to fetch its pages, and to compute again. Means \
-         over the programs.",
+        "The first station is killed halfway through a run. The time to recover lasts until its \
+         replacement has joined. Work lost is the remaining increase in running time: re-forming \
+         the team, fetching its pages, and recomputing. Values are means over the programs.",
     );
     let strategies = runs.strategies();
     let plot = |title, estimate: fn(&Runs<'_, '_>) -> Option<Estimate>| {
@@ -46,11 +47,11 @@ pub(super) fn write_single_failure(page: &mut Page, study: &Study<'_>) {
         plot("work lost", |it| it.work_lost()),
     ]);
     let programs = runs.programs();
-    let program_columns: Vec<String> = programs.iter().map(|it| format!("of {it}")).collect();
+    let program_columns: Vec<String> = programs.iter().map(|it| format!("lost in {it}")).collect();
     let mut header = vec![
-        "memory",
+        "model",
         "checkpoints",
-        "each",
+        "interval",
         "time to recover",
         "work lost",
     ];
@@ -70,30 +71,33 @@ pub(super) fn write_single_failure(page: &mut Page, study: &Study<'_>) {
     page.table(&header, all);
 }
 
-/// The interval that was best under many deaths, beside those that should be.
+/// The checkpoint interval that performed best under periodic failures, and the inputs for
+/// predicting it.
 pub(super) struct BestInterval<'o> {
     pub(super) model: &'o str,
     pub(super) strategy: &'o str,
     pub(super) program: &'o str,
-    /// From one death to the next, in seconds.
+    /// Time between failures, in seconds.
     pub(super) mtbf: f64,
-    /// Of one checkpoint, in seconds.
+    /// Cost of one checkpoint, in seconds.
     pub(super) cost: Estimate,
-    /// In seconds,
+    /// The best measured interval, in seconds.
     pub(super) measured: f64,
-    /// and how many times as long a run took with that.
+    /// The relative running time with the best interval.
     pub(super) overhead: Estimate,
 }
 
 impl BestInterval<'_> {
-    /// Young's and Daly's, in seconds; none if a checkpoint costs nothing.
+    /// Returns the optimal intervals according to Young and Daly, in seconds, or `None` if the
+    /// measured checkpoint cost is not positive.
     pub(super) fn predicted(&self, mtbf: f64) -> Option<[f64; 2]> {
         let cost = self.cost.median;
         (cost > 0.0).then(|| [young(cost, mtbf), daly(cost, mtbf)])
     }
 }
 
-/// One for each program, model and strategy that was run under many deaths.
+/// Finds the best interval for each program, model and strategy that was run with periodic
+/// failures.
 pub(super) fn best_intervals<'o>(study: &Study<'o>) -> Vec<BestInterval<'o>> {
     let runs = study
         .with_periodic_failures()
@@ -124,11 +128,12 @@ pub(super) fn write_periodic_failures(page: &mut Page, study: &Study<'_>) {
     if all.is_empty() {
         return;
     }
-    page.heading("How often should checkpoints be taken?");
+    page.heading("Optimal checkpoint interval");
     page.paragraph(
-        "Frequent checkpoints cost time, and rare ones lose work. Young (1974) and Daly (2006) tell the best interval from what \
-         one checkpoint costs and how often something fails. Here it is also measured: stations are killed again and again, at \
-         the same times in all runs of a round.",
+        "Frequent checkpoints add overhead, and infrequent ones lose more work per failure. Young \
+         (1974) and Daly (2006) predict the optimal interval from the checkpoint cost and the \
+         failure rate. Here it is also measured by killing stations periodically, at the same \
+         times in all runs of a round.",
     );
     for best in &all {
         write_best(page, study, best);
@@ -145,12 +150,12 @@ fn write_best(page: &mut Page, study: &Study<'_>, best: &BestInterval<'_>) {
     } = *best;
     let both = [study.failure_free(), study.with_periodic_failures()];
     let both = both.map(|runs| runs.program(program).model(model).strategy(strategy));
-    let periodic_label = format!("a death each {mtbf} s");
+    let periodic_label = format!("a failure every {mtbf} s");
     let plot = Plot {
         title: &format!("{program}, {model} memory, {strategy}"),
-        axis: "times as long",
+        axis: "relative running time",
         is_logarithmic: true,
-        series: &["no death", &periodic_label],
+        series: &["no failures", &periodic_label],
     };
     page.figure([plot.curves("interval, ms", &both.each_ref().map(curve), &[])]);
     let intervals = both[1].intervals();
@@ -164,7 +169,7 @@ fn write_best(page: &mut Page, study: &Study<'_>, best: &BestInterval<'_>) {
     });
     page.table(&header, rows);
     page.paragraph(&format!(
-        "One checkpoint costs {}. The best intervals, in seconds:",
+        "One checkpoint costs {}. Optimal intervals, in seconds:",
         inline_estimate(best.cost, ms)
     ));
     let rates = HOURS_BETWEEN_FAILURES.map(|(name, hours)| (name, 3600.0 * hours, None));

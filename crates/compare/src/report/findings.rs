@@ -1,4 +1,4 @@
-//! What a reader should take home, in sentences. Each is computed: what the figures do not show is not said.
+//! The summary of findings. Every sentence is generated from the measurements.
 
 use super::Sources;
 use super::designs::ranking;
@@ -8,7 +8,7 @@ use super::scaling::{best_speed_ups, domino_effect};
 use crate::analysis::{Runs, Study, TIME, ranked};
 use crate::statistics::Estimate;
 
-/// The first paragraphs.
+/// Returns the paragraphs of the summary.
 pub(super) fn findings(sources: &Sources<'_, '_>) -> Vec<String> {
     let failures = [
         sources.failures.and_then(failure_cost),
@@ -24,7 +24,7 @@ pub(super) fn findings(sources: &Sources<'_, '_>) -> Vec<String> {
     ];
     let mut found: Vec<String> = found.into_iter().flatten().collect();
     if found.is_empty() {
-        found.push("Too few runs have succeeded to say anything.".to_owned());
+        found.push("Too few runs have succeeded to draw conclusions.".to_owned());
     }
     found
 }
@@ -33,13 +33,13 @@ fn describe_overhead(overhead: Estimate) -> String {
     match overhead.significant_cmp(1.0) {
         Some(std::cmp::Ordering::Greater) => inline_estimate(overhead, percent),
         _ => format!(
-            "{}, which may be nothing",
+            "{}, which is not a significant increase",
             inline_estimate(overhead, percent)
         ),
     }
 }
 
-/// The strategies of these runs, from the cheapest to the dearest.
+/// Ranks the checkpoint strategies of `runs` by ascending overhead.
 fn ranked_strategies<'o>(runs: &Runs<'_, 'o>) -> Vec<(&'o str, Estimate)> {
     ranked(
         runs.strategies()
@@ -48,7 +48,8 @@ fn ranked_strategies<'o>(runs: &Runs<'_, 'o>) -> Vec<(&'o str, Estimate)> {
     )
 }
 
-/// Which checkpoints cost least on which model. They are compared at one interval, or the longest would always win.
+/// Describes the cheapest checkpoint strategy for each model. Strategies are compared at one
+/// interval, because otherwise the longest interval would always win.
 fn cheapest_checkpoints(study: &Study<'_>) -> Option<String> {
     let (runs, interval) = study.checkpointed().most_frequent();
     let mut sentences = Vec::new();
@@ -77,24 +78,25 @@ fn cheapest_checkpoints(study: &Study<'_>) -> Option<String> {
             (!all.is_empty()).then(|| format!("; {} {verdict}", list(&all)))
         };
         let others = [
-            describe(comparable, "may cost the same"),
-            describe(costlier, "surely more"),
+            describe(comparable, "cost about the same"),
+            describe(costlier, "cost significantly more"),
         ];
         let others: String = others.into_iter().flatten().collect();
         sentences.push(format!(
-            "On {model} memory {best} costs {}{others}.",
+            "On {model} memory, {best} checkpoints cost {}{others}.",
             percent(lowest.median)
         ));
     }
     let ((model, strategy), lowest) = *ranked(winners).first()?;
     Some(format!(
-        "Taken each {interval}, {strategy} checkpoints on {model} memory cost least: running time changes by {}. {}",
+        "At an interval of {interval}, {strategy} checkpoints on {model} memory are the cheapest, \
+         with an overhead of {}. {}",
         describe_overhead(lowest),
         sentences.join(" ")
     ))
 }
 
-/// How much longer programs take on each model than on their best.
+/// Describes how much slower each model is than the fastest model for each program.
 fn fastest_models(study: &Study<'_>) -> Option<String> {
     let (runs, stations) = study.baseline().largest();
     let programs = runs.programs();
@@ -105,10 +107,18 @@ fn fastest_models(study: &Study<'_>) -> Option<String> {
     let parts = runs.models().into_iter().filter_map(|model| {
         let wins = rankings.iter().filter(|(best, _)| *best == model).count();
         let others = rankings.iter().flat_map(|(_, others)| others);
-        let slowdown = others.filter(|(other, _)| *other == model).map(|(_, it)| it.median);
+        let slowdown = others
+            .filter(|(other, _)| *other == model)
+            .map(|(_, it)| it.median);
         Some(match slowdown.reduce(f64::max) {
-            Some(worst) if wins == 0 => format!("{model} memory takes up to {worst:.1} times as long as the best"),
-            Some(worst) => format!("{model} memory is fastest for {wins} and takes up to {worst:.1} times as long for the others"),
+            Some(worst) if wins == 0 => format!(
+                "{model} memory takes up to {worst:.1} times as long \
+                as the best"
+            ),
+            Some(worst) => format!(
+                "{model} memory is fastest for {wins} and takes up to \
+                {worst:.1} times as long for the others"
+            ),
             None if wins > 0 => format!("{model} memory is fastest for all"),
             None => return None,
         })
@@ -123,7 +133,7 @@ fn fastest_models(study: &Study<'_>) -> Option<String> {
     })
 }
 
-/// What the death of a station costs.
+/// Describes the cost of a station failure.
 fn failure_cost(study: &Study<'_>) -> Option<String> {
     let runs = study.with_single_failure();
     let cases = runs.values(|it| (it.model.as_str(), it.strategy.as_str()));
@@ -147,13 +157,14 @@ fn failure_cost(study: &Study<'_>) -> Option<String> {
     ))
 }
 
-/// Whether the formulas for the best interval hold.
+/// Compares the best measured checkpoint interval with the predictions of Young and Daly.
 fn optimal_interval(study: &Study<'_>) -> Option<String> {
     let all = best_intervals(study);
     let best = all.first()?;
     let [young, daly] = best.predicted(best.mtbf)?.map(ms);
     Some(format!(
-        "With a death each {} s, {} is fastest with a checkpoint each {}, where running time changes by {}; Young's formula says {young} and Daly's {daly}.",
+        "With a failure every {} s, {} is fastest with a checkpoint every {}, at an overhead of \
+         {}; Young's formula predicts {young} and Daly's {daly}.",
         best.mtbf,
         best.program,
         ms(best.measured),

@@ -1,4 +1,5 @@
-//! HTML that grows, and how figures are written in it. Writing to a string cannot fail.
+//! An HTML builder, and number formatting for the report. Write errors are ignored, because writing
+//! to a `String` cannot fail.
 
 use std::fmt::Write as _;
 
@@ -6,7 +7,7 @@ use crate::statistics::Estimate;
 
 const STYLE: &str = include_str!("page.css");
 
-/// See the module's text.
+/// The body of an HTML page under construction.
 #[derive(Default)]
 pub(super) struct Page(String);
 
@@ -19,14 +20,14 @@ impl Page {
         let _ = writeln!(self.0, "<p>{}</p>", escape(text));
     }
 
-    /// Paragraphs that stand out.
+    /// Appends highlighted summary paragraphs.
     pub(super) fn summary(&mut self, paragraphs: &[String]) {
         self.0.push_str("<div class=\"abstract\">\n");
         paragraphs.iter().for_each(|text| self.paragraph(text));
         self.0.push_str("</div>\n");
     }
 
-    /// Plots side by side, as far as there is room.
+    /// Appends plots, side by side where they fit.
     pub(super) fn figure(&mut self, plots: impl IntoIterator<Item = String>) {
         let plots: String = plots.into_iter().collect();
         let _ = writeln!(self.0, "<figure>{plots}</figure>");
@@ -41,7 +42,7 @@ impl Page {
         for row in rows {
             self.0.push_str("<tr>");
             for cell in row {
-                // Where the truth may be stands below the median, and smaller.
+                // A second line, such as a confidence interval, is set in smaller type.
                 let _ = match cell.split_once('\n') {
                     Some((first, second)) => {
                         let [first, second] = [first, second].map(escape);
@@ -55,7 +56,7 @@ impl Page {
         self.0.push_str("</table></div>\n");
     }
 
-    /// Lines that are shown to whoever asks for them.
+    /// Appends a collapsed block of preformatted text.
     pub(super) fn listing(&mut self, name: &str, lines: &str) {
         let [name, lines] = [name, lines].map(escape);
         let _ = writeln!(
@@ -79,7 +80,7 @@ fn escape(text: &str) -> String {
     text.replace('>', "&gt;").replace('"', "&quot;")
 }
 
-/// A row that begins with these names.
+/// Builds a table row from its leading labels and its cells.
 pub(super) fn row(names: &[&str], cells: impl IntoIterator<Item = String>) -> Vec<String> {
     names
         .iter()
@@ -88,7 +89,7 @@ pub(super) fn row(names: &[&str], cells: impl IntoIterator<Item = String>) -> Ve
         .collect()
 }
 
-/// An estimate in a table.
+/// Formats an estimate as a table cell: the median, with the confidence interval on a second line.
 pub(super) fn cell(estimate: Option<Estimate>, format_value: fn(f64) -> String) -> String {
     estimate.map_or("–".to_owned(), |it| {
         format!(
@@ -100,31 +101,31 @@ pub(super) fn cell(estimate: Option<Estimate>, format_value: fn(f64) -> String) 
     })
 }
 
-/// An estimate in a sentence.
+/// Formats an estimate for running text, as "median (low to high)".
 pub(super) fn inline_estimate(estimate: Estimate, format_value: fn(f64) -> String) -> String {
     let [median, low, high] = [estimate.median, estimate.low, estimate.high].map(format_value);
     format!("{median} ({low} to {high})")
 }
 
-/// 1.053 as "+5.3 %".
+/// Formats a ratio as a percentage change, for example 1.053 as "+5.3 %".
 pub(super) fn percent(ratio: f64) -> String {
     let percent = 100.0 * (ratio - 1.0);
     format!("{percent:+.0$}\u{a0}%", usize::from(percent.abs() < 10.0))
 }
 
-/// With about three digits.
+/// Formats a number with about three significant digits.
 pub(super) fn number(value: f64) -> String {
     let decimals = [100.0, 10.0].iter().filter(|it| value.abs() < **it).count();
     format!("{value:.decimals$}")
 }
 
-/// Seconds, as milliseconds.
+/// Formats a duration in seconds as milliseconds.
 pub(super) fn ms(seconds: f64) -> String {
     let ms = 1e3 * seconds;
     format!("{ms:.0$}\u{a0}ms", usize::from(ms.abs() < 10.0))
 }
 
-/// "a, b and c".
+/// Joins items in the form "a, b and c".
 pub(super) fn list<S: AsRef<str>>(items: &[S]) -> String {
     let items: Vec<&str> = items.iter().map(AsRef::as_ref).collect();
     match items.split_last() {

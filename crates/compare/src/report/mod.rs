@@ -1,4 +1,4 @@
-//! The report: one page that needs nothing else. Each file beside this one writes the sections on one question.
+//! The report, a self-contained HTML page. Most submodules write the sections for one topic.
 
 mod checkpoints;
 mod designs;
@@ -17,20 +17,21 @@ use crate::plan::Plan;
 use crate::simulation::Simulation;
 use html::Page;
 
-/// Where it was measured.
+/// The machine and build that the measurements were taken on.
 #[derive(Debug, Clone)]
 pub struct Machine {
-    /// Processor, memory and system, in a line.
+    /// One-line description of the processor, memory and operating system.
     pub hardware: String,
-    /// How many processors it has.
+    /// Number of processors.
     pub processors: usize,
-    /// The version of Plurix, and how it was built.
+    /// The Plurix version and build profile.
     pub version: String,
-    /// When, as people write it.
+    /// The date of the measurements, formatted for display.
     pub date: String,
 }
 
-/// For each question, the first study that can answer it: findings, advice and the comparison with others rest on that.
+/// For each topic, the first study that has data on it. The findings, the recommendations and the
+/// comparison with published results use these studies.
 struct Sources<'s, 'o> {
     designs: Option<&'s Study<'o>>,
     granularity: Option<&'s Study<'o>>,
@@ -40,10 +41,10 @@ struct Sources<'s, 'o> {
     simulations: &'s [Simulation],
 }
 
-/// Writes what a study says of one question.
+/// Writes the section on one topic from a study's runs.
 type Section = fn(&mut Page, &Study<'_>);
 
-/// Writes the report of what was run so far.
+/// Renders the HTML report for the runs completed so far.
 #[must_use]
 pub fn render_report(
     plan: &Plan,
@@ -93,11 +94,12 @@ fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: &Ma
     page.heading("Method");
     let (configurations, rounds, runs) = (plan.round(0).len(), plan.rounds, outcomes.len());
     page.paragraph(&format!(
-        "Each of {configurations} combinations is run {rounds} times, as real processes: a page server and its stations. {runs} runs were \
-         made. Every round has all combinations in a random order of its own, with those of one program near each other, and runs \
-         are compared within their round alone. Given are medians over the rounds, and between which values the true median lies \
-         with a probability of 95 % at least (of fewer than 6 rounds: the least and the greatest value). A run counts if it has \
-         found what one thread finds."
+        "Each of {configurations} configurations is run {rounds} times, with a page server and \
+         its stations as real processes; {runs} runs were completed. Each round runs all \
+         configurations in a new random order that keeps those of one program close together, and \
+         runs are only compared within a round. Results are medians over the rounds, with \
+         confidence intervals of at least 95 % (the minimum and maximum if there are fewer than 6 \
+         rounds). A run is valid only if its result matches that of a single thread."
     ));
     let rows = plan.studies.iter().map(|study| {
         let programs = study
@@ -119,10 +121,10 @@ fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: &Ma
         &[
             "study",
             "programs",
-            "memory",
+            "model",
             "stations",
             "checkpoints",
-            "each",
+            "interval",
         ],
         rows,
     );
@@ -138,36 +140,39 @@ fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: &Ma
 fn write_threats(page: &mut Page, outcomes: &[Outcome], machine: &Machine) {
     page.heading("Threats to validity");
     page.paragraph(&format!(
-        "All processes share one machine with {} processors, and no network is between them. The page server takes its processor \
-         time from the workers, so checkpoints cost more than with a machine of its own; and a snooper saves no wire. The programs \
-         were written for this comparison, after well-known ones. Runs and intervals are short; a long run with rare checkpoints \
-         pays less. A checkpoint begins only when the one before has ended, so slow ones are rarer than their interval says. \
-         Resident memory counts a page twice where a station has mapped it twice. Each confidence interval holds by itself: of many, one in \
-         twenty misses the truth.",
+        "All processes share one machine with {} processors, with no network between them. The \
+         page server competes with the workers for CPU time, so checkpoints cost more than with a \
+         dedicated server, and snooping saves no network bandwidth. The programs were written for \
+         this comparison and are modeled on well-known benchmarks. Runs and checkpoint intervals \
+         are short; a long run with infrequent checkpoints has less overhead. A checkpoint starts \
+         only after the previous one has completed, so slow checkpoints are less frequent than \
+         their nominal interval. Resident memory counts a page twice if a station maps it twice. \
+         Confidence intervals are not corrected for multiple comparisons, so about one in twenty \
+         misses the true median.",
         machine.processors
     ));
     let failed: Vec<_> = outcomes.iter().filter(|it| it.error.is_some()).collect();
     if failed.is_empty() {
-        return page.paragraph("No run has failed.");
+        return page.paragraph("No runs failed.");
     }
     page.paragraph(&format!(
-        "{} runs have failed, and count for nothing above:",
+        "{} runs failed and are excluded from the results above:",
         failed.len()
     ));
     let rows = failed.iter().map(|it| {
         let error = it.error.clone().unwrap_or_default();
         vec![it.round.to_string(), it.configuration.clone(), error]
     });
-    page.table(&["round", "what", "why"], rows);
+    page.table(&["round", "configuration", "error"], rows);
 }
 
 fn write_data(page: &mut Page, outcomes: &[Outcome]) {
     page.heading("Data");
     page.paragraph(
-        "runs.csv beside this report has a row for each run, with the command that repeats it.",
+        "The accompanying runs.csv has one row per run, with the command that reproduces it.",
     );
     let first = outcomes.iter().filter(|it| it.round == 0);
     let mut commands: Vec<&str> = first.map(|it| it.command.as_str()).collect();
     commands.sort_unstable();
-    page.listing("The commands of the first round", &commands.join("\n"));
+    page.listing("Commands of the first round", &commands.join("\n"));
 }

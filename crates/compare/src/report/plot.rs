@@ -1,5 +1,5 @@
-//! Plots: a dot for each estimate, with a line over where the truth may be. Series differ in shape as well as in colour,
-//! so that they can be told apart on grey paper.
+//! SVG plots, with a marker for each median and an error bar for its confidence interval. Series
+//! differ in shape as well as color, so that they are distinguishable in grayscale.
 
 use std::ops::Range;
 
@@ -10,7 +10,7 @@ use plotters::prelude::*;
 
 use crate::statistics::Estimate;
 
-/// Two plots fit side by side.
+/// Plot width in pixels, chosen so that two plots fit side by side.
 const WIDTH: u32 = 416;
 const HEIGHT: u32 = 280;
 const ROW: u32 = 12;
@@ -19,7 +19,7 @@ const LEGEND_ROW: u32 = 16;
 const LEGEND_COLUMNS: usize = 3;
 const FONT: (&str, u32) = ("sans-serif", 15);
 const GRID: RGBColor = RGBColor(220, 220, 220);
-/// Colours that differ in brightness, too (Okabe, Ito, "Color universal design", 2008).
+/// A palette whose colors also differ in brightness (Okabe, Ito, "Color universal design", 2008).
 const COLORS: [RGBColor; 7] = [
     RGBColor(0, 0, 0),
     RGBColor(0, 114, 178),
@@ -33,24 +33,25 @@ const COLORS: [RGBColor; 7] = [
 type Area<'a> = DrawingArea<SVGBackend<'a>, Shift>;
 type DrawResult = Result<(), Box<dyn std::error::Error>>;
 
-/// What a plot is called, and its series.
+/// The title, value axis and series names of a plot.
 #[derive(Clone, Copy)]
 pub(super) struct Plot<'a> {
     pub(super) title: &'a str,
-    /// What the estimates are.
+    /// Label of the value axis.
     pub(super) axis: &'a str,
-    /// Their axis is logarithmic, and those that are not positive are left out.
+    /// Whether the value axis is logarithmic. Estimates that are not positive are then omitted.
     pub(super) is_logarithmic: bool,
     pub(super) series: &'a [&'a str],
 }
 
-/// A group of rows: its name, and an estimate for each series.
+/// A named group of rows in a dot plot, with an estimate for each series.
 pub(super) type Group = (String, Vec<Option<Estimate>>);
-/// The estimates of a series, each at a place that is positive.
+/// The points of one series, each with a positive x value.
 pub(super) type Curve = Vec<(f64, Estimate)>;
 
 impl Plot<'_> {
-    /// Draws groups below each other; nothing if they have no estimate.
+    /// Draws a dot plot with the groups stacked vertically. Returns an empty string if there are no
+    /// estimates.
     pub(super) fn dots(self, groups: &[Group]) -> String {
         let mut dots = Vec::new();
         let mut names = Vec::new();
@@ -107,8 +108,8 @@ impl Plot<'_> {
         })
     }
 
-    /// Draws a curve for each series, along a logarithmic axis called `x_label`. The axis of estimates has room for `also`, so that
-    /// plots beside each other are alike.
+    /// Draws a curve for each series over a logarithmic x axis. The value axis also covers `also`,
+    /// so that adjacent plots can share a scale.
     pub(super) fn curves(self, x_label: &str, curves: &[Curve], also: &[Estimate]) -> String {
         let points = || curves.iter().flatten().filter(|(_, it)| self.can_show(it));
         let mut x_values: Vec<f64> = points().map(|(x, _)| *x).collect();
@@ -140,7 +141,7 @@ impl Plot<'_> {
                 .draw()?;
             let (left, above) = area.get_base_pixel();
             for (series, curve) in curves.iter().enumerate() {
-                // A little apart, so that their lines do not hide each other.
+                // Offset the series slightly, so that their error bars do not overlap.
                 let x_offset = 4 * series as i32 - 2 * (curves.len() as i32 - 1);
                 let pixel = |x: f64, y: f64| {
                     let (x, y) = chart.backend_coord(&(x, y));
@@ -165,9 +166,9 @@ impl Plot<'_> {
         !self.is_logarithmic || estimate.low > 0.0
     }
 
-    /// Title and legend, and below them so many pixels for `draw`.
+    /// Draws the title and legend, and calls `draw` with the area of `height` pixels below them.
     fn frame(self, height: u32, draw: impl FnOnce(&Area<'_>) -> DrawResult) -> String {
-        // One series needs no legend.
+        // A single series needs no legend.
         let series = if self.series.len() > 1 {
             self.series
         } else {
@@ -189,11 +190,11 @@ impl Plot<'_> {
             draw(&canvas.split_vertically(header_height).1)?;
             Ok(canvas.present()?)
         })();
-        result.expect("a string has room for a plot");
+        result.expect("drawing to a string cannot fail");
         svg
     }
 
-    /// One that has room for all these; a linear one has zero, too.
+    /// Returns an axis that covers all `estimates`. A linear axis also includes zero.
     fn axis_for<'e>(self, estimates: impl Iterator<Item = &'e Estimate>) -> Option<Axis> {
         let ends = estimates
             .filter(|it| self.can_show(it))
@@ -226,7 +227,7 @@ impl Plot<'_> {
     }
 }
 
-/// A linear or logarithmic axis, with its labels at given places.
+/// A linear or logarithmic axis with explicit tick positions.
 struct Axis {
     range: Range<f64>,
     is_logarithmic: bool,
@@ -258,7 +259,7 @@ impl Ranged for Axis {
     }
 }
 
-/// Without the last bits, which arithmetic has spoilt.
+/// Formats a tick label, rounding away floating-point error.
 fn label(value: &f64) -> String {
     ((value * 1e6).round() / 1e6 + 0.0).to_string()
 }
@@ -267,8 +268,8 @@ fn color(series: usize) -> RGBColor {
     COLORS[series % COLORS.len()]
 }
 
-/// A line from the first pixel to the last one, and at the middle one the sign of a series: a dot, a square, a triangle, a cross,
-/// and hollow ones.
+/// Draws an error bar from `low` to `high`, and the series' marker (circle, square, triangle or
+/// cross) at `center`.
 fn draw_marker(area: &Area<'_>, series: usize, [low, center, high]: [(i32, i32); 3]) -> DrawResult {
     let (filled, hollow) = (color(series).filled(), color(series).stroke_width(2));
     let square = [(center.0 - 4, center.1 - 4), (center.0 + 4, center.1 + 4)];

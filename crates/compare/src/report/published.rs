@@ -1,4 +1,4 @@
-//! What others have published, and whether the same order appears here. Each verdict is computed.
+//! Comparison with published results. Each verdict is computed from the measurements.
 
 use std::cmp::Ordering;
 
@@ -8,39 +8,39 @@ use super::html::{Page, inline_estimate, list, ms, percent};
 use crate::analysis::{Study, TIME};
 use crate::statistics::Estimate;
 
-const ZHOU: &str = "Zhou, Iftode, Singh, Li and others, PPoPP 1997";
+const ZHOU: &str = "Zhou, Iftode, Singh, Li et al., PPoPP 1997";
 const ELNOZAHY: &str = "Elnozahy, Johnson, Zwaenepoel, SRDS 1992";
 const KONGMUNVATTANA: &str = "Kongmunvattana, Tzeng, ICPP 1999";
-/// The interval of Elnozahy and others, in seconds,
+/// The checkpoint interval used by Elnozahy et al., in seconds.
 const TWO_MINUTES: f64 = 120.0;
-/// and the highest cost that they found.
+/// The highest overhead that Elnozahy et al. measured, as a fraction of the running time.
 const HIGHEST_COST: f64 = 0.058;
 
-/// One published result beside this one.
+/// One published result, compared with the measurements of this report.
 struct Comparison {
     source: &'static str,
     found: &'static str,
     here: String,
     verdict: &'static str,
-    /// What is not alike.
+    /// How the two experimental setups differ.
     difference: &'static str,
 }
 
-/// From estimates that were below `value` there.
+/// Judges whether `estimates` reproduce a published result in which they were below `value`.
 fn verdict(estimates: &[(&str, Estimate)], value: f64) -> &'static str {
     let count = |side| {
         let sides = estimates.iter().map(|(_, it)| it.significant_cmp(value));
         sides.filter(|it| *it == Some(side)).count()
     };
     match (count(Ordering::Less), count(Ordering::Greater)) {
-        (0, 0) => "cannot be told",
-        (0, _) => "does not reappear",
-        (below, _) if 2 * below > estimates.len() => "reappears",
-        _ => "reappears in part",
+        (0, 0) => "inconclusive",
+        (0, _) => "not reproduced",
+        (below, _) if 2 * below > estimates.len() => "reproduced",
+        _ => "partly reproduced",
     }
 }
 
-/// Estimates with their names, in a sentence; none if there are none.
+/// Formats named estimates as a list for running text. Returns `None` if there are none.
 fn describe(estimates: &[(&str, Estimate)], format_value: fn(f64) -> String) -> Option<String> {
     let parts = estimates
         .iter()
@@ -48,7 +48,7 @@ fn describe(estimates: &[(&str, Estimate)], format_value: fn(f64) -> String) -> 
     (!estimates.is_empty()).then(|| list(&parts.collect::<Vec<_>>()))
 }
 
-/// An estimate for each name that has one.
+/// Computes an estimate for each name, and skips names without one.
 fn estimates_by_name<'o>(
     names: Vec<&'o str>,
     estimate: impl Fn(&'o str) -> Option<Estimate>,
@@ -75,14 +75,14 @@ pub(super) fn write(page: &mut Page, sources: &Sources<'_, '_>) {
     };
     let rows: Vec<_> = all.into_iter().flatten().map(row).collect();
     if !rows.is_empty() {
-        page.heading("Does it agree with what others have found?");
+        page.heading("Comparison with published results");
         page.table(
             &[
                 "source",
-                "found there",
-                "here",
-                "the order",
-                "what is not alike",
+                "published result",
+                "this report",
+                "verdict",
+                "differences in setup",
             ],
             rows,
         );
@@ -98,14 +98,15 @@ fn models(study: &Study<'_>) -> Option<Comparison> {
     });
     Some(Comparison {
         source: ZHOU,
-        found: "Where pages are the unit, relaxed consistency with homes is faster than sequential for most programs.",
+        found: "At page granularity, home-based relaxed consistency is faster than sequential \
+                consistency for most programs.",
         here: format!(
-            "Time on weak memory, against sequential: {}.",
+            "Running time on weak memory, relative to sequential: {}.",
             describe(&ratios, percent)?
         ),
         verdict: verdict(&ratios, 1.0),
-        difference: "They had 16 machines and a network; here pages go through the memory of one machine, so that one more \
-                     transfer costs little.",
+        difference: "They used 16 networked machines. Here pages move within one machine, so an \
+                     additional transfer is cheap.",
     })
 }
 
@@ -127,14 +128,17 @@ fn granularity(study: &Study<'_>) -> Option<Comparison> {
     });
     Some(Comparison {
         source: ZHOU,
-        found: "Sequential consistency needs a fine grain; relaxed consistency bears a coarse one, and is faster there.",
+        found: "Sequential consistency needs a fine granularity. Relaxed consistency tolerates a \
+                coarse one, and is faster there.",
         here: format!(
-            "From {smallest} to {largest} KiB time changes on {}. With {largest} KiB, weak against sequential: {}.",
+            "Change in running time from {smallest} to {largest} KiB blocks: {}. With {largest} \
+             KiB, weak relative to sequential: {}.",
             describe(&slowdowns, percent)?,
             describe(&ratios, percent)?
         ),
         verdict: verdict(&ratios, 1.0),
-        difference: "Their grains went from 64 bytes to a page, and these begin with a page. Few stations share few pages falsely.",
+        difference: "Their block sizes ranged from 64 bytes to one page, whereas these start at \
+                     one page. With few stations there is little false sharing.",
     })
 }
 
@@ -147,14 +151,14 @@ fn strategies(study: &Study<'_>) -> Option<Comparison> {
     });
     Some(Comparison {
         source: ELNOZAHY,
-        found: "Checkpoints that copy pages when they are written cost less than those for which all wait.",
+        found: "Copy-on-write checkpoints cost less than blocking checkpoints.",
         here: format!(
-            "Time with nonblocking ones each {interval}, against blocking: {}.",
+            "Running time with nonblocking checkpoints every {interval}, relative to blocking: {}.",
             describe(&ratios, percent)?
         ),
         verdict: verdict(&ratios, 1.0),
-        difference: "Their disks were behind a network, and their file server had a processor of its own. Here the page server \
-                     takes its time from the workers, whether they wait for it or not.",
+        difference: "They wrote checkpoints over a network to a dedicated file server. Here the \
+                     page server competes with the workers for CPU time, whether or not they wait.",
     })
 }
 
@@ -170,13 +174,14 @@ fn costs(study: &Study<'_>) -> Option<Comparison> {
     let shares = estimates_by_name(runs.models(), share);
     Some(Comparison {
         source: ELNOZAHY,
-        found: "With one checkpoint each two minutes no program ran more than 5.8 % longer.",
+        found: "With a checkpoint every two minutes, the overhead was at most 5.8 %.",
         here: format!(
-            "From what one costs follow: {}.",
+            "Overhead extrapolated from the cost of one checkpoint: {}.",
             describe(&shares, |it| format!("{:.3}\u{a0}%", 100.0 * it))?
         ),
         verdict: verdict(&shares, HIGHEST_COST),
-        difference: "It is computed for two minutes, not measured over them; more pages would change in that time.",
+        difference: "The value is extrapolated to a two-minute interval, not measured. More pages \
+                     would change in that time.",
     })
 }
 
@@ -189,14 +194,14 @@ fn logging_overhead(study: &Study<'_>) -> Option<Comparison> {
     });
     Some(Comparison {
         source: KONGMUNVATTANA,
-        found: "In memory with homes, logs cost 6 % at most while nothing fails.",
+        found: "In home-based DSM, the failure-free overhead of logging is at most 6 %.",
         here: format!(
-            "Time with logs, against the same checkpoints without: {}.",
+            "Running time with message logging, relative to checkpoints alone: {}.",
             describe(&ratios, percent)?
         ),
         verdict: verdict(&ratios, 1.06),
-        difference: "They logged what passed between stations. Here each keeps all that its workers store, which is dear for a \
-                     program that does little else.",
+        difference: "They logged the data exchanged between nodes. Here each station logs all \
+                     writes of its workers, which is expensive for write-intensive programs.",
     })
 }
 
@@ -210,14 +215,15 @@ fn logging_recovery(study: &Study<'_>) -> Option<Comparison> {
     let without = without.work_lost()?;
     Some(Comparison {
         source: KONGMUNVATTANA,
-        found: "Recovery from logs is 55 % to 84 % faster than to compute again.",
+        found: "Log-based recovery is 55 % to 84 % faster than re-execution.",
         here: format!(
-            "A death loses {} with logs, and {} without.",
+            "A failure loses {} with message logging, and {} without.",
             inline_estimate(with, ms),
             inline_estimate(without, ms)
         ),
         verdict: verdict(&[("", with)], without.median),
-        difference: "There a station that recovered had no network to wait for. Here messages are cheap, and the successor \
-                     computes for as long as all would; logs save time only where stations share processors.",
+        difference: "Their recovering node saved the time spent waiting for the network. Here \
+                     messages are cheap and the replacement recomputes for as long as the whole \
+                     team would, so logging only saves time when stations share processors.",
     })
 }

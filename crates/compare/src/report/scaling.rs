@@ -1,5 +1,5 @@
-//! What is simulated from recordings and not measured: more machines, and other ways to take checkpoints; and how well that
-//! agrees with real runs where there are both.
+//! The simulated results: scaling to more machines, alternative checkpoint strategies, and
+//! validation of the simulator against real runs.
 
 use plurix_estimate::{Model, Speed, Strategy};
 
@@ -10,7 +10,8 @@ use crate::analysis::Study;
 use crate::simulation::Simulation;
 use crate::statistics::Estimate;
 
-/// How much more than with coordinated checkpoints a death loses with the others, at worst.
+/// Describes the worst-case work lost per failure with independent and induced checkpoints,
+/// relative to coordinated checkpoints.
 pub(super) fn domino_effect(simulations: &[Simulation]) -> Option<String> {
     let worst = |strategy| {
         let lost = |case: &Simulation, strategy| {
@@ -29,17 +30,17 @@ pub(super) fn domino_effect(simulations: &[Simulation]) -> Option<String> {
         ""
     };
     let induced = worst(Strategy::Induced)
-        .map(|(_, it)| format!(" With induced ones it is {it:.1} times at most."));
+        .map(|(_, it)| format!(" With induced checkpoints, the factor is at most {it:.1}."));
     Some(format!(
-        "In the simulator, a death loses up to {ratio:.1} times as much work ({}, {} stations) with independent checkpoints as with \
-         coordinated ones{name}.{}",
+        "In the simulator, a failure loses up to {ratio:.1} times as much work ({}, {} stations) \
+         with independent checkpoints as with coordinated ones{name}.{}",
         case.program,
         case.stations,
         induced.unwrap_or_default()
     ))
 }
 
-/// The most that more machines bring on each memory.
+/// Describes the highest simulated speed-up under each model.
 pub(super) fn best_speed_ups(simulations: &[Simulation]) -> Option<String> {
     let best = |(index, model): (usize, &Model)| {
         let multi_host = simulations.iter().filter(|it| !it.is_single_host);
@@ -48,25 +49,26 @@ pub(super) fn best_speed_ups(simulations: &[Simulation]) -> Option<String> {
         let (case, max) = speed_ups.max_by(|a, b| a.1.total_cmp(&b.1))?;
         let (name, program, stations) = (model.name(), &case.program, case.stations);
         Some(format!(
-            "{max:.1} times as fast on {name} memory ({program}, {stations} stations)"
+            "{max:.1} on {name} memory ({program}, {stations} stations)"
         ))
     };
     let best: Vec<String> = Model::ALL.iter().enumerate().filter_map(best).collect();
     (!best.is_empty()).then(|| {
         format!(
-            "On simulated machines the same problems are at best {}, against one station.",
+            "On simulated clusters, the best speed-up over one station is {}.",
             list(&best)
         )
     })
 }
 
-/// That of the model at this place, if the program can run on it.
+/// Returns the simulated speed under `Model::ALL[index]`, if the program can run under that model.
 fn speed(case: &Simulation, index: usize) -> Option<&Speed> {
     case.speeds.iter().find(|it| it.model == Model::ALL[index])
 }
 
-/// How many times as fast as one station a case is on the model at this place. More workers do more in all, so one station is
-/// taken to do the least that any recording of the program has.
+/// Returns the simulated speed-up of `case` under `Model::ALL[index]`. Total work grows with the
+/// number of workers, so the single-station time is taken as the least work in any trace of the
+/// program.
 fn simulated_speed_up(all: &[Simulation], case: &Simulation, index: usize) -> Option<f64> {
     let same = all
         .iter()
@@ -84,12 +86,14 @@ pub(super) fn write(page: &mut Page, simulations: &[Simulation], studies: &[Stud
     if multi_host.is_empty() {
         return;
     }
-    page.heading("How fast would they be on more machines? (simulated)");
+    page.heading("Scaling to more machines (simulated)");
     page.paragraph(
-        "What the workers of each program did to shared memory was recorded, with the time that they computed in between. The \
-         protocols of Plurix play that in virtual time, with each worker as a station on a machine of its own and one more for the page \
-         server, on one network (10 Gbit/s, 30 µs there and back). Each message takes what its real frame would, and a page fault 3.3 µs. Stores \
-         count as changes whatever they write, and the page server's disk takes no time. The problem stays the same size, and is small for many stations. Given is how many times as fast they are as one station, and what they send.",
+        "Each program's shared-memory accesses and compute times were recorded. The Plurix \
+         protocols replay the trace in virtual time, with one machine per worker and one for the \
+         page server, on one network (10 Gbit/s, 30 µs round trip). Each message has the size of \
+         its real frame, and a page fault takes 3.3 µs. Every store counts as a change regardless \
+         of its value, and the page server's disk takes no time. The problem size is fixed, and is \
+         small for many stations. The table shows the speed-up over one station and the data sent.",
     );
     let speed_up = |it: &Simulation, index| simulated_speed_up(simulations, it, index);
     let names = Model::ALL.map(Model::name);
@@ -112,7 +116,7 @@ fn megabytes(bytes: u64) -> String {
     format!("{} MB", number(bytes as f64 / 1e6))
 }
 
-/// A plot for each name, with a curve for each program; `value` is that of the name at this place.
+/// Draws one plot per name, with a curve for each program. `value` receives the index of the name.
 fn plots(
     multi_host: &[&Simulation],
     names: &[&str],
@@ -152,7 +156,7 @@ fn plots(
     plots.collect()
 }
 
-/// Holds the simulator against real runs.
+/// Compares the simulator's predictions with real runs.
 fn write_validation(page: &mut Page, simulations: &[Simulation], studies: &[Study<'_>]) {
     let mut rows = Vec::new();
     let (mut speeds, mut bytes) = (Vec::new(), Vec::new());
@@ -187,24 +191,25 @@ fn write_validation(page: &mut Page, simulations: &[Simulation], studies: &[Stud
         let max = ratios.iter().copied().reduce(f64::max)?;
         let [median, min, max] = [Estimate::of(ratios)?.median, min, max].map(number);
         Some(format!(
-            " Its {name} are {median} times the real ones in the median, and from {min} to {max} times."
+            " The median ratio of simulated to real {name} is {median} (from {min} to {max})."
         ))
     };
     if rows.is_empty() {
-        return page.paragraph("No real run of this plan has as many stations as a simulated one, so nothing checks that.");
+        return page.paragraph("Not validated: no real run has the same number of stations.");
     }
     let ranges = [
-        describe_range("speed-ups", speeds),
-        describe_range("bytes, where any were sent,", bytes),
+        describe_range("speed-up", speeds),
+        describe_range("non-zero traffic", bytes),
     ];
     page.paragraph(&format!(
-        "Where there are real runs, the simulator was run as well, with the costs of a message within one machine.{} It counts \
-         more where a program writes what was there before, and for transactions, of which a real run counts the commits alone.",
+        "For validation, the real runs were also simulated, with the message costs of a single \
+         host.{} The simulator reports more traffic when a program rewrites unchanged values, and \
+         for transactions, where a real run counts only the commits.",
         ranges.into_iter().flatten().collect::<String>()
     ));
     let header = [
         "program",
-        "memory",
+        "model",
         "stations",
         "speed-up, simulated",
         "real",
@@ -219,12 +224,14 @@ fn write_checkpoint_strategies(
     simulations: &[Simulation],
     multi_host: &[&Simulation],
 ) {
-    page.heading("What if stations took checkpoints in another way? (simulated)");
+    page.heading("Alternative checkpoint strategies (simulated)");
     page.paragraph(
-        "From the same recordings. Each station takes 20 checkpoints. They are all taken at one moment (coordinated); or by each \
-         station when it likes (independent), with some more where one would spoil another's (induced); or what a station reads \
-         of others is kept (logged), so that it can repeat its work alone. Given is the work that a death loses, averaged over \
-         100 of them: 1 is what all stations do from one checkpoint to the next. Below it stands what is saved and logged for that.",
+        "These results use the same traces. Each station takes 20 checkpoints: all at the same \
+         moment (coordinated), each on its own schedule (independent), with additional forced \
+         checkpoints that prevent the domino effect (induced), or with a log of the data read from \
+         other stations, so that a failed station recovers alone (logged). The table shows the \
+         work lost per failure, averaged over 100 failures, where 1 is the work of all stations in \
+         one checkpoint interval. Below each value is the amount of data checkpointed and logged.",
     );
     domino_effect(simulations)
         .iter()

@@ -1,4 +1,4 @@
-//! Reports on runs that are made up, so that what they must find is known.
+//! Tests of the report on synthetic runs with known results.
 
 use plurix_estimate::{Estimate, Model, Speed, Strategy};
 use serde_json::json;
@@ -6,10 +6,15 @@ use serde_json::json;
 use super::*;
 use crate::configuration::{Configuration, Faults};
 
-/// A checkpoint costs 20 ms, a blocking one 80; a death loses half an interval; transactions take twice as long.
+/// Fabricates a run in which a non-blocking checkpoint costs 20 ms and any other 80 ms, a failure
+/// loses half an interval, and every model except weak takes twice as long.
 fn synthetic_outcome(round: u32, configuration: &Configuration) -> Outcome {
     let (cost_s, interval_s) = configuration.checkpoints.as_ref().map_or((0.0, 0.0), |it| {
-        let ms: f64 = it.interval.trim_end_matches("ms").parse().expect("a time");
+        let ms: f64 = it
+            .interval
+            .trim_end_matches("ms")
+            .parse()
+            .expect("the interval is a duration");
         let cost_s = match it.strategy.as_str() {
             "nonblocking" => 0.02,
             _ => 0.08,
@@ -68,7 +73,7 @@ fn simulation(stations: u16) -> Simulation {
             model: Model::Weak,
             checkpoints: 0,
             retries: 0,
-            // With more threads, the recording has more work.
+            // The trace's total work grows with the number of workers.
             seconds: 2.0 / f64::from(stations).sqrt(),
             speed_up: 0.75 * f64::from(stations),
             pages: 7,
@@ -85,9 +90,9 @@ fn simulation(stations: u16) -> Simulation {
 #[test]
 fn report_states_findings_and_lists_failed_runs() {
     let plan: Plan = Plan::built_in("paper")
-        .expect("it is")
+        .expect("the plan is built in")
         .parse()
-        .expect("a plan");
+        .expect("the plan is valid");
     let mut outcomes = Vec::new();
     for round in 0..plan.rounds {
         outcomes.extend(
@@ -110,17 +115,21 @@ fn report_states_findings_and_lists_failed_runs() {
     let page =
         render_report(&plan, &outcomes, &[2, 64].map(simulation), &machine).replace('\u{a0}', " ");
     for expected in [
-        "Taken each 50ms, nonblocking checkpoints on sequential memory cost least: running time changes by +20 % (+20 % to +20 %).",
-        "On weak memory nonblocking costs +40 %; blocking (+160 %), logging (+160 %) and snooping (+160 %) surely more.",
-        "weak memory is fastest for all; sequential memory takes up to 2.0 times as long as the best",
-        "fastest with a checkpoint each 400 ms, where running time changes by +40 % (+40 % to +40 %); Young's formula says 400 ms",
+        "At an interval of 50ms, nonblocking checkpoints on sequential memory are the cheapest, \
+         with an overhead of +20 % (+20 % to +20 %).",
+        "On weak memory, nonblocking checkpoints cost +40 %; blocking (+160 %), logging (+160 %) \
+         and snooping (+160 %) cost significantly more.",
+        "weak memory is fastest for all; sequential memory takes up to 2.0 times as long as \
+         the best",
+        "fastest with a checkpoint every 400 ms, at an overhead of +40 % (+40 % to +40 %); \
+         Young's formula predicts 400 ms",
         "up to 28.0 times as much work (jacobi, 64 stations)",
-        "Its speed-ups are 0.75 times the real ones",
-        "Its bytes, where any were sent, are 0.50 times the real ones",
+        "simulated to real speed-up is 0.75",
+        "simulated to real non-zero traffic is 0.50",
         "<td>8.49<small>5.00 MB</small></td>",
-        "<td>reappears</td>",
-        "<td>does not reappear</td>",
-        "2 runs have failed",
+        "<td>reproduced</td>",
+        "<td>not reproduced</td>",
+        "2 runs failed",
         "a &lt;strange&gt; end",
         "<svg",
     ] {

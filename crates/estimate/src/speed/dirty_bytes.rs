@@ -1,10 +1,11 @@
-//! Which bytes of a page a worker has stored to. A trace has no values, so all of them count as changed.
+//! Tracks which bytes of a page a worker has written. A trace has no values, so every written byte
+//! counts as changed.
 
 use std::ops::Range;
 
 use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE};
 
-/// A bit for each byte, line by line.
+/// A bitmap of the written bytes of one page, with one word per cache line.
 #[derive(Debug, Clone)]
 pub(super) struct DirtyBytes([u64; CACHE_LINES_PER_PAGE]);
 
@@ -25,12 +26,12 @@ impl DirtyBytes {
         }
     }
 
-    /// Bit `i` is for byte `i` of the line.
+    /// Returns one mask per cache line, in which bit `i` stands for byte `i`.
     pub(super) fn cache_line_masks(&self) -> impl Iterator<Item = u64> {
         self.0.iter().copied()
     }
 
-    /// The bytes, ascending; no run leaves its line.
+    /// Returns the written byte ranges in ascending order, split at cache line boundaries.
     pub(super) fn ranges(&self) -> impl Iterator<Item = Range<usize>> {
         self.cache_line_masks()
             .enumerate()

@@ -1,16 +1,19 @@
-//! How fast a recorded program is on many machines: the state machines of Plurix play it, in virtual time.
+//! Predicts a program's running time on a cluster by replaying its trace through the real protocol
+//! state machines in virtual time.
 //!
 //! ```text
-//!   script ──► worker ──► team: a Peer at each station ─────────────┬──► network: what messages take
-//!                     └─► heap: Stations, and the Leader ───────────┘
+//!   script ──► worker ─┬─► team: one Peer per station ─────┬──► network: message delays
+//!                      └─► heap: Stations and the Leader ──┘
 //! ```
 //!
-//! Each message is one that real stations would send, and as long as its frame. What that takes follows from a [`Network`]: a
-//! machine sends one message after the other, and receives them so. So whoever all others want something of makes them wait in line.
+//! Every message is one that real stations would send, and has the size of its real frame. A
+//! [`Network`] determines its delay. Each machine sends and receives one message at a time, so
+//! requests queue at a hot spot.
 //!
-//! Left out is what state machines do not decide. A station answers others at once, as if by a processor of its own, and the
-//! protocol's own work is that for a message and for its bytes. A trace has no values, so each store changes all of its bytes. The
-//! memory of a processor, which is better used if each station has a part of the data, is as it was for the recording.
+//! Effects outside the state machines are not modeled. A station serves requests immediately, as if
+//! on a dedicated processor, and protocol processing has only a per-message and a per-byte cost. A
+//! trace has no values, so every store changes all of its bytes. CPU cache behavior is that of the
+//! recording, although partitioning the data over stations would improve it.
 
 mod dirty_bytes;
 mod heap;
@@ -28,27 +31,29 @@ use crate::script::{Access, PAGE_BYTES, Script, work_rates};
 pub use network::Network;
 use network::SimNetwork;
 
-/// In picoseconds, in which the network counts.
+/// One second in picoseconds, the unit of simulated time.
 const SECOND: f64 = 1e12;
-/// Memory that a simulation may take.
+/// Maximum memory that a simulation may use, in bytes.
 const BYTES_MAX: u64 = 8 << 30;
 
-/// What stations see of each other's stores.
+/// The consistency model to simulate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Model {
-    /// From barrier to barrier, and with locks and flags. Pages have homes.
+    /// Weak consistency with home-based pages. Stores become visible at barriers, locks and flags.
     Weak,
-    /// At once. Pages have owners, and one station alone can store to a page.
+    /// Sequential consistency. Each page has an owner, and only one station can write to it at a
+    /// time.
     Sequential,
-    /// When a phase has ended, which is a transaction. The page server sends its changes to all who have the pages.
+    /// Each phase is a transaction. The page server sends its changes to all holders of the pages.
     Transactional,
-    /// The same, but changes stay with their station until somebody needs them.
+    /// Like [`Transactional`](Self::Transactional), but changes stay on the writing station until
+    /// another one needs them.
     Invalidate,
 }
 
 impl Model {
-    /// All of them.
+    /// All models.
     pub const ALL: [Self; 4] = [
         Self::Weak,
         Self::Sequential,
@@ -56,7 +61,7 @@ impl Model {
         Self::Invalidate,
     ];
 
-    /// Its name in commands and tables.
+    /// Returns the name used on the command line and in tables.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
@@ -67,7 +72,7 @@ impl Model {
         }
     }
 
-    /// About what each of so many stations knows of the others and of so many pages, in bytes.
+    /// Returns the approximate size of one station's protocol state, in bytes.
     fn bytes_per_station(self, stations: u64, pages: u64) -> u64 {
         match self {
             Self::Weak => 64 * stations + 4 * pages,
@@ -77,48 +82,50 @@ impl Model {
     }
 }
 
-/// Recovery lines of a team on weak or sequential pages.
+/// When and how a team with weak or sequential pages takes checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct CheckpointPolicy {
-    /// From one to the next at least, in seconds.
+    /// Minimum time between checkpoints, in seconds.
     pub interval: f64,
-    /// Workers wait until the page server has all of one.
+    /// Whether workers wait until the page server has received the whole checkpoint.
     pub is_blocking: bool,
 }
 
-/// Where a program runs.
+/// The simulated cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Default)]
 pub struct Cluster {
-    /// What is between its machines.
+    /// The network between the machines.
     pub network: Network,
-    /// When lines are taken. Transactional teams have none.
+    /// The checkpoint policy, or `None` for no checkpoints. Transactional teams ignore it.
     pub checkpoints: Option<CheckpointPolicy>,
 }
 
-/// How fast a program would be.
+/// The predicted performance of a program under one model.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Speed {
-    /// On which memory.
+    /// The consistency model.
     pub model: Model,
-    /// How long it would run, in seconds.
+    /// The running time, in seconds.
     pub seconds: f64,
-    /// How many times as fast that is as its work on one station.
+    /// The program's total compute time divided by its running time.
     pub speed_up: f64,
-    /// Pages that came from another station, or from the page server.
+    /// Number of pages fetched from other stations or from the page server.
     pub pages: u64,
-    /// Messages.
+    /// Number of messages sent.
     pub messages: u64,
-    /// Bytes in them.
+    /// Total size of the messages, in bytes.
     pub bytes: u64,
-    /// Recovery lines that were taken.
+    /// Number of checkpoints taken.
+    #[serde(alias = "lines")]
     pub checkpoints: u64,
-    /// Transactions that ran again.
+    /// Number of transaction retries.
+    #[serde(alias = "again")]
     pub retries: u64,
 }
 
-/// What was counted.
+/// The raw results of one simulation.
 struct Counters {
-    /// In picoseconds.
+    /// The running time, in picoseconds.
     elapsed: u64,
     pages: u64,
     messages: u64,
@@ -141,14 +148,14 @@ impl Counters {
     }
 }
 
-/// The page of an access, and its bytes there.
+/// Returns the page of an access, and its byte range within that page.
 fn page_and_range(access: &Access) -> (PageNumber, Range<usize>) {
     let page = PageNumber((access.range.start / PAGE_BYTES) as u32);
     let at = |offset: u64| (offset - page.offset()) as usize;
     (page, at(access.range.start)..at(access.range.end))
 }
 
-/// What the program's own work takes, in seconds, if one station does all of it.
+/// Returns the total compute time of all workers, in seconds.
 #[must_use]
 pub fn total_work(workers: &[Vec<Event>]) -> f64 {
     let seconds_of = |event: &Event| match *event {
@@ -158,11 +165,12 @@ pub fn total_work(workers: &[Vec<Event>]) -> f64 {
     workers.iter().flatten().map(seconds_of).sum()
 }
 
-/// Plays what each worker did on a station of its own. The same gives the same figures. `on_phase_end` is called each time that a phase has
-/// ended.
+/// Replays each worker's trace on a station of its own. The result is deterministic. `on_phase_end`
+/// is called after each phase.
 ///
 /// # Errors
-/// [`Error::NotTransactional`] if the program needs another model, [`Error::TooLarge`]; the others are of a damaged trace.
+/// Returns [`Error::NotTransactional`] if the program needs another model, and [`Error::TooLarge`]
+/// if the simulation needs too much memory. Other errors indicate a corrupt trace.
 pub fn simulate(
     workers: &[Vec<Event>],
     model: Model,
@@ -227,7 +235,8 @@ pub fn simulate(
     })
 }
 
-/// How many pages the workers need. Looks as well at what protocols take for granted: that who gives a lock back has it.
+/// Returns the number of pages that the trace uses. Also checks that workers only release locks
+/// that they hold, which the protocols assume.
 fn validate_and_count_pages(workers: &[Vec<Event>]) -> Result<u32, Error> {
     let mut end = 1;
     for events in workers {
@@ -241,14 +250,14 @@ fn validate_and_count_pages(workers: &[Vec<Event>]) -> Result<u32, Error> {
                 Event::Lock(lock) => held.push(lock),
                 Event::Unlock(lock) if held.extract_if(.., |it| *it == lock).count() == 0 => {
                     return Err(network::protocol_error(
-                        "a worker gives a lock back that it does not have",
+                        "a worker releases a lock that it does not hold",
                     ));
                 }
                 _ => {}
             }
         }
     }
-    // The desk of a transactional team lies behind them.
+    // The limit leaves address space for a transactional team's progress table.
     let pages = u32::try_from(end.div_ceil(PAGE_BYTES))
         .ok()
         .filter(|pages| *pages < 1 << 28);

@@ -1,9 +1,10 @@
-//! Virtual time, and the network between machines. Workers are futures, which wait for a time or for a message.
+//! A discrete-event simulation of the network. Workers are futures that wait for a time or a
+//! message.
 //!
 //! ```text
-//!   send ──► the sender's link, one message after the other ──► the way ──► the receiver's link ──► Machines::hear
-//!                                                                                                      │
-//!   wake ─────────────────────────────────────────────────────────────────────► its worker goes on ◄───┘
+//!   send ──► sender's link (FIFO) ──► propagation ──► receiver's link ──► Machines::deliver
+//!                                                                                │
+//!   wake ──────────────────────────────────────► poll the machine's worker ◄─────┘
 //! ```
 
 use std::cell::{Cell, RefCell};
@@ -19,22 +20,22 @@ use super::SECOND;
 use crate::Error;
 
 const NANOSECOND: u64 = 1000;
-/// What is due later than a day is no timer, but a protocol's word for never.
+/// Protocol timeouts of one day or more mean "never", and are not scheduled.
 const NEVER: Time = Time(86_400_000_000_000);
 
-/// Between each two machines, in both directions.
+/// The parameters of the network, which are the same between all machines and in both directions.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Network {
-    /// How long a small message takes there and back, in seconds.
+    /// Round-trip time of a small message, in seconds.
     pub round_trip: f64,
-    /// What a machine can send, and as much it can receive, in bytes a second.
+    /// Bandwidth of each machine's link in each direction, in bytes per second.
     pub bandwidth: f64,
-    /// How long a machine works for each message that it sends or gets, in seconds: a part of the round trip.
+    /// CPU time to send or receive one message, in seconds. It is included in the round-trip time.
     pub per_message: f64,
 }
 
 impl Default for Network {
-    /// 10 Gbit/s, and one switch.
+    /// A 10 Gbit/s network with one switch.
     fn default() -> Self {
         Self {
             round_trip: 30e-6,
@@ -44,44 +45,45 @@ impl Default for Network {
     }
 }
 
-/// The state machines of all stations and of the page server. Machine `n` runs worker `n`, if there is one.
+/// The protocol state machines of all stations and the page server. Machine `n` runs worker `n`, if
+/// there is one.
 pub(super) trait Machines {
     type Message;
 
     fn network(&self) -> &SimNetwork<Self::Message>;
 
-    /// A message has come.
+    /// Delivers a message to the machine `to`.
     fn deliver(&self, from: usize, to: usize, message: Self::Message) -> Result<(), Error>;
 
-    /// Something has happened at a machine: it sends what it has to say.
+    /// Sends the pending messages of `machine`. Called after each of its events.
     fn flush(&self, machine: usize) -> Result<(), Error>;
 }
 
-/// What a worker does from its beginning to its end.
+/// The whole execution of one worker.
 pub(super) type WorkerFuture<'w> = Pin<Box<dyn Future<Output = Result<(), Error>> + 'w>>;
 
 enum Event<M> {
     Wake,
-    /// It has come as far as the receiver's link, which takes so long for it.
+    /// A message reaches the receiver's link, and occupies it for this many picoseconds.
     Arrive(u64, Box<(usize, M)>),
     Deliver(Box<(usize, M)>),
 }
 
-/// By time, and then as they were entered; each with its machine.
+/// The pending events with their machines, ordered by time and then by insertion.
 type EventQueue<M> = BTreeMap<(u64, u64), (usize, Event<M>)>;
 
-/// A machine's connection to the switch.
+/// A machine's link to the switch.
 #[derive(Debug, Clone, Copy, Default)]
 struct Link {
-    /// When all has gone that it was to send,
+    /// The time at which all queued messages will have been sent.
     send_busy_until: u64,
-    /// and all has come that has reached it.
+    /// The time at which all arrived messages will have been received.
     receive_busy_until: u64,
-    /// When it was last said that its machine shall wake.
+    /// The most recently requested wake-up time, used to skip duplicate wake-ups.
     alarm: u64,
 }
 
-/// All that is under way. Times are in picoseconds.
+/// The virtual clock and all messages in flight. Times are in picoseconds.
 pub(super) struct SimNetwork<M> {
     propagation_delay: u64,
     per_byte: f64,
@@ -116,12 +118,12 @@ impl<M> SimNetwork<M> {
         self.now.get()
     }
 
-    /// The same, as protocols count.
+    /// Returns the current virtual time as a protocol [`Time`].
     pub(super) fn time(&self) -> Time {
         Time(self.now() / NANOSECOND)
     }
 
-    /// How long the frame of a message is; nothing if no frame can hold it.
+    /// Returns the encoded size of a message, or `None` if it does not fit into a frame.
     pub(super) fn frame_len(&self, message: &impl Message) -> Option<u64> {
         let mut frame = self.frame.borrow_mut();
         frame.clear();
@@ -130,7 +132,7 @@ impl<M> SimNetwork<M> {
         Some((frame.len() + payloads.sum::<usize>()) as u64)
     }
 
-    /// Sends a message of so many bytes.
+    /// Sends a message whose encoded size is `bytes`.
     pub(super) fn send(&self, from: usize, to: usize, message: M, bytes: u64) {
         self.messages.update(|messages| messages + 1);
         self.bytes.update(|sum| sum + bytes);
@@ -138,7 +140,7 @@ impl<M> SimNetwork<M> {
         let link = &mut self.links.borrow_mut()[from];
         let begin = link.send_busy_until.max(self.now());
         link.send_busy_until = begin + transfer_time;
-        // Its first byte is there while the last ones leave.
+        // The first byte arrives while the last bytes are still being sent.
         let arrival = begin + self.per_message + self.propagation_delay;
         self.schedule(
             arrival,
@@ -147,12 +149,12 @@ impl<M> SimNetwork<M> {
         );
     }
 
-    /// When a machine has sent all that it was to send.
+    /// Returns the time at which `machine` will have sent all queued messages.
     pub(super) fn send_idle_at(&self, machine: usize) -> u64 {
         self.links.borrow()[machine].send_busy_until
     }
 
-    /// Has a machine look again at that time.
+    /// Schedules a wake-up of `machine` at time `at`.
     pub(super) fn wake(&self, machine: usize, at: u64) {
         let at = at.max(self.now());
         let alarm = std::mem::replace(&mut self.links.borrow_mut()[machine].alarm, at);
@@ -161,14 +163,14 @@ impl<M> SimNetwork<M> {
         }
     }
 
-    /// The same, when a protocol wants it.
+    /// Schedules a wake-up of `machine` for a protocol timeout.
     pub(super) fn wake_at_timeout(&self, machine: usize, due: Time) {
         if due < NEVER {
             self.wake(machine, due.0.max(self.time().0 + 1) * NANOSECOND);
         }
     }
 
-    /// The worker of a machine does nothing that others see for so long.
+    /// Suspends the worker of `machine` for `duration` picoseconds.
     pub(super) async fn sleep(&self, machine: usize, duration: u64) {
         let end = self.now() + duration;
         if duration > 0 {
@@ -182,7 +184,8 @@ impl<M> SimNetwork<M> {
         self.events.borrow_mut().insert(key, (machine, event));
     }
 
-    /// Goes on to the next thing that a machine notices: a message and who has sent it, or just the time.
+    /// Advances the clock to the next wake-up or delivery. Returns the machine, and for a delivery
+    /// the sender and the message.
     fn next_event(&self) -> Option<(usize, Option<(usize, M)>)> {
         loop {
             let ((now, _), (machine, event)) = self.events.borrow_mut().pop_first()?;
@@ -200,13 +203,13 @@ impl<M> SimNetwork<M> {
     }
 }
 
-/// Waits until `ready` returns something; it is asked whenever anything happens at the worker's machine.
+/// Waits until `ready` returns a value. It is polled after every event on the worker's machine.
 pub(super) async fn wait_until<R>(mut ready: impl FnMut() -> Option<R>) -> R {
     poll_fn(|_| ready().map_or(Poll::Pending, Poll::Ready)).await
 }
 
-/// Lets time pass until all `workers` have come to their end, or without any until nothing happens any more; returns how long that
-/// took.
+/// Runs the simulation until all `workers` have finished, or until no events remain if there are no
+/// workers. Returns the elapsed virtual time.
 pub(super) fn run_to_completion(
     machines: &impl Machines,
     workers: Vec<WorkerFuture<'_>>,
@@ -238,7 +241,7 @@ pub(super) fn run_to_completion(
     }
 }
 
-/// A protocol refuses something.
+/// Wraps an error of a protocol state machine.
 pub(super) fn protocol_error(error: impl ToString) -> Error {
     Error::Protocol(error.to_string())
 }

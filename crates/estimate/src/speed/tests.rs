@@ -1,10 +1,10 @@
-//! Small programs of which it is known what they must send.
+//! Tests of the simulator on small traces with known traffic.
 
 use super::*;
 
 const PHASES: u64 = 10;
 
-/// What workers do in each phase, which takes each of them a millisecond.
+/// Builds traces of [`PHASES`] phases, each with the events of `phase` and 1 ms of computation.
 fn phases(workers: u64, phase: impl Fn(u64, u64) -> Vec<Event>) -> Vec<Vec<Event>> {
     let end = [Event::Compute(1000), Event::EndPhase];
     let events_of = |worker| {
@@ -20,7 +20,8 @@ fn speeds(workers: &[Vec<Event>]) -> [Speed; 4] {
     Model::ALL.map(|model| simulate(workers, model, Cluster::default(), &|| ()).unwrap())
 }
 
-/// Each writes its page of one array from its own and its neighbour's of another.
+/// Each worker reads its own and its neighbor's page of one array, and writes its page of the other
+/// array.
 fn ring(workers: u64) -> Vec<Vec<Event>> {
     phases(workers, |worker, phase| {
         let page = |array: u64, worker: u64| PAGE_BYTES * (array % 2 * workers + worker % workers);
@@ -40,14 +41,15 @@ fn workers_without_sharing_wait_only_at_barriers() {
     let [weak, sequential, update, invalidate] = speeds(&disjoint);
     for found in [weak, sequential] {
         assert_eq!(found.pages, 0, "{found:?}");
-        // A message there and one back for each of the others: at each barrier, and for its page.
+        // Each of the 7 other stations sends one request and gets one reply per barrier, and once
+        // for its page.
         assert_eq!(found.messages, 2 * 7 * (PHASES + 1), "{found:?}");
         assert!((7.0..8.0).contains(&found.speed_up), "{found:?}");
     }
     for found in [update, invalidate] {
         assert!(
             found.bytes > 8 * PHASES * PAGE_BYTES,
-            "all passes the page server: {found:?}"
+            "all writes go to the page server: {found:?}"
         );
         assert_eq!(found.retries, 0, "{found:?}");
     }
@@ -91,7 +93,7 @@ fn ring_of_1000_stations_fetches_a_page_per_station_and_phase() {
     for model in [Model::Weak, Model::Sequential] {
         let found = simulate(&workers, model, Cluster::default(), &|| ()).unwrap();
         assert!(found.pages >= 1000 * (PHASES - 1), "{found:?}");
-        // The first station hears and answers each of them at each barrier.
+        // Rank 0 receives and sends one message per station at each barrier.
         assert!(found.seconds > PHASES as f64 * 2000.0 * 1.5e-6, "{found:?}");
     }
 }
@@ -114,7 +116,7 @@ fn blocking_checkpoints_cost_more_than_nonblocking_ones() {
     assert_eq!([none.checkpoints, blocking.checkpoints], [0, PHASES]);
     assert!(blocking.bytes > none.bytes + PHASES * 100 * PAGE_BYTES);
     assert!(none.seconds < nonblocking.seconds && nonblocking.seconds < blocking.seconds);
-    assert_eq!(run(Some(false)), nonblocking, "the same each time");
+    assert_eq!(run(Some(false)), nonblocking, "must be deterministic");
 }
 
 #[test]

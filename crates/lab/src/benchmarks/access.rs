@@ -1,5 +1,5 @@
-//! What the library costs where no message is sent: reads and writes of cached objects, and the
-//! frame of a transaction around them.
+//! Cost of operations that send no messages: reads and writes of cached objects, and read-only
+//! transactions.
 
 use std::hint::black_box;
 use std::sync::Mutex;
@@ -13,10 +13,10 @@ use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Target};
 use crate::timing::{Plan, cpu_ns_per_op, try_cpu_ns_per_op};
 
-/// Pages among which the accesses wander; their lines fit the second-level cache.
+/// Number of pages accessed. They fit in the L2 cache.
 const PAGES: u64 = 64;
 const CACHE_LINES: u64 = 64;
-/// Lines among which repeated accesses wander.
+/// Number of pages in the working set of repeated accesses.
 const HOT_PAGES: u64 = 16;
 const HOT_CACHE_LINES: u64 = 8;
 
@@ -40,7 +40,7 @@ fn fill(station: &mut Station) -> Result<()> {
                 .try_for_each(|line| tx.set(word_at(page, line), page * CACHE_LINES + line))
         })?;
     }
-    // Once more, to have every page here before anything is timed.
+    // Read every page, so that all are cached before timing starts.
     Ok(station.transaction(|tx| {
         for page in 0..PAGES {
             black_box(tx.get(word_at(page, 0))?);
@@ -49,7 +49,7 @@ fn fill(station: &mut Station) -> Result<()> {
     })?)
 }
 
-/// Runs `timed` in a transaction that is then given up, so that no commit is sent.
+/// Runs `timed` in a transaction and then aborts it, so that no commit is sent.
 fn in_aborted_transaction(
     station: &mut Station,
     mut timed: impl FnMut(&mut Transaction<'_>) -> plurix::Result<f64>,
@@ -62,16 +62,16 @@ fn in_aborted_transaction(
     match aborted {
         Err(error) if matches!(error.kind(), plurix::ErrorKind::Aborted(_)) => Ok(result),
         Err(error) => Err(error.into()),
-        Ok(()) => unreachable!("the transaction is given up"),
+        Ok(()) => unreachable!("the transaction always aborts"),
     }
 }
 
-/// Page and line of one step of a walk that no compiler can foresee.
+/// Returns the page and cache line to access at `step`, hidden from the optimizer.
 fn hot_location(step: u64) -> (u64, u64) {
     black_box((step % HOT_PAGES, step % HOT_CACHE_LINES))
 }
 
-/// Plain memory of the same shape, for the floors.
+/// Allocates process-local memory with the same layout, for the baselines.
 fn local_memory(pages: u64) -> Vec<u64> {
     vec![1; (pages * CACHE_LINES) as usize * CACHE_LINE_BYTES / 8]
 }
@@ -104,7 +104,7 @@ fn repeated_reads(station: &mut Station, plan: &Plan) -> Result<Measurement> {
         })?;
         rounds.push((value, baseline));
     }
-    let baseline = "the same reads of a vector";
+    let baseline = "the same reads from a Vec";
     Ok(
         Measurement::with_baseline("get", "tx.get of a cached object", "ns", baseline, &rounds)
             .target(Target::ValueAtMost(10.0)),
@@ -131,7 +131,7 @@ fn repeated_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
         })?;
         rounds.push((value, baseline));
     }
-    let baseline = "the same increments in a vector";
+    let baseline = "the same increments in a Vec";
     Ok(
         Measurement::with_baseline("get_mut", "repeated tx.get_mut", "ns", baseline, &rounds)
             .target(Target::ValueAtMost(10.0)),
@@ -163,17 +163,13 @@ fn first_writes(station: &mut Station, plan: &Plan) -> Result<Measurement> {
         })?;
         rounds.push((value, baseline));
     }
-    let description = "first tx.get_mut of a line in a cached page";
-    let note = format!("{count} lines of {PAGES} pages, ascending, in one transaction");
-    Ok(Measurement::with_baseline(
-        "first-get_mut",
-        description,
-        "ns",
-        "to copy the line",
-        &rounds,
+    let description = "first tx.get_mut of a cache line in a cached page";
+    let note = format!("{count} cache lines in {PAGES} pages, ascending, in one transaction");
+    Ok(
+        Measurement::with_baseline("first-get_mut", description, "ns", "64-byte copy", &rounds)
+            .target(Target::ValueAtMost(60.0))
+            .note(note),
     )
-    .target(Target::ValueAtMost(60.0))
-    .note(note))
 }
 
 fn read_only_transactions(station: &mut Station, plan: &Plan) -> Result<Measurement> {
@@ -207,8 +203,8 @@ fn read_only_transactions(station: &mut Station, plan: &Plan) -> Result<Measurem
         })?;
         rounds.push((value, baseline));
     }
-    let description = "a transaction of 4 cached reads";
-    let baseline = "4 reads of a vector under a lock";
+    let description = "read-only transaction with 4 cached reads";
+    let baseline = "4 reads from a Vec under a mutex";
     Ok(
         Measurement::with_baseline("read-only", description, "ns", baseline, &rounds)
             .target(Target::ValueAtMost(200.0)),

@@ -1,4 +1,4 @@
-//! A heap full of accounts, and a bank that works on a twentieth of its pages.
+//! Bank workload: random transfers between accounts on 5% of the pages of a full heap.
 
 use plurix::{Ptr, Station};
 use plurix_apps::bank::SplitMix64;
@@ -6,20 +6,20 @@ use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES};
 
 use super::heap_layout::{self, page_slice, word_at};
 
-/// Accounts that a page holds for the bank, each in a line of its own.
+/// Each account has its own cache line.
 const ACCOUNTS_PER_PAGE: u64 = (PAGE_BYTES / CACHE_LINE_BYTES) as u64;
-/// One page in so many belongs to the bank: 5 %.
+/// The bank uses every 20th page.
 const PAGE_STRIDE: u64 = 20;
-/// Balances are below this: most of the eight bytes are zero, as in any bank.
+/// Upper bound of initial balances. Most of their bytes are zero, as in realistic data.
 const MAX_BALANCE: u64 = 1 << 20;
 
-/// Writes all words of `pages` pages: balances that `seed` chooses.
+/// Fills `pages` pages with random balances generated from `seed`.
 pub(crate) fn fill(station: &mut Station, pages: u64, seed: u64) -> plurix::Result<()> {
     let mut random = SplitMix64::new(seed);
     heap_layout::fill(station, pages, || 1 + random.next_below(MAX_BALANCE))
 }
 
-/// Accounts on pages that are spread evenly over the heap.
+/// Accounts on pages that are evenly distributed over the heap.
 #[derive(Debug, Clone)]
 pub(crate) struct Bank {
     pub(crate) pages: u64,
@@ -27,7 +27,7 @@ pub(crate) struct Bank {
 }
 
 impl Bank {
-    /// In a heap of `heap_pages` that were filled.
+    /// Creates a bank in a heap whose first `heap_pages` pages were initialized by [`fill`].
     pub(crate) fn new(heap_pages: u64, seed: u64) -> Self {
         Self {
             pages: heap_pages / PAGE_STRIDE,
@@ -35,7 +35,7 @@ impl Bank {
         }
     }
 
-    /// Fetches all its pages.
+    /// Fetches all of the bank's pages into the station's cache.
     pub(crate) fn warm_cache(&self, station: &mut Station) -> plurix::Result<()> {
         (0..self.pages).try_for_each(|page| {
             let page = page_slice(page * PAGE_STRIDE, 1);
@@ -43,14 +43,14 @@ impl Bank {
         })
     }
 
-    /// Moves money from one account to another.
+    /// Commits a transfer between two random accounts.
     pub(crate) fn transfer(&mut self, station: &mut Station) -> plurix::Result<()> {
         let accounts = self.pages * ACCOUNTS_PER_PAGE;
         let from = self.random.next_below(accounts);
         let to = (from + 1 + self.random.next_below(accounts - 1)) % accounts;
         station.transaction(|tx| {
             let payer = tx.get_mut(account(from))?;
-            // Whoever has nothing pays all the same, on credit.
+            // Overdrafts are allowed.
             *payer = payer.wrapping_sub(1);
             *tx.get_mut(account(to))? += 1;
             Ok(())

@@ -1,5 +1,5 @@
-//! The heap's collections: a map against the standard library's of the same size, how fast one station
-//! fills it, and how often stations that work on different keys disturb each other.
+//! Heap hash maps and counters: lookup and insert speed against `HashMap`, and the conflict rate
+//! between stations that use different keys.
 
 use std::collections::HashMap;
 use std::time::Instant;
@@ -16,7 +16,7 @@ use crate::timing::{Plan, Scale};
 
 type Map = HeapMap<u64, u64>;
 
-/// Entries of the map that stations work on at once.
+/// Number of entries in the map that stations update concurrently.
 const SHARED_MAP_ENTRIES: u64 = 1_000_000;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -59,15 +59,14 @@ fn gets(plan: &Plan, size: u64) -> Result<Measurement> {
     let rounds = measure_reads(
         plan,
         station,
-        |tx, number| Ok(*map.get(tx, random_key(number))?.expect("it was inserted")),
+        |tx, number| Ok(*map.get(tx, random_key(number))?.expect("key was inserted")),
         |number| std_map[&random_key(number)],
     )?;
     let name = format!("map-get-{}k", size / 1000);
-    let description = format!(
-        "HeapMap::get of {size} cached entries of two words, {READS_PER_TX} in a transaction"
-    );
+    let description =
+        format!("HeapMap::get, {size} cached two-word entries, {READS_PER_TX} per transaction");
     Ok(
-        Measurement::with_baseline(name, description, "ns", "HashMap::get of as many", &rounds)
+        Measurement::with_baseline(name, description, "ns", "HashMap::get, same size", &rounds)
             .target(Target::RatioAtMost(5.0)),
     )
 }
@@ -76,7 +75,7 @@ fn inserts_over_shm(plan: &Plan) -> Result<Measurement> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), ServerConfig::default())?;
     let mut station = Station::join(&server.address, Transport::Shared.station_options())?;
-    let setup = "page server of its own process";
+    let setup = "page server in a separate process";
     inserts(plan, &mut station, "map-insert", setup)
 }
 
@@ -86,7 +85,7 @@ fn inserts_in_process(plan: &Plan) -> Result<Measurement> {
     inserts(plan, station, "map-insert-local", "local cluster")
 }
 
-/// Fills one map, round by round.
+/// Measures inserts into a single map that grows over all rounds.
 fn inserts(plan: &Plan, station: &mut Station, name: &str, setup: &str) -> Result<Measurement> {
     let map = station.transaction(Map::create)?;
     let mut std_map = HashMap::new();
@@ -97,7 +96,7 @@ fn inserts(plan: &Plan, station: &mut Station, name: &str, setup: &str) -> Resul
         |step| std_map.extend([(key(step), step)]),
     )?;
     let description = format!(
-        "HeapMap::insert of new keys, {WRITES_PER_TX} in a transaction, one station, {setup}"
+        "HeapMap::insert of new keys, {WRITES_PER_TX} per transaction, one station, {setup}"
     );
     Ok(
         Measurement::with_baseline(name, description, "1000/s", "HashMap::insert", &rounds)
@@ -105,14 +104,14 @@ fn inserts(plan: &Plan, station: &mut Station, name: &str, setup: &str) -> Resul
     )
 }
 
-/// Commits and restarts of stations that worked at once, and how long it took, in seconds.
+/// Totals over stations that ran concurrently.
 struct RunStats {
     commits: u64,
     restarts: u64,
     seconds: f64,
 }
 
-/// Lets each station run `transactions_per_station` transactions at the same time.
+/// Calls `work` `transactions_per_station` times on each station, with one thread per station.
 fn run_concurrently(
     stations: &mut [Station],
     transactions_per_station: u64,
@@ -135,7 +134,7 @@ fn run_concurrently(
         });
         let threads: Vec<_> = threads.collect();
         let mut results = threads.into_iter().map(|thread| thread.join());
-        results.try_for_each(|results| results.expect("a station's thread does not panic"))
+        results.try_for_each(|results| results.expect("station thread panicked"))
     })?;
     let after = count(stations);
     Ok(RunStats {
@@ -160,12 +159,12 @@ fn counter_adds(plan: &Plan) -> Result<Measurement> {
         rates.push(work.commits as f64 / work.seconds);
         restarts += work.restarts;
     }
-    let description = "Counter::add, one in a transaction, 2 stations of a local cluster";
+    let description = "Counter::add, one per transaction, 2 stations of a local cluster";
     let measurement = Measurement::new("counter-add", description, "commits/s", rates);
     Ok(measurement.note(format!("{restarts} restarts")))
 }
 
-/// Stations insert and update keys of one map, each its own.
+/// Measures the restart rate when stations insert and update disjoint keys of one map.
 fn conflicts(plan: &Plan, count: u64, size: u64) -> Result<Measurement> {
     const KEYS_PER_TX: u64 = 5;
     let mut cluster = Cluster::local(count as usize)?;
@@ -192,7 +191,8 @@ fn conflicts(plan: &Plan, count: u64, size: u64) -> Result<Measurement> {
         rates.push(work.commits as f64 / work.seconds);
     }
     let description = format!(
-        "restarts in 100 commits: {KEYS_PER_TX} inserts and {KEYS_PER_TX} updates each, of different keys of {size}, {count} stations"
+        "restarts per 100 commits of {KEYS_PER_TX} inserts and {KEYS_PER_TX} updates, \
+         disjoint keys, {size} entries, {count} stations"
     );
     Ok(Measurement::new(
         format!("map-conflicts-{count}"),

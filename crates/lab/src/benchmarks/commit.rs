@@ -1,5 +1,5 @@
-//! An update transaction of one read and one write, its leader in another process, against a raw
-//! round trip of the same bytes between the same two processors.
+//! Latency of a transaction with one read and one write, with the leader in another process. The
+//! baseline is a raw round trip of the same size between the same two CPUs.
 
 use anyhow::Result;
 use plurix::Station;
@@ -13,10 +13,10 @@ use crate::message_sizes::{self, MessageSizes};
 use crate::process::{Affinity, Server, ServerConfig, Transport, WaitMode};
 use crate::timing::Plan;
 
-/// Pages that the transactions read and write.
+/// Number of pages in each of the ranges that transactions read and write.
 const PAGES: u64 = 64;
-/// A line in the middle of its page: line numbers are sent as a mask, and take more bytes the
-/// higher they are.
+/// A cache line in the middle of a page, which gives an average message size: masks of higher cache
+/// lines take more bytes to encode.
 const CACHE_LINE: u64 = 32;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -37,7 +37,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     Ok(measurements)
 }
 
-/// Bytes of such a commit and of its answer.
+/// Returns the sizes of this benchmark's commit request and reply.
 pub(super) fn message_sizes() -> Result<MessageSizes> {
     message_sizes::commit(
         (page_of(word_at(0, 0)), CACHE_LINE as u32),
@@ -82,7 +82,7 @@ fn measure(
         WaitMode::Blocking => Target::RatioAtMost(1.15),
     });
     let (suffix, cpu_note) = if same_cpu {
-        ("-same", ", one processor")
+        ("-same", ", same CPU")
     } else {
         ("", "")
     };
@@ -92,7 +92,7 @@ fn measure(
         format!("1 read + 1 write, {transport_name}, both {wait_name}{cpu_note}, p50");
     let (p99s, raw_p99s): (Vec<_>, Vec<_>) = p99s.into_iter().unzip();
     let note = format!(
-        "p99 {} µs, of the raw round trip {} µs",
+        "p99 {} µs, baseline p99 {} µs",
         format_median(p99s),
         format_median(raw_p99s)
     );
@@ -103,7 +103,7 @@ fn measure(
 
 fn update(station: &mut Station, random: &mut SplitMix64) -> plurix::Result<()> {
     let (read, written) = (random.next_below(PAGES), PAGES + random.next_below(PAGES));
-    // All eight bytes change.
+    // A random value changes all eight bytes.
     let value = random.next_u64();
     station.transaction(|tx| {
         let seen = *tx.get(word_at(read, CACHE_LINE))?;

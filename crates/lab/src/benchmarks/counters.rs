@@ -1,6 +1,6 @@
-//! Increments of random counters by two station processes, one transaction in flight each or many,
-//! against the same by two processes that use Redis transactions. Everybody waits as it does by
-//! default.
+//! Throughput of random counter increments by two station processes, with one or many transactions
+//! in flight. The baseline is two processes that use Redis transactions. All processes use their
+//! default wait mode.
 
 use anyhow::Result;
 
@@ -13,7 +13,8 @@ use crate::timing::Plan;
 const COUNTERS: u64 = 10_000;
 const CLIENTS: usize = 2;
 const DESCRIPTION: &str = "increments of 10 000 random counters, 2 station processes";
-/// How stations are connected, whether they have many transactions in flight, and what they are to reach.
+/// Transport, whether transactions are submitted asynchronously, and the minimum throughput
+/// relative to Redis.
 const VARIANTS: [(Transport, bool, f64); 4] = [
     (Transport::Shared, false, 3.0),
     (Transport::Unix, false, 3.0),
@@ -25,7 +26,8 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
     let (mut servers, mut groups) = (Vec::new(), Vec::new());
     for (transport, submit, _) in VARIANTS {
-        // A page server of their own: stations that hold the same pages are told each increment.
+        // Each group needs its own page server, because a station receives every update to the
+        // pages that it caches.
         let server_dir = directory.path().join(groups.len().to_string());
         std::fs::create_dir(&server_dir)?;
         let server = Server::start(&server_dir, transport)?;
@@ -54,7 +56,8 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     Ok(measurements(plurix_rates, redis_rates))
 }
 
-/// `redis_rates` are the rates of Redis with three round trips an increment, and with two; none without Redis.
+/// Builds the results. `redis_rates` holds the rates with three and with two round trips per
+/// increment, and is empty if Redis is not installed.
 fn measurements(plurix_rates: &[Vec<f64>], redis_rates: &[Vec<f64>]) -> Vec<Measurement> {
     let compare = |name, description, plurix_rates: &[f64], redis_rates: &[f64], baseline: &str| {
         let rounds: Vec<_> = plurix_rates
@@ -66,14 +69,17 @@ fn measurements(plurix_rates: &[Vec<f64>], redis_rates: &[Vec<f64>]) -> Vec<Meas
             Measurement::with_baseline(name, description, "commits/s", baseline, &rounds);
         let latency_us = CLIENTS as f64 * 1e6 / measurement.value.median;
         measurement.note(format!(
-            "{} µs an increment and station",
+            "{} µs per increment on each station",
             format_number(latency_us)
         ))
     };
     let mut measurements = Vec::new();
     for ((transport, submit, min_ratio), plurix_rates) in VARIANTS.into_iter().zip(plurix_rates) {
         let (suffix, workload) = match submit {
-            true => ("-submitted", "the same, submitted without waiting"),
+            true => (
+                "-submitted",
+                "asynchronous counter increments, 2 station processes",
+            ),
             false => ("", DESCRIPTION),
         };
         let name = format!("counters{suffix}-{}", transport.name());
@@ -82,7 +88,7 @@ fn measurements(plurix_rates: &[Vec<f64>], redis_rates: &[Vec<f64>]) -> Vec<Meas
         let measurement = match redis_rates.first() {
             Some(redis_rates) => compare(name, description, plurix_rates, redis_rates, baseline),
             None => Measurement::new(name, description, "commits/s", plurix_rates.clone())
-                .note("redis-server is not installed: nothing to compare with"),
+                .note("no baseline: redis-server is not installed"),
         };
         measurements.push(measurement.target(Target::RatioAtLeast(min_ratio)));
     }
@@ -101,7 +107,7 @@ fn measurements(plurix_rates: &[Vec<f64>], redis_rates: &[Vec<f64>]) -> Vec<Meas
     measurements
 }
 
-/// Increments a second of each group of clients, round by round; the first round warms up.
+/// Returns the increments per second of each client group in each round, after one warm-up round.
 fn measure_groups(groups: &mut [Vec<Process>], plan: &Plan) -> Result<Vec<Vec<f64>>> {
     let mut rates = vec![Vec::new(); groups.len()];
     for round in 0..=plan.throughput_rounds {
@@ -133,7 +139,7 @@ fn spawn_clients(
         .collect()
 }
 
-/// Lets all clients work at once; returns increments a second of all together.
+/// Runs one round on all clients concurrently and returns their total increments per second.
 pub(super) fn measure_rate(clients: &mut [Process], plan: &Plan) -> Result<f64> {
     let round = plan.throughput_round;
     for client in &mut *clients {

@@ -1,8 +1,12 @@
-//! Durable commits. One station alone, against what no such commit can do without: one write that is
-//! brought on disk, and one round trip. And sixteen stations, in threads of one process, that each
-//! read and update random counters as fast as they are answered, against PostgreSQL's serializable
-//! transactions with `synchronous_commit`, from as many clients of one pgbench. All write to the same
-//! file system.
+//! Durable commits.
+//!
+//! - Latency of one station. The baseline is the unavoidable cost: one synced write and one round
+//!   trip.
+//! - Throughput of 16 stations in one process that increment random counters in a closed loop. The
+//!   baseline is PostgreSQL with serializable transactions, `synchronous_commit` and 16 pgbench
+//!   clients.
+//!
+//! All variants write to the same file system.
 
 use std::fs::OpenOptions;
 use std::os::unix::fs::FileExt as _;
@@ -33,7 +37,6 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     ])
 }
 
-/// Commits of one station.
 fn single_station_latency(plan: &Plan) -> Result<Measurement> {
     let _pinned = PinGuard::new(0)?;
     let directory = tempfile::tempdir()?;
@@ -60,11 +63,10 @@ fn single_station_latency(plan: &Plan) -> Result<Measurement> {
         breakdown.0.push(sync_us);
         breakdown.1.push(round_trip);
     }
-    let description = "a durable commit of one station, shared memory, p50";
-    let baseline =
-        "one 4 KiB overwrite + fdatasync, and a raw round trip, Unix socket, both spinning";
+    let description = "durable commit, one station, shared memory, p50";
+    let baseline = "4 KiB overwrite + fdatasync + raw round trip, Unix socket, both spinning";
     let note = format!(
-        "of the floor, the disk {} µs, the round trip {} µs",
+        "baseline: disk {} µs, round trip {} µs",
         format_median(breakdown.0),
         format_median(breakdown.1),
     );
@@ -73,7 +75,6 @@ fn single_station_latency(plan: &Plan) -> Result<Measurement> {
     Ok(measurement.target(Target::RatioAtMost(1.2)).note(note))
 }
 
-/// Commits of sixteen stations.
 fn concurrent_throughput(plan: &Plan) -> Result<Measurement> {
     let directory = tempfile::tempdir()?;
     let config = ServerConfig {
@@ -98,14 +99,14 @@ fn concurrent_throughput(plan: &Plan) -> Result<Measurement> {
         syncs.push(raw_sync_us(directory.path(), plan)?);
     }
     let name = "durable";
-    let description = "durable commits of 16 stations, in threads of one process, shared memory";
+    let description = "durable commits, 16 stations in one process, shared memory";
     let disk = format!(
-        "one raw 4 KiB overwrite + fdatasync of this disk takes {} µs p50",
+        "raw 4 KiB overwrite + fdatasync on this disk: {} µs p50",
         format_median(syncs)
     );
     let measurement = if postgres.is_none() {
         Measurement::new(name, description, "commits/s", measured)
-            .note("PostgreSQL is not installed: nothing to compare with")
+            .note("no baseline: PostgreSQL is not installed")
     } else {
         let rounds: Vec<(f64, f64)> = measured.into_iter().zip(baseline_rates).collect();
         let baseline = "PostgreSQL, serializable, synchronous_commit, pgbench prepared, 16 clients";
@@ -114,7 +115,7 @@ fn concurrent_throughput(plan: &Plan) -> Result<Measurement> {
     Ok(measurement.target(Target::RatioAtLeast(5.0)).note(disk))
 }
 
-/// Commits a second of all stations together.
+/// Runs all stations for `round` and returns their total commits per second.
 fn measure_rate(stations: &mut [Station], round: Duration) -> Result<f64> {
     let stop = AtomicBool::new(false);
     let started = Instant::now();
@@ -166,7 +167,7 @@ fn increment(station: &mut Station, random: &mut SplitMix64) -> plurix::Result<(
     })
 }
 
-/// What this disk takes for one write that is alone, in microseconds.
+/// Returns the median latency of a 4 KiB overwrite plus `fdatasync`, in microseconds.
 pub(super) fn raw_sync_us(directory: &Path, plan: &Plan) -> Result<f64> {
     let path = directory.join("raw");
     let file = OpenOptions::new()

@@ -1,35 +1,35 @@
-//! Where in the heap the benchmarks work: words at fixed places, which every process of a
-//! measurement knows without asking, in a part of the heap that nobody allocates from.
+//! Fixed heap addresses for benchmark data. They are outside the range that the allocator uses, so
+//! all processes know them without coordination.
 
 use plurix::{Ptr, Station};
 use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES, PageNumber};
 
-/// Far behind what a new heap uses, and far before its end.
+/// Heap offset of the benchmark data, far from both the allocated area and the end of the heap.
 const BASE: u64 = 1 << 34;
-/// Pages that are written, or read, by one access where there are many.
+/// Number of pages per access in bulk reads and writes.
 pub(crate) const CHUNK_PAGES: u64 = 256;
 
-/// The first word of line `line` of page `page`, counted from the benchmarks' first one.
+/// Returns the first word of cache line `line` in `page`, counting pages from [`BASE`].
 pub(crate) fn word_at(page: u64, line: u64) -> Ptr<u64> {
     Ptr::at(BASE + page * PAGE_BYTES as u64 + line * CACHE_LINE_BYTES as u64)
 }
 
-/// Word `index` of words that lie one behind the other.
+/// Returns element `index` of a contiguous array of words at [`BASE`].
 pub(crate) fn dense_word(index: u64) -> Ptr<u64> {
     Ptr::at(BASE + index * 8)
 }
 
-/// The heap's number of the page that holds `ptr`.
+/// Returns the absolute number of the page that contains `ptr`.
 pub(crate) fn page_of(ptr: Ptr<u64>) -> PageNumber {
     PageNumber::containing(ptr.offset())
 }
 
-/// `pages` pages from `first` on, as words.
+/// Returns `pages` pages starting at `first` as a slice of words.
 pub(crate) fn page_slice(first: u64, pages: u64) -> Ptr<[u64]> {
     Ptr::slice_at(word_at(first, 0).offset(), pages * PAGE_BYTES as u64 / 8)
 }
 
-/// Writes all words of the first `pages` pages, each as `next_word` draws it.
+/// Fills the first `pages` pages with words from `next_word`.
 pub(crate) fn fill(
     station: &mut Station,
     pages: u64,
@@ -45,7 +45,7 @@ pub(crate) fn fill(
     Ok(())
 }
 
-/// Reads `count` dense words from `first` on, so that their pages are here.
+/// Reads `count` contiguous words starting at `first`, so that the station caches their pages.
 pub(crate) fn read_all(station: &mut Station, first: u64, count: u64) -> plurix::Result<()> {
     station.transaction(|tx| {
         let words = Ptr::<[u64]>::slice_at(dense_word(first).offset(), count);

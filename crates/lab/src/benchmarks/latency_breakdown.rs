@@ -1,6 +1,7 @@
-//! What a commit costs beside the sockets: everything that station and page server do for it, in
-//! one thread, each part timed. It explains the commit figures; the sum is what they cannot go
-//! below the raw round trip.
+//! Cost of each stage of a commit and of a page miss, excluding socket I/O (`stages`).
+//!
+//! Station and page server run in one thread. The sum of the stages is the minimum overhead over a
+//! raw round trip, which explains the results of the `commit` and `miss` benchmarks.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -22,28 +23,28 @@ use crate::timing::{Plan, monotonic_ns};
 
 const DATA_PAGES: u64 = 64;
 const CACHE_LINE: u64 = 32;
-/// The pages that are missed lie behind here.
+/// First page of the range that the miss benchmark fetches.
 const FIRST_MISS_PAGE: u64 = 1000;
 const HEAP_BYTES: u64 = 1 << 36;
 const CONNECTION: ConnectionId = ConnectionId(1);
-/// Times taken in one commit or miss: one before each part and one at the end.
+/// Timestamps of one commit or miss: one before each stage and one at the end.
 type Timestamps = [u64; 8];
 const COMMIT_STAGES: [&str; 7] = [
     "transaction",
     "encode request",
     "decode request",
-    "order",
-    "log",
-    "batch, encode answer",
-    "decode answer, settle",
+    "validate and order",
+    "append to WAL",
+    "batch, encode reply",
+    "decode reply, finish",
 ];
 const MISS_STAGES: [&str; 7] = [
     "begin, miss",
     "encode request",
     "decode request",
     "serve",
-    "batch, encode answer",
-    "decode answer",
+    "batch, encode reply",
+    "decode reply",
     "install, finish",
 ];
 
@@ -57,7 +58,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     }
     let commit = measure_stages(
         "commit-parts",
-        "1 read + 1 write, all that both sides do beside the sockets",
+        "1 read + 1 write, station and server time excluding sockets",
         COMMIT_STAGES,
         plan,
         || harness.commit(&mut random),
@@ -66,7 +67,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let mut page = 0;
     let miss = measure_stages(
         "miss-parts",
-        "a miss, all that both sides do beside the sockets",
+        "page miss, station and server time excluding sockets",
         MISS_STAGES,
         plan,
         || {
@@ -108,7 +109,7 @@ fn measure_stages(
     Ok(measurement)
 }
 
-/// What asking for the time costs, in nanoseconds.
+/// Returns the cost of reading the clock, in nanoseconds.
 fn clock_overhead_ns() -> f64 {
     const CALLS: u32 = 1000;
     let started = monotonic_ns();
@@ -118,14 +119,14 @@ fn clock_overhead_ns() -> f64 {
     (monotonic_ns() - started) as f64 / f64::from(CALLS)
 }
 
-/// A station and a page server, without what lies between them.
+/// A station and a page server that are connected by in-memory buffers.
 struct Harness {
     station: Station,
     pages: HeapMemory,
     leader: Leader,
     store: Store<RealDisk>,
     now: Time,
-    /// Frames on their way.
+    /// Encoded frames in transit to the leader.
     to_leader: Vec<u8>,
     to_station: Vec<u8>,
 }
@@ -160,11 +161,11 @@ impl Harness {
         Ok(harness)
     }
 
-    /// Lets `count` pages be written that the station does not hold.
+    /// Writes `count` pages that the station does not cache.
     fn write_uncached_pages(&mut self, count: u64) -> Result<()> {
         for page in 0..count {
             while !self.write_page(page)? {
-                // The next segment of the log is still being prepared.
+                // Wait for the next WAL segment to be preallocated.
                 std::thread::sleep(Duration::from_millis(1));
                 self.poll_leader()?;
             }
@@ -172,12 +173,12 @@ impl Harness {
         Ok(())
     }
 
-    /// Commits a page full of bytes; returns whether the log had room.
+    /// Commits a full page. Returns `false` if the WAL is full.
     fn write_page(&mut self, page: u64) -> Result<bool> {
         let mut builder = WriteSetBuilder::new();
         let bytes = [page as u8 | 1; PAGE_BYTES];
         builder.push(page_of(word_at(FIRST_MISS_PAGE + page, 0)), 0, &bytes);
-        self.station.begin(&mut self.pages).context("a member")?;
+        self.station.begin(&mut self.pages).context("not joined")?;
         self.station.commit(Vec::new(), builder.finish());
         self.exchange()?;
         match self.station.finish_commit(&mut self.pages) {
@@ -189,7 +190,7 @@ impl Harness {
 
     /// Fetches a page.
     fn install(&mut self, page: PageNumber) -> Result<()> {
-        self.station.begin(&mut self.pages).context("a member")?;
+        self.station.begin(&mut self.pages).context("not joined")?;
         while !self.pages.is_present(page) {
             if self.station.miss(page, &self.pages) == Miss::Pending {
                 self.exchange()?;
@@ -210,7 +211,7 @@ impl Harness {
         self.receive_replies()
     }
 
-    /// One transaction from begin to answer; the times between its parts.
+    /// Runs one update transaction and returns the timestamps between its stages.
     fn commit(&mut self, random: &mut SplitMix64) -> Result<Timestamps> {
         self.now.0 += 10_000;
         let mut times = [monotonic_ns(); 8];
@@ -221,22 +222,23 @@ impl Harness {
         self.encode_replies()?;
         times[6] = monotonic_ns();
         self.receive_replies()?;
-        ensure!(self.station.has_commit_result(), "a commit is answered");
+        ensure!(self.station.has_commit_result(), "the commit got no reply");
         let outcome = self.station.finish_commit(&mut self.pages);
         times[7] = monotonic_ns();
         ensure!(matches!(outcome, Outcome::Committed(_)), "{outcome:?}");
         Ok(times)
     }
 
-    /// One transaction that reads a page which is not here; the times between its parts.
+    /// Runs one transaction that reads an uncached page, and returns the timestamps between its
+    /// stages.
     fn miss(&mut self, page: PageNumber) -> Result<Timestamps> {
         self.now.0 += 10_000;
         let mut times = [monotonic_ns(); 8];
-        self.station.begin(&mut self.pages).context("a member")?;
+        self.station.begin(&mut self.pages).context("not joined")?;
         let first_result = self.station.miss(page, &self.pages);
         ensure!(
             first_result == Miss::Pending,
-            "page {page} is missed: {first_result:?}"
+            "expected a miss on page {page}, got {first_result:?}"
         );
         self.send_request(&mut times)?;
         self.encode_replies()?;
@@ -246,7 +248,7 @@ impl Harness {
         let second_result = self.station.miss(page, &self.pages);
         ensure!(
             second_result == Miss::Installed,
-            "page {page} arrives: {second_result:?}"
+            "expected page {page} to be installed, got {second_result:?}"
         );
         black_box(self.pages.read::<u64>(page.offset())?);
         self.station.abort(&mut self.pages);
@@ -254,7 +256,7 @@ impl Harness {
         Ok(times)
     }
 
-    /// Carries the station's request to the leader, the parts that a commit and a miss share.
+    /// Delivers the station's request to the leader. Commits and misses share these stages.
     fn send_request(&mut self, times: &mut Timestamps) -> Result<()> {
         times[1] = monotonic_ns();
         self.encode_requests()?;
@@ -269,7 +271,7 @@ impl Harness {
     fn transact(&mut self, random: &mut SplitMix64) -> Result<()> {
         let (read, written) = (random.next_below(DATA_PAGES), random.next_below(DATA_PAGES));
         let value = random.next_u64();
-        self.station.begin(&mut self.pages).context("a member")?;
+        self.station.begin(&mut self.pages).context("not joined")?;
         let heap = &mut self.pages;
         let seen = *heap.read::<u64>(word_at(read, CACHE_LINE).offset())?;
         *heap.open::<u64>(word_at(DATA_PAGES + written, CACHE_LINE).offset())? = value ^ (seen & 1);

@@ -1,4 +1,5 @@
-//! The first access to a page that is not here, against a raw round trip with a reply of a page.
+//! Latency of the first access to an uncached page. The baseline is a raw round trip with a
+//! page-sized reply.
 
 use std::hint::black_box;
 
@@ -24,7 +25,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     Ok(measurements)
 }
 
-/// Bytes of the request for a page and of its answer.
+/// Returns the sizes of a page fetch request and its reply.
 pub(super) fn message_sizes() -> Result<MessageSizes> {
     message_sizes::miss(page_of(word_at(0, 0)))
 }
@@ -67,11 +68,14 @@ fn measure(plan: &Plan, transport: Transport, wait_mode: WaitMode) -> Result<Mea
         p99s.push(measured.p99());
     }
     let misses = station.statistics().misses;
-    anyhow::ensure!(misses >= page, "{misses} misses in {page} transactions");
+    anyhow::ensure!(
+        misses >= page,
+        "only {misses} misses in {page} transactions"
+    );
     let name = format!("miss-{}-{}", transport.name(), wait_mode.name());
     let (transport_name, wait_name) = (transport.description(), wait_mode.name());
     let description =
-        format!("a transaction that misses one page, {transport_name}, both {wait_name}, p50");
+        format!("transaction with one page miss, {transport_name}, both {wait_name}, p50");
     let measurement = Measurement::with_baseline(
         name,
         description,

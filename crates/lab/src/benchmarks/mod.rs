@@ -1,4 +1,4 @@
-//! The benchmarks, one file each, in the order in which issue and documentation list them.
+//! Registry of all benchmarks, in the order in which the documentation lists them.
 
 mod access;
 mod bank_workload;
@@ -31,7 +31,7 @@ use anyhow::Result;
 use crate::measurement::Measurement;
 use crate::timing::Plan;
 
-/// One benchmark; it may give several figures.
+/// A benchmark, which produces one or more measurements.
 #[derive(Debug)]
 pub(crate) struct Benchmark {
     pub(crate) name: &'static str,
@@ -39,45 +39,45 @@ pub(crate) struct Benchmark {
     pub(crate) run: fn(&Plan) -> Result<Vec<Measurement>>,
 }
 
-/// Each benchmark by its name, its function, and what it measures.
+/// Defines [`BENCHMARKS`] from entries of the form `"name" function: "description"`.
 macro_rules! benchmarks {
     ($($name:literal $run:path: $description:literal)+) => {
-        /// All of them.
+        /// All benchmarks.
         pub(crate) const BENCHMARKS: &[Benchmark] =
             &[$(Benchmark { name: $name, description: $description, run: $run }),+];
     };
 }
 
 benchmarks! {
-    "access" access::run: "get and get_mut of cached objects, and a transaction that only reads"
-    "collections" collections::run: "maps and counters in the heap, and how rarely stations conflict on them"
-    "ordered" ordered_collections::run: "vectors, ordered maps and queues in the heap, against the standard library's"
-    "commit" commit::run: "an update transaction, against a raw round trip of the same bytes"
-    "parts" latency_breakdown::run: "what a commit costs beside the sockets, part by part"
-    "miss" miss::run: "a miss on a page, against a raw round trip with a 4 KiB reply"
-    "wake" wakeup::run: "from a commit to the next attempt of a transaction that waits for it"
-    "scan" scan::run: "a heap read from first to last, here or not, and one of 16 times the cache"
-    "rings" shm_rings::run: "a raw round trip through shared memory"
-    "fault-bare" page_fault::run: "page faults on a view of shared pages, by each mechanism, without a message"
-    "team" team::run: "faults, barriers and locks of two stations of a team, against a raw round trip"
-    "programs" team_vs_threads::run: "whole programs of two stations, against two threads of one process"
-    "sequencer" sequencer::run: "the leader's state machine alone, on one processor"
-    "counters" counters::run: "increments of random counters by two processes, against Redis"
-    "durable" durable::run: "durable commits: one station against its disk, 16 against PostgreSQL"
-    "start" station_startup::run: "from the start of a station's process to its first commit"
-    "replay" wal::run: "writing the log, and reading it again, by the store alone and by the leader"
-    "raytrace" raytrace::run: "the ray tracer with two stations, against one"
-    "checkpoint-latency" checkpoint::latency::run: "a bank at work while checkpoints are taken, against between them"
-    "checkpoint-bytes" checkpoint::write_amplification::run: "what a checkpoint of 5 % of the heap writes, against the changed pages"
-    "checkpoint-speed" checkpoint::throughput::run: "a checkpoint of the whole heap, against O_DIRECT and fdatasync"
-    "checkpoint-overhead" checkpoint::overhead::run: "raytrace and bank with a checkpoint each second, against without"
-    "station-death" recovery::station_crash::run: "from the kill of a station to its successor's first commit"
-    "silence" recovery::task_takeover::run: "from the silence or death of a station to its work on another one"
-    "boot" recovery::cluster_restart::run: "from a checkpoint to the first commit, and until the whole heap is read"
-    "servers" replication::run: "three page servers with one log: commits, and what the loss of the leader costs"
-    "failover" recovery::server_crash::run: "from the kill of the page server until stations commit again"
-    "lines-overhead" team_checkpoint::overhead::run: "a team's program with a recovery line each second, against without"
-    "lines-stop" team_checkpoint::pause_time::run: "how long a team's workers stop at a cut, and their first stores behind it"
-    "lines-speed" team_checkpoint::throughput::run: "a recovery line of the whole memory, against a socket and the disk"
-    "lines-death" team_checkpoint::recovery::run: "from the kill of a team's station until all compute again"
+    "access" access::run: "get and get_mut of cached objects, and read-only transactions"
+    "collections" collections::run: "heap hash maps and counters, and their conflict rate"
+    "ordered" ordered_collections::run: "heap vectors, B-tree maps and queues vs. the standard library"
+    "commit" commit::run: "commit latency vs. a raw round trip of the same size"
+    "parts" latency_breakdown::run: "cost of each stage of a commit and a page miss, excluding sockets"
+    "miss" miss::run: "page miss latency vs. a raw round trip with a 4 KiB reply"
+    "wake" wakeup::run: "latency from a commit to the retry of a transaction that waits for it"
+    "scan" scan::run: "cached and cold scans, and a heap that is 16 times the cache size"
+    "rings" shm_rings::run: "raw round trip through shared-memory ring buffers"
+    "fault-bare" page_fault::run: "local page fault cost with userfaultfd and mprotect"
+    "team" team::run: "page faults, barriers and locks between two stations vs. a raw round trip"
+    "programs" team_vs_threads::run: "whole programs on two stations vs. two threads"
+    "sequencer" sequencer::run: "commit throughput of the leader's state machine on one CPU"
+    "counters" counters::run: "random counter increments by two processes vs. Redis"
+    "durable" durable::run: "durable commits: one station vs. the raw disk, 16 vs. PostgreSQL"
+    "start" station_startup::run: "time from spawning a station to its first commit"
+    "replay" wal::run: "WAL append, and WAL replay by the store and by the leader"
+    "raytrace" raytrace::run: "ray tracer speedup on two stations"
+    "checkpoint-latency" checkpoint::latency::run: "transaction latency during vs. between checkpoints"
+    "checkpoint-bytes" checkpoint::write_amplification::run: "write amplification of a checkpoint of 5% of the heap"
+    "checkpoint-speed" checkpoint::throughput::run: "full checkpoint throughput vs. O_DIRECT writes"
+    "checkpoint-overhead" checkpoint::overhead::run: "slowdown of raytrace and bank with one checkpoint per second"
+    "station-death" recovery::station_crash::run: "time from killing a station to its replacement's first commit"
+    "silence" recovery::task_takeover::run: "time until a task restarts after its station hangs or crashes"
+    "boot" recovery::cluster_restart::run: "restart from a checkpoint: time to the first commit, and load rate"
+    "servers" replication::run: "three replicated page servers: commits, reads and leader failover"
+    "failover" recovery::server_crash::run: "time from killing the page server until stations commit again"
+    "lines-overhead" team_checkpoint::overhead::run: "slowdown of a team with one checkpoint per second"
+    "lines-stop" team_checkpoint::pause_time::run: "worker pause at a team checkpoint, and cost of the next writes"
+    "lines-speed" team_checkpoint::throughput::run: "full team checkpoint throughput vs. a socket and the disk"
+    "lines-death" team_checkpoint::recovery::run: "time from killing a team's station until all workers resume"
 }

@@ -1,5 +1,5 @@
-//! Vectors, ordered maps and queues in the heap, against the standard library's of the same size. One
-//! station, local cluster.
+//! Heap vectors, B-tree maps and queues against their standard library equivalents, on one station
+//! of a local cluster.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hint::black_box;
@@ -13,9 +13,7 @@ use plurix_apps::bank::SplitMix64;
 use crate::measurement::Measurement;
 use crate::timing::{Plan, Scale, cpu_ns_per_op, try_cpu_ns_per_op};
 
-/// Operations of one transaction that reads.
 pub(super) const READS_PER_TX: u64 = 1000;
-/// Operations of one transaction that writes.
 pub(super) const WRITES_PER_TX: u64 = 100;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -35,13 +33,13 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     ])
 }
 
-/// Key `index` of a map: in no order, and such that none sees a pattern.
+/// Returns a deterministic pseudo-random key for `index`.
 pub(super) fn key(index: u64) -> u64 {
     SplitMix64::new(index).next_u64()
 }
 
-/// Nanoseconds of an operation of the heap and of the standard library's, round by round; each gets a
-/// random number.
+/// Returns the nanoseconds per call of `heap_op` and `std_op` for each round. Both receive the same
+/// random numbers.
 pub(super) fn measure_reads(
     plan: &Plan,
     station: &mut Station,
@@ -71,8 +69,9 @@ pub(super) fn measure_reads(
     Ok(rounds)
 }
 
-/// Thousands of operations a second, ours by the clock: the station waits for each commit. Each gets the
-/// number of the operation.
+/// Returns the rates of `heap_op` and `std_op` for each round, in thousands per second. Both
+/// receive the index of the operation. `heap_op` is timed by the wall clock, because the station
+/// waits for each commit.
 pub(super) fn measure_writes(
     plan: &Plan,
     station: &mut Station,
@@ -111,12 +110,11 @@ fn vector_gets(plan: &Plan, station: &mut Station, size: u64) -> Result<Measurem
         |tx, number| {
             Ok(*vector
                 .get(tx, random_index(number))?
-                .expect("it has so many"))
+                .expect("index is in bounds"))
         },
         |number| model[random_index(number) as usize],
     )?;
-    let description =
-        format!("HeapVec::get of {size} cached words, {READS_PER_TX} in a transaction");
+    let description = format!("HeapVec::get, {size} cached words, {READS_PER_TX} per transaction");
     Ok(Measurement::with_baseline(
         "vector-get",
         description,
@@ -135,7 +133,7 @@ fn vector_pushes(plan: &Plan, station: &mut Station) -> Result<Measurement> {
         |tx, step| vector.push(tx, step).map(drop),
         |step| model.push(step),
     )?;
-    let description = format!("HeapVec::push, {WRITES_PER_TX} in a transaction");
+    let description = format!("HeapVec::push, {WRITES_PER_TX} per transaction");
     Ok(Measurement::with_baseline(
         "vector-push",
         description,
@@ -165,11 +163,12 @@ fn tree_gets(plan: &Plan, station: &mut Station, size: u64) -> Result<Measuremen
     let rounds = measure_reads(
         plan,
         station,
-        |tx, number| Ok(*tree.get(tx, random_key(number))?.expect("it was inserted")),
+        |tx, number| Ok(*tree.get(tx, random_key(number))?.expect("key was inserted")),
         |number| model[&random_key(number)],
     )?;
     let description = format!(
-        "HeapBTreeMap::get of {size} cached entries of two words, {READS_PER_TX} in a transaction"
+        "HeapBTreeMap::get, {size} cached two-word entries, \
+         {READS_PER_TX} per transaction"
     );
     Ok(Measurement::with_baseline(
         "tree-get",
@@ -200,7 +199,7 @@ fn tree_iteration(plan: &Plan, station: &mut Station, size: u64) -> Result<Measu
         })?;
         rounds.push((value, baseline));
     }
-    let description = format!("an entry of a HeapBTreeMap of {size}, in order");
+    let description = format!("HeapBTreeMap iteration over {size} entries, per entry");
     Ok(Measurement::with_baseline(
         "tree-iterate",
         description,
@@ -220,7 +219,7 @@ fn tree_inserts(plan: &Plan, station: &mut Station) -> Result<Measurement> {
         |step| model.extend([(key(step), step)]),
     )?;
     let description =
-        format!("HeapBTreeMap::insert of new keys in no order, {WRITES_PER_TX} in a transaction");
+        format!("HeapBTreeMap::insert of random keys, {WRITES_PER_TX} per transaction");
     let baseline = "BTreeMap::insert";
     Ok(Measurement::with_baseline(
         "tree-insert",
@@ -254,8 +253,7 @@ fn queue(plan: &Plan, station: &mut Station) -> Result<Measurement> {
             }
         },
     )?;
-    let description =
-        format!("HeapQueue: entries pushed and popped, {WRITES_PER_TX} in a transaction");
+    let description = format!("HeapQueue push and pop, {WRITES_PER_TX} entries per transaction");
     Ok(Measurement::with_baseline(
         "queue",
         description,

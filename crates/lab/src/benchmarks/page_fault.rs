@@ -1,6 +1,7 @@
-//! Page faults on a view of shared pages, served in the faulting thread without any message: against
-//! a trap whose handler does nothing, which no fault can go below, and against the changes of access
-//! alone.
+//! Cost of page faults that the faulting thread handles locally, without messages (`fault-bare`).
+//!
+//! The baseline is a trap with an empty handler. The protection changes are also measured
+//! separately.
 
 use std::hint::{black_box, spin_loop};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -16,17 +17,16 @@ use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Target};
 use crate::timing::{Plan, cpu_ns_per_op, try_cpu_ns_per_op};
 
-/// Pages of a view: 2 MiB, which stay warm.
+/// Size of the view in pages: 2 MiB, which stays in the CPU cache.
 const PAGES: u32 = 512;
 const ALL_PAGES: PageRange = PageRange {
     first: PageNumber(0),
     count: PAGES,
 };
-/// Pages that are opened together, where that is measured.
+/// Number of pages that one fault maps in the multi-page variants.
 const BLOCK_PAGES: u32 = 16;
-/// What pages are filled with.
 const PAGE_CONTENT: PageBytes = [7; PAGE_BYTES];
-/// Slices that are lent beside the one that is measured.
+/// Number of other slices that are borrowed while a borrow is measured.
 const OTHER_BORROWS: u64 = 6;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -35,20 +35,19 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     for mechanism in [Mechanism::Userfault, Mechanism::Mprotect] {
         match View::reserve(u64::from(PAGES) * PAGE_BYTES as u64, Some(mechanism)) {
             Ok(view) => measurements.extend(with_fault_stack(|| measure(plan, view))??),
-            Err(error) => eprintln!("not measured: {error:#}"),
+            Err(error) => eprintln!("skipped: {error:#}"),
         }
     }
     measurements.push(borrow_slice(plan)?);
     Ok(measurements)
 }
 
-/// One kind of fault.
 struct FaultKind {
     name: &'static str,
     description: &'static str,
-    /// The access before the fault.
+    /// Page protection before the fault.
     initial_access: Access,
-    /// Whether the fault is that of a store.
+    /// Whether a store causes the fault, rather than a load.
     is_store: bool,
     block_pages: u32,
 }
@@ -56,28 +55,28 @@ struct FaultKind {
 const FAULT_KINDS: [FaultKind; 4] = [
     FaultKind {
         name: "read",
-        description: "a load from an absent page, which is filled and opened",
+        description: "read fault that fills and maps an absent page",
         initial_access: Access::None,
         is_store: false,
         block_pages: 1,
     },
     FaultKind {
         name: "write",
-        description: "a store to a page that was open to loads",
+        description: "write fault on a read-only page",
         initial_access: Access::Read,
         is_store: true,
         block_pages: 1,
     },
     FaultKind {
         name: "read-run",
-        description: "the same load, for a run of 16 pages, a page",
+        description: "read fault on a block of 16 pages, per page",
         initial_access: Access::None,
         is_store: false,
         block_pages: BLOCK_PAGES,
     },
     FaultKind {
         name: "write-run",
-        description: "the same store, for a run of 16 pages, a page",
+        description: "write fault on a block of 16 pages, per page",
         initial_access: Access::Read,
         is_store: true,
         block_pages: BLOCK_PAGES,
@@ -101,7 +100,7 @@ fn measure(plan: &Plan, view: View) -> Result<Vec<Measurement>> {
         }
         let measurement = |suffix: &str, description: String, rounds: &[(f64, f64)]| {
             let name = format!("fault-{}-{name}{suffix}", kind.name);
-            let baseline = "a trap on a closed page, and the return";
+            let baseline = "trap on a protected page with an empty handler";
             Measurement::with_baseline(name, description, "µs", baseline, rounds)
         };
         measurements.push(measurement(
@@ -110,7 +109,7 @@ fn measure(plan: &Plan, view: View) -> Result<Vec<Measurement>> {
             &faults,
         ));
         let description = format!(
-            "the change of access alone, {} pages at a time, a page",
+            "protection change only, {} pages per call, per page",
             kind.block_pages
         );
         measurements.push(measurement("-change", description, &changes));
@@ -118,7 +117,7 @@ fn measure(plan: &Plan, view: View) -> Result<Vec<Measurement>> {
     Ok(measurements)
 }
 
-/// Microseconds of one trap.
+/// Returns the cost of one trap with an empty handler, in microseconds.
 fn trap_us(plan: &Plan) -> Result<f64> {
     let mut baseline = TrapBaseline::new()?;
     let count = plan.round_trips as u64;
@@ -128,7 +127,7 @@ fn trap_us(plan: &Plan) -> Result<f64> {
     Ok(nanoseconds / 1e3)
 }
 
-/// A view, and the simplest protocol that can serve it.
+/// A view with a minimal fault handler.
 struct Bench {
     state: Mutex<State>,
 }
@@ -143,7 +142,7 @@ struct Handler(Weak<Bench>);
 
 impl FaultHandler for Handler {
     fn fault(&self, page: PageNumber, access: Access) {
-        let bench = self.0.upgrade().expect("measured as long as it lives");
+        let bench = self.0.upgrade().expect("bench outlives its faults");
         bench.with(|state| {
             let block = PageRange::new(
                 PageNumber(page.0 / state.block_pages * state.block_pages),
@@ -158,7 +157,7 @@ impl FaultHandler for Handler {
             state
                 .view
                 .set_access(block, access)
-                .expect("granted before");
+                .expect("cannot change access");
         });
     }
 }
@@ -182,7 +181,7 @@ impl Bench {
         f(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Microseconds a page that faults of this kind take.
+    /// Returns the cost of faults of this kind, in microseconds per page.
     fn time_faults(&self, plan: &Plan, kind: &FaultKind) -> Result<f64> {
         let passes = (plan.round_trips as u64).div_ceil(u64::from(PAGES));
         let handle = self.with(|state| {
@@ -200,20 +199,24 @@ impl Bench {
                     } else {
                         black_box(*word);
                     }
-                    // Without a pause the processor runs ahead and remembers of pages to come that
-                    // they are closed, each of which then traps once more. A program that has work
-                    // to do in each page does not run that far ahead.
+                    // Without a pause, the CPU speculatively caches the protection of later pages,
+                    // and each of them then traps an extra time. A program that does real work on
+                    // each page does not run that far ahead.
                     spin_loop();
                 }
             });
         }
         let faults = self.with(|state| state.faults);
         let expected = passes * u64::from(PAGES / kind.block_pages);
-        ensure!(faults == expected, "{faults} faults, and not {expected}");
+        ensure!(
+            faults == expected,
+            "expected {expected} faults, got {faults}"
+        );
         Ok(nanoseconds / passes as f64 / 1e3)
     }
 
-    /// Microseconds a page that the same changes of access take, without a fault or a copy.
+    /// Returns the cost of only the protection changes for this kind of fault, in microseconds per
+    /// page.
     fn time_protection_changes(&self, plan: &Plan, kind: &FaultKind) -> Result<f64> {
         let passes = (plan.round_trips as u64).div_ceil(u64::from(PAGES));
         let to = if kind.is_store {
@@ -238,7 +241,7 @@ impl Bench {
     }
 }
 
-/// To lend a slice and take it back, while a handful is lent.
+/// Measures borrowing and releasing a slice while several other slices are borrowed.
 fn borrow_slice(plan: &Plan) -> Result<Measurement> {
     let view = View::reserve(u64::from(PAGES) * PAGE_BYTES as u64, None)?;
     let handle = view.handle();
@@ -258,10 +261,11 @@ fn borrow_slice(plan: &Plan) -> Result<Measurement> {
                 Ok::<_, anyhow::Error>(())
             })
         });
-        rounds.push((value.context("nobody has these bytes")?, baseline));
+        rounds.push((value.context("cannot borrow the slice")?, baseline));
     }
-    let description = format!("to lend a slice and take it back, beside {OTHER_BORROWS} others");
-    let baseline = "to lock and unlock a mutex";
+    let description =
+        format!("borrow and release a slice, with {OTHER_BORROWS} other borrows active");
+    let baseline = "lock and unlock a mutex";
     Ok(
         Measurement::with_baseline("lend", description, "ns", baseline, &rounds)
             .target(Target::ValueAtMost(1_000.0)),

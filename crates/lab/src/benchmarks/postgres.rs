@@ -1,4 +1,4 @@
-//! PostgreSQL, for comparison: a cluster of its own in a temporary directory, and pgbench.
+//! PostgreSQL baseline: a private database cluster in a temporary directory, driven by pgbench.
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, chown};
@@ -9,11 +9,11 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tempfile::TempDir;
 
-/// Where Debian keeps the server's programs, one directory a version.
+/// Debian's installation directory for PostgreSQL, with one subdirectory per version.
 const DEBIAN_INSTALL_DIR: &str = "/usr/lib/postgresql";
-/// The account that the server runs under if this program runs as root, which it refuses.
+/// The account that runs the server if this process is root. PostgreSQL refuses to run as root.
 const ACCOUNT: &str = "postgres";
-/// Read one counter and update it, as one serializable transaction.
+/// A pgbench script that reads and updates one counter in a serializable transaction.
 const SCRIPT: &str = "\\set id random(1, :counters)
 BEGIN ISOLATION LEVEL SERIALIZABLE;
 SELECT value FROM counters WHERE id = :id;
@@ -21,7 +21,7 @@ UPDATE counters SET value = value + 1 WHERE id = :id;
 END;
 ";
 
-/// A running server, stopped and removed when this is dropped.
+/// A running server. Dropping it stops the server and deletes its data.
 #[derive(Debug)]
 pub(crate) struct Postgres {
     bin_dir: PathBuf,
@@ -32,7 +32,8 @@ pub(crate) struct Postgres {
 }
 
 impl Postgres {
-    /// Starts one with a table of `counters`; `None` if it is not installed.
+    /// Starts a server with a table of `counters` rows. Returns `None` if PostgreSQL is not
+    /// installed.
     pub(crate) fn start(counters: u64, clients: u64) -> Result<Option<Self>> {
         let Some(bin_dir) = find_bin_dir() else {
             return Ok(None);
@@ -63,11 +64,11 @@ impl Postgres {
         Ok(Some(server))
     }
 
-    /// Transactions a second of all clients together.
+    /// Runs pgbench and returns the total transactions per second.
     pub(crate) fn measure_rate(&self, round: Duration) -> Result<f64> {
         let (dir, counters, clients) =
             (self.directory.path().display(), self.counters, self.clients);
-        // Whole seconds only, and its first moments are slow.
+        // pgbench only accepts whole seconds, and it needs time to warm up.
         let seconds = (round.as_secs() * 3).max(1);
         let run = format!(
             "-n -M prepared -f {dir}/script -D counters={counters} -c {clients} -j 2 -T {seconds} \
@@ -79,7 +80,7 @@ impl Postgres {
             .lines()
             .find_map(|line| line.strip_prefix("tps = "))
             .and_then(|rest| rest.split_whitespace().next())
-            .with_context(|| format!("pgbench names no rate: {text}"))?;
+            .with_context(|| format!("no rate in the pgbench output: {text}"))?;
         Ok(rate.parse()?)
     }
 
@@ -94,7 +95,8 @@ impl Postgres {
         let role = if self.as_root {
             String::new()
         } else {
-            // The cluster belongs to whoever made it, and has a database of one name only.
+            // `initdb` only creates a role for the current user, and pgbench connects to the
+            // `postgres` database.
             format!("CREATE ROLE {ACCOUNT} SUPERUSER LOGIN; ")
         };
         let statements = role.split_inclusive(';').chain(table.split_inclusive(';'));
@@ -109,7 +111,8 @@ impl Postgres {
         self.directory.path().join("data").display().to_string()
     }
 
-    /// Runs one of its programs to the end, with arguments parted by spaces, and others that have some.
+    /// Runs a PostgreSQL tool to completion. `arguments` is split at whitespace, and `verbatim` is
+    /// appended without splitting.
     fn run_tool(&self, program: &str, arguments: &str, verbatim: &[&str]) -> Result<Output> {
         let path = self.bin_dir.join(program);
         let mut command = if self.as_root {
@@ -137,7 +140,7 @@ impl Postgres {
 
 impl Drop for Postgres {
     fn drop(&mut self) {
-        // If it does not run, there is nothing to stop; the directory is removed either way.
+        // Ignore errors: the server may not be running, and the directory is deleted in any case.
         let _ = self.run_tool(
             "pg_ctl",
             &format!("-D {} -m immediate stop", self.data_dir()),
@@ -146,7 +149,7 @@ impl Drop for Postgres {
     }
 }
 
-/// The directory with `pgbench` and the server, of the newest version installed.
+/// Returns the `bin` directory of the newest installed version that has the server and pgbench.
 fn find_bin_dir() -> Option<PathBuf> {
     let versions = fs::read_dir(DEBIAN_INSTALL_DIR)
         .ok()?
@@ -167,7 +170,7 @@ fn version_of(bin: &Path) -> u32 {
     text.and_then(|text| text.parse().ok()).unwrap_or(0)
 }
 
-/// User and group of the account, from its home directory's owner.
+/// Returns the user and group id of [`ACCOUNT`], taken from the owner of its home directory.
 fn account_ids() -> Result<(u32, u32)> {
     let passwords = fs::read_to_string("/etc/passwd")?;
     let line = passwords
@@ -175,7 +178,8 @@ fn account_ids() -> Result<(u32, u32)> {
         .find(|line| line.split(':').next() == Some(ACCOUNT));
     let home = line
         .and_then(|line| line.split(':').nth(5))
-        .with_context(|| format!("there is no account '{ACCOUNT}'"))?;
-    let metadata = fs::metadata(home).with_context(|| format!("the home of '{ACCOUNT}'"))?;
+        .with_context(|| format!("account '{ACCOUNT}' not found in /etc/passwd"))?;
+    let metadata =
+        fs::metadata(home).with_context(|| format!("cannot stat the home of '{ACCOUNT}'"))?;
     Ok((metadata.uid(), metadata.gid()))
 }

@@ -1,5 +1,5 @@
-//! The ray tracer with two stations against one, through the command that users type. Needs the
-//! `plurix` program beside this one: `cargo build --release`.
+//! Speedup of the ray tracer on two stations over one, run through the `plurix` command. Build that
+//! command first with `cargo build --release`.
 
 use std::path::Path;
 
@@ -9,7 +9,7 @@ use crate::measurement::{Measurement, Target};
 use crate::plurix_cli;
 use crate::timing::Plan;
 
-/// Rounds are long, so a few will do.
+/// Limit on the number of rounds, because each one is slow.
 const MAX_ROUNDS: usize = 5;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -21,16 +21,16 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     for _ in 0..plan.rounds.min(MAX_ROUNDS) {
         let one = render_seconds(&program, directory.path(), 1)?;
         let two = render_seconds(&program, directory.path(), 2)?;
-        // As rates, so that the ratio is the speed-up.
+        // Use rates, so that the ratio is the speedup.
         rounds.push((1.0 / two, 1.0 / one));
     }
-    let (description, baseline) = ("the balls scene, 2 stations", "the same with 1 station");
+    let (description, baseline) = ("balls scene, 2 stations", "1 station");
     let measurement =
-        Measurement::with_baseline("raytrace", description, "pictures/s", baseline, &rounds);
+        Measurement::with_baseline("raytrace", description, "images/s", baseline, &rounds);
     Ok(vec![measurement.target(Target::RatioAtLeast(1.85))])
 }
 
-/// Seconds that rendering takes.
+/// Renders the scene and returns the time in seconds.
 fn render_seconds(program: &Path, directory: &Path, stations: u32) -> Result<f64> {
     let picture = format!("--out={}", directory.join("balls.png").display());
     plurix_cli::run(program, &["raytrace".to_owned(), picture], stations)

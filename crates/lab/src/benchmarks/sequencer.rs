@@ -1,5 +1,6 @@
-//! The leader's state machine alone on one processor: no socket, no disk. Sixteen stations commit
-//! in turn, one transaction in flight each; every record is drained and every batch taken.
+//! Commit throughput of the leader's state machine on one CPU, without sockets or disk. Sixteen
+//! stations commit round-robin with one transaction in flight each, and all WAL records and update
+//! batches are drained.
 
 use std::hint::black_box;
 use std::time::Duration;
@@ -22,22 +23,21 @@ use crate::measurement::{Measurement, Target};
 use crate::timing::{CpuTimer, Plan};
 
 const STATIONS: u64 = 16;
-/// Pages that belong to each station.
 const PAGES_PER_STATION: u64 = 16;
 const CACHE_LINES: u64 = 64;
-/// Turns whose messages are made at a time, so that they are still in the cache when they are
-/// handled, as those that a server has just decoded.
+/// Number of commits per station whose messages are built in advance. It is small enough that they
+/// are still in the CPU cache when handled, like messages that a server has just decoded.
 const COMMITS_PER_CHUNK: u64 = 32;
-/// Commits handled in each round are a share of [`Plan::operations`].
+/// Each round handles [`Plan::operations`] divided by this many commits.
 const OPERATIONS_PER_COMMIT: u64 = 4;
-/// Commits before the first that counts: enough to fill the leader's history of 64 MiB, whose
-/// growth would cost a page fault every few commits.
+/// Enough commits to fill the leader's 64 MiB version store, whose growth would otherwise cause a
+/// page fault every few commits.
 const WARM_UP_COMMITS: u64 = 400_000;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let _pinned = PinGuard::new(0)?;
-    let unshared = measure(plan, 1, "sequencer", "each page held by its writer")?;
-    let sharing = "each page held by its writer and one other station";
+    let unshared = measure(plan, 1, "sequencer", "each page cached by its writer")?;
+    let sharing = "each page cached by its writer and one other station";
     Ok(vec![
         unshared.target(Target::ValueAtLeast(1e6)),
         measure(plan, 2, "sequencer-shared", sharing)?,
@@ -64,8 +64,8 @@ fn measure(plan: &Plan, holders: u64, name: &str, sharing: &str) -> Result<Measu
             commits / baseline_time.as_secs_f64(),
         ));
     }
-    let description = format!("2 lines read + 2 opened in 4 pages, {sharing}, {STATIONS} stations");
-    let baseline = "to compare 4 numbers, copy the bytes and store 2 numbers";
+    let description = format!("2 cache lines read + 2 written, {sharing}, {STATIONS} stations");
+    let baseline = "compare 4 versions, copy the data, store 2 versions";
     Ok(Measurement::with_baseline(
         name,
         description,
@@ -75,7 +75,7 @@ fn measure(plan: &Plan, holders: u64, name: &str, sharing: &str) -> Result<Measu
     ))
 }
 
-/// A leader and what its stations know.
+/// A leader and the session state of its simulated stations.
 struct Sequencer {
     leader: Leader,
     members: Vec<Welcome>,
@@ -134,7 +134,7 @@ impl Sequencer {
             }
         }
         self.members
-            .push(welcome.context("the leader welcomes a station")?);
+            .push(welcome.context("the leader did not accept the join")?);
         Ok(())
     }
 
@@ -156,7 +156,7 @@ impl Sequencer {
         self.leader.handle(self.now, event);
     }
 
-    /// Handles some turns; returns how long that took, without making the messages.
+    /// Handles one chunk of commits and returns the CPU time, excluding message construction.
     fn run_chunk(&mut self) -> Result<Duration> {
         let mut batches: Vec<Vec<ToLeader>> = (0..COMMITS_PER_CHUNK)
             .map(|index| self.build_commits(index))
@@ -182,7 +182,7 @@ impl Sequencer {
         Ok(elapsed)
     }
 
-    /// One commit of each station, at the snapshot that it will have by then.
+    /// Builds one commit per station, at the snapshot that will be current when it is handled.
     fn build_commits(&mut self, index: u64) -> Vec<ToLeader> {
         let mut snapshot = self.leader.last_commit();
         snapshot.0 += index * STATIONS;
@@ -231,7 +231,8 @@ impl Sequencer {
     }
 }
 
-/// Lines of four different pages of a station: two that it reads, two of which it changes a word.
+/// Builds a transaction on four of the station's pages: it reads a cache line in each, and writes a
+/// word in two of them.
 fn transaction(random: &mut SplitMix64, station: u64) -> (Vec<PageCacheLines>, WriteSet) {
     let first = random.next_below(PAGES_PER_STATION / 4);
     let mut builder = WriteSetBuilder::new();
@@ -253,8 +254,8 @@ fn transaction(random: &mut SplitMix64, station: u64) -> (Vec<PageCacheLines>, W
     (reads, builder.finish())
 }
 
-/// What ordering takes at least: the newest writer of each line is compared and replaced, and the
-/// bytes are copied to the page, to the undo and to the log.
+/// Baseline with the minimum work of a sequencer: it checks and updates the last writer of each
+/// cache line, and copies the data to the page, the undo buffer and the log.
 struct MinimalSequencer {
     writers: Vec<u64>,
     pages: Vec<u64>,

@@ -1,5 +1,5 @@
-//! A raw round trip through shared memory, between two threads on two processors: what the rings
-//! alone take, for whoever compares a commit or a miss with it.
+//! Raw round trip through shared-memory ring buffers between threads on two CPUs. This is the
+//! transport's share of the latency of a commit or page miss.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -22,7 +22,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
 
 fn measure(plan: &Plan, name: &str, sizes: MessageSizes) -> Result<Measurement> {
     let _pinned = PinGuard::new(0)?;
-    let server_cpu = machine::allowed_cpu(1).context("this process may use no processor")?;
+    let server_cpu = machine::allowed_cpu(1).context("the CPU affinity mask is empty")?;
     let (mut client_rings, descriptor) = Rings::create()?;
     let mut server_rings = Rings::open(&descriptor)?;
     let done = AtomicBool::new(false);
@@ -42,23 +42,23 @@ fn measure(plan: &Plan, name: &str, sizes: MessageSizes) -> Result<Measurement> 
                 client_rings.push([&buffer[..sizes.request]])?;
                 receive(&mut client_rings, &mut buffer[..sizes.reply], &done).map(drop)
             });
-            // Before anything else, lest the server ask for ever.
+            // Stop the server before returning an error, or it would poll forever.
             let round = round.inspect_err(|_| done.store(true, Ordering::Release))?;
             rounds.push(round.p50());
             p99s.push(round.p99());
         }
         done.store(true, Ordering::Release);
-        server.join().expect("an echo does not panic")
+        server.join().expect("echo thread panicked")
     })?;
     let description = format!(
-        "a raw round trip, shared memory, {} + {} bytes, both spinning, p50",
+        "raw round trip, shared memory, {} + {} bytes, both spinning, p50",
         sizes.request, sizes.reply
     );
     let measurement = Measurement::new(name, description, "µs", rounds);
     Ok(measurement.note(format!("p99 {} µs", format_median(p99s))))
 }
 
-/// Fills `buffer` with what arrives; `false` if it `done` before.
+/// Fills `buffer` from the ring. Returns `false` if `done` is set first.
 fn receive(rings: &mut Rings, buffer: &mut [u8], done: &AtomicBool) -> Result<bool, Error> {
     let mut received = 0;
     while received < buffer.len() {

@@ -1,5 +1,5 @@
-//! From the start of a station's process to its first commit: what a station that replaces a dead
-//! one costs.
+//! Time from spawning a station process to its first commit, which is the cost of starting a
+//! replacement for a failed station.
 
 use anyhow::{Context, Result, bail};
 use plurix_memory::HeapMemory;
@@ -9,8 +9,8 @@ use crate::process::{self, Affinity, Server, ServerConfig};
 use crate::roles::{FirstCommit, Role};
 use crate::timing::{Plan, monotonic_ns, ms_between};
 
-/// The floor of all that begins with a process.
-pub(super) const PROCESS_START_BASELINE: &str = "the same program, from spawn to its main function";
+/// Description of the baseline for measurements that include a process start.
+pub(super) const PROCESS_START_BASELINE: &str = "process startup, from spawn to main";
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
@@ -25,7 +25,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         let baseline = process_start_ms()?;
         let (spawn, timestamps) = run_for_timestamps(&first_commit)?;
         let [started, joined, committed] = timestamps[..] else {
-            bail!("a station says three times");
+            bail!("expected three timestamps from the station");
         };
         rounds.push((ms_between(spawn, committed), baseline));
         exec.push(ms_between(spawn, started));
@@ -34,7 +34,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     }
     let description = "station process, from spawn to its first commit, shared memory, p50";
     let note = format!(
-        "exec {} ms, join {} ms, commit {} ms; of the join, reserving the heap takes {} ms",
+        "exec {} ms, join {} ms, commit {} ms; the join includes {} ms to reserve the heap",
         format_median(exec),
         format_median(join),
         format_median(commit),
@@ -47,29 +47,29 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     ])
 }
 
-/// Milliseconds of [`PROCESS_START_BASELINE`].
+/// Returns the time from spawning this executable until its `main` runs, in milliseconds.
 pub(super) fn process_start_ms() -> Result<f64> {
     let (spawned, timestamps) = run_for_timestamps(&Role::Noop)?;
     let [main] = timestamps[..] else {
-        bail!("an empty process says one time");
+        bail!("expected one timestamp from the helper process");
     };
     Ok(ms_between(spawned, main))
 }
 
-/// When a role was started, and the times that it says.
+/// Runs `role` to completion. Returns its spawn time and the timestamps that it prints.
 fn run_for_timestamps(role: &Role) -> Result<(u64, Vec<u64>)> {
     let mut command = process::role_command(role, Affinity::Any)?;
     let spawned = monotonic_ns();
     let output = command.output().context("cannot start a process")?;
     if !output.status.success() {
-        bail!("a process of the measurement failed: {role:?}");
+        bail!("helper process failed: {role:?}");
     }
     let text = String::from_utf8(output.stdout)?;
     let times: Result<Vec<u64>, _> = text.split_whitespace().map(str::parse).collect();
     Ok((spawned, times?))
 }
 
-/// Milliseconds that reserving the usual heap takes.
+/// Returns samples of the time to reserve address space for a 1 TiB heap, in milliseconds.
 fn heap_reservation_ms(plan: &Plan) -> Result<Vec<f64>> {
     (0..plan.process_starts)
         .map(|_| {

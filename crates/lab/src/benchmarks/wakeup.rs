@@ -1,6 +1,7 @@
-//! How long it takes until a transaction that waits for a change goes on: a number goes to and fro
-//! between two stations, each of which waits for it. A hand-over is one commit, the message to who
-//! waits, and the begin of its next attempt.
+//! Wake-up latency of a transaction that waits for a change.
+//!
+//! Two stations play ping-pong with a counter. One handoff consists of a commit, the update message
+//! to the waiting station, and the start of that station's next attempt.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +13,7 @@ use crate::measurement::Measurement;
 use crate::process::{Server, Transport};
 use crate::timing::Plan;
 
-/// Who waits gives up after this: the other one has failed.
+/// Maximum wait, after which the other station is assumed to have failed.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -46,9 +47,7 @@ fn measure(plan: &Plan, transport: Transport) -> Result<Measurement> {
                 wait_for(&mut first, pong, number)
             });
             let elapsed = started.elapsed();
-            responder
-                .join()
-                .expect("a station's thread does not panic")?;
+            responder.join().expect("station thread panicked")?;
             result.map(|()| elapsed)
         })?;
         let handoff = elapsed.as_secs_f64() * 1e6 / (2 * plan.round_trips) as f64;
@@ -61,14 +60,14 @@ fn measure(plan: &Plan, transport: Transport) -> Result<Measurement> {
     }
     let name = format!("wake-{}", transport.name());
     let description = format!(
-        "from a commit to the next attempt of who waits for it, in another station, {}",
+        "from a commit to the retry of a waiting transaction on another station, {}",
         transport.description()
     );
     Ok(Measurement::with_baseline(
         name,
         description,
         "µs",
-        "a commit with nobody waiting",
+        "commit without a waiter",
         &rounds,
     ))
 }

@@ -1,5 +1,5 @@
-//! Writing a log of small commits, and reading it again: by the store alone, with the bytes put into a flat
-//! heap, and by a leader that starts.
+//! WAL performance (`replay`): appending small commits, and replaying them into a flat buffer or
+//! into a starting leader.
 
 use std::convert::Infallible;
 use std::fs;
@@ -23,12 +23,12 @@ use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Target};
 use crate::timing::{CpuTimer, Latencies, Plan};
 
-/// Pages that the commits change.
+/// Number of pages that the commits modify.
 const PAGES: u64 = 4096;
-/// Different commits; the log repeats them.
+/// Number of distinct write sets. The WAL repeats them cyclically.
 const DISTINCT_COMMITS: u64 = 8192;
 const HEAP_BYTES: u64 = PAGES * PAGE_BYTES as u64;
-/// Rounds are long, so a few will do.
+/// Limit on the number of rounds, because each one is slow.
 const MAX_ROUNDS: usize = 7;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -48,23 +48,23 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         leader_rounds.push((rate(replay_into_leader(&path, plan.log_commits)?), baseline));
     }
     let log = format!(
-        "{} M commits of two 8-byte runs in {PAGES} pages, {record_bytes} bytes of log each",
+        "{} M commits of two 8-byte writes in {PAGES} pages, {record_bytes} WAL bytes each",
         plan.log_commits as f64 / 1e6,
     );
-    let baseline = "to read the files and compute their CRC-32";
+    let baseline = "read the WAL files and compute their CRC-32";
     let measurement = |name, description, rounds: &[(f64, f64)]| {
         let measurement =
             Measurement::with_baseline(name, description, "commits/s", baseline, rounds);
         measurement.target(Target::ValueAtLeast(1.5e6)).note(&log)
     };
-    let description = format!("to append a commit of {record_bytes} bytes in memory mode");
+    let description = format!("append a commit of {record_bytes} bytes with memory durability");
     let append = Measurement::new("append", description, "ns", vec![append]);
-    let description = "to append a commit and bring it on disk, p50";
+    let description = "append and sync a commit, p50";
     let (sync_description, syncs) = (
         "one 4 KiB overwrite + fdatasync",
         measure_syncs(directory.path(), plan)?,
     );
-    let store_description = "replay by the store, into a flat heap";
+    let store_description = "replay by the store into a flat buffer";
     Ok(vec![
         append,
         Measurement::with_baseline("append-sync", description, "µs", sync_description, &syncs),
@@ -85,7 +85,7 @@ fn open(path: &Path, durability: Durability) -> Result<Store<RealDisk>> {
     Ok(Store::create_or_open(RealDisk::new(path), options)?)
 }
 
-/// Writes commits of one station to a new log.
+/// Appends the commits of one station to a new WAL.
 struct Writer {
     store: Store<RealDisk>,
     incarnation: Incarnation,
@@ -114,7 +114,7 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Appends a commit; returns its bytes.
+    /// Appends a commit and returns its encoded size.
     fn commit(&mut self) -> Result<u64> {
         let acknowledged = self.sequence;
         self.sequence = acknowledged.next();
@@ -141,7 +141,8 @@ impl Writer {
     }
 }
 
-/// Microseconds that a commit takes until it is on disk, and one raw write, round by round.
+/// Returns the latencies of a synced commit and of a raw synced write for each round, in
+/// microseconds.
 fn measure_syncs(directory: &Path, plan: &Plan) -> Result<Vec<(f64, f64)>> {
     let mut writer = Writer::new(&directory.join("durable"), Durability::Durable)?;
     let mut rounds = Vec::new();
@@ -171,7 +172,7 @@ fn write_sets() -> Vec<WriteSet> {
         .collect()
 }
 
-/// Bytes a second at which the files of the log can be read and their checksum computed.
+/// Returns the rate at which the WAL files can be read and checksummed, in bytes per second.
 fn checksum_rate(path: &Path) -> Result<f64> {
     let started = CpuTimer::start();
     let mut bytes = 0;
@@ -197,7 +198,7 @@ fn replay_into_buffer(path: &Path, count: u64) -> Result<Duration> {
                 let at = page + usize::from(extent.offset);
                 let target = heap.get_mut(at..at + extent.bytes.len());
                 target
-                    .ok_or("a page beyond the heap")?
+                    .ok_or("write outside the heap")?
                     .copy_from_slice(extent.bytes);
             }
         }
@@ -207,7 +208,7 @@ fn replay_into_buffer(path: &Path, count: u64) -> Result<Duration> {
     black_box(&heap);
     ensure!(
         recovered.last.number.0 == count,
-        "the whole log is replayed"
+        "replay ended before the last commit"
     );
     Ok(elapsed)
 }
@@ -219,7 +220,10 @@ fn replay_into_leader(path: &Path, count: u64) -> Result<Duration> {
     let started = CpuTimer::start();
     store.replay(|record| leader.replay(record))?;
     let elapsed = started.elapsed();
-    ensure!(leader.last_commit().0 == count, "the whole log is replayed");
-    ensure!(leader.term() >= Term(1), "a term wrote the log");
+    ensure!(
+        leader.last_commit().0 == count,
+        "replay ended before the last commit"
+    );
+    ensure!(leader.term() >= Term(1), "replay did not restore the term");
     Ok(elapsed)
 }

@@ -1,7 +1,8 @@
-//! Access within a transaction: the paths on which everything depends.
+//! Transactional reads and writes: the hot path of the heap.
 //!
-//! An access that touches no new line tests bounds, alignment and one mask, inline. All else is
-//! cold: it looks at every page of the access first and changes nothing if one is missing.
+//! An access that touches no new cache line checks only bounds, alignment and one mask, all inline.
+//! Other accesses take a cold path, which first checks every page and changes nothing if one is
+//! missing.
 
 #![allow(unsafe_code)]
 
@@ -18,9 +19,9 @@ use super::write_set::set_bit_ranges;
 use crate::AccessError;
 
 impl HeapMemory {
-    /// The `T` at `offset`; its lines count as read.
+    /// Returns the `T` at `offset` and adds its cache lines to the read set.
     ///
-    /// A type without bytes does not compile:
+    /// Zero-sized types are rejected at compile time:
     ///
     /// ```compile_fail,E0080
     /// let heap = plurix_memory::HeapMemory::emulated(4096)?;
@@ -31,12 +32,12 @@ impl HeapMemory {
     pub fn read<T: FromBytes + Immutable>(&self, offset: u64) -> Result<&T, AccessError> {
         let at = self.check_access::<T>(offset, size_of::<T>())?;
         self.record_read(at, size_of::<T>())?;
-        // SAFETY: `T` lies inside the heap, aligned, in present pages; any bytes are a valid `T`;
-        // nothing writes to present pages while `self` is borrowed.
+        // SAFETY: the `T` is in bounds, aligned and in present pages. Any bytes are a valid `T`,
+        // and nothing writes to present pages while `self` is borrowed.
         Ok(unsafe { &*self.memory.pointer(at).cast::<T>() })
     }
 
-    /// The `count` values of type `T` from `offset`; their lines count as read.
+    /// Returns `count` values starting at `offset` and adds their cache lines to the read set.
     #[inline]
     pub fn read_slice<T: FromBytes + Immutable>(
         &self,
@@ -52,7 +53,8 @@ impl HeapMemory {
         Ok(unsafe { slice::from_raw_parts(self.memory.pointer(at).cast::<T>(), count) })
     }
 
-    /// The `T` at `offset`, to be changed in place; its lines count as read and are saved.
+    /// Opens the `T` at `offset` for in-place writing. Its cache lines are added to the read set
+    /// and saved in the undo log.
     #[inline]
     pub fn open<T: FromBytes + IntoBytes + Immutable>(
         &mut self,
@@ -60,13 +62,13 @@ impl HeapMemory {
     ) -> Result<&mut T, AccessError> {
         let at = self.check_access::<T>(offset, size_of::<T>())?;
         self.record_open(at, size_of::<T>())?;
-        // SAFETY: `T` lies inside the heap, aligned, in present pages; any bytes are a valid `T`,
-        // and any `T` is initialised bytes; `self` is borrowed exclusively.
+        // SAFETY: the `T` is in bounds, aligned and in present pages. Any bytes are a valid `T`,
+        // `T` has no uninitialized bytes, and `self` is borrowed exclusively.
         Ok(unsafe { &mut *self.memory.pointer(at).cast::<T>() })
     }
 
-    /// The `count` values of type `T` from `offset`, to be changed in place; their lines count as
-    /// read and are saved.
+    /// Opens `count` values starting at `offset` for in-place writing. Their cache lines are added
+    /// to the read set and saved in the undo log.
     #[inline]
     pub fn open_slice<T: FromBytes + IntoBytes + Immutable>(
         &mut self,
@@ -82,7 +84,7 @@ impl HeapMemory {
         Ok(unsafe { slice::from_raw_parts_mut(self.memory.pointer(at).cast::<T>(), count) })
     }
 
-    /// The `T`s at `offsets`, to be changed in place together, as by [`open`](Self::open).
+    /// Like [`open`](Self::open), but for several non-overlapping values at the same time.
     #[inline]
     pub fn open_many<T: FromBytes + IntoBytes + Immutable, const N: usize>(
         &mut self,
@@ -99,12 +101,13 @@ impl HeapMemory {
             let at = self.check_access::<T>(offset, size_of::<T>())?;
             self.record_open(at, size_of::<T>())?;
         }
-        // SAFETY: as in `open`, for each of them; no two share a byte.
+        // SAFETY: as in `open`, for each value. The values were checked not to overlap.
         Ok(offsets.map(|at| unsafe { &mut *self.memory.pointer(at as usize).cast::<T>() }))
     }
 
-    /// Writes `bytes` at `offset` without reading: the lines are saved, but do not count as read,
-    /// and exactly these bytes belong to the write set, even if they were the same before.
+    /// Performs a blind write of `bytes` at `offset`. The cache lines are saved in the undo log but
+    /// not added to the read set. Exactly these bytes enter the write set, even if they are
+    /// unchanged.
     #[inline]
     pub fn overwrite(&mut self, offset: u64, bytes: &[u8]) -> Result<(), AccessError> {
         let at = self.check_access::<u8>(offset, bytes.len())?;
@@ -115,7 +118,7 @@ impl HeapMemory {
             self.save_undo_slow(at, bytes.len())?;
         }
         self.blind_writes.add(offset..offset + bytes.len() as u64);
-        // SAFETY: `&mut self` excludes every reference into the heap, `bytes` among them.
+        // SAFETY: `&mut self` excludes every reference into the heap, so `bytes` cannot overlap it.
         unsafe { self.memory.store(at, bytes) };
         Ok(())
     }
@@ -180,28 +183,28 @@ impl HeapMemory {
         Ok(())
     }
 
-    /// Keeps what some lines of present pages are, which nobody writes to now.
+    /// Copies a range of cache lines, which must be in present pages, to the undo log.
     fn save(&mut self, lines: Range<usize>) {
         if lines.is_empty() {
             return;
         }
         let first = self.memory.pointer(lines.start * CACHE_LINE_BYTES);
-        // SAFETY: the lines lie in the heap; `&mut self` excludes writers, for as long as the copy takes.
+        // SAFETY: the cache lines are in bounds, and `&mut self` excludes writers during the copy.
         let bytes = unsafe { slice::from_raw_parts(first.cast(), lines.len()) };
         self.undo.save(CacheLineNumber(lines.start as u64), bytes);
     }
 
-    /// Checks that `length` bytes at `offset` lie in the heap and that `T` may lie there.
+    /// Checks that `length` bytes at `offset` are in bounds and aligned for `T`.
     #[inline]
     fn check_access<T>(&self, offset: u64, length: usize) -> Result<usize, AccessError> {
-        const { assert!(size_of::<T>() > 0, "a value in the heap has bytes") };
+        const { assert!(size_of::<T>() > 0, "zero-sized types are not supported") };
         const {
             assert!(
                 align_of::<T>() <= PAGE_BYTES,
-                "the heap is aligned to pages only"
+                "alignment must not exceed the page size"
             )
         };
-        // Fits: `sys` refuses to be built for less than 64 bits.
+        // The cast is lossless: `sys` only compiles for 64-bit targets.
         let at = offset as usize;
         if !self.memory.contains(at, length) {
             return Err(AccessError::OutOfBounds {
@@ -229,8 +232,8 @@ impl HeapMemory {
     }
 }
 
-/// Whether `mask_of` has all lines of the access set; false if it spans pages, which the cold path
-/// sorts out.
+/// Returns whether the page's mask covers all cache lines of the access. Returns `false` for an
+/// access that crosses a page boundary, which the cold path handles.
 #[inline]
 fn all_marked(at: usize, length: usize, mask_of: impl FnOnce(usize) -> u64) -> bool {
     let in_page = at % PAGE_BYTES;
@@ -241,7 +244,7 @@ fn all_marked(at: usize, length: usize, mask_of: impl FnOnce(usize) -> u64) -> b
     mask_of(at / PAGE_BYTES) & lines == lines
 }
 
-/// The pages that `length` bytes at `at` span, with the lines touched in each.
+/// Splits `length` bytes at `at` into page indices and the cache lines touched in each page.
 fn split_by_page(mut at: usize, mut length: usize) -> impl Iterator<Item = (usize, CacheLineMask)> {
     std::iter::from_fn(move || {
         if length == 0 {

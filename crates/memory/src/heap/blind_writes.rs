@@ -1,32 +1,32 @@
-//! The byte ranges that the running transaction overwrote blindly, that is, without having read
-//! them. They are sent whole, whether or not the bytes differ from the old ones: another commit may
-//! have changed those meanwhile, and the blind write must win.
+//! Blind writes: byte ranges that the current transaction overwrote without reading them. They
+//! enter the write set in full, even if the bytes are unchanged locally, because a concurrent
+//! commit may have modified them and the blind write must win.
 
 use std::ops::Range;
 
 use plurix_wire::{ByteRanges, CACHE_LINE_BYTES};
 
-/// Returns for ascending lines which of their bytes were overwritten blindly.
+/// Reports the blindly written bytes of cache lines that are visited in ascending order.
 pub(super) struct Cursor<'a> {
     rest: &'a [Range<u64>],
 }
 
 impl<'a> Cursor<'a> {
-    /// One before the first of these bytes.
+    /// Creates a cursor positioned before the first range.
     pub(super) fn new(blind: &'a mut ByteRanges) -> Self {
         Self {
             rest: blind.sorted(),
         }
     }
 
-    /// Whether some of these bytes were overwritten blindly; they come behind those of the call before.
+    /// Returns whether any of `bytes` were written blindly. Calls must use ascending ranges.
     pub(super) fn overlaps(&mut self, bytes: &Range<usize>) -> bool {
         self.skip_to(bytes.start as u64);
         let first = self.rest.first();
         first.is_some_and(|range| range.start < bytes.end as u64)
     }
 
-    /// Leaves behind what ends before `start`.
+    /// Skips the ranges that end at or before `start`.
     fn skip_to(&mut self, start: u64) {
         let skipped = self
             .rest
@@ -36,8 +36,8 @@ impl<'a> Cursor<'a> {
         self.rest = &self.rest[skipped..];
     }
 
-    /// The bytes of the line that begins at offset `start`, bit `i` for byte `i`; `start` is larger
-    /// than at the call before.
+    /// Returns the blindly written bytes of the cache line at offset `start`, with bit `i` for byte
+    /// `i`. Calls must use ascending offsets.
     pub(super) fn mask(&mut self, start: u64) -> u64 {
         let end = start + CACHE_LINE_BYTES as u64;
         self.skip_to(start);

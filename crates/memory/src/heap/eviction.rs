@@ -1,9 +1,9 @@
-//! Which pages a station can best do without: those that no transaction has touched for the longest
-//! time, about, by the clock algorithm (Corbató 1968). The list of touched pages tells the clock what
-//! was used, at a transaction's end, so that an access pays nothing for it.
+//! Page replacement with the clock algorithm (Corbató 1968), an approximation of LRU. Reference
+//! bits are set from the list of touched pages when a transaction ends, so accesses pay nothing for
+//! them.
 //!
-//! The hand goes through the pages in the order of their numbers, 64 at a time, so that what it finds
-//! are often neighbours, whose memory is given back by one call of the system.
+//! The clock hand sweeps the pages in ascending order, 64 at a time. Victims are therefore often
+//! adjacent, and one system call can release their memory.
 
 use plurix_wire::PageNumber;
 
@@ -11,19 +11,19 @@ use super::HeapMemory;
 use super::page_table::WORD_BITS;
 
 impl HeapMemory {
-    /// At most `max_pages` pages to be evicted, ascending but for a new round of the hand: pages that no
-    /// transaction has touched, and that have not come, since the hand passed. Fewer only if fewer are
-    /// present.
+    /// Selects up to `max_pages` pages to evict: pages that were neither installed nor accessed
+    /// since the clock hand last passed them. The result is ascending except where the hand wraps
+    /// around. It has fewer pages only if fewer are present.
     ///
     /// # Panics
-    /// If a transaction is in progress: what it uses is not known yet.
+    /// If a transaction is in progress, because its reference bits are not yet set.
     pub fn eviction_candidates(&mut self, max_pages: usize) -> Vec<PageNumber> {
         self.assert_idle();
         let max_pages = max_pages.min(self.present_count());
         let mut pages = Vec::with_capacity(max_pages);
         let words = self.table.word_count();
-        // In the first round the hand may find all of them used, in the second none; what the first
-        // round has taken must not be taken again.
+        // Two sweeps suffice: the first may find every page referenced, but the second finds none.
+        // The second sweep must not select a page again.
         let mut steps_left = 2 * words;
         while pages.len() < max_pages && steps_left > 0 {
             steps_left -= 1;
@@ -40,7 +40,7 @@ impl HeapMemory {
             if unused.count_ones() as usize > remaining {
                 break;
             }
-            // What was taken is passed over in the second round.
+            // Mark the pages selected in the first sweep, so that the second sweep skips them.
             used.set(if steps_left >= words { unused } else { 0 });
             *self.table.hand() = (word + 1) % words;
         }
@@ -48,7 +48,7 @@ impl HeapMemory {
     }
 }
 
-/// The positions of ones, ascending.
+/// Iterates over the positions of the set bits in ascending order.
 fn set_bits(mut word: u64) -> impl Iterator<Item = usize> {
     std::iter::from_fn(move || {
         let bit = (word != 0).then(|| word.trailing_zeros() as usize)?;

@@ -1,5 +1,6 @@
-//! The heap of one station: which pages are present, and how the protocol fills, changes and drops
-//! them. Transactions are in [`access`] (while they run) and [`write_set`] (how they end).
+//! A station's local copy of the heap: tracks which pages are present, and lets the protocol
+//! install, update and evict them. [`access`] implements transactional accesses, and [`write_set`]
+//! the end of a transaction.
 //!
 //! ```text
 //!            install, install_zero (also during a transaction)
@@ -8,8 +9,8 @@
 //!                        evict (between transactions)      read, open, overwrite within one
 //! ```
 //!
-//! A transaction begins with the first access and ends with `finish` or `rollback`, or with `pend`, after
-//! which its bytes may still be taken back ([`pending`]).
+//! A transaction begins with its first access and ends with `finish`, `rollback` or
+//! `finish_pending`. After `finish_pending`, its writes can still be undone (see [`pending`]).
 
 #![allow(unsafe_code)]
 
@@ -39,13 +40,13 @@ use pending::PendingWrites;
 pub use slices::HeapSlices;
 use undo_log::UndoLog;
 
-/// Below this a heap is not worth having, unless the caller asked for less.
+/// Smallest size that [`HeapMemory::reserve`] falls back to, unless the caller requested less.
 const RESERVE_BYTES_MIN: u64 = 64 << 20;
 
-/// One station's copy of the heap, for checked transactions; see the [crate's text](crate) for why
-/// its references are sound.
+/// A station's local copy of the heap, with software access checks for transactions. The [crate
+/// documentation](crate) explains why its references are sound.
 ///
-/// It can move to another thread, but only one thread uses it at a time:
+/// The type is `Send` but not `Sync`:
 ///
 /// ```compile_fail,E0277
 /// fn shared<T: Sync>() {}
@@ -62,12 +63,12 @@ pub struct HeapMemory {
 }
 
 impl HeapMemory {
-    /// Reserves address space for a heap of `bytes`, rounded up to whole pages and at most
-    /// [`HEAP_BYTES_MAX`]; memory is used only for pages that are installed. If the process may
-    /// not have that much, half of it is tried, and so on: ask [`len`](Self::len) what was granted.
+    /// Reserves address space for a heap of `bytes`, rounded up to whole pages and capped at
+    /// [`HEAP_BYTES_MAX`]. Only installed pages use memory. If the reservation fails, the size is
+    /// halved until it succeeds, so check [`len`](Self::len) for the actual size.
     ///
     /// # Errors
-    /// [`Error::Reserve`] if not even 64 MiB, or what was asked if that is less, can be had.
+    /// [`Error::Reserve`] if even 64 MiB, or the requested size if that is smaller, is unavailable.
     pub fn reserve(bytes: u64) -> Result<Self, Error> {
         let requested = round_to_pages(bytes);
         let min_size = requested.min(RESERVE_BYTES_MIN);
@@ -94,8 +95,8 @@ impl HeapMemory {
         }
     }
 
-    /// A heap of `bytes`, rounded as in [`reserve`](Self::reserve), from the allocator: the same in
-    /// all but speed, for simulation and Miri.
+    /// Creates a heap backed by the global allocator, for simulation and Miri. `bytes` is rounded
+    /// as in [`reserve`](Self::reserve). The heap differs from a reserved one only in performance.
     pub fn emulated(bytes: u64) -> Result<Self, Error> {
         let bytes = round_to_pages(bytes);
         Self::with_backend(Backend::Emulated, bytes)
@@ -103,7 +104,7 @@ impl HeapMemory {
     }
 
     fn with_backend(backend: Backend, bytes: u64) -> io::Result<Self> {
-        // Fits: `sys` refuses to be built for less than 64 bits.
+        // The cast is lossless: `sys` only compiles for 64-bit targets.
         let bytes = bytes as usize;
         Ok(Self {
             memory: Mapping::heap(backend, bytes)?,
@@ -116,47 +117,48 @@ impl HeapMemory {
         })
     }
 
-    /// Length of the heap in bytes, whole pages.
+    /// Returns the size of the heap in bytes, a multiple of the page size.
     #[must_use]
-    #[allow(clippy::len_without_is_empty, reason = "a heap has one page at least")]
+    #[allow(clippy::len_without_is_empty, reason = "a heap is never empty")]
     pub fn len(&self) -> u64 {
         self.memory.len() as u64
     }
 
-    /// Whether `page` is here; false beyond the end of the heap.
+    /// Returns whether `page` is cached locally. Returns `false` for a page that is out of bounds.
     #[must_use]
     pub fn is_present(&self, page: PageNumber) -> bool {
         self.table.is_present(page)
     }
 
-    /// How many pages are here.
+    /// Returns the number of locally cached pages.
     #[must_use]
     pub fn present_count(&self) -> usize {
         self.table.present_count()
     }
 
-    /// The pages that are here, ascending; looks at every page of the heap, a bit each.
+    /// Iterates over the present pages in ascending order, by scanning the whole presence bitmap.
     pub fn present_pages(&self) -> impl Iterator<Item = PageNumber> {
         self.table.present_pages()
     }
 
-    /// Makes `page` present with the contents `bytes`; also during a transaction.
+    /// Installs `page` with the contents `bytes`. May be called during a transaction.
     ///
     /// # Panics
-    /// If the page is present (references into it may exist) or lies beyond the heap.
+    /// If the page is out of bounds, or is already present and may therefore be referenced.
     pub fn install(&self, page: PageNumber, bytes: &PageBytes) {
         self.assert_absent(page);
-        // SAFETY: the page is absent, and references are made to present pages only, so none leads
-        // into it, and `bytes` is elsewhere.
+        // SAFETY: the page is absent, and references only point into present pages, so no reference
+        // (including `bytes`) overlaps it.
         unsafe { self.memory.store(page_offset(page), bytes) };
         self.table.set_present(page);
     }
 
-    /// Has the system allocate the memory of `run`, so that [`install`](Self::install) is quick: for
-    /// whoever must wait for its bytes anyway. A run costs a quarter less than its pages one by one.
+    /// Allocates physical memory for `range` to speed up a later [`install`](Self::install). Call
+    /// this while waiting for the pages to arrive. Prefaulting a range costs a quarter less than
+    /// faulting its pages individually.
     ///
     /// # Panics
-    /// If the run leaves the heap.
+    /// If the range is out of bounds.
     pub fn prefault(&self, range: PageRange) {
         let start = page_offset(range.first);
         let bytes = start..start + range.count as usize * PAGE_BYTES;
@@ -164,26 +166,28 @@ impl HeapMemory {
             return;
         }
         for page in range.pages().filter(|page| !self.is_present(*page)) {
-            // SAFETY: the page is absent, and references are made to present pages only. Absent
-            // pages are zero, and remain so.
+            // SAFETY: the page is absent, and references only point into present pages. Storing a
+            // zero preserves the invariant that absent pages are zeroed.
             unsafe { self.memory.store(page_offset(page), &[0]) };
         }
     }
 
-    /// Makes `page` present with all bytes zero; also during a transaction. Touches no memory.
+    /// Installs `page` as all zeros, without touching its memory. May be called during a
+    /// transaction.
     ///
     /// # Panics
-    /// If the page is present (references into it may exist) or lies beyond the heap.
+    /// If the page is out of bounds, or is already present and may therefore be referenced.
     pub fn install_zero(&self, page: PageNumber) {
         self.assert_absent(page);
-        // Absent pages are zero: never written, or evicted.
+        // An absent page is already zeroed: it was either never written or cleared on eviction.
         self.table.set_present(page);
     }
 
-    /// Makes `page` absent and gives its memory back; does nothing if it is absent.
+    /// Evicts `page` and releases its memory. Does nothing if the page is absent.
     ///
     /// # Panics
-    /// If a transaction is in progress: its undo and its marks would outlive the page.
+    /// If a transaction is in progress, because its undo log and access masks would outlive the
+    /// page.
     pub fn evict(&mut self, page: PageNumber) {
         self.assert_idle();
         if self.is_present(page) {
@@ -191,10 +195,10 @@ impl HeapMemory {
         }
     }
 
-    /// Makes the pages of `run` absent and gives their memory back, by one call of the system.
+    /// Evicts the pages in `range` and releases their memory with one system call.
     ///
     /// # Panics
-    /// If a transaction is in progress, or the run leaves the heap.
+    /// If a transaction is in progress or the range is out of bounds.
     pub fn evict_range(&mut self, range: PageRange) {
         self.assert_idle();
         let start = page_offset(range.first);
@@ -211,7 +215,7 @@ impl HeapMemory {
         }
     }
 
-    /// Makes all pages absent and gives their memory back.
+    /// Evicts all pages and releases their memory.
     ///
     /// # Panics
     /// If a transaction is in progress.
@@ -232,15 +236,15 @@ impl HeapMemory {
     /// Writes `bytes` at byte `offset` of a present page.
     ///
     /// # Panics
-    /// If a transaction is in progress (it would see two snapshots), if the page is absent, or if
-    /// the bytes leave it.
+    /// If a transaction is in progress (it would observe two snapshots), if the page is absent, or
+    /// if the write crosses the end of the page.
     pub fn write(&mut self, page: PageNumber, offset: usize, bytes: &[u8]) {
         self.assert_idle();
         self.write_present(page, offset, bytes);
     }
 
-    /// Writes all runs of `section` into its page, which is present; beneath the bytes of requests in
-    /// flight, if there are any.
+    /// Applies the changes in `section` to its page. Bytes written by in-flight commits stay
+    /// visible on top of these changes.
     ///
     /// # Panics
     /// If a transaction is in progress or the page is absent.
@@ -254,8 +258,8 @@ impl HeapMemory {
         }
     }
 
-    /// The bytes of `page`, if it is present; a transaction's own writes included. Not tracked: for
-    /// the protocol, not for programs.
+    /// Returns the contents of `page` if it is present, including uncommitted writes. The access is
+    /// not added to the read set, so it is intended for the protocol and not for applications.
     #[must_use]
     pub fn page_bytes(&self, page: PageNumber) -> Option<&PageBytes> {
         // SAFETY: the page is present, so nothing writes to it through `&self`.
@@ -263,7 +267,7 @@ impl HeapMemory {
             .then(|| unsafe { self.memory.array(page_offset(page)) })
     }
 
-    /// The lines of `page` that the running transaction opened or overwrote.
+    /// Returns the cache lines of `page` that the current transaction opened or overwrote.
     #[must_use]
     pub fn saved_lines(&self, page: PageNumber) -> CacheLineMask {
         CacheLineMask(if self.is_present(page) {
@@ -273,7 +277,8 @@ impl HeapMemory {
         })
     }
 
-    /// Whether no transaction is in progress, that is, nothing was accessed since the last one.
+    /// Returns whether no transaction is in progress, meaning that nothing was accessed since the
+    /// last one ended.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         self.table.is_idle()
@@ -287,10 +292,10 @@ impl HeapMemory {
         let inside = offset <= PAGE_BYTES && bytes.len() <= PAGE_BYTES - offset;
         assert!(
             inside,
-            "{} bytes at {offset} leave page {page}",
+            "{} bytes at offset {offset} overrun page {page}",
             bytes.len()
         );
-        // SAFETY: `&mut self` excludes every reference into the heap, `bytes` among them.
+        // SAFETY: `&mut self` excludes every reference into the heap, so `bytes` cannot overlap it.
         unsafe { self.memory.store(page_offset(page) + offset, bytes) };
     }
 
@@ -323,7 +328,7 @@ impl fmt::Debug for HeapMemory {
     }
 }
 
-/// Position of the page's first byte in the mapping.
+/// Returns the byte offset of `page` in the mapping.
 fn page_offset(page: PageNumber) -> usize {
     page.0 as usize * PAGE_BYTES
 }

@@ -1,10 +1,10 @@
-//! The page table: for each page the lines that the running transaction read and saved, and whether
-//! the page is present.
+//! Software page table. For each page, it records whether the page is present, and which cache
+//! lines the current transaction has read and saved in the undo log.
 //!
-//! The masks of a page lie together, 16 bytes in one cache line, and decide the common case alone:
-//! those of an absent page are zero, so presence, a bit elsewhere, is asked only at the first touch.
-//! The pages touched are listed, so that a transaction's end costs what it touched. What it touched is
-//! then marked as used, by which the [`clock`](super::clock) tells what a station can do without.
+//! The two masks of a page take 16 bytes in one cache line, and the fast path needs nothing else.
+//! The masks of an absent page are zero, so the separate presence bit is only checked on first
+//! access. A list of touched pages makes the cost of ending a transaction proportional to the pages
+//! that it touched. Those pages are then marked as referenced for [`eviction`](super::eviction).
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -17,12 +17,12 @@ use crate::sys::{Backend, ZeroedSlice};
 
 pub(super) const WORD_BITS: usize = u64::BITS as usize;
 
-/// What the running transaction did to one page, bit `i` for line `i`.
+/// The current transaction's accesses to one page, with bit `i` for cache line `i`.
 #[derive(FromZeros)]
 pub(super) struct Entry {
-    /// Lines read or opened.
+    /// Cache lines that were read or opened.
     pub(super) read: Cell<u64>,
-    /// Lines opened or overwritten: their old bytes are in the undo.
+    /// Cache lines that were opened or overwritten. Their old contents are in the undo log.
     pub(super) saved: Cell<u64>,
 }
 
@@ -32,24 +32,24 @@ impl Entry {
     }
 }
 
-/// See the module's text.
+/// Per-page access masks, presence bits and reference bits of a heap.
 pub(super) struct PageTable {
     entries: ZeroedSlice<Entry>,
     present: ZeroedSlice<Cell<u64>>,
     present_count: Cell<usize>,
-    /// Pages that came or were touched since the clock's hand passed; a bit of a page that is absent
-    /// says nothing.
+    /// Bitmap of the pages that were installed or accessed since the clock hand passed them. The
+    /// bit of an absent page is meaningless.
     referenced: ZeroedSlice<Cell<u64>>,
-    /// No page is present from this word on, nor ever was.
+    /// High-water mark of the `present` bitmap. Words from this index on have always been zero.
     word_count: Cell<usize>,
-    /// The word where the clock's hand stands.
+    /// Position of the clock hand, as a bitmap word index.
     hand: usize,
-    /// The pages whose entry is not zero, each once.
+    /// The pages with a nonzero entry, without duplicates.
     touched: RefCell<Vec<PageNumber>>,
 }
 
 impl PageTable {
-    /// A table for `pages` pages, all absent.
+    /// Creates a table of `pages` absent pages.
     pub(super) fn new(backend: Backend, pages: usize) -> io::Result<Self> {
         Ok(Self {
             entries: ZeroedSlice::new(backend, pages)?,
@@ -62,13 +62,13 @@ impl PageTable {
         })
     }
 
-    /// Lines of page number `page` that were read or opened.
+    /// Returns the mask of the cache lines in `page` that were read or opened.
     #[inline]
     pub(super) fn read(&self, page: usize) -> u64 {
         self.entries[page].read.get()
     }
 
-    /// Lines of page number `page` that were opened or overwritten.
+    /// Returns the mask of the cache lines in `page` that were opened or overwritten.
     #[inline]
     pub(super) fn saved(&self, page: usize) -> u64 {
         self.entries[page].saved.get()
@@ -82,13 +82,13 @@ impl PageTable {
     }
 
     /// # Panics
-    /// If the page lies beyond the heap.
+    /// If the page is out of bounds or already present.
     pub(super) fn set_present(&self, page: PageNumber) {
         assert!(
             (page.0 as usize) < self.entries.len(),
-            "page {page} lies beyond the heap"
+            "page {page} is out of bounds"
         );
-        assert!(!self.is_present(page), "page {page} is counted twice");
+        assert!(!self.is_present(page), "page {page} is already present");
         let (word, bit) = position(page);
         self.present[word].set(self.present[word].get() | bit);
         self.referenced[word].set(self.referenced[word].get() | bit);
@@ -117,7 +117,7 @@ impl PageTable {
         })
     }
 
-    /// Refuses an access to page number `page` if it is absent.
+    /// Returns [`AccessError::Missing`] if `page` is absent.
     pub(super) fn require_present(&self, page: usize) -> Result<(), AccessError> {
         let number = PageNumber(page as u32);
         if self.entries[page].is_touched() || self.is_present(number) {
@@ -127,7 +127,8 @@ impl PageTable {
         }
     }
 
-    /// Lists page number `page`, which is present, as touched; the caller sets a mask of its entry.
+    /// Adds a present page to the touched list. The caller must then set a bit in the returned
+    /// entry.
     pub(super) fn touch(&self, page: usize) -> &Entry {
         let entry = &self.entries[page];
         if !entry.is_touched() {
@@ -140,7 +141,7 @@ impl PageTable {
         self.touched.borrow().is_empty()
     }
 
-    /// Calls `visit` with each touched page, ascending, and its lines read.
+    /// Calls `visit` with each touched page and its read mask, in ascending page order.
     pub(super) fn for_each_touched(&self, mut visit: impl FnMut(PageNumber, u64)) {
         let mut touched = self.touched.borrow_mut();
         touched.sort_unstable();
@@ -149,34 +150,34 @@ impl PageTable {
         }
     }
 
-    /// The words of pages among which some are or were present.
+    /// Returns the number of bitmap words up to the highest page that was ever present.
     pub(super) fn word_count(&self) -> usize {
         self.word_count.get()
     }
 
-    /// The word where the clock's hand stands.
+    /// Returns the position of the clock hand, as a bitmap word index.
     pub(super) fn hand(&mut self) -> &mut usize {
         &mut self.hand
     }
 
-    /// The present pages of one word.
+    /// Returns one word of the presence bitmap.
     pub(super) fn present_word(&self, word: usize) -> u64 {
         self.present[word].get()
     }
 
-    /// The pages of one word that were used since the hand passed.
+    /// Returns one word of the reference bitmap.
     pub(super) fn referenced_word(&self, word: usize) -> &Cell<u64> {
         &self.referenced[word]
     }
 
-    /// The pages of which lines were read, and these lines, which count as not read from now on.
+    /// Clears all read masks and returns the nonzero ones with their pages.
     pub(super) fn take_reads(&mut self) -> Vec<(PageNumber, u64)> {
         let touched = self.touched.get_mut().iter();
         let reads = touched.map(|page| (*page, self.entries[page.0 as usize].read.take()));
         reads.filter(|(_, lines)| *lines != 0).collect()
     }
 
-    /// Forgets what the transaction touched; it was used.
+    /// Clears the masks of all touched pages and marks those pages as referenced.
     pub(super) fn clear_touched(&mut self) {
         for page in self.touched.get_mut().drain(..) {
             let entry = &self.entries[page.0 as usize];
@@ -188,7 +189,7 @@ impl PageTable {
     }
 }
 
-/// Where the page's presence bit is: the word's index, and the bit in it.
+/// Returns the word index and bit mask of `page` in a page bitmap.
 fn position(page: PageNumber) -> (usize, u64) {
     (
         page.0 as usize / WORD_BITS,

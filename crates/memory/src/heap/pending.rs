@@ -1,10 +1,10 @@
-//! The bytes of requests in flight: they are in memory, above what others have made of it, until they
-//! are settled.
+//! Speculative writes of in-flight commits. They are layered over the committed state until the
+//! outcome of each commit is known.
 //!
 //! ```text
 //!   memory    a B C d     what transactions see
-//!   layers    . 1 2 .     bytes of the requests 1 and 2, which are in flight
-//!   base      a b c d     what is settled; what others change goes here, and shows where no layer is
+//!   layers    . 1 2 .     bytes written by the in-flight commits 1 and 2
+//!   base      a b c d     committed state; receives remote changes, visible where no layer is
 //! ```
 
 #![allow(unsafe_code)]
@@ -21,14 +21,15 @@ use rustc_hash::FxHashMap;
 use super::{HeapMemory, page_offset};
 use crate::simd_compare::CacheLine;
 
-/// The lines that hold bytes of requests in flight.
+/// The cache lines that contain writes of in-flight commits.
 #[derive(Default)]
 pub(super) struct PendingWrites(FxHashMap<CacheLineNumber, PendingLine>);
 
-/// A line with bytes of requests in flight.
+/// A cache line that contains writes of in-flight commits.
 struct PendingLine {
     base: CacheLine,
-    /// The bytes of a run, bit `i` for byte `i`; ascending by request. Mostly there is one.
+    /// The oldest layer, stored inline because it is usually the only one. A layer is the byte mask
+    /// of one extent, with bit `i` for byte `i`. Layers are ordered by commit sequence.
     first: Layer,
     more: Vec<Layer>,
 }
@@ -40,18 +41,19 @@ impl PendingLine {
         self.more.push(layer);
     }
 
-    /// The bytes that some request in flight has written.
+    /// Returns the mask of the bytes that any in-flight commit has written.
     fn covered(&self) -> u64 {
         let more = self.more.iter().fold(0, |mask, (_, bytes)| mask | bytes);
         self.first.1 | more
     }
 
-    /// Whether the oldest layer is that of `sequence`: it has one unless the page had left memory.
+    /// Returns whether the oldest layer belongs to `sequence`. The oldest in-flight commit has a
+    /// layer unless the page was evicted in the meantime.
     fn oldest_is(&self, sequence: CommitSequence) -> bool {
         self.first.0 == sequence
     }
 
-    /// Forgets the oldest layer; returns whether there is none left.
+    /// Removes the oldest layer. Returns `true` if it was the last one.
     fn pop(&mut self) -> bool {
         if self.more.is_empty() {
             return true;
@@ -60,7 +62,8 @@ impl PendingLine {
         false
     }
 
-    /// What is seen: the base, where no layer is; else what is in memory.
+    /// Returns the visible contents: `in_memory` where a layer covers a byte, and the base
+    /// elsewhere.
     fn merged(&self, in_memory: &CacheLine) -> CacheLine {
         let covered = self.covered();
         std::array::from_fn(|byte| {
@@ -79,7 +82,7 @@ impl PendingWrites {
         self.0.is_empty()
     }
 
-    /// The page leaves memory.
+    /// Drops the pending writes of a page that is being evicted.
     pub(super) fn remove_page(&mut self, page: PageNumber) {
         if !self.0.is_empty() {
             let lines = 0..(PAGE_BYTES / CACHE_LINE_BYTES) as u32;
@@ -92,10 +95,10 @@ impl PendingWrites {
     }
 }
 
-/// The part of a run that lies in one line.
+/// The part of a write set extent that lies within one cache line.
 struct Fragment<'a> {
     line: CacheLineNumber,
-    /// Where in the line.
+    /// Byte range within the cache line.
     range: Range<usize>,
     bytes: &'a [u8],
 }
@@ -105,7 +108,7 @@ impl Fragment<'_> {
         u64::MAX >> (CACHE_LINE_BYTES - self.range.len()) << self.range.start
     }
 
-    /// Where in the heap.
+    /// Returns the heap offset of the fragment.
     fn start(&self) -> usize {
         line_offset(self.line) + self.range.start
     }
@@ -115,7 +118,7 @@ fn line_offset(line: CacheLineNumber) -> usize {
     line.0 as usize * CACHE_LINE_BYTES
 }
 
-/// The run, line by line.
+/// Splits an extent at cache line boundaries.
 fn fragments(page: PageNumber, extent: Extent<'_>) -> impl Iterator<Item = Fragment<'_>> {
     let (mut at, mut rest) = (usize::from(extent.offset), extent.bytes);
     std::iter::from_fn(move || {
@@ -135,11 +138,12 @@ fn fragments(page: PageNumber, extent: Extent<'_>) -> impl Iterator<Item = Fragm
 }
 
 impl HeapMemory {
-    /// Ends the transaction; its bytes, all of `writes`, stay as those of request `sequence`, which is
-    /// newer than all in flight. From now on [`apply`](Self::apply) goes beneath them.
+    /// Ends the transaction and keeps `writes`, its complete write set, as the speculative writes
+    /// of commit `sequence`. The sequence must be newer than all in-flight commits. Later calls to
+    /// [`apply`](Self::apply) do not overwrite these bytes.
     ///
     /// # Panics
-    /// If `writes` names a line that the transaction did not change.
+    /// If `writes` includes a cache line that the transaction did not write.
     pub fn finish_pending(&mut self, sequence: CommitSequence, writes: &WriteSet) {
         let mut saved = self.undo.sorted().flat_map(|extent| extent.iter_lines());
         let mut current = None;
@@ -157,7 +161,7 @@ impl HeapMemory {
                     .filter(|(line, _)| *line == fragment.line)
                     .or_else(|| saved.find(|(line, _)| *line == fragment.line));
                 current = before;
-                let (_, bytes) = before.expect("a line that is written was saved");
+                let (_, bytes) = before.expect("a written cache line is in the undo log");
                 let entry = PendingLine {
                     base: *bytes,
                     first: layer,
@@ -170,8 +174,8 @@ impl HeapMemory {
         self.finish();
     }
 
-    /// One section of request `sequence`, the oldest in flight, is settled: its bytes become part of
-    /// what lies beneath, or of nothing if they are not to be `apply_to_base` there.
+    /// Resolves one section of `sequence`, the oldest in-flight commit. Its bytes become part of
+    /// the committed state if `apply_to_base` is set, and are discarded otherwise.
     ///
     /// # Panics
     /// If a transaction is in progress.
@@ -182,7 +186,7 @@ impl HeapMemory {
             .flat_map(|extent| fragments(section.page(), extent))
         {
             let Some(entry) = self.pending.0.get_mut(&fragment.line) else {
-                // The page left memory, and has come back without them.
+                // The page was evicted, and may have been fetched again without these bytes.
                 if apply_to_base && self.is_present(section.page()) {
                     // SAFETY: `&mut self` excludes every reference into the heap.
                     unsafe { self.memory.store(fragment.start(), fragment.bytes) };
@@ -203,7 +207,7 @@ impl HeapMemory {
         }
     }
 
-    /// The bytes of everything in flight are replaced by what lies beneath.
+    /// Undoes the writes of all in-flight commits, restoring the committed state.
     ///
     /// # Panics
     /// If a transaction is in progress.
@@ -215,7 +219,7 @@ impl HeapMemory {
         }
     }
 
-    /// Writes `section` beneath what is in flight.
+    /// Applies `section` to the committed state, leaving the writes of in-flight commits visible.
     pub(super) fn apply_to_base(&mut self, section: &Section<'_>) {
         for fragment in section
             .extents()
@@ -231,11 +235,11 @@ impl HeapMemory {
         }
     }
 
-    /// Makes a line with bytes in flight what is to be seen of it; all of its base if it is `base_only`.
+    /// Recomputes a cache line in memory from its base and layers. `base_only` ignores the layers.
     fn refresh_line(&mut self, line: CacheLineNumber, base_only: bool) {
         let entry = &self.pending.0[&line];
         let start = line_offset(line);
-        // SAFETY: `&mut self` excludes writers; lines with bytes in flight are in present pages.
+        // SAFETY: `&mut self` excludes writers, and pending cache lines are in present pages.
         let in_memory = unsafe { self.memory.array::<CACHE_LINE_BYTES>(start) };
         let merged = if base_only {
             entry.base

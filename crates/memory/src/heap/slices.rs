@@ -1,8 +1,8 @@
-//! The memory of a running transaction as slices, several of which are alive at a time, some of them to be
-//! changed: what a program computes on that works on arrays.
+//! Simultaneous shared and mutable slices within one transaction, for array-based programs.
 //!
-//! Between [`HeapMemory::open_slice`] and the end of its slice nobody else can have anything of the heap, as the
-//! compiler sees to it. Here it is the registry of what is lent that keeps slices apart, as in a view.
+//! A slice from [`HeapMemory::open_slice`] borrows the whole heap, so the compiler forbids any
+//! other access while it is live. [`HeapSlices`] instead checks for conflicts at run time with a
+//! borrow table, as a view does.
 
 #![allow(unsafe_code)]
 
@@ -21,14 +21,15 @@ use crate::borrows::{
     BorrowGuard, BorrowKind, BorrowTable, Borrowed, BorrowedRange, Exclusive, Shared,
 };
 
-/// Lends slices of a heap, of which it has the only borrow. Any thread may ask it.
+/// Exclusively borrows a heap and provides slices of it that are checked for conflicts at run time.
+/// It may be shared between threads.
 pub struct HeapSlices<'h> {
     heap: Mutex<&'h mut HeapMemory>,
     borrows: BorrowTable,
 }
 
 impl<'h> HeapSlices<'h> {
-    /// Lends what is in `heap`.
+    /// Wraps `heap`, with no slices borrowed.
     pub fn new(heap: &'h mut HeapMemory) -> Self {
         Self {
             heap: Mutex::new(heap),
@@ -36,7 +37,7 @@ impl<'h> HeapSlices<'h> {
         }
     }
 
-    /// Lends `count` values from `offset` to be read, to any number of borrowers; their lines count as read.
+    /// Borrows `count` values at `offset` for reading and adds their cache lines to the read set.
     pub fn slice<T: FromBytes + Immutable>(
         &self,
         offset: u64,
@@ -45,16 +46,16 @@ impl<'h> HeapSlices<'h> {
         let guard = self.try_borrow::<T>(offset, count, BorrowKind::Read)?;
         let heap = self.lock();
         let first = heap.read_slice::<T>(offset, count)?.as_ptr();
-        // SAFETY: the values lie in present pages of the heap, which this borrows exclusively until it ends,
-        // and with it all that it has lent. Pages stay present, and what is lent to be read is written by
-        // nobody: `open_slice` and `overwrite` are called for ranges that the registry has granted alone. What
-        // the heap itself copies, the old bytes of lines, it only reads.
+        // SAFETY: the values are in present pages, and `self` borrows the heap exclusively for
+        // longer than any slice lives, so the pages stay present. Nothing writes to a range that is
+        // borrowed for reading, because `open_slice` and `overwrite` are only called on ranges that
+        // the borrow table granted exclusively. Saving to the undo log only reads the heap.
         let slice = unsafe { slice::from_raw_parts(first, count) };
         Ok(Borrowed::new(slice, guard))
     }
 
-    /// Lends `count` values from `offset` to be changed, to one borrower; their lines count as read and are
-    /// saved.
+    /// Exclusively borrows `count` values at `offset` for writing. Their cache lines are added to
+    /// the read set and saved in the undo log.
     pub fn slice_mut<T: FromBytes + IntoBytes + Immutable>(
         &self,
         offset: u64,
@@ -63,25 +64,26 @@ impl<'h> HeapSlices<'h> {
         let guard = self.try_borrow::<T>(offset, count, BorrowKind::Write)?;
         let mut heap = self.lock();
         let first = heap.open_slice::<T>(offset, count)?.as_mut_ptr();
-        // SAFETY: as in `slice`; and nobody else has a slice of these bytes before the loan ends. The heap does
-        // not read them either: all their lines are saved, which happens once.
+        // SAFETY: as in `slice`. In addition, no other slice covers these bytes until the guard is
+        // dropped. The heap does not read them either: their cache lines are already in the undo
+        // log, and each is saved only once.
         let slice = unsafe { slice::from_raw_parts_mut(first, count) };
         Ok(Borrowed::new(slice, guard))
     }
 
-    /// Writes `bytes` at `offset` without reading, as [`HeapMemory::overwrite`].
+    /// Performs a blind write of `bytes` at `offset`. See [`HeapMemory::overwrite`].
     pub fn overwrite(&self, offset: u64, bytes: &[u8]) -> Result<(), AccessError> {
         let _guard = self.try_borrow::<u8>(offset, bytes.len(), BorrowKind::Write)?;
         self.lock().overwrite(offset, bytes)
     }
 
-    /// Whether `page` is here.
+    /// Returns whether `page` is cached locally.
     #[must_use]
     pub fn is_present(&self, page: PageNumber) -> bool {
         self.lock().is_present(page)
     }
 
-    /// Whether anything was lent to be changed, or overwritten, since the transaction began.
+    /// Returns whether the current transaction has mutably borrowed or overwritten anything.
     #[must_use]
     pub fn has_writes(&self) -> bool {
         self.lock().has_writes()
@@ -94,7 +96,7 @@ impl<'h> HeapSlices<'h> {
         kind: BorrowKind,
     ) -> Result<BorrowGuard<'_>, AccessError> {
         let length = (count as u64).saturating_mul(size_of::<T>() as u64);
-        // The registry adds up offsets and lengths.
+        // The borrow table computes `offset + length`, which must not overflow.
         if offset.checked_add(length).is_none() {
             return Err(AccessError::OutOfBounds { offset, length });
         }
@@ -126,6 +128,6 @@ impl InstallPages for HeapSlices<'_> {
 
 impl fmt::Debug for HeapSlices<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Lender").finish_non_exhaustive()
+        f.debug_struct("HeapSlices").finish_non_exhaustive()
     }
 }

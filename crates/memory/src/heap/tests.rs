@@ -1,4 +1,4 @@
-//! Examples, one rule of the heap each; `tests/model.rs` compares whole histories with a model.
+//! Unit tests for the heap. `tests/model.rs` checks random histories against a reference model.
 
 use plurix_wire::message::PageCacheLines;
 use plurix_wire::{PAGE_BYTES, WriteSet};
@@ -9,14 +9,14 @@ use super::*;
 use crate::AccessError;
 use crate::testing::assert_panics;
 
-/// A heap of four pages, of which the first three are present and zero.
+/// Returns a heap of four pages, of which the first three are present and zeroed.
 fn heap() -> HeapMemory {
     let heap = HeapMemory::emulated(4 * PAGE_BYTES as u64).unwrap();
     (0..3).for_each(|page| heap.install_zero(PageNumber(page)));
     heap
 }
 
-/// Page, offset and bytes of each run.
+/// Returns the page, offset and bytes of each extent in `set`.
 fn extents_of(set: &WriteSet) -> Vec<(u32, u16, Vec<u8>)> {
     let extents = set.sections().flat_map(|section| {
         let page = section.page().0;
@@ -43,7 +43,7 @@ fn size_is_rounded_to_whole_pages() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "there is no address space to spare")]
+#[cfg_attr(miri, ignore = "needs too much address space")]
 fn maximum_reservation_succeeds_at_least_partially() {
     let heap = HeapMemory::reserve(u64::MAX).unwrap();
     assert!(heap.len() >= RESERVE_BYTES_MIN && heap.len() <= HEAP_BYTES_MAX);
@@ -92,7 +92,7 @@ fn clock_eviction_skips_referenced_pages() {
     for page in &installed {
         heap.install_zero(*page);
     }
-    // All have come since the hand passed, so the first round finds none.
+    // Newly installed pages count as referenced, so the first sweep selects none.
     let first = heap.eviction_candidates(10);
     assert_eq!(first, installed[..10]);
     let used = [PageNumber(0), PageNumber(99), PageNumber(198)];
@@ -290,10 +290,12 @@ fn precondition_violations_panic_with_message() {
     assert_panics("is present", || {
         heap().install(PageNumber(0), &[0; PAGE_BYTES])
     });
-    assert_panics("beyond the heap", || heap().install_zero(PageNumber(4)));
+    assert_panics("out of bounds", || heap().install_zero(PageNumber(4)));
     assert_panics("must be present", || heap().write(PageNumber(3), 0, &[1]));
-    assert_panics("leave page", || heap().write(PageNumber(0), 4095, &[1, 2]));
-    // A transaction sees no foreign write, and keeps its pages.
+    assert_panics("overrun page", || {
+        heap().write(PageNumber(0), 4095, &[1, 2])
+    });
+    // Remote writes and evictions are forbidden during a transaction.
     let in_transaction = || {
         let heap = heap();
         heap.read::<u8>(0).unwrap();
@@ -354,7 +356,7 @@ fn missing_or_out_of_bounds_range_cannot_be_borrowed() {
     let slices = HeapSlices::new(&mut heap);
     let page = PageNumber(3);
     for _ in 0..2 {
-        // Nothing stays lent that was not given.
+        // A failed request must not leave its range borrowed.
         let missing = slices.slice_mut::<u8>(3 * 4096 - 1, 2).map(drop);
         assert_eq!(missing, Err(AccessError::Missing { page }));
     }
@@ -372,7 +374,7 @@ fn before_images_match_pages_before_transaction() {
     heap.write(PageNumber(1), 8, &[1; 8]);
     heap.write(PageNumber(2), 4000, &[2; 8]);
     assert_eq!(heap.written_pages(), []);
-    // Across two pages, and a line of its own.
+    // Write across a page boundary, and to one separate cache line.
     *heap.open::<[u8; 200]>(2 * PAGE_BYTES as u64 - 100).unwrap() = [7; 200];
     heap.overwrite(PAGE_BYTES as u64 + 8, &[9; 8]).unwrap();
     let pages = [PageNumber(1), PageNumber(2)];
@@ -393,7 +395,7 @@ fn take_writes_undoes_writes_and_keeps_read_set() {
     assert_eq!(heap.read::<u8>(2 * PAGE_BYTES as u64), Ok(&0));
     let reads = heap.read_set();
     let writes = heap.take_writes();
-    // The gap between the two is not sent, though its line was read.
+    // The gap between the two changed bytes is not filled, although its cache line was read.
     let expected = [(0, 1, vec![2]), (0, 3, vec![2]), (1, 0, vec![3; 2])];
     assert_eq!(extents_of(&writes), expected);
     assert!(!heap.has_writes() && heap.write_set().is_empty());

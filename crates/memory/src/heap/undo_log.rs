@@ -1,7 +1,7 @@
-//! The old bytes of each line that the running transaction opened or overwrote.
+//! Undo log: before-images of the cache lines that the current transaction opened or overwrote.
 //!
-//! Lines that are saved together, because a slice covers them, are one run: they are copied, compared and put back
-//! by one operation on memory.
+//! Consecutive cache lines that are saved together form one extent, which is copied, compared and
+//! restored with a single memory operation.
 
 use std::ops::Range;
 
@@ -9,23 +9,23 @@ use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, CacheLineNumber};
 
 use crate::simd_compare::CacheLine;
 
-/// Consecutive lines, as they were before the transaction.
+/// The location of consecutive saved cache lines.
 #[derive(Debug, Clone, Copy)]
 struct Extent {
     first: CacheLineNumber,
     lines: u32,
-    /// Where their bytes begin among those of all runs, in lines.
+    /// Index of the extent's first cache line in `UndoLog::bytes`.
     start_index: u32,
 }
 
-/// The saved lines, each once; the room for them is kept from one transaction to the next.
+/// Before-images of cache lines, each saved once. The buffers are reused across transactions.
 #[derive(Default)]
 pub(super) struct UndoLog {
     extents: Vec<Extent>,
     bytes: Vec<CacheLine>,
 }
 
-/// A run with its bytes.
+/// Consecutive cache lines with their contents before the transaction.
 #[derive(Clone, Copy)]
 pub(super) struct SavedExtent<'u> {
     first: CacheLineNumber,
@@ -33,7 +33,7 @@ pub(super) struct SavedExtent<'u> {
 }
 
 impl<'u> SavedExtent<'u> {
-    /// The run, page by page.
+    /// Splits the extent at page boundaries.
     pub(super) fn split_by_page(self) -> impl Iterator<Item = Self> {
         let (mut first, mut rest) = (self.first, self.lines);
         std::iter::from_fn(move || {
@@ -45,20 +45,20 @@ impl<'u> SavedExtent<'u> {
         })
     }
 
-    /// Where in the heap it lies, in bytes.
+    /// Returns the extent's byte range in the heap.
     pub(super) fn range(self) -> Range<usize> {
         let start = self.first.0 as usize * CACHE_LINE_BYTES;
         start..start + self.lines.len() * CACHE_LINE_BYTES
     }
 
-    /// Each of its lines.
+    /// Iterates over the cache line numbers and their saved contents.
     pub(super) fn iter_lines(self) -> impl Iterator<Item = (CacheLineNumber, &'u CacheLine)> {
         (self.first.0..).map(CacheLineNumber).zip(self.lines)
     }
 }
 
 impl UndoLog {
-    /// Saves consecutive lines.
+    /// Appends the before-images of consecutive cache lines, starting at `first`.
     pub(super) fn save(&mut self, first: CacheLineNumber, lines: &[CacheLine]) {
         self.extents.push(Extent {
             first,
@@ -72,7 +72,7 @@ impl UndoLog {
         self.extents.is_empty()
     }
 
-    /// All runs, in any order.
+    /// Iterates over all extents in unspecified order.
     pub(super) fn extents(&self) -> impl Iterator<Item = SavedExtent<'_>> {
         self.extents.iter().map(|extent| SavedExtent {
             first: extent.first,
@@ -80,7 +80,7 @@ impl UndoLog {
         })
     }
 
-    /// All runs, ascending.
+    /// Iterates over all extents in ascending address order.
     pub(super) fn sorted(&mut self) -> impl Iterator<Item = SavedExtent<'_>> {
         self.extents.sort_unstable_by_key(|extent| extent.first);
         self.extents()

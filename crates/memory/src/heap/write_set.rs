@@ -1,15 +1,16 @@
-//! The end of a transaction: what it read, what it changed, and whether its bytes stay.
+//! End of a transaction: computes the read set and write set, and keeps or rolls back the writes.
 //!
-//! The write set is found line by line, from the undo in ascending order:
+//! The write set is computed by comparing each cache line with the undo log, in ascending order:
 //!
 //! ```text
-//!  old  . . a b c d . . . .      changed bytes (diff), and
-//!  new  . . A b C D . . x x      bytes overwritten blindly (x), even if the same as before
-//!  runs     [     ]     [ ]      a gap of unchanged bytes up to 8 is bridged where it was read
+//!  old      . . a b c d . . . .      the write set contains the changed bytes, and
+//!  new      . . A b C D . . x x      blind writes (x) even if they changed nothing
+//!  extents      [     ]     [ ]      gaps of up to 8 bytes are filled if they were read
 //! ```
 //!
-//! To bridge a gap is safe in lines that were read, because the commit is refused if anybody else
-//! changed them; in a line overwritten blindly, it would undo the change of another station.
+//! Filling a gap is safe in a cache line that was read, because validation rejects the commit if
+//! another transaction changed that cache line. In a cache line that was only written blindly, it
+//! could overwrite another station's change.
 
 #![allow(unsafe_code)]
 
@@ -24,18 +25,19 @@ use super::HeapMemory;
 use super::page_table::PageTable;
 use crate::simd_compare::CacheLine;
 
-/// A run costs four bytes beside its contents, and everybody who reads it some time: so much as another few bytes.
-/// Numbers of which only the lower bytes have changed are one run.
+/// Maximum number of unchanged bytes that are included to merge two extents. An extent costs a
+/// four-byte header plus decoding time worth a few more bytes. With this limit, adjacent numbers in
+/// which only the low bytes changed form one extent.
 const GAP_BYTES_MAX: usize = 8;
 
 impl HeapMemory {
-    /// Whether the transaction opened or overwrote anything, changed or not.
+    /// Returns whether the transaction opened or overwrote anything, even without changing it.
     #[must_use]
     pub fn has_writes(&self) -> bool {
         !self.undo.is_empty()
     }
 
-    /// The lines read or opened, ascending by page; not those only overwritten.
+    /// Returns the cache lines that were read or opened, sorted by page. Blind writes are excluded.
     #[must_use]
     pub fn read_set(&self) -> Vec<PageCacheLines> {
         let mut reads = Vec::new();
@@ -50,8 +52,8 @@ impl HeapMemory {
         reads
     }
 
-    /// What the transaction changed: the bytes that differ from before, and all that were
-    /// overwritten. Empty if there are none. The transaction goes on.
+    /// Returns the bytes that the transaction changed or wrote blindly, which may be none. The
+    /// transaction remains in progress.
     pub fn write_set(&mut self) -> WriteSet {
         let Self {
             memory,
@@ -67,7 +69,7 @@ impl HeapMemory {
                 PageNumber::containing(extent.start as u64),
                 extent.start % PAGE_BYTES,
             );
-            // SAFETY: `&mut self` excludes writers; the page is present, as all that was saved.
+            // SAFETY: `&mut self` excludes writers, and every page in the undo log is present.
             let bytes = unsafe { memory.array::<PAGE_BYTES>(extent.start - offset) };
             builder.push(page, offset, &bytes[offset..offset + extent.len()]);
         };
@@ -76,12 +78,12 @@ impl HeapMemory {
         let drops_silent_stores = mutant::triggers(Mutant::DropSilentStores);
         for extent in undo.sorted().flat_map(|extent| extent.split_by_page()) {
             let range = extent.range();
-            // SAFETY: the lines lie in a present page; `&mut self` excludes writers, for as long as the comparison
-            // takes.
+            // SAFETY: the cache lines are in a present page, and `&mut self` excludes writers
+            // during the comparison.
             let current: &[CacheLine] = unsafe {
                 slice::from_raw_parts(memory.pointer(range.start).cast(), extent.lines.len())
             };
-            // Most of what was opened at once is often as it was, which is quickly seen of all lines together.
+            // Large opened ranges are often unchanged, so compare the whole extent first.
             let is_long = extent.lines.len() > 1 && !drops_silent_stores;
             if is_long && current == extent.lines && !overwritten.overlaps(&range) {
                 continue;
@@ -116,7 +118,7 @@ impl HeapMemory {
         builder.finish()
     }
 
-    /// The pages in which the transaction opened or overwrote lines, ascending.
+    /// Returns the pages in which the transaction opened or overwrote cache lines, ascending.
     pub fn written_pages(&mut self) -> Vec<PageNumber> {
         let extents = self.undo.sorted().flat_map(|extent| extent.split_by_page());
         let mut pages: Vec<_> = extents
@@ -126,15 +128,16 @@ impl HeapMemory {
         pages
     }
 
-    /// Some of the [written pages](Self::written_pages), which ascend, as they were before the transaction.
+    /// Returns the contents that `pages` had before the transaction. `pages` must be a sorted
+    /// subset of the [written pages](Self::written_pages).
     ///
     /// # Panics
-    /// If one of them is absent.
+    /// If any of the pages is absent.
     #[must_use]
     pub fn before_images(&self, pages: &[PageNumber]) -> Vec<PageBytes> {
         let current = pages.iter().map(|page| self.page_bytes(*page));
         let mut before_images: Vec<PageBytes> = current
-            .map(|bytes| *bytes.expect("what was written is present"))
+            .map(|bytes| *bytes.expect("written pages are present"))
             .collect();
         for extent in self
             .undo
@@ -150,9 +153,11 @@ impl HeapMemory {
         before_images
     }
 
-    /// What the transaction changed, byte for byte, which it takes back: it goes on with what it has read.
+    /// Undoes the transaction's writes and returns them exactly, without filling gaps. The
+    /// transaction continues with its read set intact.
     pub fn take_writes(&mut self) -> WriteSet {
-        // Nothing is bridged in lines that were not read.
+        // Remove the read set temporarily, because gaps are only filled in cache lines that were
+        // read.
         let reads = self.table.take_reads();
         let writes = self.write_set();
         self.restore_undo_log();
@@ -165,8 +170,9 @@ impl HeapMemory {
         writes
     }
 
-    /// Puts the old lines back and ends the transaction. To apply changes of others beneath its
-    /// own, take the [`write_set`](Self::write_set) first and [`apply`](Self::apply) it at last.
+    /// Restores the undo log and ends the transaction. To rebase the transaction onto remote
+    /// changes, take the [`write_set`](Self::write_set) first and [`apply`](Self::apply) it after
+    /// them.
     pub fn rollback(&mut self) {
         self.restore_undo_log();
         self.finish();
@@ -178,12 +184,13 @@ impl HeapMemory {
                 continue;
             }
             let (start, bytes) = (extent.range().start, extent.lines.as_flattened());
-            // SAFETY: `&mut self` excludes every reference into the heap; the undo lies outside.
+            // SAFETY: `&mut self` excludes every reference into the heap, and the undo log is a
+            // separate allocation.
             unsafe { self.memory.store(start, bytes) };
         }
     }
 
-    /// Keeps the bytes as they are and ends the transaction.
+    /// Ends the transaction and keeps its writes.
     pub fn finish(&mut self) {
         self.table.clear_touched();
         self.undo.clear();
@@ -191,10 +198,10 @@ impl HeapMemory {
     }
 }
 
-/// The bytes of a line that are sent, with gaps of up to [`GAP_BYTES_MAX`] between them filled.
+/// Fills gaps of up to [`GAP_BYTES_MAX`] bytes in the byte mask of a cache line.
 fn fill_gaps(bytes: u64) -> u64 {
     const { assert!(GAP_BYTES_MAX == 8) };
-    // Each byte and the eight behind it; then those that all eight behind them are among.
+    // Dilate the mask by eight bits, then erode it by eight bits.
     let mut wide = u128::from(bytes);
     wide |= wide << 1;
     wide |= wide << 2;
@@ -206,8 +213,8 @@ fn fill_gaps(bytes: u64) -> u64 {
     (wide & wide >> 1) as u64
 }
 
-/// Whether what lies between two ascending runs may be sent with them: little, in one page, and in
-/// lines that were read.
+/// Returns whether two ascending extents can be merged. The gap must be short, within one page, and
+/// in cache lines that were read.
 fn can_merge(table: &PageTable, first: &Range<usize>, second: &Range<usize>) -> bool {
     let page = first.start / PAGE_BYTES;
     let gap = second.start - first.end;
@@ -220,7 +227,7 @@ fn can_merge(table: &PageTable, first: &Range<usize>, second: &Range<usize>) -> 
     }
 }
 
-/// The runs of ones in a mask, ascending.
+/// Iterates over the ranges of consecutive set bits in `mask`, in ascending order.
 pub(super) fn set_bit_ranges(mut mask: u64) -> impl Iterator<Item = Range<usize>> {
     std::iter::from_fn(move || {
         if mask == 0 {

@@ -1,12 +1,15 @@
-//! A barrier of workers whose processes have memory in common. Each brings some bytes, and finds what all have brought.
+//! Centralized barrier with all-gather for workers in host-shared memory. Each worker contributes a
+//! small payload and receives the payloads of all workers.
 //!
 //! ```text
-//!   brings its bytes ──► counts itself ── not the last ──► looks, then sleeps, until it has opened ──┐
-//!                              └── the last one ──► opens it ────────────────────────────────────────┴──► reads all
+//!   write payload ──► increment count ── not last ──► spin, then sleep until released ──┐
+//!                           └── last ──► release the barrier ───────────────────────────┴──► gather
 //! ```
 //!
-//! There are two places for what a worker brings, which are used in turn: nobody comes to the barrier after next before all have read.
-//! After Hensgen, Finkel and Manber, "Two algorithms for barrier synchronization", International Journal of Parallel Programming 17(1), 1988.
+//! Payload slots are double-buffered. This suffices because no worker can reach the barrier after
+//! next until all workers have read the current payloads. See Hensgen, Finkel and Manber, "Two
+//! algorithms for barrier synchronization", International Journal of Parallel Programming 17(1),
+//! 1988.
 
 use std::num::NonZero;
 use std::sync::OnceLock;
@@ -16,55 +19,57 @@ use std::time::{Duration, Instant};
 
 use super::{BARRIER_OFFSET, HostMemory, futex_wait, futex_wake};
 
-/// Most workers that can meet so.
+/// Maximum number of workers at a shared-memory barrier.
 const WORKERS_MAX: usize = 1024;
 const WORD: usize = size_of::<u64>();
-/// What one brings: a head and its bytes.
+/// Size of a worker's slot in words: one header word, followed by the payload.
 const SLOT_WORDS: usize = 16;
 const PAYLOAD_BYTES_MAX: usize = (SLOT_WORDS - 1) * WORD;
-/// Three words for all, in a line of their own.
+/// Size of the cache line that holds the barrier's three control words.
 const CONTROL_BYTES: usize = 64;
 pub(super) const BYTES: usize = CONTROL_BYTES + 2 * WORKERS_MAX * SLOT_WORDS * WORD;
 
-/// Between two looks at the clock.
+/// Number of spin iterations between two reads of the clock.
 const SPINS_PER_CLOCK_CHECK: u32 = 200;
-/// To sleep and to be woken takes about so long: who looks for as long as that before loses no more than twice the time. It does not offer
-/// the processor to others, who might keep it for milliseconds.
+/// Time to spin before sleeping. It is about the cost of a sleep and wake-up, so waiting costs at
+/// most twice the optimum. A spinning worker does not yield, because another thread might then keep
+/// the CPU for milliseconds.
 const SPIN_DURATION: Duration = Duration::from_micros(50);
-/// Who sleeps asks after so long whether it shall wait any longer.
+/// Interval at which a sleeping worker checks for cancellation.
 const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// One that comes to the barrier.
+/// A worker's arrival at the barrier.
 #[derive(Debug, Clone, Copy)]
 pub struct Arrival<'b> {
-    /// Which of the workers,
+    /// Index of the arriving worker.
     pub worker: usize,
-    /// of whom there are so many.
+    /// Total number of workers.
     pub count: usize,
-    /// What barrier it takes this for.
+    /// The kind of barrier, which must be the same for all workers.
     pub kind: u16,
-    /// This worker at least wants to meet in another way, behind this barrier.
+    /// Makes the barrier return [`BarrierResult::Fallback`] to all workers.
     pub needs_fallback: bool,
-    /// What it brings.
+    /// The worker's payload.
     pub bytes: &'b [u8],
 }
 
-/// What came of it.
+/// The result of a shared-memory barrier.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum BarrierResult {
-    /// What all have brought, by worker.
+    /// The payloads of all workers, concatenated in worker order.
     Gathered(Vec<u8>),
-    /// Somebody wants to meet in another way, or there is no room for what some bring.
+    /// The workers must use another barrier implementation, because one of them requested it or the
+    /// payloads do not fit.
     Fallback,
-    /// They were not of one kind, or have brought different amounts.
+    /// The workers passed different barrier kinds or payload lengths.
     Mismatch,
-    /// The caller did not want to wait any longer.
+    /// The caller canceled the wait.
     Canceled,
 }
 
 impl HostMemory {
-    /// Waits until so many workers have come, and asks now and then whether `is_canceled`. All of them call this with the same `count`, and
-    /// none twice.
+    /// Blocks until `arrival.count` workers have arrived, polling `is_canceled` periodically. Each
+    /// worker must call this once per barrier, with the same `count`.
     pub fn barrier(
         &self,
         arrival: &Arrival<'_>,
@@ -77,7 +82,7 @@ impl HostMemory {
         let [arrived, generation, sleeping]: &[AtomicU32; 3] = self
             .words(BARRIER_OFFSET, 3)
             .try_into()
-            .expect("there are three");
+            .expect("the slice has three words");
         let round = generation.load(Ordering::Acquire);
         self.write_payload(round, arrival);
         if arrived.fetch_add(1, Ordering::AcqRel) + 1 == count as u32 {
@@ -99,7 +104,7 @@ impl HostMemory {
         self.gather(round, arrival)
     }
 
-    /// The place of a worker.
+    /// Returns the payload slot of `worker` for the given round.
     fn slot(&self, round: u32, worker: usize) -> &[AtomicU64] {
         let index = round as usize % 2 * WORKERS_MAX + worker;
         let at = BARRIER_OFFSET + CONTROL_BYTES + index * SLOT_WORDS * WORD;
@@ -143,7 +148,8 @@ impl HostMemory {
 
 const FALLBACK_FLAG: u64 = 1 << 63;
 
-/// What all have to agree on, and whether one does not want to meet here.
+/// Encodes the slot header: the kind and payload length, which must match across workers, or the
+/// fallback flag.
 fn header(arrival: &Arrival<'_>) -> u64 {
     let length = arrival.bytes.len();
     let needs_fallback = arrival.needs_fallback || length > PAYLOAD_BYTES_MAX;
@@ -153,7 +159,8 @@ fn header(arrival: &Arrival<'_>) -> u64 {
     }
 }
 
-/// For how long one of so many looks before it sleeps: not at all if others need its processor to come.
+/// Returns how long to spin before sleeping. It is zero if there are more workers than CPUs,
+/// because spinning would delay the workers that have not arrived.
 fn spin_duration(count: usize) -> Duration {
     static PROCESSORS: OnceLock<usize> = OnceLock::new();
     let processors = PROCESSORS.get_or_init(|| available_parallelism().map_or(1, NonZero::get));
@@ -163,7 +170,7 @@ fn spin_duration(count: usize) -> Duration {
     }
 }
 
-/// Waits until a word is another one; returns whether that was so before it `is_canceled`.
+/// Waits until `word` differs from `known`. Returns `false` if the wait was canceled first.
 fn wait_for_change(
     word: &AtomicU32,
     known: u32,

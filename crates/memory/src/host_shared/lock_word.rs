@@ -1,5 +1,5 @@
-//! A lock that is a word where a program has it, in memory that processes of one host have in common. After Drepper, "Futexes
-//! are tricky" (2011), the second of its locks.
+//! Futex mutex that is stored in the application's own data in host-shared memory. Based on the
+//! second mutex in Drepper, "Futexes are tricky" (2011).
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -8,16 +8,16 @@ use super::{futex_wait, futex_wake};
 
 const FREE: u32 = 0;
 const HELD: u32 = 1;
-/// Others sleep on it, or did.
+/// Lock state: held, and other threads may be sleeping on the lock.
 const CONTENDED: u32 = 2;
 
-/// See the module's text. Zero is free.
+/// A one-word futex mutex that works across processes. Zero means unlocked.
 #[derive(Debug, Default)]
 #[repr(transparent)]
 pub struct LockWord(AtomicU32);
 
 impl LockWord {
-    /// Takes it if nobody has it.
+    /// Acquires the lock if it is free. Returns whether it was acquired.
     #[inline]
     #[must_use]
     pub fn try_lock(&self) -> bool {
@@ -27,10 +27,11 @@ impl LockWord {
         result.is_ok()
     }
 
-    /// Takes it, as soon as nobody has it. While it waits, it asks now and then whether `is_canceled`; returns whether it was taken.
+    /// Blocks until the lock is acquired, polling `is_canceled` periodically. Returns `false` if
+    /// the wait was canceled.
     pub fn lock(&self, mut is_canceled: impl FnMut() -> bool) -> bool {
         for _ in 0..SPIN_ITERATIONS {
-            // To try while it is held would take the cache line from whoever wants to give it back.
+            // Test before the compare-and-swap, which would steal the cache line from the holder.
             if self.0.load(Ordering::Relaxed) == FREE && self.try_lock() {
                 return true;
             }
@@ -45,7 +46,7 @@ impl LockWord {
         true
     }
 
-    /// Gives it back.
+    /// Releases the lock.
     #[inline]
     pub fn unlock(&self) {
         if self.0.swap(FREE, Ordering::Release) == CONTENDED {
@@ -53,7 +54,7 @@ impl LockWord {
         }
     }
 
-    /// Makes it what it is to be while nobody else uses it.
+    /// Overwrites the lock state. No other thread may be using the lock.
     pub fn restore(&self, is_held: bool) {
         let state = if is_held { HELD } else { FREE };
         self.0.store(state, Ordering::Release);

@@ -1,8 +1,9 @@
-//! Locks that processes of one host have in common. A lock is a word: whoever finds it free takes it by one instruction, and who has to
-//! wait sleeps on it. After Drepper, "Futexes are tricky" (2011), the third of its locks.
+//! Hash table of numbered futex locks in host-shared memory. An uncontended lock is acquired with
+//! one atomic instruction, and waiters sleep on its word. Based on the third mutex in Drepper,
+//! "Futexes are tricky" (2011).
 //!
-//! A lock gets its place in the table when it is first taken, and keeps it: so all find it at the same one, or find that
-//! there is none left for it.
+//! A lock claims a slot when it is first acquired and never frees it. All processes therefore agree
+//! on the lock's slot, or agree that no slot is available.
 
 #![allow(unsafe_code)]
 
@@ -11,38 +12,40 @@ use std::time::Duration;
 
 use super::{HostMemory, LOCKS_OFFSET, futex_wait, futex_wake};
 
-/// Places in the table, a power of two.
+/// Number of slots in the lock table. Must be a power of two.
 pub(super) const SLOTS: usize = 1 << 17;
-/// Two places share a cache line: a lock is as large in most programs.
+/// Size of a slot. Two slots share a cache line, which matches the lock size in most programs.
 pub(super) const SLOT_BYTES: usize = 32;
 const SLOT_WORDS: usize = SLOT_BYTES / size_of::<AtomicU64>();
-/// So many places are looked at for one lock.
+/// Maximum number of slots probed for one lock.
 const PROBES_MAX: usize = 64;
 
-/// A place that no lock has. Else its word has the lock's number above, and one of these below:
+/// Value of an unclaimed slot. A claimed slot holds the lock number in its upper half, and `FREE`,
+/// `HELD` or `CONTENDED` in its lower half.
 const EMPTY: u64 = 0;
 const FREE: u32 = 1;
 const HELD: u32 = 2;
-/// others sleep on it, or did.
+/// Lock state: held, and other threads may be sleeping on the lock.
 const CONTENDED: u32 = 3;
 
-/// So often whoever waits looks at the word before it sleeps: some microseconds, as most locks are held for less.
+/// Number of attempts before a waiter sleeps. They take a few microseconds, which is longer than
+/// most locks are held.
 pub(super) const SPIN_ITERATIONS: u32 = 200;
-/// Who sleeps asks after so long whether it shall wait any longer.
+/// Interval at which a sleeping waiter checks for cancellation.
 pub(super) const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 
-/// What came of a wish for a lock.
+/// The result of an attempt to acquire a lock in host-shared memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum LockResult {
-    /// It is the caller's.
+    /// The caller now holds the lock.
     Acquired,
-    /// The caller did not want to wait any longer.
+    /// The lock is held, and the caller did not wait or canceled the wait.
     Busy,
-    /// There is no place for one more lock.
+    /// The lock table has no free slot for this lock.
     TableFull,
 }
 
-/// A lock in some state, as its word has it.
+/// Encodes a lock number and a lock state as a slot value.
 const fn word(lock: u32, state: u32) -> u64 {
     (lock as u64) << 32 | state as u64
 }
@@ -52,8 +55,8 @@ fn belongs_to(word: u64, lock: u32) -> bool {
 }
 
 impl HostMemory {
-    /// Takes a lock if nobody has it, or gives up. The word that is most likely the lock's is changed at once: to read it first would
-    /// bring its cache line twice.
+    /// Tries to acquire `lock` without waiting. It starts with a compare-and-swap on the most
+    /// likely slot, because loading the slot first would transfer its cache line twice.
     #[inline]
     pub fn try_lock(&self, lock: u32) -> LockResult {
         let (free, held) = (word(lock, FREE), word(lock, HELD));
@@ -71,7 +74,7 @@ impl HostMemory {
         LockResult::TableFull
     }
 
-    /// Takes a lock, as soon as nobody has it. While it waits, it asks now and then whether `is_canceled`.
+    /// Blocks until `lock` is acquired, polling `is_canceled` periodically.
     pub fn lock(&self, lock: u32, mut is_canceled: impl FnMut() -> bool) -> LockResult {
         for _ in 0..SPIN_ITERATIONS {
             match self.try_lock(lock) {
@@ -92,7 +95,7 @@ impl HostMemory {
         LockResult::Acquired
     }
 
-    /// Gives a lock back; returns whether it has a place here, and somebody had it.
+    /// Releases `lock`. Returns `false` if the lock has no slot or was not held.
     #[inline]
     pub fn unlock(&self, lock: u32) -> bool {
         let (free, held) = (word(lock, FREE), word(lock, HELD));
@@ -111,21 +114,23 @@ impl HostMemory {
         false
     }
 
-    /// Where a lock may be, the likeliest first. Locks whose numbers follow each other lie side by side, as in an array.
+    /// Returns the probe sequence of `lock`. Consecutive lock numbers map to adjacent slots, like
+    /// an array of locks.
     fn probe_slots(&self, lock: u32) -> impl Iterator<Item = &AtomicU64> {
         let table = self.words::<AtomicU64>(LOCKS_OFFSET, SLOTS * SLOT_WORDS);
-        // Fibonacci hashing, for arrays that are far apart.
+        // Fibonacci hashing spreads lock arrays whose numbers are far apart.
         let array = (lock >> SLOTS.ilog2()).wrapping_mul(0x9e37_79b9);
         let first = (lock.wrapping_add(array)) as usize;
         (0..PROBES_MAX).map(move |probe| &table[(first + probe) % SLOTS * SLOT_WORDS])
     }
 }
 
-/// What whoever sleeps on a lock watches: the lower half of its word.
+/// Returns the lower half of `slot`, which waiters use as the futex word.
 fn futex_word(slot: &AtomicU64) -> &AtomicU32 {
     let halves = slot.as_ptr().cast::<AtomicU32>();
     let lower = halves.wrapping_add(usize::from(cfg!(target_endian = "big")));
-    // SAFETY: it is half of the word, which lives as long. Only the kernel reads it, by an address.
+    // SAFETY: the pointer is to one half of `slot` and has the same lifetime. Only the kernel reads
+    // through it.
     unsafe { &*lower }
 }
 
@@ -162,12 +167,12 @@ mod tests {
         assert_eq!(memory.lock(7, NEVER_CANCEL), LockResult::Acquired);
         assert_eq!(memory.lock(7, || true), LockResult::Busy);
         assert!(memory.unlock(7));
-        assert!(!memory.unlock(7), "nobody has it");
+        assert!(!memory.unlock(7), "the lock is not held");
         assert_eq!(memory.lock(7, NEVER_CANCEL), LockResult::Acquired);
     }
 
     #[test]
-    #[cfg_attr(miri, ignore = "many locks")]
+    #[cfg_attr(miri, ignore = "too slow under Miri")]
     fn full_table_permanently_rejects_new_locks() {
         let memory = HostMemory::emulated(0).unwrap();
         let locks = 0..2 * SLOTS as u32;

@@ -1,15 +1,16 @@
-//! Memory that all stations of a team have, which are processes of one host: the pages of their [views](crate::View), the
-//! table by which they agree on these, [locks] and a [barrier].
+//! Host-shared memory for teams whose stations all run on one host. It contains the pages of their
+//! [views](crate::View), a shared page table, [locks] and a [barrier].
 //!
 //! ```text
-//!   pages   one memfd, which each station maps in the place of its own
-//!   table   another one:  0       token, counts
-//!                         4 KiB   the barrier, locks
-//!                         ...     a word for each page
+//!   pages   one memfd, which each station maps instead of its private one
+//!   table   a second memfd:  0       token, counters
+//!                            4 KiB   barrier, locks
+//!                            ...     one state word per page
 //! ```
 //!
-//! Others can store anything to the table at any time. So its words are atomic, and whoever reads one expects every value.
-//! A station that breaks the rules can spoil what its own team computes, and nothing else.
+//! Other processes can write anything to the table at any time, so all its words are atomic and
+//! readers must tolerate any value. A misbehaving station can corrupt only the results of its own
+//! team.
 
 #![allow(unsafe_code)]
 
@@ -41,7 +42,7 @@ const LOCKS_OFFSET: usize = BARRIER_OFFSET + barrier::BYTES;
 const PAGE_STATES_OFFSET: usize = LOCKS_OFFSET + SLOTS * locks::SLOT_BYTES;
 const _: () = assert!(COUNTS_OFFSET + PAGE_TABLE_COUNTERS * size_of::<u64>() <= BARRIER_OFFSET);
 
-/// See the module's text. Clones are the same memory.
+/// Memory shared by the stations of a team on one host. Clones refer to the same memory.
 #[derive(Clone)]
 pub struct HostMemory(Arc<Inner>);
 
@@ -49,15 +50,16 @@ struct Inner {
     pages: HostPages,
     page_count: usize,
     table: Mapping,
-    /// By which others map the table.
+    /// The memfd through which other processes map the table.
     descriptor: Option<OwnedFd>,
 }
 
-// SAFETY: the table is reached by atomic words alone.
+// SAFETY: the table is only accessed through atomics.
 unsafe impl Sync for Inner {}
 
 impl HostMemory {
-    /// Zeroed memory for views of `bytes`. `token` is a number by which others know it.
+    /// Creates zeroed memory for views of size `bytes`. Other processes must pass the same `token`
+    /// to [`open`](Self::open).
     pub fn create(bytes: u64, token: u64) -> io::Result<Self> {
         let pages = HostPages::create(bytes as usize)?;
         let (table, descriptor) = Mapping::shared(table_bytes(bytes))?;
@@ -66,10 +68,10 @@ impl HostMemory {
         Ok(memory)
     }
 
-    /// The memory that a process of this host calls so.
+    /// Opens the memory that another process on this host identified by [`name`](Self::name).
     ///
     /// # Errors
-    /// If that process cannot be reached, as in another container, or has no such memory.
+    /// If that process is inaccessible, for example in another container, or has no such memory.
     pub fn open(name: &str, bytes: u64, token: u64) -> io::Result<Self> {
         let mut numbers = name.split('/').map(str::parse::<u32>);
         let mut next = || match numbers.next() {
@@ -87,7 +89,7 @@ impl HostMemory {
         }
     }
 
-    /// The same for [emulated](crate::Mechanism::Emulated) views of one process.
+    /// Creates memory for [emulated](crate::Mechanism::Emulated) views within one process.
     pub fn emulated(bytes: u64) -> io::Result<Self> {
         let pages = HostPages::emulated(bytes as usize)?;
         let table = Mapping::heap(Backend::Emulated, table_bytes(bytes))?;
@@ -103,7 +105,8 @@ impl HostMemory {
         }))
     }
 
-    /// How other processes of this host call it, as long as this one has it.
+    /// Returns the name that other processes on this host pass to [`open`](Self::open). The name is
+    /// valid while this process holds the memory.
     #[must_use]
     pub fn name(&self) -> Option<String> {
         let [pages, table] = [self.0.pages.descriptor()?, self.0.descriptor.as_ref()?];
@@ -115,7 +118,7 @@ impl HostMemory {
         &self.0.pages
     }
 
-    /// Length of its pages in bytes.
+    /// Returns the total size of the shared pages in bytes.
     pub(crate) fn page_bytes(&self) -> usize {
         self.0.page_count * PAGE_BYTES
     }
@@ -124,18 +127,18 @@ impl HostMemory {
         &self.words(0, 1)[0]
     }
 
-    /// Words of the table.
+    /// Returns `count` atomic words of the table, starting at byte offset `at`.
     fn words<T: Word>(&self, at: usize, count: usize) -> &[T] {
         let table = &self.0.table;
         let is_inside = table.contains(at, count * size_of::<T>());
         assert!(is_inside && at.is_multiple_of(size_of::<T>()));
-        // SAFETY: the words lie in the table, aligned, initialised, and mapped while `self` lives; they are reached by
-        // atomic accesses of one size alone.
+        // SAFETY: the words are in bounds, aligned, initialized, and mapped while `self` lives.
+        // They are only accessed atomically, always with the same size.
         unsafe { std::slice::from_raw_parts(table.pointer(at).cast(), count) }
     }
 }
 
-/// Atomic numbers.
+/// Marker for the atomic integer types that the table contains.
 trait Word {}
 
 impl Word for AtomicU32 {}
@@ -147,18 +150,18 @@ fn table_bytes(bytes: u64) -> usize {
     (PAGE_STATES_OFFSET + page_states).next_multiple_of(PAGE_BYTES)
 }
 
-/// Sleeps while the word is `expected`, for so long at most.
+/// Sleeps for at most `timeout` if `word` equals `expected`.
 #[cfg(all(target_os = "linux", not(miri)))]
 fn futex_wait(word: &AtomicU32, expected: u32, timeout: Duration) {
     let timeout = rustix::time::Timespec::try_from(timeout).ok();
-    // Whatever ended the sleep, the word is looked at again.
+    // The caller rechecks the word, whatever the reason for waking.
     let _ = futex::wait(word, futex::Flags::empty(), expected, timeout.as_ref());
 }
 
-/// Wakes so many who sleep on the word.
+/// Wakes up to `count` threads that are waiting on `word`.
 #[cfg(all(target_os = "linux", not(miri)))]
 fn futex_wake(word: &AtomicU32, count: u32) {
-    // If nobody sleeps, there is nothing to do.
+    // The result is irrelevant: there may be no waiters.
     let _ = futex::wake(word, futex::Flags::empty(), count);
 }
 
@@ -173,7 +176,7 @@ fn wake(_: &AtomicU32, _: u32) {}
 impl PageTable for HostMemory {
     fn page(&self, page: PageNumber) -> &AtomicU32 {
         let page = page.0 as usize;
-        assert!(page < self.0.page_count, "page {page} leaves the memory");
+        assert!(page < self.0.page_count, "page {page} is out of bounds");
         &self.words(PAGE_STATES_OFFSET + page * size_of::<u32>(), 1)[0]
     }
 
@@ -184,7 +187,7 @@ impl PageTable for HostMemory {
 
 impl fmt::Debug for HostMemory {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("CommonMemory")
+        f.debug_struct("HostMemory")
             .field("pages", &self.0.page_count)
             .finish_non_exhaustive()
     }

@@ -1,5 +1,5 @@
-//! A side of two rings that sleeps, in the way that a connection sleeps on its socket: what the
-//! tests between threads and the models of `loom` have in common.
+//! A blocking ring endpoint for the threaded tests and the `loom` models. It sleeps in the same way
+//! that a real connection sleeps on its socket.
 
 use std::sync::Arc;
 
@@ -10,10 +10,10 @@ use notifier::Notifier;
 
 use super::{Rings, WakeOn};
 
-/// A side, and how the two wake each other.
+/// A ring endpoint with the notifiers that wake it and its peer.
 pub(super) struct BlockingEndpoint {
     rings: Rings,
-    /// Stands for the socket: what was sent before somebody waits is there when it does.
+    /// Emulates the socket: a notification that is sent before the wait is not lost.
     notifier: Arc<Notifier>,
     peer: Arc<Notifier>,
 }
@@ -45,7 +45,7 @@ impl BlockingEndpoint {
         }
     }
 
-    /// Pushes all of `bytes`, waiting for room.
+    /// Pushes all of `bytes`, blocking while the ring is full.
     pub(super) fn push(&mut self, bytes: &[u8]) {
         let mut at = 0;
         while at < bytes.len() {
@@ -57,7 +57,7 @@ impl BlockingEndpoint {
         }
     }
 
-    /// Pulls what is there, waiting for something.
+    /// Pulls the available bytes, blocking until there is at least one.
     pub(super) fn pull(&mut self, buffer: &mut [u8]) -> usize {
         loop {
             let count = self.rings.pull(buffer).unwrap();
@@ -70,7 +70,8 @@ impl BlockingEndpoint {
     }
 }
 
-/// What `loom` has of its own. There no time passes, and a wake-up that was lost is a deadlock.
+/// Equivalent of `loom::sync::Notify` for real threads. It detects a lost wake-up with a timeout,
+/// whereas loom reports a deadlock.
 #[cfg(not(loom))]
 mod notifier {
     use std::sync::{Condvar, Mutex};

@@ -1,6 +1,6 @@
-//! The memory beneath two rings as `loom` sees it: it knows of each word and each byte who has
-//! accessed it and what that was ordered after, and refuses what a real machine may tear or lose.
-//! A [`Flaw`] spoils one side on purpose, which shows that the models can fail.
+//! `loom` replacement for the rings' shared memory. Loom tracks every access to each word and byte,
+//! and reports data races that real hardware could expose. A [`Flaw`] injects a memory ordering bug
+//! into one side, to show that the models can fail.
 
 #![allow(unsafe_code)]
 
@@ -13,25 +13,25 @@ use loom::sync::atomic::{AtomicU64, fence};
 
 use crate::Error;
 
-/// So few that a ring is soon full and soon goes on at its front.
+/// A tiny ring size, so that the models quickly fill the ring and wrap around.
 pub(super) const RING_BYTES: usize = 2;
-/// Heads, tails, the wishes of those who sleep, and where each runs.
+/// Number of control words: a head, a tail, a wake state and a CPU word for each side.
 const WORDS: usize = 8;
 
-/// One side's access to the memory.
+/// One side's handle to the modeled memory.
 pub(super) struct Shared {
     memory: Arc<Memory>,
     flaw: Option<Flaw>,
 }
 
-/// What one side does wrong.
+/// A memory ordering bug to inject into one side.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Flaw {
-    /// It stores words without release.
+    /// Stores use relaxed instead of release ordering.
     RelaxedStores,
-    /// It loads words without acquire.
+    /// Loads use relaxed instead of acquire ordering.
     RelaxedLoads,
-    /// It passes no fence between what it says and what it asks.
+    /// The store-load fence of the sleep protocol is omitted.
     NoFence,
 }
 
@@ -42,7 +42,7 @@ struct Memory {
 
 struct Byte(UnsafeCell<u8>);
 
-// SAFETY: loom ends a model in which two accesses to a cell are not ordered, before the second.
+// SAFETY: loom aborts the model before the second of two unordered accesses to a cell.
 unsafe impl Sync for Byte {}
 
 #[derive(Clone, Copy)]
@@ -56,17 +56,17 @@ impl Word {
 }
 
 impl Shared {
-    /// Never: there is no other process in a model.
+    /// Always fails, because a model has no other process to share memory with.
     pub(super) fn create() -> Result<(Self, OwnedFd), Error> {
         Err(unsupported())
     }
 
-    /// Never, likewise.
+    /// Always fails, because a model has no other process to share memory with.
     pub(super) fn open(_descriptor: &OwnedFd) -> Result<Self, Error> {
         Err(unsupported())
     }
 
-    /// Both sides, each with its flaw.
+    /// Creates both sides, each with its optional flaw.
     #[cfg(test)]
     pub(super) fn pair(flaws: [Option<Flaw>; 2]) -> (Self, Self) {
         let memory = Arc::new(Memory {
@@ -95,7 +95,7 @@ impl Shared {
 
     pub(super) fn store(&self, at: usize, bytes: &[u8]) {
         for (cell, byte) in self.memory.bytes[at..][..bytes.len()].iter().zip(bytes) {
-            // SAFETY: the pointer is valid here, and loom has seen that nobody else uses it.
+            // SAFETY: the pointer is valid in this closure, and loom checked for concurrent access.
             cell.0.with_mut(|cell| unsafe { *cell = *byte });
         }
     }
@@ -103,13 +103,13 @@ impl Shared {
     pub(super) fn load(&self, at: usize, buffer: &mut [u8]) {
         let length = buffer.len();
         for (cell, byte) in self.memory.bytes[at..][..length].iter().zip(buffer) {
-            // SAFETY: the pointer is valid here, and loom has seen that nobody writes to it.
+            // SAFETY: the pointer is valid in this closure, and loom checked for concurrent writes.
             *byte = cell.0.with(|cell| unsafe { *cell });
         }
     }
 }
 
-/// A word as a side with a flaw accesses it.
+/// A control word whose accesses are weakened according to the side's flaw.
 pub(super) struct Access<'a> {
     word: &'a AtomicU64,
     flaw: Option<Flaw>,

@@ -1,10 +1,11 @@
-//! Two byte rings in memory that two processes of one host share: what one side pushes, the other
-//! pulls, without a system call.
+//! A pair of single-producer, single-consumer byte rings in shared memory. Two processes on one
+//! host use them to exchange data without system calls. One process, the *creator*, allocates the
+//! memory, and the other, the *opener*, maps it.
 //!
 //! ```text
 //!  0         4 KiB                  260 KiB                516 KiB
 //! +---------+----------------------+----------------------+
-//! | control | from host to guest   | from guest to host   |
+//! | control | creator to opener    | opener to creator    |
 //! +---------+----------------------+----------------------+
 //!
 //!  a ring:    tail (counts bytes pulled)     head (counts bytes pushed)
@@ -12,25 +13,24 @@
 //!  ···········###############################············   positions are counts modulo the length
 //! ```
 //!
-//! Each ring has one writer, who alone moves its head, and one reader, who alone moves its tail
-//! (Lamport, *Specifying concurrent program modules*, 1983). Either side can sleep, on something
-//! else than this memory; it says so before ([`prepare_to_sleep`](Rings::prepare_to_sleep)), and the other side, having
-//! moved something, finds that out ([`should_wake`](Rings::should_wake)) and wakes it. Both first store
-//! what they have to say, then pass a sequentially consistent fence, and then load what the other
-//! has said: so at least one of them sees the other (Dekker).
+//! Only a ring's writer advances its head, and only its reader advances its tail (Lamport,
+//! *Specifying concurrent program modules*, 1983). Either side may block on an external primitive,
+//! such as a socket. It first calls [`prepare_to_sleep`](Rings::prepare_to_sleep). The other side
+//! calls [`should_wake`](Rings::should_wake) after a push or pull, and sends a wake-up if needed.
+//! Each side stores its own state, issues a sequentially consistent fence, and then loads the other
+//! side's state, so at least one of them observes the other (as in Dekker's algorithm).
 //!
-//! # Why a hostile peer can do no harm
+//! # Safety against a malicious peer
 //!
-//! The peer can store anything anywhere in this memory at any time. So nothing that is read here is
-//! used twice: how far a side is itself, it keeps in its own memory; how far the other is, it reads
-//! once, as an atomic, and refuses if it is further than the ring is long. Bytes are copied out
-//! before anybody looks at them, and no reference to them is ever made. The host seals the length,
-//! and the guest maps nothing that is not sealed: so no access can leave the memory or fault.
+//! The peer can write anything to the shared memory at any time, so no shared value is read twice.
+//! Each side keeps its own positions in private memory. It loads the peer's position once,
+//! atomically, and rejects it if the distance exceeds the ring size. Data is copied out before it
+//! is inspected, and is never referenced in place. The creator seals the size of the memfd, and the
+//! opener rejects an unsealed one, so no access can go out of bounds or fault.
 //!
-//! Two sides that keep to the rules never touch the same byte at the same time: the writer's copy is
-//! ordered before the reader's by the head (release, acquire), the reader's before the writer's next
-//! one by the tail. That a peer in another process breaks them can change the bytes that are copied,
-//! and nothing else.
+//! Well-behaved sides never access the same byte concurrently. Release and acquire on the head
+//! order the writer's copy before the reader's, and the tail orders the reader's copy before the
+//! writer's next one. A misbehaving peer can only corrupt the bytes that are copied.
 
 #[cfg(test)]
 mod blocking_endpoint;
@@ -53,26 +53,26 @@ use crate::Error;
 use crate::sys::current_cpu;
 use shared::{RING_BYTES, Shared, Word};
 
-/// One side of two rings.
+/// One endpoint of a bidirectional pair of shared-memory rings.
 pub struct Rings {
     shared: Shared,
     outgoing: Ring,
     incoming: Ring,
-    /// Where this side says whether it sleeps, and where the other does.
+    /// The control word in which this side publishes its [`WakeOn`] condition, or `AWAKE`.
     own_wake_state: Word,
     peer_wake_state: Word,
-    /// Where this side says on which processor it runs, and where the other does.
+    /// The control word in which this side publishes the CPU that it runs on.
     own_cpu: Word,
     peer_cpu: Word,
     /// Bytes pushed so far.
     pushed: u64,
-    /// Bytes that the peer had pulled when this side last looked; it looks only for lack of room.
+    /// Cached copy of the outgoing ring's tail. It is only refreshed when the ring appears full.
     pulled_by_peer: u64,
     /// Bytes pulled so far.
     pulled: u64,
 }
 
-/// Where a ring has its parts.
+/// The location of one ring's head, tail and data in the shared memory.
 #[derive(Clone, Copy)]
 struct Ring {
     head: Word,
@@ -90,36 +90,38 @@ impl Ring {
     }
 }
 
-/// What a side that sleeps wants to be woken for.
+/// The condition on which a sleeping endpoint must be woken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WakeOn {
-    /// Something to pull that cannot wait.
+    /// Wake only for urgent input.
     Urgent = 1,
-    /// Anything to pull.
+    /// Wake for any input.
     Input = 2,
-    /// That, or room to push.
+    /// Wake for any input, or for free space in the outgoing ring.
     InputOrSpace = 3,
 }
 
-/// A side that does not sleep wants nothing.
+/// Wake state of an endpoint that is not sleeping.
 const AWAKE: u64 = 0;
 
-/// The processor of a side that has not told it.
+/// Value of a CPU word while the endpoint's CPU is unknown.
 const UNKNOWN_CPU: u64 = 0;
 
-/// The processor of this thread, as the word for it has it.
+/// Returns the current thread's CPU number plus one, or `UNKNOWN_CPU`.
 fn encoded_cpu() -> u64 {
     current_cpu().map_or(UNKNOWN_CPU, |cpu| u64::from(cpu) + 1)
 }
 
 impl Rings {
-    /// Empty rings, and the descriptor by which a guest [`open`](Self::open)s their other side.
+    /// Creates empty rings. Returns this endpoint, and the descriptor that the peer passes to
+    /// [`open`](Self::open).
     pub fn create() -> Result<(Self, OwnedFd), Error> {
         let (shared, descriptor) = Shared::create()?;
         Ok((Self::new(shared, 0), descriptor))
     }
 
-    /// The other side of the rings that a host made. It must be the only one.
+    /// Opens the second endpoint of rings from [`create`](Self::create). Only one process may do
+    /// so.
     pub fn open(descriptor: &OwnedFd) -> Result<Self, Error> {
         Ok(Self::new(Shared::open(descriptor)?, 1))
     }
@@ -139,22 +141,22 @@ impl Rings {
         }
     }
 
-    /// Whether there is something to [`pull`](Self::pull). Costs next to nothing until there is.
+    /// Returns whether there is data to [`pull`](Self::pull). Polling an idle ring is very cheap.
     #[inline]
     #[must_use]
     pub fn has_input(&self) -> bool {
         self.shared.word(self.incoming.head).load(Ordering::Acquire) != self.pulled
     }
 
-    /// Whether something can be [`push`](Self::push)ed.
+    /// Returns whether the outgoing ring has free space for a [`push`](Self::push).
     #[must_use]
     pub fn has_space(&self) -> bool {
         let pulled = self.shared.word(self.outgoing.tail).load(Ordering::Acquire);
         self.pushed.wrapping_sub(pulled) < RING_BYTES as u64
     }
 
-    /// Pushes `parts`, one after the other, as far as there is room, and shows them to the peer
-    /// all at once. Returns how many bytes that were.
+    /// Appends as much of `parts` as fits, and publishes it to the peer with a single head update.
+    /// Returns the number of bytes written.
     pub fn push<'a>(&mut self, parts: impl IntoIterator<Item = &'a [u8]>) -> Result<usize, Error> {
         let begin = self.pushed;
         let mut end = begin;
@@ -181,7 +183,7 @@ impl Rings {
         Ok((end - begin) as usize)
     }
 
-    /// Pulls into `buffer` what is there, as far as it goes; returns how many bytes that were.
+    /// Reads as much available data as fits into `buffer`. Returns the number of bytes read.
     pub fn pull(&mut self, buffer: &mut [u8]) -> Result<usize, Error> {
         let head = self.shared.word(self.incoming.head).load(Ordering::Acquire);
         let count = distance(head, self.pulled)?.min(buffer.len());
@@ -195,8 +197,9 @@ impl Rings {
         Ok(count)
     }
 
-    /// Says that this side is about to sleep, and for what it wants to be woken. Returns whether it
-    /// may: `false` if that has come already. [`mark_awake`](Self::mark_awake) must follow the sleep.
+    /// Announces that this endpoint is about to sleep until `wake_on` holds. Returns `false` if the
+    /// condition already holds, in which case the caller must not sleep. Call
+    /// [`mark_awake`](Self::mark_awake) after sleeping.
     pub fn prepare_to_sleep(&self, wake_on: WakeOn) -> bool {
         self.shared
             .word(self.own_wake_state)
@@ -209,40 +212,40 @@ impl Rings {
         may_sleep
     }
 
-    /// Says that this side is awake. A wake-up may be under way nevertheless.
+    /// Marks this endpoint as awake. A wake-up from the peer may still be in flight.
     pub fn mark_awake(&self) {
         self.shared
             .word(self.own_wake_state)
             .store(AWAKE, Ordering::Relaxed);
     }
 
-    /// Whether the peer sleeps and wants to be woken for what was just done: [`WakeOn::Urgent`] after
-    /// a push, or [`WakeOn::Input`] if that can wait, and [`WakeOn::InputOrSpace`] after a pull. It is
-    /// answered only once for each sleep.
+    /// Returns whether the peer is asleep and must be woken for `event`. Pass [`WakeOn::Urgent`]
+    /// after a push, [`WakeOn::Input`] after a push that is not urgent, and
+    /// [`WakeOn::InputOrSpace`] after a pull. Returns `true` only once per sleep.
     #[must_use]
     pub fn should_wake(&self, event: WakeOn) -> bool {
         self.shared.fence();
         let state = self.shared.word(self.peer_wake_state);
         let should_wake = state.load(Ordering::Relaxed) >= event as u64;
         if should_wake {
-            // What this takes back may be a later wish than the one that was seen, or none any
-            // more. The peer is woken for it all the same, and to wake too often is safe.
+            // This may overwrite a newer state than the one loaded above. That is safe, because the
+            // peer is woken in any case and spurious wake-ups are harmless.
             state.store(AWAKE, Ordering::Relaxed);
         }
         should_wake
     }
 
-    /// Tells the peer on which processor this thread runs, from which it has just pushed something.
+    /// Publishes the current thread's CPU to the peer after a push.
     fn publish_cpu(&self) {
         let (word, cpu) = (self.shared.word(self.own_cpu), encoded_cpu());
-        // It is hardly ever another one, and the peer has it in its cache.
+        // The CPU rarely changes, and a redundant store would invalidate the peer's cached copy.
         if word.load(Ordering::Relaxed) != cpu {
             word.store(cpu, Ordering::Relaxed);
         }
     }
 
-    /// Whether the peer was on the processor of this thread when it pushed something last: then only one of them can go on.
-    /// `None` if that is not known.
+    /// Returns whether the peer's last push ran on the current thread's CPU, in which case the two
+    /// cannot run in parallel. Returns `None` if either CPU is unknown.
     #[must_use]
     pub fn peer_shares_cpu(&self) -> Option<bool> {
         let peer_cpu = self.shared.word(self.peer_cpu);
@@ -250,13 +253,12 @@ impl Rings {
         (peer_cpu != UNKNOWN_CPU && cpu != UNKNOWN_CPU).then_some(peer_cpu == cpu)
     }
 
-    /// Room for what begins at `end`, as far as is known without looking.
+    /// Returns the free space after position `end`, based on the cached tail.
     fn free_space(&self, end: u64) -> usize {
         RING_BYTES - end.wrapping_sub(self.pulled_by_peer) as usize
     }
 
-    /// Copies `bytes` into the outgoing ring. The caller has made sure that the peer has pulled
-    /// what was there.
+    /// Copies `bytes` into the outgoing ring. The caller must have checked that the space is free.
     #[inline]
     fn copy_in(&self, position: u64, bytes: &[u8]) {
         let at = position as usize % RING_BYTES;
@@ -265,8 +267,7 @@ impl Rings {
         self.shared.store(self.outgoing.bytes, second);
     }
 
-    /// Copies bytes out of the incoming ring. The caller has made sure that the peer has pushed
-    /// them.
+    /// Copies bytes out of the incoming ring. The caller must have checked that they are available.
     #[inline]
     fn copy_out(&self, position: u64, buffer: &mut [u8]) {
         let at = position as usize % RING_BYTES;
@@ -286,7 +287,7 @@ impl std::fmt::Debug for Rings {
     }
 }
 
-/// Bytes between a head and a tail.
+/// Returns `head - tail`, or an error if that exceeds the ring size.
 fn distance(head: u64, tail: u64) -> Result<usize, Error> {
     let distance = head.wrapping_sub(tail);
     if distance > RING_BYTES as u64 {

@@ -1,14 +1,14 @@
-//! The rings under `loom`. It objects if two sides touch one byte without order between them, and
-//! if nobody is left who could wake the others; the models object if a byte is not the one expected.
+//! `loom` models of the rings. Loom detects data races and deadlocks, and the models assert that
+//! the expected bytes arrive.
 //!
-//! Each model takes the flaws of the two sides: without any it must hold, with one it must not.
+//! Each model takes an optional flaw for each side. It must pass without flaws and fail with one.
 
 use super::shared::Flaw;
 use super::sleeper::BlockingEndpoint;
 use super::*;
 use crate::model_check::{explore, failure_message};
 
-/// Of the host, and of the guest.
+/// The flaws of the creator and the opener, in that order.
 type Flaws = [Option<Flaw>; 2];
 type Model = fn(Flaws);
 
@@ -19,12 +19,12 @@ fn pair(flaws: Flaws) -> (Rings, Rings) {
     (Rings::new(creator, 0), Rings::new(opener, 1))
 }
 
-/// Nobody sleeps, and each tries a few times only. The host writes once around the ring.
+/// Both sides poll a few times without sleeping. The creator's writes wrap around the ring.
 fn stream(flaws: Flaws) {
     let (mut creator, mut opener) = pair(flaws);
     let writer = loom::thread::spawn(move || {
         let first = creator.push([&[1][..], &[2]]).unwrap();
-        assert_eq!(first, 2, "an empty ring has room");
+        assert_eq!(first, 2, "an empty ring accepts a full write");
         2 + creator.push([&[3][..]]).unwrap()
     });
     let mut seen = Vec::new();
@@ -41,7 +41,7 @@ fn stream(flaws: Flaws) {
     assert_eq!(seen, [1, 2, 3][..pushed]);
 }
 
-/// The guest sleeps whenever there is nothing.
+/// The reader sleeps whenever the ring is empty.
 fn reader_sleeps(flaws: Flaws) {
     let (mut creator, mut opener) = BlockingEndpoint::pair(pair(flaws));
     let writer = loom::thread::spawn(move || {
@@ -52,7 +52,7 @@ fn reader_sleeps(flaws: Flaws) {
     writer.join().unwrap();
 }
 
-/// The host sleeps for want of room, the guest for want of bytes.
+/// The writer sleeps when the ring is full, and the reader when it is empty.
 fn both_sleep(flaws: Flaws) {
     let (mut creator, mut opener) = BlockingEndpoint::pair(pair(flaws));
     let writer = loom::thread::spawn(move || creator.push(&[1, 2, 3]));
@@ -60,7 +60,7 @@ fn both_sleep(flaws: Flaws) {
     writer.join().unwrap();
 }
 
-/// A question and its answer.
+/// One request and its response.
 fn request_response(flaws: Flaws) {
     let (mut creator, mut opener) = BlockingEndpoint::pair(pair(flaws));
     let responder = loom::thread::spawn(move || {
@@ -84,31 +84,25 @@ fn expect(side: &mut BlockingEndpoint, bytes: &[u8]) {
 
 #[test]
 fn bytes_arrive_in_order_without_data_races() {
-    explore("rings, a stream of which nobody sleeps", || {
-        stream(NO_FLAWS)
-    });
+    explore("rings: polling stream", || stream(NO_FLAWS));
 }
 
 #[test]
 fn reader_wake_up_is_never_lost() {
-    explore("rings, a reader that sleeps", || reader_sleeps(NO_FLAWS));
+    explore("rings: sleeping reader", || reader_sleeps(NO_FLAWS));
 }
 
 #[test]
 fn writer_wake_up_is_never_lost() {
-    explore("rings, both sleep, one for want of room", || {
-        both_sleep(NO_FLAWS)
-    });
+    explore("rings: sleeping reader and writer", || both_sleep(NO_FLAWS));
 }
 
 #[test]
 fn request_response_loses_no_wake_up() {
-    explore("rings, a question and its answer", || {
-        request_response(NO_FLAWS)
-    });
+    explore("rings: request and response", || request_response(NO_FLAWS));
 }
 
-/// Every release, acquire and fence is needed, and loom sees that it is.
+/// Checks that every release, acquire and fence is necessary, and that loom detects its removal.
 #[test]
 fn every_injected_flaw_is_detected() {
     const RACE: &str = "Causality violation: Concurrent read and write accesses";
@@ -116,12 +110,12 @@ fn every_injected_flaw_is_detected() {
     let creator = |flaw| [Some(flaw), None];
     let opener = |flaw| [None, Some(flaw)];
     let cases: [(Model, Flaws, &str); 8] = [
-        // The head says that bytes are there, the tail that they may be overwritten.
+        // The head publishes written bytes, and the tail publishes free space.
         (stream, creator(Flaw::RelaxedStores), RACE),
         (stream, opener(Flaw::RelaxedLoads), RACE),
         (stream, opener(Flaw::RelaxedStores), RACE),
         (stream, creator(Flaw::RelaxedLoads), RACE),
-        // A fence is missing where the host wakes, or where the guest goes to sleep.
+        // Omit the fence on the waking side or on the sleeping side.
         (reader_sleeps, creator(Flaw::NoFence), LOST_WAKE_UP),
         (reader_sleeps, opener(Flaw::NoFence), LOST_WAKE_UP),
         (both_sleep, creator(Flaw::NoFence), LOST_WAKE_UP),

@@ -1,5 +1,5 @@
-//! The memory beneath two rings: words that both sides access, and bytes that are copied in and out.
-//! All that is unsafe about the rings is here, and the models of `loom` put theirs in its place.
+//! The shared memory of a ring pair: atomic control words and the data area. This module contains
+//! all unsafe code of the rings, and is replaced in `loom` builds.
 
 #![allow(unsafe_code)]
 
@@ -9,19 +9,20 @@ use std::sync::atomic::{AtomicU64, Ordering, fence};
 use crate::Error;
 use crate::sys::Mapping;
 
-/// Bytes of one ring. Under Miri, which is slow, they are few.
+/// Capacity of one ring in bytes. It is smaller under Miri to keep tests fast.
 pub(super) const RING_BYTES: usize = if cfg!(miri) { 4 << 10 } else { 256 << 10 };
-/// Where the rings begin.
+/// Size of the control page that precedes the ring data.
 const CONTROL_BYTES: usize = 4096;
-/// Bytes that are shared.
+/// Total size of the shared mapping.
 pub(super) const BYTES: usize = CONTROL_BYTES + 2 * RING_BYTES;
-/// Words that different sides write stand so far apart, because processors fetch pairs of lines.
+/// Distance between control words in bytes. It avoids false sharing on CPUs that prefetch cache
+/// lines in pairs.
 const WORD_STRIDE: usize = 128;
 
-/// One side's access to the memory, which is always [`BYTES`] long.
+/// One side's mapping of the shared memory, always [`BYTES`] long.
 pub(super) struct Shared(Mapping);
 
-/// Which word of the control page. That it lies there was checked when it was named.
+/// Byte offset of a word in the control page, bounds-checked on construction.
 #[derive(Clone, Copy)]
 pub(super) struct Word(usize);
 
@@ -33,7 +34,7 @@ impl Word {
 }
 
 impl Shared {
-    /// Zeroed memory, and the descriptor by which the other side [`open`](Self::open)s it.
+    /// Creates zeroed memory and the descriptor that the peer passes to [`open`](Self::open).
     pub(super) fn create() -> Result<(Self, OwnedFd), Error> {
         let (mapping, descriptor) = Mapping::shared(BYTES).map_err(share_error)?;
         Ok((Self(mapping), descriptor))
@@ -45,7 +46,7 @@ impl Shared {
         ))
     }
 
-    /// Both sides in this process, on memory of the kernel, where that can be had.
+    /// Creates both sides in this process, using a real memfd where available.
     #[cfg(test)]
     pub(super) fn pair() -> (Self, Self) {
         if cfg!(all(target_os = "linux", not(miri))) {
@@ -59,41 +60,41 @@ impl Shared {
 
     #[inline]
     pub(super) fn word(&self, word: Word) -> &AtomicU64 {
-        // SAFETY: the control page lies at the front of the mapping, which is page-aligned and
-        // lives as long as `self`; here and in the peer it is accessed by atomics only.
+        // SAFETY: the control page is at the start of the mapping, which is page-aligned and lives
+        // as long as `self`. Both processes only access it atomically.
         unsafe { AtomicU64::from_ptr(self.0.pointer(word.0).cast()) }
     }
 
-    /// What each side passes between what it says and what it asks of the other's words.
+    /// Orders this side's earlier stores before its later loads of the peer's words.
     #[inline]
     pub(super) fn fence(&self) {
         fence(Ordering::SeqCst);
     }
 
-    /// Copies `bytes` to `at`, which counts from the beginning of the first ring. The rings see to
-    /// it that a peer that keeps to the rules does not touch them at the same time.
+    /// Copies `bytes` to offset `at` of the data area. The ring protocol ensures that a
+    /// well-behaved peer does not access this range concurrently.
     #[inline]
     pub(super) fn store(&self, at: usize, bytes: &[u8]) {
         let to = self.bytes(at, bytes.len());
-        // SAFETY: the range lies in the mapping; `bytes` lie elsewhere, for no reference to bytes
-        // of the mapping is ever made.
+        // SAFETY: the range is in bounds. `bytes` cannot overlap it, because no reference into the
+        // data area is ever created.
         unsafe { to.copy_from_nonoverlapping(bytes.as_ptr(), bytes.len()) }
     }
 
-    /// Copies the bytes at `at` into `buffer`, likewise.
+    /// Copies the bytes at offset `at` of the data area into `buffer`.
     #[inline]
     pub(super) fn load(&self, at: usize, buffer: &mut [u8]) {
         let from = self.bytes(at, buffer.len());
-        // SAFETY: the range lies in the mapping and is initialised; the buffer lies elsewhere, for
-        // no reference to bytes of the mapping is ever made.
+        // SAFETY: the range is in bounds and initialized. `buffer` cannot overlap it, because no
+        // reference into the data area is ever created.
         unsafe { from.copy_to_nonoverlapping(buffer.as_mut_ptr(), buffer.len()) }
     }
 
-    /// The address of `length` bytes of the rings; never of the control page.
+    /// Returns a bounds-checked pointer to `length` bytes at offset `at` of the data area.
     #[inline]
     fn bytes(&self, at: usize, length: usize) -> *mut u8 {
         let is_inside = length <= 2 * RING_BYTES && at <= 2 * RING_BYTES - length;
-        assert!(is_inside, "rings have an end");
+        assert!(is_inside, "ring access is out of bounds");
         self.0.pointer(CONTROL_BYTES + at)
     }
 }

@@ -1,4 +1,4 @@
-//! The rings between threads, on real memory; Miri runs these too.
+//! Multithreaded ring tests on real memory. They also run under Miri.
 
 use std::thread;
 
@@ -6,7 +6,7 @@ use super::blocking_endpoint::BlockingEndpoint;
 use super::shared::BYTES;
 use super::*;
 
-/// Fewer under Miri, which is slow.
+/// Reduced under Miri to keep the tests fast.
 const ROUND_TRIPS: usize = if cfg!(miri) { 200 } else { 50_000 };
 const CHUNKS: usize = if cfg!(miri) { 20 } else { 300 };
 
@@ -50,7 +50,7 @@ fn push_is_partial_when_full_and_wraps_around() {
     assert_eq!(all, bytes[..RING_BYTES + 700]);
 }
 
-/// Nobody sleeps or wakes, so that heads and tails alone keep the order.
+/// Neither side sleeps, so only the heads and tails order the accesses.
 #[test]
 fn polling_endpoints_transfer_stream() {
     const TOTAL: usize = CHUNKS * RING_BYTES / 3;
@@ -79,23 +79,23 @@ fn polling_endpoints_transfer_stream() {
 fn sleeper_is_woken_once_and_only_for_its_condition() {
     let (mut creator, mut opener) = pair();
     creator.push([&b"x"[..]]).unwrap();
-    assert!(!creator.should_wake(WakeOn::Input), "the guest is awake");
+    assert!(!creator.should_wake(WakeOn::Input), "the peer is awake");
     assert!(
         !opener.prepare_to_sleep(WakeOn::Input),
-        "there is something"
+        "input is available"
     );
     pull(&mut opener);
     assert!(opener.prepare_to_sleep(WakeOn::Input));
     assert!(
         !creator.should_wake(WakeOn::InputOrSpace),
-        "room is not its wish"
+        "not waiting for space"
     );
     assert!(creator.should_wake(WakeOn::Input));
-    assert!(!creator.should_wake(WakeOn::Input), "it is being woken");
+    assert!(!creator.should_wake(WakeOn::Input), "already woken");
     opener.mark_awake();
     assert!(
         !opener.prepare_to_sleep(WakeOn::InputOrSpace),
-        "there is room"
+        "space is available"
     );
     opener.push([&vec![0; RING_BYTES][..]]).unwrap();
     assert!(opener.prepare_to_sleep(WakeOn::InputOrSpace));
@@ -105,7 +105,10 @@ fn sleeper_is_woken_once_and_only_for_its_condition() {
     opener.mark_awake();
     assert!(!creator.should_wake(WakeOn::Input));
     assert!(opener.prepare_to_sleep(WakeOn::Urgent));
-    assert!(!creator.should_wake(WakeOn::Input), "it can wait");
+    assert!(
+        !creator.should_wake(WakeOn::Input),
+        "the input is not urgent"
+    );
     assert!(creator.should_wake(WakeOn::Urgent));
 }
 

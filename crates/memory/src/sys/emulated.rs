@@ -1,5 +1,5 @@
-//! Memory from the allocator in place of mappings: for Miri, which knows no memfd, for the
-//! simulator, which wants many small heaps, and as the stand-in where there is no port.
+//! Memory backend that uses the global allocator instead of mappings. It serves Miri, which has no
+//! memfd, the simulator, which needs many small heaps, and unsupported platforms.
 
 #![allow(unsafe_code)]
 
@@ -20,8 +20,8 @@ use crate::view::Access;
 #[cfg(not(all(target_os = "linux", not(miri))))]
 use crate::view::{FixedAddresses, Mechanism};
 
-/// Asked for at this alignment, zeroed memory comes from `calloc`, which leaves large blocks
-/// untouched; at a page's alignment the allocator would fill all of it with zeros.
+/// Allocation alignment. At this alignment, `alloc_zeroed` uses `calloc`, which leaves large blocks
+/// untouched. With page alignment, it would write zeros to the whole block.
 const ALIGN: usize = 16;
 
 /// One allocation, freed when dropped.
@@ -30,49 +30,49 @@ pub(crate) struct Allocation {
     layout: Layout,
 }
 
-// SAFETY: an allocation belongs to the process, not to a thread.
+// SAFETY: an allocation is not tied to a thread.
 unsafe impl Send for Allocation {}
 
-// SAFETY: a shared reference only tells where it begins.
+// SAFETY: a shared reference only exposes the base address.
 unsafe impl Sync for Allocation {}
 
-/// Zeroed memory for a heap.
+/// Allocates zeroed memory for a heap.
 pub(super) fn heap(bytes: usize) -> io::Result<Allocation> {
     allocate(bytes)
 }
 
-/// Zeroed memory for a table.
+/// Allocates zeroed memory for a table.
 pub(super) fn table(bytes: usize) -> io::Result<Allocation> {
     allocate(bytes)
 }
 
-/// Files cannot be mapped here.
+/// Always fails: this backend cannot map files.
 #[cfg(not(all(target_os = "linux", not(miri))))]
 pub(super) fn file(_file: &File, _bytes: usize) -> io::Result<Allocation> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Nor can memory be shared with another process.
+/// Always fails: this backend cannot share memory between processes.
 #[cfg(not(all(target_os = "linux", not(miri))))]
 pub(super) fn shared(_bytes: usize) -> io::Result<(Allocation, OwnedFd)> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// As [`shared`].
+/// Always fails: this backend cannot share memory between processes.
 #[cfg(not(all(target_os = "linux", not(miri))))]
 pub(super) fn open_shared(_descriptor: &OwnedFd, _bytes: usize) -> io::Result<Allocation> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// Memory that two owners in one process share, as two processes share what is native: for Miri,
-/// which finds races.
+/// Allocates memory with two owners. It emulates two processes, so that Miri can detect data races
+/// between them.
 #[cfg(test)]
 pub(super) fn shared_pair(bytes: usize) -> io::Result<(SharedAllocation, SharedAllocation)> {
     let both = Arc::new(allocate(bytes)?);
     Ok((SharedAllocation(both.clone()), SharedAllocation(both)))
 }
 
-/// One of two owners.
+/// One of the two owners of an allocation from [`shared_pair`].
 #[cfg(test)]
 pub(super) struct SharedAllocation(Arc<Allocation>);
 
@@ -87,7 +87,7 @@ impl Memory for SharedAllocation {
     }
 }
 
-/// A view's memory; nothing keeps the program from it but the view itself.
+/// Allocates the memory of a view. Only [`Mechanism::Emulated`] is supported.
 #[cfg(not(all(target_os = "linux", not(miri))))]
 pub(super) fn view(
     bytes: usize,
@@ -100,12 +100,12 @@ pub(super) fn view(
     }
 }
 
-/// That of an emulated view.
+/// Allocates the memory of an emulated view, which has no hardware protection.
 pub(super) fn emulated_view(bytes: usize) -> io::Result<Box<dyn AccessControl>> {
     Ok(Box::new(Arc::new(allocate(bytes)?)))
 }
 
-/// Views of one process may have the same memory.
+/// Uses an `Arc` so that several views in one process can share the allocation.
 impl AccessControl for Arc<Allocation> {
     fn bases(&self) -> [NonNull<u8>; 2] {
         [self.base(); 2]
@@ -128,25 +128,25 @@ impl AccessControl for Arc<Allocation> {
     }
 }
 
-/// Nor can pages.
+/// Always fails: this backend cannot share pages between processes.
 #[cfg(not(all(target_os = "linux", not(miri))))]
 pub(super) fn create_host_pages(_bytes: usize) -> io::Result<OwnedFd> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// As [`create_host_pages`].
+/// Always fails: this backend cannot share pages between processes.
 #[cfg(not(all(target_os = "linux", not(miri))))]
 pub(super) fn check_sealed_size(_pages: &OwnedFd, _bytes: usize) -> io::Result<()> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-/// No page faults are caught here.
+/// Does nothing: this backend causes no page faults.
 #[cfg(not(all(target_os = "linux", not(miri))))]
 pub(super) fn install_fault_handler(_callback: super::FaultCallback) -> io::Result<()> {
     Ok(())
 }
 
-/// Nor does anybody need a stack for them.
+/// Stub for the alternate signal stack, which this backend does not need.
 #[cfg(not(all(target_os = "linux", not(miri))))]
 pub(crate) struct AlternateStack;
 
@@ -158,22 +158,22 @@ impl AlternateStack {
     }
 }
 
-/// Nor does anything trap.
+/// Stub for the page fault benchmark, which this platform does not support.
 #[cfg(not(all(target_os = "linux", not(miri))))]
 pub struct TrapBaseline;
 
 #[cfg(not(all(target_os = "linux", not(miri))))]
 impl TrapBaseline {
-    /// Refuses.
+    /// Always fails with [`io::ErrorKind::Unsupported`].
     pub fn new() -> io::Result<Self> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Never called.
+    /// Does nothing.
     pub fn trap(&mut self) {}
 }
 
-/// The allocator refuses politely, so any size may be tried.
+/// There is no limit, because an oversized allocation fails with an error.
 pub(super) fn heap_bytes_max() -> u64 {
     u64::MAX
 }
@@ -183,7 +183,7 @@ fn allocate(bytes: usize) -> io::Result<Allocation> {
         .checked_add(PAGE_BYTES)
         .ok_or(io::ErrorKind::OutOfMemory)?;
     let layout = Layout::from_size_align(padded, ALIGN).map_err(io::Error::other)?;
-    // SAFETY: the layout is larger than zero bytes.
+    // SAFETY: the layout has a nonzero size.
     let start = NonNull::new(unsafe { alloc_zeroed(layout) }).ok_or(io::ErrorKind::OutOfMemory)?;
     Ok(Allocation { start, layout })
 }
@@ -191,7 +191,7 @@ fn allocate(bytes: usize) -> io::Result<Allocation> {
 impl Memory for Allocation {
     fn base(&self) -> NonNull<u8> {
         let padding = self.start.addr().get().wrapping_neg() % PAGE_BYTES;
-        // SAFETY: the padding is less than a page, by which the allocation exceeds what was asked.
+        // SAFETY: the padding is less than one page, and the allocation has one extra page.
         unsafe { self.start.add(padding) }
     }
 
@@ -202,7 +202,8 @@ impl Memory for Allocation {
 
 impl Drop for Allocation {
     fn drop(&mut self) {
-        // SAFETY: allocated with this layout, freed once, and no reference outlives the owner.
+        // SAFETY: the block was allocated with this layout and is freed only once. No reference
+        // outlives its owner.
         unsafe { dealloc(self.start.as_ptr(), self.layout) }
     }
 }

@@ -1,4 +1,5 @@
-//! Pages that several views have: of processes of one host by a memfd, of one process by an allocation.
+//! Backing store for host-shared memory: a memfd that several processes map, or an allocation that
+//! emulated views in one process share.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -7,19 +8,19 @@ use std::sync::Arc;
 use super::emulated::{self, Allocation};
 use super::{AccessControl, native};
 
-/// See the module's text.
+/// Pages that are shared by several views.
 pub(crate) enum HostPages {
     Native(OwnedFd),
     Emulated(Arc<Allocation>),
 }
 
 impl HostPages {
-    /// So many zeros.
+    /// Creates `bytes` of zeroed pages.
     pub(crate) fn create(bytes: usize) -> io::Result<Self> {
         Ok(Self::Native(native::create_host_pages(bytes)?))
     }
 
-    /// Those of another process, if there are so many.
+    /// Wraps another process's memfd, after checking that it is sealed and has size `bytes`.
     pub(crate) fn open(pages: OwnedFd, bytes: usize) -> io::Result<Self> {
         native::check_sealed_size(&pages, bytes)?;
         Ok(Self::Native(pages))
@@ -29,7 +30,7 @@ impl HostPages {
         Ok(Self::Emulated(Arc::new(emulated::heap(bytes)?)))
     }
 
-    /// By which others map them.
+    /// Returns the memfd through which other processes map the pages, or `None` if emulated.
     pub(crate) fn descriptor(&self) -> Option<&OwnedFd> {
         match self {
             Self::Native(descriptor) => Some(descriptor),
@@ -45,7 +46,7 @@ impl HostPages {
     }
 }
 
-/// A descriptor that another process has, which must be of the same user.
+/// Opens a file descriptor of another process through `/proc`. The process must have the same user.
 pub(crate) fn open_descriptor(pid: u32, descriptor: u32) -> io::Result<OwnedFd> {
     let path = format!("/proc/{pid}/fd/{descriptor}");
     let file = std::fs::File::options().read(true).write(true).open(path)?;

@@ -1,13 +1,16 @@
-//! Raw memory from the operating system: all that has to be written anew to port Plurix.
+//! Raw memory from the operating system. Porting Plurix means reimplementing this module.
 //!
-//! [`Mapping`] owns a page-aligned range of initialised bytes, from the kernel or, emulated, from
-//! the allocator. It knows nothing of references: whoever makes one out of its pointer argues why
-//! that is sound. [`ZeroedSlice`] is the safe view for tables of plain cells.
+//! [`Mapping`] owns a page-aligned range of initialized bytes, obtained from the kernel or, when
+//! emulated, from the allocator. It does not track references, so code that turns its pointer into
+//! a reference must justify that. [`ZeroedSlice`] is a safe wrapper for tables of plain cells.
 
 #![allow(unsafe_code)]
 #![cfg_attr(
     loom,
-    allow(dead_code, reason = "the memory of the rings is modelled there")
+    allow(
+        dead_code,
+        reason = "loom builds replace the shared memory of the rings"
+    )
 )]
 
 mod emulated;
@@ -37,80 +40,82 @@ pub(crate) use zeroed::ZeroedSlice;
 #[cfg(not(target_pointer_width = "64"))]
 compile_error!("heap offsets are used as addresses: Plurix needs a 64-bit target");
 
-/// Where memory comes from.
+/// The source of a mapping's memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Backend {
-    /// The kernel's mappings; the allocator where there is no port, and under Miri.
+    /// Kernel mappings. Falls back to the allocator on unsupported platforms and under Miri.
     Native,
-    /// The allocator.
+    /// The global allocator.
     Emulated,
 }
 
-/// How a page fault that the kernel does not serve comes to a process.
+/// The signal by which the kernel delivers a page fault to the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Trap {
-    /// `SIGSEGV`: the mapping forbids the access.
+    /// `SIGSEGV`: the page protection forbids the access.
     Segv,
-    /// `SIGBUS`: a userfaultfd says so.
+    /// `SIGBUS`: the fault is in a range registered with userfaultfd.
     Bus,
 }
 
-/// Who serves a page fault: told the address, and whether it was a store, where the processor tells.
-/// If it returns `true` the instruction is tried again, else the fault is treated as if nobody had
-/// been asked.
+/// Page fault callback. It receives the signal, the faulting address and, if the CPU reports it,
+/// whether the access was a store. Returning `true` retries the instruction. Returning `false`
+/// forwards the signal to the previous handler.
 pub(crate) type FaultCallback = fn(Trap, usize, Option<bool>) -> bool;
 
-/// Asks `callback` at each page fault of this process that the kernel does not serve. To be called once.
+/// Installs `callback` for all page faults that this process receives as signals. Call it once.
 pub(crate) fn install_fault_handler(callback: FaultCallback) -> io::Result<()> {
     native::install_fault_handler(callback)
 }
 
-/// The processor on which this thread runs, if the system tells. It may be another one at any moment.
+/// Returns the CPU that this thread runs on, if known. The thread may migrate at any time.
 pub(crate) fn current_cpu() -> Option<u32> {
     #[cfg(all(target_os = "linux", not(miri)))]
-    // SAFETY: it has no conditions. That of the C library reads a word which the kernel keeps, where others ask the kernel.
+    // SAFETY: `sched_getcpu` has no preconditions. The libc version is used because it reads a
+    // kernel-maintained word instead of calling into the kernel.
     return u32::try_from(unsafe { libc::sched_getcpu() }).ok();
     #[cfg(not(all(target_os = "linux", not(miri))))]
     None
 }
 
-/// Ends the process where no code of others may run.
+/// Prints `message` and aborts, for contexts in which no unwinding or foreign code may run.
 pub(crate) fn abort(message: &str) -> ! {
-    // SAFETY: if standard error is closed, nothing is written.
+    // SAFETY: if standard error is closed, the write fails harmlessly.
     let standard_error = unsafe { BorrowedFd::borrow_raw(2) };
-    // If nobody can be told, it ends as well.
+    // Abort even if the message cannot be written.
     let _ = rustix::io::write(standard_error, message.as_bytes());
     std::process::abort()
 }
 
 /// Owns one range of memory and releases it when dropped.
 trait Memory: Send {
-    /// The first byte; aligned to a page, all bytes initialised.
+    /// Returns the page-aligned base address. All bytes are initialized.
     fn base(&self) -> NonNull<u8>;
 
-    /// Returns the memory behind `range` (whole pages) to the system, if that can be done; then
-    /// its bytes are zero. Returns whether it was done.
+    /// Tries to release the physical memory of the page-aligned `range`, which zeroes it. Returns
+    /// whether it succeeded.
     fn release(&mut self, range: Range<usize>) -> bool;
 
-    /// Has memory behind `range` (whole pages) at once, if that can be done; its bytes stay as they
-    /// are. Returns whether it was done.
+    /// Tries to allocate physical memory for the page-aligned `range` without changing its
+    /// contents. Returns whether it succeeded.
     fn populate(&self, _range: Range<usize>) -> bool {
         false
     }
 }
 
-/// A page-aligned range of initialised bytes.
+/// A page-aligned range of initialized bytes.
 pub(crate) struct Mapping {
     base: NonNull<u8>,
     bytes: usize,
     memory: Box<dyn Memory>,
 }
 
-// SAFETY: `base` points into `memory`, which is Send and owned; nothing is bound to a thread.
+// SAFETY: `base` points into `memory`, which is owned and `Send`. No state is thread-bound.
 unsafe impl Send for Mapping {}
 
 impl Mapping {
-    /// Zeroed memory for a heap of `bytes`, whole pages; address space only, until touched.
+    /// Reserves zeroed, lazily allocated memory for a heap. `bytes` must be a whole number of
+    /// pages.
     pub(crate) fn heap(backend: Backend, bytes: usize) -> io::Result<Self> {
         match backend {
             Backend::Native => Ok(Self::new(native::heap(bytes)?, bytes)),
@@ -118,7 +123,7 @@ impl Mapping {
         }
     }
 
-    /// Zeroed memory for a table of `bytes`; address space only, until touched.
+    /// Reserves `bytes` of zeroed, lazily allocated memory for a table.
     fn table(backend: Backend, bytes: usize) -> io::Result<Self> {
         match backend {
             Backend::Native => Ok(Self::new(native::table(bytes)?, bytes)),
@@ -126,25 +131,25 @@ impl Mapping {
         }
     }
 
-    /// The first `bytes` of `file`, shared with it: stores reach the file.
+    /// Creates a shared mapping of the first `bytes` of `file`, so that stores modify the file.
     pub(crate) fn file(file: &File, bytes: usize) -> io::Result<Self> {
         Ok(Self::new(native::file(file, bytes)?, bytes))
     }
 
-    /// Zeroed memory to be shared with another process, and the descriptor by which that one maps
-    /// it. Nobody can ever shorten it.
+    /// Creates zeroed shared memory, and the descriptor through which another process maps it. The
+    /// memory is sealed against shrinking.
     pub(crate) fn shared(bytes: usize) -> io::Result<(Self, OwnedFd)> {
         let (memory, descriptor) = native::shared(bytes)?;
         Ok((Self::new(memory, bytes), descriptor))
     }
 
-    /// What another process made by [`shared`](Self::shared), of the same length. Refuses memory
-    /// that could be shortened, for to touch what is gone ends the process.
+    /// Maps memory that another process created with [`shared`](Self::shared) and the same length.
+    /// Rejects unsealed memory, because accessing a truncated page would kill this process.
     pub(crate) fn open_shared(descriptor: &OwnedFd, bytes: usize) -> io::Result<Self> {
         Ok(Self::new(native::open_shared(descriptor, bytes)?, bytes))
     }
 
-    /// Zeroed memory that two owners in this process share, from the allocator.
+    /// Allocates zeroed memory that is shared by two mappings within this process.
     #[cfg(test)]
     pub(crate) fn shared_pair(bytes: usize) -> io::Result<(Self, Self)> {
         let (one, other) = emulated::shared_pair(bytes)?;
@@ -165,76 +170,77 @@ impl Mapping {
         self.bytes
     }
 
-    /// Address of byte `at`; to be dereferenced only below [`len`](Self::len).
+    /// Returns the address of byte `at`. It may only be dereferenced below [`len`](Self::len).
     #[inline]
     pub(crate) fn pointer(&self, at: usize) -> *mut u8 {
         self.base.as_ptr().wrapping_add(at)
     }
 
-    /// Copies `bytes` to `at`.
+    /// Copies `bytes` to offset `at`.
     ///
     /// # Safety
-    /// No reference into `at..at + bytes.len()` is alive, and `bytes` lies outside of it.
+    /// There must be no live reference into `at..at + bytes.len()`, and `bytes` must not overlap
+    /// it.
     ///
     /// # Panics
-    /// If the range leaves the mapping.
+    /// If the range is out of bounds.
     #[inline]
     pub(crate) unsafe fn store(&self, at: usize, bytes: &[u8]) {
         assert!(
             self.contains(at, bytes.len()),
-            "a store must not leave its mapping"
+            "store is out of bounds of the mapping"
         );
-        // SAFETY: the range is inside the mapping, by the assertion; the caller excludes
-        // references into it and an overlap.
+        // SAFETY: the assertion checked the bounds. The caller guarantees that the range is not
+        // referenced and does not overlap `bytes`.
         unsafe {
             self.pointer(at)
                 .copy_from_nonoverlapping(bytes.as_ptr(), bytes.len())
         }
     }
 
-    /// The `N` bytes at `at`.
+    /// Returns a reference to the `N` bytes at offset `at`.
     ///
     /// # Safety
-    /// Nothing writes to them while the reference lives.
+    /// The bytes must not be written while the reference is live.
     ///
     /// # Panics
-    /// If the range leaves the mapping.
+    /// If the range is out of bounds.
     #[inline]
     pub(crate) unsafe fn array<const N: usize>(&self, at: usize) -> &[u8; N] {
-        assert!(self.contains(at, N), "a load must not leave its mapping");
-        // SAFETY: the range is inside the mapping and initialised; a byte array has alignment 1;
-        // the caller excludes writers.
+        assert!(self.contains(at, N), "load is out of bounds of the mapping");
+        // SAFETY: the range is in bounds and initialized, a byte array has alignment 1, and the
+        // caller excludes writers.
         unsafe { &*self.pointer(at).cast() }
     }
 
-    /// Whether `at..at + length` lies inside the mapping.
+    /// Returns whether `at..at + length` is in bounds.
     #[inline]
     pub(crate) fn contains(&self, at: usize, length: usize) -> bool {
         length <= self.bytes && at <= self.bytes - length
     }
 
-    /// Has memory behind `range` (whole pages) at once, if that can be done; its bytes stay as they
-    /// are. Returns whether it was done.
+    /// Tries to allocate physical memory for the page-aligned `range` without changing its
+    /// contents. Returns whether it succeeded.
     ///
     /// # Panics
-    /// If the range leaves the mapping.
+    /// If the range is out of bounds.
     pub(crate) fn populate(&self, range: Range<usize>) -> bool {
         assert!(range.start <= range.end && range.end <= self.bytes);
         self.memory.populate(range)
     }
 
-    /// Returns the memory behind `range` (whole pages) to the system, if that can be done; then
-    /// its bytes are zero. Returns whether it was done.
+    /// Tries to release the physical memory of the page-aligned `range`, which zeroes it. Returns
+    /// whether it succeeded.
     ///
     /// # Panics
-    /// If the range leaves the mapping.
+    /// If the range is out of bounds.
     pub(crate) fn release(&mut self, range: Range<usize>) -> bool {
         assert!(range.start <= range.end && range.end <= self.bytes);
         self.memory.release(range)
     }
 }
 
-/// The largest heap for which [`Mapping::heap`] may be asked without harm to the process.
+/// Returns the largest size that can be passed to [`Mapping::heap`] without killing the process.
 pub(crate) fn heap_bytes_max(backend: Backend) -> u64 {
     match backend {
         Backend::Native => native::heap_bytes_max(),

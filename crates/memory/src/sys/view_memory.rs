@@ -1,5 +1,5 @@
-//! The memory of a view: one run of pages that the program reaches by one range of addresses, whose
-//! pages open and close, and the protocol by another, which is always open.
+//! The doubly mapped memory of a view. The application mapping has per-page protection. The
+//! protocol accesses the same pages through the alias mapping, which is always writable.
 
 #![allow(unsafe_code)]
 
@@ -14,66 +14,73 @@ use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES};
 use super::{HostPages, native};
 use crate::view::{Access, FixedAddresses, Mechanism};
 
-/// Words in a line.
+/// Number of 64-bit words in a cache line.
 const LINE_WORDS: usize = CACHE_LINE_BYTES / size_of::<AtomicU64>();
 
-/// Opens and closes pages to the program; owns both mappings. All ranges are whole pages, in bytes
-/// from the beginning.
+/// A page protection backend, which owns both mappings of a view. All ranges are page-aligned byte
+/// offsets from the start of the view.
 pub(crate) trait AccessControl: Send + Sync {
-    /// The program's first byte, and the protocol's: of the same memory, and never closed.
+    /// Returns the base addresses of the application mapping and the alias, in that order.
     fn bases(&self) -> [NonNull<u8>; 2];
 
-    /// Whether [`set_access`](Self::set_access) takes pages of different access to one at once.
+    /// Returns whether [`set_access`](Self::set_access) accepts a range whose pages currently have
+    /// different access levels.
     fn supports_mixed_access(&self) -> bool;
 
-    /// Takes pages from one access to another; returns how many system calls that took. To take
-    /// access away, `from` does not matter.
+    /// Changes the access level of `range` and returns the number of system calls made. `from` is
+    /// ignored when access is reduced.
     fn set_access(&self, range: Range<usize>, from: Access, to: Access) -> io::Result<u64>;
 
-    /// Gives bytes, or zeros if there are none, to closed pages that have no memory yet, and opens them, from
-    /// the first one on; returns how many bytes of `range` that was done with, and how many system calls
-    /// it took. Stops where it cannot: the rest is as it was.
+    /// Fills inaccessible pages that have no physical memory and maps them with `access`, in one
+    /// operation. An empty `bytes` means zeros.
+    ///
+    /// Returns the number of bytes processed from the start of `range`, and the number of system
+    /// calls. It stops at the first page that it cannot handle and leaves the rest unchanged.
     fn fill_and_map(&self, _range: Range<usize>, _bytes: &[u8], _access: Access) -> (usize, u64) {
         (0, 0)
     }
 
-    /// Puts pages back that should be open to `access`, in case that the kernel took them from the
-    /// mapping, or that the gate shut them for want of something.
+    /// Restores `access` to pages that should already have it. The kernel may have unmapped them,
+    /// or the backend may have protected them to save resources.
     fn remap(&self, _range: Range<usize>, _access: Access) -> io::Result<()> {
         Ok(())
     }
 
-    /// Has other memory from now on, which others have as well; all pages are closed, and none was ever filled.
+    /// Replaces the backing store with the shared memfd `memory`. All pages must be inaccessible
+    /// and must never have been filled.
     fn attach(&self, _memory: &OwnedFd) -> io::Result<()> {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Opens all pages, for ever.
+    /// Makes all pages permanently readable and writable.
     fn unprotect_all(&self) -> io::Result<()>;
 
-    /// Returns the memory of closed pages to the system; returns whether that was done, and the
-    /// pages are zero now.
+    /// Tries to release the physical memory of inaccessible pages, which zeroes them. Returns
+    /// whether it succeeded.
     fn discard(&self, range: Range<usize>) -> bool;
 }
 
-/// A view's memory.
+/// The application mapping and the alias mapping of a view.
 pub(crate) struct ViewMemory {
     app_base: NonNull<u8>,
     alias_base: NonNull<u8>,
     bytes: usize,
-    /// What of it the program can touch; all if `None`.
+    /// The fixed address ranges of the application mapping. `None` means that the whole view is
+    /// mapped.
     placement: Option<FixedAddresses>,
     access_control: Box<dyn AccessControl>,
 }
 
-// SAFETY: the pointers lead into memory that the gate owns, which is Send and bound to no thread.
+// SAFETY: the pointers refer to memory owned by `access_control`, which is `Send`.
 unsafe impl Send for ViewMemory {}
 
-// SAFETY: a shared reference lends atomic words, and pointers whose users argue for themselves.
+// SAFETY: a shared reference only exposes atomics and raw pointers, whose users are responsible for
+// synchronization.
 unsafe impl Sync for ViewMemory {}
 
 impl ViewMemory {
-    /// Zeroed memory of `bytes`, whole pages, closed to the program.
+    /// Creates zeroed memory that is inaccessible to the application. `bytes` must be a whole
+    /// number of pages.
     pub(crate) fn new(
         bytes: usize,
         mechanism: Mechanism,
@@ -98,12 +105,12 @@ impl ViewMemory {
         }
     }
 
-    /// An emulated view of pages that others have as well.
+    /// Creates the memory of an emulated view on top of host-shared pages.
     pub(crate) fn emulated_on(pages: &HostPages, bytes: usize) -> io::Result<Self> {
         Ok(Self::from_parts(pages.emulated_view()?, bytes, None))
     }
 
-    /// The addresses between which the program finds it.
+    /// Returns the address range that the application mapping spans.
     pub(crate) fn addresses(&self) -> Range<usize> {
         let ranges = self
             .placement
@@ -114,7 +121,7 @@ impl ViewMemory {
         self.app_pointer(bounds.start).addr()..self.app_pointer(bounds.end).addr()
     }
 
-    /// The place of an address of the program, if it is one of this memory.
+    /// Converts an application address to a view offset. Returns `None` if it is not in this view.
     pub(crate) fn offset_of(&self, address: usize) -> Option<usize> {
         let at = address.wrapping_sub(self.app_base.as_ptr().addr());
         let is_mapped = match &self.placement {
@@ -130,31 +137,32 @@ impl ViewMemory {
         self.bytes
     }
 
-    /// What opens and closes pages.
+    /// Returns the page protection backend.
     #[inline]
     pub(crate) fn access_control(&self) -> &dyn AccessControl {
         &*self.access_control
     }
 
-    /// The program's address of byte `at`; to be dereferenced only below [`len`](Self::len).
+    /// Returns the application address of byte `at`. It may only be dereferenced below
+    /// [`len`](Self::len).
     #[inline]
     pub(crate) fn app_pointer(&self, at: usize) -> *mut u8 {
         self.app_base.as_ptr().wrapping_add(at)
     }
 
-    /// The words of the line at byte `at`, by the alias.
+    /// Returns the cache line at byte offset `at` as atomic words in the alias.
     ///
     /// # Panics
-    /// If it is no line of the view.
+    /// If `at` is out of bounds or not aligned to a cache line.
     #[inline]
     pub(crate) fn cache_line(&self, at: usize) -> &[AtomicU64; LINE_WORDS] {
         self.words(at)
     }
 
-    /// The words of the page at byte `at`, by the alias.
+    /// Returns the page at byte offset `at` as atomic words in the alias.
     ///
     /// # Panics
-    /// If it is no page of the view.
+    /// If `at` is out of bounds or not page-aligned.
     #[inline]
     pub(crate) fn page(&self, at: usize) -> &[AtomicU64; PAGE_BYTES / size_of::<AtomicU64>()] {
         self.words(at)
@@ -165,11 +173,11 @@ impl ViewMemory {
         let length = N * size_of::<AtomicU64>();
         assert!(
             at.is_multiple_of(length) && length <= self.bytes && at <= self.bytes - length,
-            "byte {at} begins no part of a view of {} bytes",
+            "offset {at} is misaligned or out of bounds in a view of {} bytes",
             self.bytes
         );
-        // SAFETY: the words lie in the alias, aligned, initialised, and mapped while `self` lives;
-        // whoever reaches them by the alias does so by atomic words, or argues why nobody else does.
+        // SAFETY: the words are in the alias, aligned, initialized, and mapped while `self` lives.
+        // Every access through the alias is either atomic or justifies its exclusivity.
         unsafe { &*self.alias_base.as_ptr().wrapping_add(at).cast() }
     }
 }

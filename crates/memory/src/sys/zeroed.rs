@@ -1,5 +1,5 @@
-//! A slice of cells that starts as zeros and costs memory only where it is touched, so that a table
-//! can cover a heap of terabytes of which a station holds megabytes.
+//! A lazily allocated, zero-initialized slice. Only touched pages use memory, so a table can cover
+//! a heap of terabytes of which a station caches only megabytes.
 
 #![allow(unsafe_code)]
 
@@ -13,14 +13,14 @@ use zerocopy::FromZeros;
 
 use super::{Backend, Mapping};
 
-/// A slice of `T` of fixed length, zero at first, in pages of its own.
+/// A fixed-length, zero-initialized slice of `T` in its own mapping.
 pub(crate) struct ZeroedSlice<T> {
     mapping: Mapping,
     length: usize,
     elements: PhantomData<T>,
 }
 
-// SAFETY: a shared slice only lends its elements, and `T` may be shared.
+// SAFETY: a shared reference only exposes `&T`, and `T` is `Sync`.
 unsafe impl<T: Sync> Sync for ZeroedSlice<T> {}
 
 impl<T: FromZeros> ZeroedSlice<T> {
@@ -45,8 +45,8 @@ impl<T: FromZeros> Deref for ZeroedSlice<T> {
     #[inline]
     fn deref(&self) -> &[T] {
         // SAFETY: the mapping is page-aligned, which suffices for `T`, holds `length` elements, and
-        // is reached through this slice alone; zeros are a valid `T`, and later values were stored
-        // as `T`. `T` may be a cell: it is behind a shared reference, and `T` decides `Sync`.
+        // is only accessed through this slice. Zero is a valid `T`, and later values were stored as
+        // `T`. If `T` has interior mutability, the slice is only `Sync` if `T` is.
         unsafe { slice::from_raw_parts(self.mapping.pointer(0).cast(), self.length) }
     }
 }

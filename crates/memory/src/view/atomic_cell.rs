@@ -1,6 +1,6 @@
-//! Numbers that several workers load and store at once, and other stations as well, where the consistency model of
-//! their pages allows that. A load or store that finds its page closed begins anew when that is open, so each takes
-//! effect as a whole.
+//! Atomic numbers in a view. Workers on any station may access them concurrently if the consistency
+//! model of their pages permits it. An access that faults is restarted once the page is accessible,
+//! so it takes effect atomically.
 
 #![allow(unsafe_code)]
 
@@ -11,11 +11,11 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use crate::borrows::BorrowGuard;
 
-/// Numbers of 4 and 8 bytes.
+/// A 4-byte or 8-byte numeric type that can be stored in a [`Cell`].
 pub trait Number: FromBytes + IntoBytes + Immutable + Copy + sealed::Bits {}
 
 mod sealed {
-    /// As an atomic of the same size and alignment.
+    /// Maps a number to the atomic type of the same size and alignment.
     pub trait Bits: Sized {
         type Atomic: Sync;
         fn load(atomic: &Self::Atomic) -> Self;
@@ -93,48 +93,49 @@ integer!(i64 as u64, AtomicU64);
 float!(f32 as u32, AtomicU32);
 float!(f64 as u64, AtomicU64);
 
-/// A number that others may load and store at the same time, lent until this is dropped. All that is done with
-/// such numbers has one order, which everybody sees.
+/// A number in shared memory that other workers may access concurrently. It stays borrowed until
+/// the cell is dropped. All workers observe operations on cells in the same total order.
 pub struct Cell<'a, T: Number> {
     atomic: &'a T::Atomic,
     guard: BorrowGuard<'a>,
 }
 
 impl<'a, T: Number> Cell<'a, T> {
-    /// The number at an address that was lent as a cell.
+    /// Wraps `address`, which `guard` must have borrowed as a cell.
     pub(super) fn new(address: *const T, guard: BorrowGuard<'a>) -> Self {
-        // SAFETY: the caller's loan says that the address is aligned and in the view, which lives as long as the
-        // loan, and that nobody of this station has a reference to its bytes but for cells of the same size.
+        // SAFETY: the guard proves that the address is aligned and within the view, which outlives
+        // the guard. On this station, only cells of the same size can reference these bytes.
         let atomic = unsafe { &*address.cast::<T::Atomic>() };
         Self { atomic, guard }
     }
 
-    /// What it is now.
+    /// Returns the current value.
     #[inline]
     #[must_use]
     pub fn load(&self) -> T {
         T::load(self.atomic)
     }
 
-    /// Makes it `value`.
+    /// Stores `value`.
     #[inline]
     pub fn store(&self, value: T) {
         T::swap(self.atomic, value);
     }
 
-    /// Makes it `value`; returns what it was.
+    /// Stores `value` and returns the previous value.
     #[inline]
     pub fn swap(&self, value: T) -> T {
         T::swap(self.atomic, value)
     }
 
-    /// Makes it `new` if it is `current`, bit for bit; returns what it was, as an error if that was something else.
+    /// Stores `new` if the current value is bitwise equal to `current`. Returns the previous value,
+    /// as `Ok` on success and as `Err` on failure.
     #[inline]
     pub fn compare_exchange(&self, current: T, new: T) -> Result<T, T> {
         T::compare_exchange(self.atomic, current, new)
     }
 
-    /// Adds to it, integers modulo their size; returns what it was.
+    /// Adds `value` and returns the previous value. Integers wrap on overflow.
     #[inline]
     pub fn fetch_add(&self, value: T) -> T {
         T::fetch_add(self.atomic, value)

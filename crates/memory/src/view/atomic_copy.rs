@@ -1,5 +1,6 @@
-//! Copies out of and into a view whose bytes others may change at the same time, where the consistency model of their
-//! pages allows that. All of them touch whole aligned words, so that no two accesses that race have different sizes.
+//! Word-atomic copies to and from view memory that other workers may modify concurrently, if the
+//! consistency model permits it. All accesses use whole aligned words, so racing accesses never
+//! have different sizes.
 
 #![allow(unsafe_code)]
 
@@ -13,16 +14,18 @@ use crate::borrows::{BorrowGuard, BorrowKind};
 const WORD: usize = size_of::<u64>();
 
 impl ViewHandle {
-    /// Copies the bytes from `offset` into `into`. Each word is as some store has left it, and none is older than one
-    /// that was copied before it.
+    /// Copies the bytes at `offset` into `into`. Each aligned word is loaded atomically, in
+    /// ascending order and with acquire ordering.
     ///
     /// # Errors
-    /// [`AccessError::AlreadyBorrowed`] if somebody of this station has a slice or a cell of the words that these bytes are in.
+    /// [`AccessError::AlreadyBorrowed`] if this station holds a slice or cell that overlaps these
+    /// words.
     pub fn load_into(&self, offset: u64, into: &mut [u8]) -> Result<(), AccessError> {
         let _guard = self.borrow_words(offset, into.len())?;
         for (word, first, in_word) in words(offset as usize, into.len()) {
-            // SAFETY: the word lies in the view, which is made of whole pages, and is aligned; all that this station
-            // does there at the same time is done by atomics of the same size, as the loan says.
+            // SAFETY: the word is aligned and in bounds, because the view consists of whole pages.
+            // The guard ensures that all concurrent accesses on this station are atomics of the
+            // same size.
             let word = unsafe { AtomicU64::from_ptr(self.pointer(word as u64)) };
             let bytes = word.load(Acquire).to_ne_bytes();
             into[first..first + in_word.len()].copy_from_slice(&bytes[in_word]);
@@ -30,11 +33,11 @@ impl ViewHandle {
         Ok(())
     }
 
-    /// Copies `from` to the bytes from `offset` on, in ascending order. What this worker loads afterwards, it loads after
-    /// that.
+    /// Copies `from` to `offset`, word by word in ascending order. The worker's subsequent loads
+    /// are ordered after these stores.
     ///
     /// # Errors
-    /// As [`load_into`](Self::load_into).
+    /// Same as [`load_into`](Self::load_into).
     pub fn store_from(&self, offset: u64, from: &[u8]) -> Result<(), AccessError> {
         let _guard = self.borrow_words(offset, from.len())?;
         for (word, first, in_word) in words(offset as usize, from.len()) {
@@ -51,13 +54,13 @@ impl ViewHandle {
                 Some(u64::from_ne_bytes(bytes))
             };
             let replaced = word.fetch_update(Release, Relaxed, replace);
-            debug_assert!(replaced.is_ok(), "it always has something new");
+            debug_assert!(replaced.is_ok(), "the update closure never returns None");
         }
         fence(SeqCst);
         Ok(())
     }
 
-    /// Lends the whole words that some bytes touch: their other bytes are loaded and stored as well.
+    /// Borrows a byte range rounded out to whole words, because partial words are accessed in full.
     fn borrow_words(&self, offset: u64, length: usize) -> Result<BorrowGuard<'_>, AccessError> {
         let misalignment = offset as usize % WORD;
         let word_count = length.saturating_add(misalignment).div_ceil(WORD);
@@ -69,8 +72,8 @@ impl ViewHandle {
     }
 }
 
-/// The aligned words that some bytes touch: where each begins, which of the bytes are the first in it, and where in it
-/// they are.
+/// Splits a byte range into aligned words. Each item holds the word's view offset, the matching
+/// index in the caller's buffer, and the covered byte range within the word.
 fn words(
     start: usize,
     length: usize,

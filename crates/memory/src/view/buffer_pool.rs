@@ -1,5 +1,5 @@
-//! Buffers for copies of many pages, which are used again: memory that is new costs a page fault and zeros
-//! for each page, which takes longer than to copy one.
+//! Pool of buffers for multi-page copies. Fresh memory costs a page fault and zeroing per page,
+//! which takes longer than the copy itself.
 
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
@@ -8,21 +8,22 @@ use plurix_wire::PAGE_BYTES;
 
 use super::{PageRange, View};
 
-/// Pages of a buffer: as many as are opened to stores at once, and collected for a recovery line.
+/// Pages per pooled buffer. This matches the number of pages that are made writable together and
+/// copied for a checkpoint.
 const BUFFER_PAGES: usize = 64;
-/// Copies of fewer pages are memory of their own.
+/// Copies of fewer pages than this use a dedicated allocation instead of the pool.
 const POOLED_PAGES_MIN: usize = 16;
-/// Buffers that are kept while nobody has them: 64 MiB.
+/// Maximum number of idle buffers in the pool (64 MiB).
 const IDLE_BUFFERS_MAX: usize = 256;
 
-/// The buffers that nobody has.
+/// The idle copy buffers of a view.
 #[derive(Default)]
 pub(super) struct BufferPool(Arc<Pool>);
 
 type Pool = Mutex<Vec<Vec<u8>>>;
 
 impl BufferPool {
-    /// A buffer of which the first `length` bytes count; they are what they were.
+    /// Returns a buffer that exposes `length` bytes. A reused buffer keeps its old contents.
     fn take(&self, length: usize) -> Buffer {
         let reused = self.0.lock().unwrap_or_else(PoisonError::into_inner).pop();
         Buffer {
@@ -33,7 +34,7 @@ impl BufferPool {
     }
 }
 
-/// Returns to its pool when it is dropped.
+/// A buffer that returns to its pool when dropped.
 struct Buffer {
     bytes: Vec<u8>,
     length: usize,
@@ -59,10 +60,10 @@ impl Drop for Buffer {
 }
 
 impl View {
-    /// Copies a run of pages, as [`read_page`](Self::read_page) does each.
+    /// Copies a range of pages, with the per-page guarantees of [`read_page`](Self::read_page).
     ///
     /// # Panics
-    /// If the run leaves the view.
+    /// If the range is out of bounds.
     #[must_use]
     pub fn copy_range(&self, range: PageRange) -> Bytes {
         let count = range.count as usize;

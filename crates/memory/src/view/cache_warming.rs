@@ -1,5 +1,5 @@
-//! Brings a page near the processor while its bytes are on their way: to find it takes longer than to
-//! copy them there.
+//! Loads a page into the CPU cache while its new contents are in flight. The cache misses take
+//! longer than the copy itself.
 
 use std::hint::black_box;
 use std::sync::atomic::Ordering;
@@ -9,14 +9,14 @@ use plurix_wire::{CACHE_LINE_BYTES, PageNumber};
 use super::{Mechanism, View, page_offset};
 
 impl View {
-    /// Sees to it that [`fill`](Self::fill) is quick for this page: for whoever waits for its bytes and
-    /// has nothing else to do. No byte changes.
+    /// Loads `page` into the CPU cache to speed up a later [`fill`](Self::fill). Call this while
+    /// idly waiting for the page's contents. It does not modify the page.
     ///
     /// # Panics
-    /// If the page lies beyond the view.
+    /// If the page is out of bounds.
     pub fn warm_cache(&self, page: PageNumber) {
-        // An emulated view lends references to the same memory. And a page that has none yet shall get its
-        // bytes with it.
+        // An emulated view may have live references to this memory. An unfilled page must stay
+        // unallocated, so that it can be filled and mapped in one call.
         if self.mechanism() == Mechanism::Emulated || !self.filled.contains(page) {
             return;
         }

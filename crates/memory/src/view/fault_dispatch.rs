@@ -1,21 +1,22 @@
-//! From a page fault to the protocol.
+//! Dispatches page faults from the signal handler to the protocol.
 //!
 //! ```text
-//!   program's load ──trap──► handler ──► slot of the address ──► open enough? put back ──┐
-//!                                            │                     │ no                  │
-//!                                            │ none of ours        ▼                     ▼
-//!                                            ▼                  Faults::fault ──────► try again
-//!                                 what was there before
+//!   load or store ──trap──► find view ──► access already granted? ──yes──► remap ──┐
+//!                               │                  │ no                            │
+//!                               │ not found        ▼                               ▼
+//!                               ▼           FaultHandler::fault ───────────────► retry
+//!                    previous signal handler
 //! ```
 //!
-//! The handler runs in the thread that faulted, at an instruction of the program that touches a
-//! view, hence in no allocator and under no lock of ours: it may do what any function may, provided
-//! that the thread has a stack for it ([`with_fault_stack`](crate::with_fault_stack)).
+//! The handler runs in the faulting thread, at an application instruction that accesses a view. It
+//! therefore never interrupts an allocator or code that holds a Plurix lock, and may run arbitrary
+//! code, provided that the thread has a large enough signal stack
+//! ([`with_fault_stack`](crate::with_fault_stack)).
 //!
-//! Views are found in a table of fixed size without a lock. Who enters a slot counts itself in, takes
-//! its own reference to what is behind, and counts itself out; who empties the slot waits for those
-//! few instructions, not for the protocol. So a view can be dropped while others fault on it, and
-//! even by the callback itself.
+//! Views are looked up without locking in a fixed-size table. A reader increments the slot's reader
+//! count, clones the slot's `Arc`, and decrements the count. Unregistering waits only for these few
+//! instructions, not for the protocol. A view can therefore be dropped while other threads fault on
+//! it, even from within the callback.
 
 #![allow(unsafe_code)]
 
@@ -32,37 +33,39 @@ use super::{Access, Inner, Mechanism};
 use crate::Error;
 use crate::sys::{self, Trap};
 
-/// Views that are served at a time, in one process.
+/// Maximum number of views that one process can register for fault handling.
 const VIEWS_MAX: usize = 64;
 
-/// Answers page faults.
+/// Resolves page faults in a view.
 pub trait FaultHandler: Send + Sync {
-    /// The program wants to load from `page`, or to store to it, and may not yet. On return the
-    /// instruction is tried again, whatever was done; so whoever does nothing is asked for ever.
+    /// Called when the application accesses `page` without the `required` access level. The
+    /// instruction is always retried afterward, so a handler that does nothing is called forever.
     ///
-    /// Runs in the thread that faulted, on its alternate stack. It may wait, lock and talk to others,
-    /// but must not touch the program's side of any view, nor unwind: a panic aborts the process.
+    /// This runs on the faulting thread's alternate stack. It may block, take locks and
+    /// communicate, but must not access the application mapping of any view. A panic aborts the
+    /// process.
     fn fault(&self, page: PageNumber, required: Access);
 }
 
-/// What is behind a slot.
+/// A view and its fault handler, as referenced by a [`Slot`].
 struct RegisteredView {
     inner: Weak<Inner>,
-    /// Who is asked, until the protocol is gone; held for no longer than it takes to look.
+    /// `None` after the [`View`](super::View) is dropped. The lock is only held to clone or replace
+    /// the handler.
     handler: Mutex<Option<Arc<dyn FaultHandler>>>,
 }
 
-/// One view that is served, or none if `end` is zero.
+/// An entry in the table of registered views. The slot is free if `end` is zero.
 struct Slot {
     start: AtomicUsize,
     end: AtomicUsize,
-    /// Handlers that are looking.
+    /// Number of signal handlers that are currently reading `entry`.
     readers: AtomicUsize,
-    /// Made by `Arc::into_raw`; stays until nobody looks.
+    /// Pointer from `Arc::into_raw`. It is not released until `readers` is zero.
     entry: AtomicPtr<RegisteredView>,
 }
 
-/// How many slots are in use: for those who need not look if none is.
+/// Number of occupied slots, which lets callers skip the table when it is empty.
 static REGISTERED_VIEWS: AtomicUsize = AtomicUsize::new(0);
 
 static SLOTS: [Slot; VIEWS_MAX] = [const {
@@ -74,11 +77,12 @@ static SLOTS: [Slot; VIEWS_MAX] = [const {
     }
 }; VIEWS_MAX];
 
-/// Held while slots are filled or emptied; tells whether faults are caught.
+/// Whether the signal handler is installed. The lock also serializes changes to the slots.
 static HANDLER_INSTALLED: Mutex<bool> = Mutex::new(false);
 
-/// A view in the table, until it is dropped: with the memory, not with the protocol, for a thread may
-/// have trapped just before the view was opened for ever, and come to the handler long after.
+/// Keeps a view registered until it is dropped. It must live as long as the memory and not only the
+/// protocol, because a thread may trap just before the view is abandoned and enter the handler much
+/// later.
 pub(super) struct Registration {
     slot: &'static Slot,
     entry: Arc<RegisteredView>,
@@ -105,17 +109,17 @@ impl Registration {
         let raw = Arc::into_raw(Arc::clone(&entry));
         slot.entry.store(raw.cast_mut(), Ordering::SeqCst);
         slot.start.store(start, Ordering::SeqCst);
-        // Last: with it the slot is in use.
+        // Store `end` last, because it publishes the slot.
         slot.end.store(end, Ordering::SeqCst);
         REGISTERED_VIEWS.fetch_add(1, Ordering::SeqCst);
         Ok(Self { slot, entry })
     }
 
-    /// Has `handler` asked from now on, or nobody.
+    /// Sets or clears the view's fault handler.
     pub(super) fn set_handler(&self, handler: Option<Arc<dyn FaultHandler>>) {
         let mut current = self.entry.lock();
         let previous = std::mem::replace(&mut *current, handler);
-        // What others drop may do anything.
+        // Unlock first, because the old handler's destructor may run arbitrary code.
         drop(current);
         drop(previous);
     }
@@ -128,14 +132,14 @@ impl Drop for Registration {
             .unwrap_or_else(PoisonError::into_inner);
         REGISTERED_VIEWS.fetch_sub(1, Ordering::SeqCst);
         self.slot.end.store(0, Ordering::SeqCst);
-        // Who counted itself in before may have seen the end that was there; who comes later sees
-        // that there is none.
+        // Wait for readers that may have seen the old `end`. Later readers see an empty slot.
         while self.slot.readers.load(Ordering::SeqCst) != 0 {
             thread::yield_now();
         }
         let entry = self.slot.entry.swap(ptr::null_mut(), Ordering::SeqCst);
         drop(slots);
-        // SAFETY: made by `into_raw`, taken out once, and nobody looks at it any more.
+        // SAFETY: the pointer came from `Arc::into_raw`, is reclaimed only once, and has no
+        // readers.
         drop(unsafe { Arc::from_raw(entry) });
     }
 }
@@ -148,13 +152,13 @@ impl RegisteredView {
 
 impl Slot {
     fn contains(&self, address: usize) -> bool {
-        // The end first: if it is that of a view, the start read afterwards is of the same one, or of
-        // a later one that is there by now.
+        // Load `end` first. If it belongs to a view, the `start` loaded afterward belongs to the
+        // same view or to a newer one.
         let end = self.end.load(Ordering::SeqCst);
         address < end && address >= self.start.load(Ordering::SeqCst)
     }
 
-    /// What is behind the slot, if it holds `address`.
+    /// Returns the slot's view if it contains `address`.
     fn lookup(&self, address: usize) -> Option<Arc<RegisteredView>> {
         if !self.contains(address) {
             return None;
@@ -162,10 +166,10 @@ impl Slot {
         self.readers.fetch_add(1, Ordering::SeqCst);
         let found = self.contains(address).then(|| {
             let entry = self.entry.load(Ordering::SeqCst).cast_const();
-            // SAFETY: the slot is in use, so this came from `into_raw`; and it stays, for who empties
-            // the slot waits until nobody looks.
+            // SAFETY: the slot is occupied, so the pointer came from `Arc::into_raw`. It stays
+            // valid because unregistering waits until there are no readers.
             unsafe { Arc::increment_strong_count(entry) };
-            // SAFETY: for the reference just counted.
+            // SAFETY: this takes ownership of the reference that was just added.
             unsafe { Arc::from_raw(entry) }
         });
         self.readers.fetch_sub(1, Ordering::SeqCst);
@@ -173,14 +177,14 @@ impl Slot {
     }
 }
 
-/// Whether there is any view that is served.
+/// Returns whether any view is registered for fault handling.
 #[cfg(all(target_os = "linux", not(miri)))]
 #[inline]
 pub(crate) fn is_any_view_registered() -> bool {
     REGISTERED_VIEWS.load(Ordering::Relaxed) > 0
 }
 
-/// The parts of `addresses` that lie in views that are served.
+/// Returns the intersections of `addresses` with all registered views.
 #[cfg(all(target_os = "linux", not(miri)))]
 pub(super) fn ranges_in_views(addresses: &Range<usize>) -> impl Iterator<Item = Range<usize>> {
     let in_use = SLOTS.iter().filter_map(|slot| {
@@ -193,7 +197,7 @@ pub(super) fn ranges_in_views(addresses: &Range<usize>) -> impl Iterator<Item = 
         .filter(|overlap| overlap.start < overlap.end)
 }
 
-/// Serves a fault, if it is of a view.
+/// Handles a page fault. Returns `false` if the fault does not belong to a view.
 fn dispatch_fault(trap: Trap, address: usize, is_store: Option<bool>) -> bool {
     let Some(entry) = SLOTS.iter().find_map(|slot| slot.lookup(address)) else {
         return false;
@@ -215,7 +219,7 @@ fn dispatch_fault(trap: Trap, address: usize, is_store: Option<bool>) -> bool {
     let required = match is_store {
         Some(true) => Access::Write,
         Some(false) => Access::Read,
-        // What faults although it may be read is a store.
+        // A fault on a readable page must be a store.
         None if inner.access_at(page) == Access::None => Access::Read,
         None => Access::Write,
     };
@@ -224,12 +228,12 @@ fn dispatch_fault(trap: Trap, address: usize, is_store: Option<bool>) -> bool {
     }
     let handler = entry.lock().clone();
     let Some(handler) = handler else {
-        // The protocol has gone since the look above, and opened everything before it went.
+        // The `View` was dropped after the check above, and it unprotected all pages first.
         return inner.try_remap(page, required);
     };
     let call = AssertUnwindSafe(|| handler.fault(PageNumber(page as u32), required));
     if catch_unwind(call).is_err() {
-        sys::abort("plurix: the handler of a page fault panicked; the process ends\n");
+        sys::abort("plurix: page fault handler panicked; aborting\n");
     }
     true
 }

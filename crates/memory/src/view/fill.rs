@@ -1,5 +1,6 @@
-//! How closed pages get their bytes, and give their memory back. The kernel can fill and open a page at
-//! once only where it has no memory: [`FilledPages`] tells which pages may have some.
+//! Fills inaccessible pages and releases their memory. The kernel can fill and map a page in one
+//! call only if the page has no physical memory yet, so [`FilledPages`] tracks which pages may have
+//! some.
 
 #![allow(unsafe_code)]
 
@@ -12,7 +13,7 @@ use super::{Access, PageRange, View, byte_range, page_offset};
 use crate::Error;
 use crate::sys::{Backend, ZeroedSlice};
 
-/// Pages that were filled and not discarded since, a bit for each.
+/// Bitmap of the pages that were filled and not discarded since.
 pub(super) struct FilledPages(ZeroedSlice<AtomicU64>);
 
 impl FilledPages {
@@ -41,11 +42,13 @@ impl FilledPages {
 }
 
 impl View {
-    /// [Fills](Self::fill) pages that are closed, and [opens](Self::set_access) them: at once, where that can
-    /// be done and they were not filled before. `bytes` are those of all pages; without any they are zero.
+    /// [Fills](Self::fill) inaccessible pages and [sets their access level](Self::set_access), in
+    /// one system call where possible for pages that were never filled. `bytes` holds the contents
+    /// of all pages, or is empty for zeroed pages.
     ///
     /// # Panics
-    /// As [`fill`](Self::fill); if there are bytes, and not of so many pages.
+    /// Under the same conditions as [`fill`](Self::fill), or if `bytes` is neither empty nor the
+    /// size of the range.
     pub fn fill_and_map(
         &mut self,
         range: PageRange,
@@ -55,7 +58,7 @@ impl View {
         let total_bytes = byte_range(self.inner.page_indices(range)).len();
         assert!(
             bytes.is_empty() || bytes.len() == total_bytes,
-            "{range} have other bytes"
+            "data length does not match {range}"
         );
         range
             .pages()
@@ -72,14 +75,15 @@ impl View {
         self.set_access(PageRange::new(first, range.count - mapped), access)
     }
 
-    /// [Opens](Self::set_access) pages to which nobody has ever stored, so that they are zeros; where others
-    /// [have the same memory](Self::adopt), they may be storing already.
+    /// [Sets the access level](Self::set_access) of pages that were never written and are therefore
+    /// zeroed. In [host-shared memory](Self::attach), other stations may already be writing to
+    /// them.
     pub fn map_zeroed(&mut self, range: PageRange, access: Access) -> Result<(), Error> {
         self.map_unfilled(range, &[], access);
         self.set_access(range, access)
     }
 
-    /// Returns how many pages, from the first one on, could be filled and opened at once.
+    /// Tries to fill and map pages in one operation. Returns how many leading pages succeeded.
     fn map_unfilled(&mut self, range: PageRange, bytes: &[u8], access: Access) -> u32 {
         let inner = &*self.inner;
         let pages = inner.page_indices(range);
@@ -103,28 +107,28 @@ impl View {
         let inner = &*self.inner;
         assert!(
             inner.is_abandoned() || inner.access(page) == Access::None,
-            "page {page} is open: the program may be at work in it"
+            "cannot fill page {page}: it is accessible to the application"
         );
         assert!(
             !self.twins.contains(page),
-            "page {page} has a twin, which would not fit its new bytes"
+            "cannot fill page {page}: it has a twin, which would become stale"
         );
         inner.assert_not_borrowed(page, true);
     }
 
-    /// Puts `bytes`, or zeros, into a page that is closed.
+    /// Overwrites an inaccessible page with `bytes`, or with zeros if `bytes` is `None`.
     ///
     /// # Panics
-    /// If the page is open, has a twin, or lies beyond the view.
+    /// If the page is accessible, has a twin, or is out of bounds.
     pub fn fill(&mut self, page: PageNumber, bytes: Option<&PageBytes>) {
         self.assert_can_be_filled(page);
         let inner = &*self.inner;
         self.filled.insert(page);
         let target = inner.memory.page(page_offset(page)).as_ptr();
         let bytes = bytes.unwrap_or(&[0; PAGE_BYTES]);
-        // SAFETY: the page is closed, so that the program does not touch it; the protocol reaches it
-        // by `View` alone, which is borrowed exclusively; `bytes` is elsewhere, for no reference
-        // into the alias is made but to atomic words.
+        // SAFETY: the application cannot access the page, and the protocol only accesses it through
+        // this `View`, which is borrowed exclusively. `bytes` cannot overlap the page, because all
+        // references into the alias are to atomic words.
         unsafe {
             target
                 .cast_mut()
@@ -133,10 +137,10 @@ impl View {
         }
     }
 
-    /// Gives the memory of pages back that are closed; they are zero afterwards.
+    /// Releases the memory of inaccessible pages, which zeroes them.
     ///
     /// # Panics
-    /// If one of them is open, has a twin, or lies beyond the view.
+    /// If any of the pages is accessible, has a twin, or is out of bounds.
     pub fn discard(&mut self, range: PageRange) {
         for page in range.pages() {
             let is_unused = self.inner.access(page) == Access::None && !self.twins.contains(page);

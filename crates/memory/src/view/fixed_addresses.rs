@@ -1,5 +1,6 @@
-//! Where a program finds a view. Most do not care, as they ask a handle for slices. One whose data has addresses of
-//! its own, such as the variables of a C program, wants the same addresses in each process.
+//! Fixed placement of a view in the address space. Most programs borrow slices from a handle and do
+//! not depend on addresses. Programs that store raw pointers, such as C programs, need the same
+//! addresses in every process.
 
 #![allow(unsafe_code)]
 
@@ -7,31 +8,33 @@ use std::ops::Range;
 
 use plurix_wire::PAGE_BYTES;
 
-/// Addresses for parts of a view. What lies in no part cannot be touched by the program.
+/// Fixed addresses for segments of a view. The application cannot access bytes outside the
+/// segments.
 ///
 /// ```text
-///   view       [ … part …          … part … ]        address of a byte = base + its place in the view
+///   view       [ … segment …       … segment … ]     address = base + offset in the view
 ///                  │                    │
 ///   process   ─────▼────────────────────▼─────
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FixedAddresses {
-    /// Where byte 0 would be, modulo 2⁶⁴: mostly nothing is there.
+    /// The address that offset 0 would have, modulo 2⁶⁴. Usually nothing is mapped there.
     pub(crate) base: usize,
-    /// Ascending and apart, in bytes of the view, and whole pages.
+    /// Sorted, disjoint, page-aligned byte ranges of the view.
     pub(crate) segments: Vec<Range<usize>>,
 }
 
 impl FixedAddresses {
-    /// The view's byte `at` has the address `address`, and those of `segments` have what follows from that. Parts are
-    /// whole pages, ascend and do not touch each other. What was mapped there before is gone.
+    /// Places view offset `at` at `address`, which determines the addresses of all `segments`. The
+    /// segments must be page-aligned, sorted and non-adjacent. Existing mappings at these addresses
+    /// are replaced.
     ///
     /// # Safety
-    /// Whatever is mapped at these addresses may be replaced, when a view is made and at any time until then: nobody
-    /// relies on its bytes, and whoever touches them afterwards expects what the view has.
+    /// The memory at these addresses may be replaced at any time up to the creation of the view. No
+    /// code may rely on its old contents, and all later accesses must expect the view's contents.
     ///
     /// # Panics
-    /// If the parts are not as they must be.
+    /// If the segments are empty, misaligned, unsorted or adjacent.
     #[must_use]
     pub unsafe fn new(address: usize, at: u64, segments: Vec<Range<u64>>) -> Self {
         let base = address.wrapping_sub(at as usize);
@@ -50,7 +53,7 @@ impl FixedAddresses {
         Self { base, segments }
     }
 
-    /// Those bytes of `range` that are in a part.
+    /// Returns the intersections of `range` with the segments.
     pub(crate) fn intersect(&self, range: Range<usize>) -> impl Iterator<Item = Range<usize>> {
         let clamp = move |segment: &Range<usize>| {
             segment.start.max(range.start)..segment.end.min(range.end)

@@ -1,32 +1,34 @@
-//! The program's side of a view: typed slices, lent and given back.
+//! The application's interface to a view: borrow-checked typed slices.
 //!
-//! # Why a plain `&T` into memory that others write is sound
+//! # Soundness of references into shared memory
 //!
-//! *Within this station*: references are made here alone, each of a range that the registry `BorrowTable` has
-//! granted: nobody of this station holds a `&mut T` into the bytes of any other reference, whatever
-//! thread they are of. A range comes back when its guard is dropped, and a guard borrows the handle,
-//! which keeps the mapping. Every byte is initialised (the memfd is zeros), any bytes are a valid
-//! `T` (`FromBytes`), a `T` that is written leaves none uninitialised (`IntoBytes`), and none has
-//! interior mutability (`Immutable`). A closed page is no exception: the load or store that touches
-//! it does not complete before the page is open.
+//! *Within this station*, all references are created in this module, for ranges that the
+//! `BorrowTable` has granted. A `&mut T` therefore never overlaps another reference on any thread.
+//! A range is released when its guard is dropped, and the guard borrows the handle, which keeps the
+//! mapping alive. Every byte is initialized, because the memfd starts zeroed. Any bytes are a valid
+//! `T` (`FromBytes`), a written `T` has no padding (`IntoBytes`), and `T` has no interior
+//! mutability (`Immutable`). This also holds for protected pages, because a load or store does not
+//! complete until the page is accessible.
 //!
-//! *The protocol* never makes a reference into the program's mapping. It works on the alias, another
-//! range of addresses, by atomic words, and stores to an open page only bytes that another station
-//! changed, or that it stores in place of a worker which has nothing lent. While a log is played, closed
-//! pages go through their past beneath slices that are lent, and are as before when they open.
+//! *The protocol* never creates a reference into the application mapping. It accesses the alias as
+//! atomic words. In an accessible page, it writes only bytes that another station changed, or bytes
+//! that it writes on behalf of a worker that holds no borrows. During message log replay,
+//! inaccessible pages pass through earlier states while slices of them are borrowed, but their
+//! contents are restored before they become accessible again.
 //!
-//! *Cells* are another kind of reference, which the registry keeps apart from the others: to atomic numbers, which
-//! any number of workers may have. [Copies](super::copies) are made by such atomics, too.
+//! *Cells* are references to atomic numbers, which any number of workers may hold. The borrow table
+//! keeps them disjoint from slices. [Atomic copies](super::atomic_copy) use atomics in the same
+//! way.
 //!
-//! *Other stations*: their writes appear in the alias, hence here. The promise of the weak model is
-//! that of release consistency: in a program without data races, that is, where two stations touch
-//! the same byte, and one writes it, only with a barrier or the hand-over of a lock between them, and
-//! where slices are given back before either, bytes do not change while they are lent, except by
-//! their borrower. Whoever keeps a slice across a synchronisation, or races, breaks that, and no
-//! mechanism here can tell: it is the program's part of the contract. Pages of the sequential model are closed
-//! while another station stores to them; a program that races there uses cells.
+//! *Other stations'* writes are applied to the alias and so become visible here. Weak consistency
+//! is release consistency: borrowed bytes are changed only by their borrower, provided that the
+//! program is data-race-free and drops its slices before it synchronizes. Data-race-free means that
+//! a barrier or a lock transfer separates any two accesses to a byte from different stations, if
+//! one of them is a write. A program that races or holds a slice across synchronization violates
+//! this contract, and this cannot be detected. Under sequential consistency, a page is inaccessible
+//! while another station writes to it, and racing accesses must use cells.
 //!
-//! A view that was abandoned no longer changes, and has rubbish in it, which is a valid `T` as well.
+//! An abandoned view is no longer updated. Its contents are arbitrary, but still a valid `T`.
 
 #![allow(unsafe_code)]
 
@@ -41,7 +43,8 @@ use super::{Access, Cell, Inner, Mechanism, Number};
 use crate::AccessError;
 use crate::borrows::{BorrowGuard, BorrowKind, Borrowed, BorrowedRange, Exclusive, Shared};
 
-/// The program's side of a view; see the module's text. Clones share what is lent.
+/// The application's handle to a view, from which it borrows slices and atomic cells. Clones share
+/// one borrow table.
 #[derive(Clone)]
 pub struct ViewHandle {
     inner: Arc<Inner>,
@@ -54,18 +57,19 @@ impl ViewHandle {
 
     /// Length of the view in bytes.
     #[must_use]
-    #[allow(clippy::len_without_is_empty, reason = "a view has one page at least")]
+    #[allow(clippy::len_without_is_empty, reason = "a view is never empty")]
     pub fn len(&self) -> u64 {
         self.inner.memory.len() as u64
     }
 
-    /// Whether everything is open for ever, and nothing that is read means anything.
+    /// Returns whether the view was abandoned. If so, all pages are accessible and their contents
+    /// are meaningless.
     #[must_use]
     pub fn is_abandoned(&self) -> bool {
         self.inner.is_abandoned()
     }
 
-    /// Lends `count` values from `offset` to be read, to any number of borrowers.
+    /// Borrows `count` values at `offset` for reading.
     pub fn slice<T: FromBytes + Immutable>(
         &self,
         offset: u64,
@@ -73,14 +77,14 @@ impl ViewHandle {
     ) -> Result<Shared<'_, T>, AccessError> {
         let guard = self.try_borrow::<T>(offset, count, BorrowKind::Read)?;
         let first = self.pointer(offset);
-        // SAFETY: the values lie in the view, aligned and initialised, and any bytes are a valid
-        // `T`; nobody of this station writes to them before the loan ends, and no other station by
-        // the promise of the module's text.
+        // SAFETY: the values are in bounds, aligned and initialized, and any bytes are a valid `T`.
+        // The guard excludes writers on this station, and the contract in the module documentation
+        // excludes writers on other stations.
         let slice = unsafe { slice::from_raw_parts(first, count) };
         Ok(Borrowed::new(slice, guard))
     }
 
-    /// Lends `count` values from `offset` to be changed, to one borrower.
+    /// Exclusively borrows `count` values at `offset` for writing.
     pub fn slice_mut<T: FromBytes + IntoBytes + Immutable>(
         &self,
         offset: u64,
@@ -88,18 +92,19 @@ impl ViewHandle {
     ) -> Result<Exclusive<'_, T>, AccessError> {
         let guard = self.try_borrow::<T>(offset, count, BorrowKind::Write)?;
         let first = self.pointer(offset);
-        // SAFETY: as in `slice`; and nobody of this station reads them before the loan ends.
+        // SAFETY: as in `slice`. In addition, the guard excludes readers on this station.
         let slice = unsafe { slice::from_raw_parts_mut(first, count) };
         Ok(Borrowed::new(slice, guard))
     }
 
-    /// Lends a number that others may load and store at the same time.
+    /// Borrows the number at `offset` as an atomic cell, which other workers may access
+    /// concurrently.
     pub fn cell<T: Number>(&self, offset: u64) -> Result<Cell<'_, T>, AccessError> {
         let guard = self.try_borrow::<T>(offset, 1, BorrowKind::Cell)?;
         Ok(Cell::new(self.pointer(offset), guard))
     }
 
-    /// The address of `offset`, which was checked.
+    /// Returns the application address of `offset`, which the caller must have bounds-checked.
     pub(super) fn pointer<T>(&self, offset: u64) -> *mut T {
         self.inner.memory.app_pointer(offset as usize).cast()
     }
@@ -110,11 +115,11 @@ impl ViewHandle {
         count: usize,
         kind: BorrowKind,
     ) -> Result<BorrowGuard<'_>, AccessError> {
-        const { assert!(size_of::<T>() > 0, "a value in a view has bytes") };
+        const { assert!(size_of::<T>() > 0, "zero-sized types are not supported") };
         const {
             assert!(
                 align_of::<T>() <= PAGE_BYTES,
-                "a view is aligned to pages only"
+                "alignment must not exceed the page size"
             )
         };
         let length = (count as u64).saturating_mul(size_of::<T>() as u64);
@@ -138,7 +143,7 @@ impl ViewHandle {
         self.inner.borrows.try_borrow(range)
     }
 
-    /// Nothing faults in an emulated view, so that closed pages are refused.
+    /// Checks page protection in software, because an emulated view never faults.
     fn require_access(&self, range: BorrowedRange) -> Result<(), AccessError> {
         let needed = match range.kind {
             BorrowKind::Read => Access::Read,
@@ -155,7 +160,7 @@ impl ViewHandle {
         }
     }
 
-    /// The program's address of byte `at`, for tests that race on purpose.
+    /// Returns the application address of byte `at`, for tests that race deliberately.
     #[cfg(all(test, target_os = "linux", not(miri)))]
     pub(super) fn raw_pointer(&self, at: usize) -> *mut u8 {
         assert!(at < self.inner.memory.len());

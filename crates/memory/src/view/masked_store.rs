@@ -1,5 +1,5 @@
-//! Stores some bytes of a line and touches no other, while another thread may be storing to those.
-//! To load the line, blend it and store it back would undo what that thread stores meanwhile.
+//! Masked stores that write selected bytes of a cache line while another thread may be writing the
+//! others. Loading, blending and storing the whole cache line would lose that thread's writes.
 
 #![allow(unsafe_code)]
 
@@ -9,14 +9,15 @@ use plurix_wire::CACHE_LINE_BYTES;
 
 use crate::simd_compare::CacheLine;
 
-/// The words of a line in shared memory.
+/// A cache line in shared memory, as atomic words.
 pub(super) type CacheLineWords = [AtomicU64; CACHE_LINE_BYTES / size_of::<AtomicU64>()];
 
-/// A way to store bytes of a line that this processor is known to have.
+/// A masked store routine that the current CPU supports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Patcher(Kind);
 
-/// Private, so that only [`Patcher::available`] makes one: the vector kind must be present.
+/// The instruction set to use. Private, so that only [`Patcher::available`] can construct the
+/// vector variant, after detecting CPU support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     Portable,
@@ -25,14 +26,14 @@ enum Kind {
 }
 
 impl Patcher {
-    /// The fastest way on this processor.
+    /// Returns the fastest implementation for this CPU.
     pub(super) fn detect() -> Self {
         *Self::available()
             .last()
-            .expect("the portable way is always there")
+            .expect("the portable implementation is always available")
     }
 
-    /// All ways on this processor, the fastest last. Under Miri, the portable one.
+    /// Returns all supported implementations, fastest last. Miri supports only the portable one.
     pub(super) fn available() -> Vec<Self> {
         #[cfg(target_arch = "x86_64")]
         if is_x86_feature_detected!("avx512bw") && !cfg!(miri) {
@@ -41,13 +42,13 @@ impl Patcher {
         vec![Self(Kind::Portable)]
     }
 
-    /// Stores the bytes of `new` that are in `changed`, bit `i` for byte `i`.
+    /// Stores byte `i` of `new` into `line` for each bit `i` that is set in `changed`.
     #[inline]
     pub(super) fn store(self, line: &CacheLineWords, changed: u64, new: &CacheLine) {
         match self.0 {
             Kind::Portable => store_portable(line, changed, new),
             #[cfg(target_arch = "x86_64")]
-            // SAFETY: this kind is made only where the processor has AVX-512BW.
+            // SAFETY: this variant is only constructed if the CPU supports AVX-512BW.
             Kind::Avx512 => unsafe { x86::store_avx512(line, changed, new) },
         }
     }
@@ -67,14 +68,14 @@ fn store_portable(line: &CacheLineWords, changed: u64, new: &CacheLine) {
 
 fn store_byte(word: &AtomicU64, byte: usize, value: u8) {
     let byte = word.as_ptr().cast::<u8>().wrapping_add(byte);
-    // SAFETY: the byte is one of the word's eight; it is shared by atomic accesses alone.
+    // SAFETY: the byte is within `word`, which is only accessed atomically.
     let byte = unsafe { AtomicU8::from_ptr(byte) };
     byte.store(value, Ordering::Relaxed);
 }
 
 #[cfg(target_arch = "x86_64")]
 mod x86 {
-    //! The same with one instruction.
+    //! AVX-512 implementation with a single masked store.
 
     use std::arch::x86_64::{_mm512_loadu_si512, _mm512_mask_storeu_epi8};
 
@@ -82,11 +83,11 @@ mod x86 {
 
     #[target_feature(enable = "avx512bw")]
     pub(super) fn store_avx512(line: &CacheLineWords, changed: u64, new: &CacheLine) {
-        // SAFETY: a line has the 64 bytes of the vector; the load needs no alignment.
+        // SAFETY: the load is unaligned and reads exactly the 64 bytes of `new`.
         let new = unsafe { _mm512_loadu_si512(new.as_ptr().cast()) };
         let line = line.as_ptr().cast_mut();
-        // SAFETY: the line's 64 bytes are shared and writable, and bytes that are masked out are
-        // not touched (Intel SDM, VMOVDQU8: no store where the mask is zero).
+        // SAFETY: the 64 bytes of the cache line are shared and writable. Masked-out bytes are not
+        // accessed (Intel SDM, VMOVDQU8).
         unsafe { _mm512_mask_storeu_epi8(line.cast(), changed, new) };
     }
 }

@@ -1,30 +1,29 @@
-//! A station's view of shared pages: the program works on it by plain loads and stores, and the
-//! protocol learns of first accesses by page faults.
+//! A station's view of page-based shared memory. The application uses ordinary loads and stores,
+//! and the protocol detects first accesses through page faults.
 //!
 //! ```text
-//!   program ──load, store──► view ─────┐                 closed to the program: none
-//!      │                               ├── one memfd                        or to its stores: read
-//!      │ page fault                    │                 open:              write
-//!      ▼                               │
-//!   Faults::fault ──► protocol ──► alias                 always open, to the protocol alone
-//!                        │
-//!                        └── set_access ──► view
+//!   application ──load, store──► application mapping ──┐      access per page:
+//!      │                                 ▲             │      none, read or write
+//!      │ page fault           set_access │             ├── one memfd
+//!      ▼                                 │             │
+//!   FaultHandler::fault ────────────► protocol ──► alias      always writable, protocol only
 //! ```
 //!
-//! The memory is mapped twice. The protocol reaches it by the *alias*, which is never closed, so that
-//! it can bring a page, compare it with its twin, and change bytes of it, while the program is kept
-//! from the page or is at work in it. How pages are closed is a [`Mechanism`], chosen at run time.
+//! The memory is mapped twice. Through the *alias* mapping, which is never protected, the protocol
+//! can fill a page, diff it against its twin or patch it, whether or not the application has access
+//! to the page. The protection [`Mechanism`] is selected at run time.
 //!
-//! Rules for the protocol, beside what each function says:
-//! - To copy a page that the program may write: make it [`Access::Read`], then copy. A store that
-//!   comes later faults and waits until the handler opens the page again.
-//! - Never touch the program's side while holding a lock that [`FaultHandler::fault`] takes.
-//! - A system call gets `EFAULT` for memory that is closed, and raises no fault. Calls that go through
-//!   the C library are served all the same (`touch.rs`); for others programs touch what they hand over.
+//! In addition to the preconditions of each function, the protocol must observe these rules:
+//! - To take a consistent copy of a writable page, first downgrade it to [`Access::Read`]. A later
+//!   store faults and blocks until the handler makes the page writable again.
+//! - Never access the application mapping while holding a lock that [`FaultHandler::fault`] takes.
+//! - A system call on protected memory fails with `EFAULT` and raises no signal. Calls through libc
+//!   are handled transparently (see `prefault.rs`). For other calls, the application must touch the
+//!   buffer first.
 //!
-//! A fault that the view can serve alone never reaches the protocol: when two threads fault on one
-//! page, or when the kernel took an open page out of the page table, the handler puts it back by
-//! what [`View::access`] says.
+//! Spurious faults never reach the protocol. If two threads fault on the same page, or the kernel
+//! has dropped the page table entry of an accessible page, the signal handler restores the access
+//! recorded in [`View::access`].
 
 #![allow(unsafe_code)]
 
@@ -72,19 +71,19 @@ pub use signal_stack::with_fault_stack;
 #[cfg(all(target_os = "linux", not(miri)))]
 pub(crate) use {fault_dispatch::is_any_view_registered, prefault::prefault};
 
-/// Pages on either side of one that is put back that may be put back with it.
+/// Maximum number of neighbors on each side that are remapped together with a faulting page.
 const REMAP_RADIUS_PAGES: usize = 4096;
 
-/// How pages are closed to the program.
+/// The mechanism that enforces page protection in a view.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Mechanism {
-    /// By a userfaultfd: the fastest, and without a limit on how scattered open pages are.
+    /// userfaultfd. It is the fastest mechanism and has no limit on fragmentation.
     Userfault,
-    /// By `mprotect`, where userfaultfd is forbidden or unknown to the kernel.
+    /// `mprotect`, for systems where userfaultfd is forbidden or unsupported.
     Mprotect,
-    /// Not at all: memory from the allocator, for simulation and Miri. Nothing faults; who uses it
-    /// asks [`View::access`] first. Slices are lent of open pages alone, and as both sides are one
-    /// mapping here, the protocol must not touch what is lent: it panics.
+    /// No hardware protection, for simulation and Miri. The memory comes from the allocator and
+    /// never faults, so callers check [`View::access`] first, and only accessible pages can be
+    /// borrowed. There is no separate alias, so the protocol panics if it accesses a borrowed page.
     Emulated,
 }
 
@@ -98,9 +97,9 @@ impl fmt::Display for Mechanism {
     }
 }
 
-/// The protocol's side of a view; see the module's text. The program's is a [`ViewHandle`].
+/// The protocol's interface to page-based shared memory. The application uses a [`ViewHandle`].
 ///
-/// When it is dropped the view is [abandoned](Self::abandon); the memory goes with the last handle.
+/// Dropping the view [abandons](Self::abandon) it. The memory is freed with the last handle.
 pub struct View {
     inner: Arc<Inner>,
     twins: Twins,
@@ -110,37 +109,38 @@ pub struct View {
     patcher: Patcher,
     system_calls: u64,
     fallback_reason: Option<String>,
-    /// What the kernel refused the protocol, which cannot do anything about it.
+    /// The first error from a protection change that the protocol requested and cannot handle.
     pub(crate) failure: Option<Error>,
 }
 
-/// What both sides, and the handler of faults, share.
+/// State shared by the [`View`], its handles and the fault handler.
 struct Inner {
-    /// Where the handler finds the view. First, to go before the memory.
+    /// This view's entry in the fault handler's table. Declared first so that it is dropped before
+    /// the memory.
     registration: OnceLock<Registration>,
     memory: ViewMemory,
     mechanism: Mechanism,
-    /// The access to each page, as a number.
+    /// The [`Access`] level of each page, stored as its discriminant.
     table: ZeroedSlice<AtomicU8>,
-    /// Held while pages are opened or closed, and by the handler while it puts one back: never
-    /// while anybody touches the program's side, nor while the protocol is asked.
+    /// Serializes protection changes, including remapping by the fault handler. It is never held
+    /// while accessing the application mapping or calling the protocol.
     protection_lock: Mutex<()>,
-    /// Everything is open for ever.
+    /// Set once all pages have been made permanently accessible.
     is_abandoned: AtomicBool,
     borrows: BorrowTable,
-    /// Others have the same memory.
+    /// Set if the pages are shared with other stations on this host.
     is_host_shared: AtomicBool,
 }
 
 impl View {
-    /// Reserves a view of `bytes`, rounded up to whole pages and at most [`HEAP_BYTES_MAX`], all of
-    /// it closed; memory is used only for pages that are filled. Without a `mechanism` it takes the
-    /// best one that works here.
+    /// Reserves a view of `bytes`, rounded up to whole pages and capped at [`HEAP_BYTES_MAX`]. All
+    /// pages start inaccessible, and only filled pages use memory. If `mechanism` is `None`, the
+    /// best available one is selected.
     pub fn reserve(bytes: u64, mechanism: Option<Mechanism>) -> Result<Self, Error> {
         Self::reserve_at(bytes, mechanism, None)
     }
 
-    /// As [`reserve`](Self::reserve), with the program's side at given addresses.
+    /// Like [`reserve`](Self::reserve), but can place the application mapping at fixed addresses.
     pub fn reserve_at(
         bytes: u64,
         mechanism: Option<Mechanism>,
@@ -189,7 +189,7 @@ impl View {
         )
     }
 
-    /// An emulated view of memory that others have as well.
+    /// Creates an emulated view on top of host-shared memory.
     pub fn emulated_on(host_memory: &HostMemory) -> io::Result<Self> {
         let memory = ViewMemory::emulated_on(host_memory.pages(), host_memory.page_bytes())?;
         let view = Self::from_memory(memory, Mechanism::Emulated, Backend::Emulated)?;
@@ -221,10 +221,11 @@ impl View {
         })
     }
 
-    /// Has this memory from now on, as others have: to be said before any page is filled or opened.
+    /// Replaces the view's private memory with host-shared memory. This must be called before any
+    /// page is filled or made accessible.
     ///
     /// # Errors
-    /// [`Error::View`]; then the view is of no use any more.
+    /// [`Error::View`], after which the view is unusable.
     pub fn attach(&mut self, host_memory: &HostMemory) -> Result<(), Error> {
         let result = match host_memory.pages().descriptor() {
             Some(pages) if host_memory.page_bytes() == self.inner.memory.len() => {
@@ -240,43 +241,43 @@ impl View {
         })
     }
 
-    /// Length in bytes, whole pages.
+    /// Returns the size of the view in bytes, a multiple of the page size.
     #[must_use]
-    #[allow(clippy::len_without_is_empty, reason = "a view has one page at least")]
+    #[allow(clippy::len_without_is_empty, reason = "a view is never empty")]
     pub fn len(&self) -> u64 {
         self.inner.memory.len() as u64
     }
 
-    /// How pages are closed here.
+    /// Returns the page protection mechanism in use.
     #[must_use]
     pub fn mechanism(&self) -> Mechanism {
         self.inner.mechanism
     }
 
-    /// Why this view does without userfaultfd, if it was free to choose.
+    /// Returns the error that made automatic selection fall back from userfaultfd to `mprotect`.
     #[must_use]
     pub fn fallback_reason(&self) -> Option<&str> {
         self.fallback_reason.as_deref()
     }
 
-    /// How often the kernel was asked to change what is open.
+    /// Returns the number of system calls made to change page protection.
     #[must_use]
     pub fn system_calls(&self) -> u64 {
         self.system_calls
     }
 
-    /// The program's side.
+    /// Returns a handle through which the application accesses the view.
     #[must_use]
     pub fn handle(&self) -> ViewHandle {
         ViewHandle::new(Arc::clone(&self.inner))
     }
 
-    /// Has `faults` asked from now on when the program touches what is closed; before that, such a
-    /// fault ends the process. Emulated views never ask.
+    /// Sets the handler for application accesses to protected pages. Without a handler, such an
+    /// access kills the process. Emulated views never call the handler.
     ///
     /// # Errors
-    /// [`Error::TooManyViews`], among which those count that only handles keep, or [`Error::FaultSetup`] if
-    /// the signals cannot be caught.
+    /// [`Error::TooManyViews`] if the process has too many views, including those kept alive only
+    /// by handles. [`Error::FaultSetup`] if the signal handler cannot be installed.
     pub fn set_fault_handler(&mut self, handler: Arc<dyn FaultHandler>) -> Result<(), Error> {
         if self.mechanism() == Mechanism::Emulated {
             return Ok(());
@@ -293,32 +294,34 @@ impl View {
         Ok(())
     }
 
-    /// What the kernel refused the protocol since this was last asked: pages are closed that should be
-    /// open, and the team cannot go on.
+    /// Takes the first error from a protection change that the protocol requested since the last
+    /// call. After such an error, required pages are inaccessible and the team cannot continue.
     pub fn take_failure(&mut self) -> Option<Error> {
         self.failure.take()
     }
 
-    /// What the program may do with `page`.
+    /// Returns the application's current access level for `page`.
     ///
     /// # Panics
-    /// If the page lies beyond the view.
+    /// If the page is out of bounds.
     #[must_use]
     pub fn access(&self, page: PageNumber) -> Access {
         self.inner.access(page)
     }
 
-    /// Opens or closes a run of pages, by one system call (two, to let stores in by userfaultfd) where
-    /// they were alike before, or where they are closed, or where stores are shut out and some of them
-    /// were not let in. What was stored to a page remains, also while it is closed. Does nothing once the
-    /// view is abandoned.
+    /// Sets the access level of a range of pages. Page contents are preserved, even while a page is
+    /// inaccessible. Does nothing if the view is abandoned.
+    ///
+    /// One system call suffices if the pages had the same level, if all access is revoked, or if a
+    /// mix of readable and writable pages is write-protected. With userfaultfd, upgrading from read
+    /// to write access takes two.
     ///
     /// # Errors
-    /// [`Error::Access`], or [`Error::TooManyMappings`]: the pages before those named are changed, and
-    /// those named are closed, with all that was stored to them.
+    /// [`Error::Access`] or [`Error::TooManyMappings`]. The pages before the reported range have
+    /// been changed. The reported pages are inaccessible but keep their contents.
     ///
     /// # Panics
-    /// If the run leaves the view.
+    /// If the range is out of bounds.
     pub fn set_access(&mut self, range: PageRange, access: Access) -> Result<(), Error> {
         let inner = &*self.inner;
         let mut rest = inner.page_indices(range);
@@ -330,7 +333,7 @@ impl View {
             access == Access::None || inner.memory.access_control().supports_mixed_access();
         while let Some(first) = rest.find(|&page| inner.access_at(page) != access) {
             let from = inner.access_at(first);
-            // To protect what is protected already changes nothing, nor to open what is open.
+            // Pages that already have the target level can be included in the call harmlessly.
             let can_skip_unchanged = any_old_access || from != Access::None;
             let mut end = first + 1;
             for page in rest.clone() {
@@ -347,18 +350,18 @@ impl View {
         Ok(())
     }
 
-    /// Copies a page out, while the program may be storing to it: bytes that are not being stored
-    /// are right.
+    /// Copies `page` into `into`. The application may write concurrently, in which case only the
+    /// bytes that it is not writing are guaranteed to be correct.
     ///
     /// # Panics
-    /// If the page lies beyond the view.
+    /// If the page is out of bounds.
     pub fn read_page(&self, page: PageNumber, into: &mut PageBytes) {
         self.inner.assert_not_borrowed(page, false);
         let words = self.inner.memory.page(page_offset(page));
         if self.inner.access(page) < Access::Write {
-            // SAFETY: the program can store to pages with `Access::Write` alone, and the protocol
-            // stores by `&mut View`, so nobody changes the page; `into` is elsewhere, for it is borrowed
-            // exclusively.
+            // SAFETY: the page cannot change, because the application needs `Access::Write` and the
+            // protocol needs `&mut View` to write it. `into` is borrowed exclusively, so it cannot
+            // overlap the page.
             unsafe {
                 words
                     .as_ptr()
@@ -372,9 +375,9 @@ impl View {
         }
     }
 
-    /// Opens everything for ever: the program runs on, on whatever bytes there are, without faults,
-    /// until it asks somebody who knows better. Threads that wait in a fault go on as soon as
-    /// [`FaultHandler::fault`] returns.
+    /// Makes all pages permanently accessible. The application keeps running without faults, on
+    /// arbitrary contents, until it next calls into the runtime. Threads that are blocked in a
+    /// fault resume as soon as [`FaultHandler::fault`] returns.
     pub fn abandon(&mut self) -> Result<(), Error> {
         let inner = &*self.inner;
         let _guard = inner.lock();
@@ -391,7 +394,7 @@ impl View {
         Ok(())
     }
 
-    /// Whether everything is open for ever.
+    /// Returns whether the view has been [abandoned](Self::abandon).
     #[must_use]
     pub fn is_abandoned(&self) -> bool {
         self.inner.is_abandoned()
@@ -400,8 +403,8 @@ impl View {
 
 impl Drop for View {
     fn drop(&mut self) {
-        // Nobody will answer a fault any more. If the kernel refuses, the next one ends the process,
-        // as it must.
+        // Faults can no longer be resolved. If unprotecting fails, the next fault kills the
+        // process, which is the only safe outcome.
         let _ = self.abandon();
         if let Some(registration) = self.inner.registration.get() {
             registration.set_handler(None);
@@ -414,8 +417,8 @@ impl Drop for Inner {
         if self.is_host_shared.load(Ordering::Relaxed) {
             return;
         }
-        // To unmap what has memory behind it takes long, and nobody else of the process can map anything
-        // meanwhile; the memory goes without that. If the kernel refuses, it goes with the mapping.
+        // Release the pages before unmapping. Unmapping populated memory is slow and blocks every
+        // `mmap` in the process. If this fails, the memory is released with the mapping.
         let _ = self
             .memory
             .access_control()
@@ -444,14 +447,14 @@ impl Inner {
         PageRange::new(PageNumber(0), count)
     }
 
-    /// The indices of the pages of `range`.
+    /// Returns the page indices of `range`.
     ///
     /// # Panics
-    /// If it leaves the view.
+    /// If the range is out of bounds.
     fn page_indices(&self, range: PageRange) -> Range<usize> {
         let first = range.first.0 as usize;
         let pages = first..first + range.count as usize;
-        assert!(pages.end <= self.page_count(), "{range} leave the view");
+        assert!(pages.end <= self.page_count(), "out of bounds: {range}");
         pages
     }
 
@@ -480,8 +483,8 @@ impl Inner {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes pages from one access to another; returns the number of system calls. If the kernel
-    /// refuses, it may have done a part, and all of them are closed.
+    /// Changes the access level of `pages` and returns the number of system calls. A failed call
+    /// may have been applied partially, so all the pages are then made inaccessible.
     fn change_access(&self, pages: Range<usize>, from: Access, to: Access) -> Result<u64, Error> {
         let access_control = self.memory.access_control();
         let result = access_control.set_access(byte_range(pages.clone()), from, to);
@@ -506,8 +509,9 @@ impl Inner {
         })
     }
 
-    /// Puts `page` back where the access to it suffices for `required`, with neighbours of the same access
-    /// where that costs nothing; returns whether that was so.
+    /// Resolves a spurious fault. If the recorded access level of `page` satisfies `required`,
+    /// remaps the page, together with neighbors of the same level where that is free. Returns
+    /// whether the fault was resolved.
     fn try_remap(&self, page: usize, required: Access) -> bool {
         let _guard = self.lock();
         if self.is_abandoned() {
@@ -529,7 +533,8 @@ impl Inner {
         access_control.remap(byte_range(first..end), access).is_ok()
     }
 
-    /// Where both sides are one mapping, the protocol keeps away from what is lent.
+    /// Asserts that the protocol does not access borrowed bytes of an emulated view, which has no
+    /// separate alias.
     fn assert_not_borrowed(&self, page: PageNumber, for_write: bool) {
         if self.mechanism == Mechanism::Emulated {
             let requested = BorrowedRange {
@@ -541,15 +546,12 @@ impl Inner {
                 },
             };
             let conflict = self.borrows.find_conflict(requested);
-            assert!(
-                conflict.is_none(),
-                "page {page} of an emulated view is lent"
-            );
+            assert!(conflict.is_none(), "emulated page {page} is borrowed");
         }
     }
 }
 
-/// Position of the page's first byte in the view.
+/// Returns the byte offset of `page` in the view.
 fn page_offset(page: PageNumber) -> usize {
     page.0 as usize * PAGE_BYTES
 }

@@ -1,5 +1,5 @@
-//! Has closed pages opened for the kernel, to which they raise no fault: the program's thread touches them
-//! in its place. That is asked for by whoever hands a program's buffer to the kernel.
+//! Faults in protected pages before a buffer is passed to the kernel. Kernel accesses raise no
+//! signal, so the calling thread touches the pages first.
 
 #![allow(unsafe_code)]
 
@@ -11,20 +11,20 @@ use plurix_wire::PAGE_BYTES;
 
 use super::fault_dispatch::ranges_in_views;
 
-/// Touches the pages of `buffer`, an address range that the caller may use, as far as they lie in views;
-/// no more than so many, in order. With `for_write` they are opened to stores; no byte changes. Returns how
-/// many it touched.
+/// Touches up to `max_pages` pages of `buffer` that are in views, in ascending order. `buffer` must
+/// be an address range that the caller may access. With `for_write`, the pages are made writable
+/// without changing their contents. Returns the number of pages touched.
 pub(crate) fn prefault(buffer: &Range<usize>, max_pages: usize, for_write: bool) -> usize {
     let mut touched = 0;
     for range in ranges_in_views(buffer) {
         let mut at = range.start;
         while at < range.end && touched < max_pages {
             let byte = std::ptr::with_exposed_provenance_mut::<u8>(at);
-            // SAFETY: the byte lies in a view that is mapped as long as the caller may use the buffer; what
-            // happens to it from another side does so by atomic accesses as well.
+            // SAFETY: the byte is in a view that stays mapped while the caller may use the buffer.
+            // Concurrent accesses to it are also atomic.
             let byte = unsafe { AtomicU8::from_ptr(byte) };
             if for_write {
-                // The compiler must not see that nothing changes: it would only load.
+                // `black_box` prevents the compiler from reducing the no-op update to a load.
                 byte.fetch_or(black_box(0), Ordering::Relaxed);
             } else {
                 byte.load(Ordering::Relaxed);

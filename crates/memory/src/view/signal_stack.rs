@@ -1,33 +1,33 @@
-//! A stack for the protocol to run on in the middle of a page fault. What a thread has by default is
-//! enough to say that its own stack overflowed, and no more.
+//! Alternate signal stack on which the protocol handles page faults. A thread's default signal
+//! stack is only large enough to report a stack overflow.
 
 use std::cell::Cell;
 
 use crate::Error;
 use crate::sys::AlternateStack;
 
-/// Enough for what a station's driver does while it waits for a page.
+/// Stack size, sufficient for running the station's driver while waiting for a page.
 const STACK_BYTES: usize = 256 << 10;
 
 thread_local! {
-    /// Whether this thread has such a stack.
+    /// Whether this thread is inside [`with_fault_stack`].
     static HAS_STACK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Runs `f` in this thread with an alternate stack, on which faults on views are handled. Every
-/// thread that touches a view must do so in here. Within another one it only runs `f`.
+/// Runs `f` on the current thread with an alternate signal stack for handling page faults. Threads
+/// may only access a view inside this function. A nested call just runs `f`.
 pub fn with_fault_stack<R>(f: impl FnOnce() -> R) -> Result<R, Error> {
     if HAS_STACK.get() {
         return Ok(f());
     }
-    // Dropped in the reverse order, also if `f` unwinds.
+    // The guards are dropped in reverse order, even if `f` unwinds.
     let _stack =
         AlternateStack::install(STACK_BYTES).map_err(|source| Error::FaultSetup { source })?;
     let _flag = StackFlagGuard::set();
     Ok(f())
 }
 
-/// Says that this thread has a stack, until it is dropped.
+/// Sets `HAS_STACK` until it is dropped.
 struct StackFlagGuard;
 
 impl StackFlagGuard {

@@ -1,8 +1,8 @@
-//! Twins, and what they are for: the bytes that this station changed in a page, and the bytes of
-//! others put into it.
+//! Twins and diffs for the multiple-writer protocol.
 //!
-//! A twin is the page as it was when the program was let write to it. What differs from it is what
-//! the program stored; what others send goes into page and twin alike, so that it never does.
+//! A twin is a copy of a page, taken before the application is given write access. Comparing the
+//! page with its twin yields the local writes. Remote diffs are applied to both the page and the
+//! twin, so they never appear in a local diff.
 
 use std::collections::HashMap;
 
@@ -14,7 +14,7 @@ use plurix_wire::{
 use super::{Access, View, page_offset};
 use crate::simd_compare::CacheLine;
 
-/// Twins that are kept for the next pages, at most: 16 MiB.
+/// Maximum number of freed twin buffers that are kept for reuse (16 MiB).
 const SPARE_MAX: usize = 4096;
 
 /// The twins of a view's pages.
@@ -41,58 +41,58 @@ impl Twins {
 }
 
 impl View {
-    /// Keeps `page` as it is now, to tell later what the program changed.
+    /// Saves the current contents of `page` as its twin.
     ///
     /// # Panics
-    /// If the program may write to the page, if it has a twin, or lies beyond the view.
+    /// If the page is writable, already has a twin, or is out of bounds.
     pub fn create_twin(&mut self, page: PageNumber) {
         self.assert_not_writable(page);
-        assert!(!self.has_twin(page), "page {page} has a twin already");
+        assert!(!self.has_twin(page), "page {page} already has a twin");
         let spare = self.twins.spare.pop();
         let mut twin = spare.unwrap_or_else(|| Box::new([0; PAGE_BYTES]));
         self.read_page(page, &mut twin);
         self.twins.by_page.insert(page, twin);
     }
 
-    /// Forgets the twin of `page`, if there is one.
+    /// Discards the twin of `page`, if it has one.
     pub fn drop_twin(&mut self, page: PageNumber) {
         if let Some(twin) = self.twins.by_page.remove(&page) {
             self.twins.recycle(twin);
         }
     }
 
-    /// Forgets all twins.
+    /// Discards all twins.
     pub fn drop_twins(&mut self) {
         self.twins.by_page.clear();
     }
 
-    /// Whether `page` has a twin.
+    /// Returns whether `page` has a twin.
     #[must_use]
     pub fn has_twin(&self, page: PageNumber) -> bool {
         self.twins.contains(page)
     }
 
-    /// Adds to `into` the bytes of `page` that differ from its twin; nothing if there are none.
+    /// Appends the bytes of `page` that differ from its twin to `into`.
     ///
     /// # Panics
-    /// If the program may write to the page, if it has no twin, or if `into` holds a later page.
+    /// If the page is writable or has no twin, or if `into` already contains a later page.
     pub fn diff(&mut self, page: PageNumber, into: &mut DiffsBuilder) {
         self.assert_not_writable(page);
         let mut current = [0; PAGE_BYTES];
         self.read_page(page, &mut current);
         let twin = self.twins.by_page.get(&page);
-        let twin = twin.unwrap_or_else(|| panic!("page {page} has no twin to compare it with"));
+        let twin = twin.unwrap_or_else(|| panic!("page {page} has no twin to diff against"));
         let lines = twin.as_chunks::<CACHE_LINE_BYTES>().0.iter();
         for (line, (old, new)) in lines.zip(current.as_chunks().0).enumerate() {
             into.push_cache_line(page, line, self.comparer.changed(old, new), new);
         }
     }
 
-    /// Stores exactly the bytes that another station changed, also into the twin, while the program
-    /// may be at work on the others.
+    /// Applies a remote diff to the page and its twin. Only the changed bytes are written, so the
+    /// application may concurrently access the rest of the page.
     ///
     /// # Panics
-    /// If the page lies beyond the view.
+    /// If the page is out of bounds.
     pub fn apply(&mut self, diff: &PageDiff<'_>) {
         let page = diff.page();
         self.inner.assert_not_borrowed(page, true);
@@ -109,13 +109,14 @@ impl View {
         }
     }
 
-    /// Stores bytes from place `at` of a page on, in place of the program: so not into the twin. The page may be closed, or the
-    /// program at work on its other bytes.
+    /// Writes `bytes` at offset `at` of `page` on behalf of the application, so the twin is not
+    /// updated. The page may be inaccessible, and the application may concurrently access its other
+    /// bytes.
     ///
     /// # Panics
-    /// If the bytes leave the page, or that lies beyond the view.
+    /// If the page is out of bounds or the write crosses the end of the page.
     pub fn store(&mut self, page: PageNumber, at: usize, mut bytes: &[u8]) {
-        assert!(at + bytes.len() <= PAGE_BYTES, "bytes leave page {page}");
+        assert!(at + bytes.len() <= PAGE_BYTES, "write overruns page {page}");
         self.inner.assert_not_borrowed(page, true);
         let mut at = page_offset(page) + at;
         while !bytes.is_empty() {
@@ -133,7 +134,7 @@ impl View {
     fn assert_not_writable(&self, page: PageNumber) {
         assert!(
             self.access(page) != Access::Write,
-            "the program may be writing to page {page}: protect it first"
+            "page {page} is writable by the application: protect it first"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! One framed connection: buffers, reads and writes that do not block, and waiting.
+//! A framed connection with buffered, non-blocking I/O.
 
 use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -13,70 +13,72 @@ use serde::de::DeserializeOwned;
 use super::tls::{Session, TlsError, starts_tls};
 use super::transport::{Stream, Transport, Wait};
 
-/// Bytes read at a time; a page with its frame fits many times.
+/// Size of one read, in bytes. It holds many page frames.
 const READ_BYTES: usize = 64 << 10;
-/// An emptied output buffer larger than this is given back.
+/// An empty output buffer is shrunk to this capacity.
 const MAX_IDLE_OUTPUT_BYTES: usize = 1 << 20;
 
-/// The byte strings of a frame from this length on stay where they were received; those of a shorter one are
-/// copied, as they may live long, and would keep a whole buffer alive.
+/// Minimum size of a frame whose byte strings are decoded without copying. Those of a smaller frame
+/// are copied, because a long-lived reference would pin the whole input buffer.
 const MIN_ZERO_COPY_FRAME_BYTES: usize = 64 << 10;
 
-/// Buffers that are kept to be used again: about those of the pages that a station has asked for ahead.
+/// Maximum number of input buffers retained for reuse. This roughly covers the pages that a station
+/// prefetches.
 const MAX_POOLED_BUFFERS: usize = 32;
 
-/// Byte strings from this length on are sent from where they are; a shorter one is copied faster.
+/// Minimum length of a byte string that is sent in place with vectored I/O. Copying is faster for
+/// shorter ones.
 const MIN_BORROWED_BYTES: usize = 1 << 10;
-/// Most byte strings of one message that are sent so.
+/// Maximum number of byte strings per message that are sent in place.
 const MAX_BORROWED_SLICES: usize = 32;
 
-/// What can go wrong with a connection.
+/// An error on a [`Connection`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum NetError {
-    /// The other side closed it.
+    /// The peer closed the connection.
     #[error("the peer closed the connection")]
     Closed,
-    /// The system reports an error.
-    #[error("connection: {0}")]
+    /// A socket operation failed.
+    #[error("connection error: {0}")]
     Io(#[from] io::Error),
-    /// The peer sent what cannot be decoded.
+    /// The peer sent data that cannot be decoded.
     #[error(transparent)]
     Wire(#[from] plurix_wire::Error),
-    /// TLS with the peer does not come about, or the connection was tampered with.
+    /// The TLS handshake failed, or the connection was tampered with.
     #[error(transparent)]
     Tls(#[from] TlsError),
-    /// Memory cannot be shared with the peer, or the peer damaged it.
+    /// The shared-memory transport cannot be set up, or the peer corrupted it.
     #[error(transparent)]
     Memory(#[from] plurix_memory::Error),
 }
 
-/// A transport with its buffers.
+/// A buffered connection that sends and receives framed messages.
 #[derive(Debug)]
 pub struct Connection {
     transport: Transport,
     input: Vec<u8>,
-    /// What of `input` is filled and not yet consumed.
+    /// The range of `input` that has been received but not yet consumed.
     filled: std::ops::Range<usize>,
-    /// The last buffers whose parts messages have kept; each is used again when they are gone. A new one
-    /// costs its page faults, which is more than to fill it.
+    /// Recent input buffers that decoded messages may still reference. Each is reused after those
+    /// messages are dropped, because page-faulting a new buffer costs more than filling it.
     buffer_pool: Vec<Bytes>,
     output: Vec<u8>,
-    /// How much of `output` is sent.
+    /// Number of bytes of `output` that have been sent.
     sent: usize,
-    /// The longest frame accepted.
+    /// Maximum size of an incoming frame.
     max_frame_bytes: usize,
     traffic: Traffic,
     /// `traffic.received` at the previous call of [`is_receiving`](Self::is_receiving).
     received_before: u64,
 }
 
-/// Bytes that went through a connection.
+/// Byte counters of a connection.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Traffic {
-    /// From the peer.
+    /// Bytes received from the peer.
     pub received: u64,
-    /// To the peer.
+    /// Bytes sent to the peer.
     pub sent: u64,
 }
 
@@ -95,31 +97,31 @@ impl Connection {
         })
     }
 
-    /// Whether the end of this connection proves the end of the process behind it: so it is with a
-    /// peer on this host; a TCP connection can break on its way.
+    /// Whether this is a Unix socket connection to a peer on the same host. If so, EOF proves that
+    /// the peer's process is gone, whereas a TCP connection can also break in the network.
     pub fn is_local(&self) -> bool {
         self.transport.is_local()
     }
 
-    /// From here on all that is said is enciphered by `session`, and all that was received and not yet
-    /// read was.
+    /// Encrypts all further traffic with `session`. Input that is buffered but not yet consumed is
+    /// treated as TLS records.
     pub(super) fn start_tls(&mut self, mut session: Session) -> Result<(), NetError> {
         let received = self.input[self.filled.clone()].to_vec();
         let decrypted = session.decrypt(&received, &mut self.input);
-        // It may have something to say even if that was wrong.
+        // Install the session even after an error, because it may have an alert to send.
         self.transport.start_tls(session);
         self.filled = 0..decrypted?;
         Ok(())
     }
 
-    /// What a peer has answered in plain words, where TLS was expected.
+    /// Decodes the unencrypted reply of a peer that was expected to use TLS.
     pub(super) fn plaintext_reply<M: Message + DeserializeOwned>(&mut self) -> Option<M> {
         let plaintext = self.transport.tls()?.plaintext_reply();
         let length = frame::length(plaintext, self.max_frame_bytes).ok()??;
         frame::decode(plaintext.get(..length)?).ok()
     }
 
-    /// What only the two ends of this connection know; nothing without TLS.
+    /// Returns the TLS channel binding, or an empty vector without TLS.
     pub(super) fn channel_binding(&mut self) -> Result<Vec<u8>, NetError> {
         let channel_binding = self
             .transport
@@ -129,18 +131,18 @@ impl Connection {
         Ok(channel_binding.map_or_else(Vec::new, Vec::from))
     }
 
-    /// Whether the peer begins with TLS; `None` if that is not known yet.
+    /// Whether the peer's first bytes start a TLS handshake, or `None` if too few have arrived.
     pub(super) fn peer_starts_tls(&self) -> Option<bool> {
         starts_tls(&self.input[self.filled.clone()])
     }
 
-    /// Says that nothing follows what was sent, and sends no more.
+    /// Closes the sending direction of the connection.
     pub fn shutdown_write(&mut self) -> io::Result<()> {
         self.transport.shutdown_write()
     }
 
-    /// Ends a connection to a peer that is refused, so that it hears why if it listens; waits for that up
-    /// to `timeout`.
+    /// Flushes, closes the sending direction, and discards input until the peer closes or `timeout`
+    /// expires. This lets a rejected peer read the reason.
     pub fn close_gracefully(&mut self, timeout: Duration) {
         let begin = Instant::now();
         let mut is_open = self.flush().is_ok() && self.shutdown_write().is_ok();
@@ -151,28 +153,28 @@ impl Connection {
         }
     }
 
-    /// From here on the peer is trusted with frames of up to `max_frame_bytes` bytes.
+    /// Sets the maximum size of an incoming frame, typically once the peer is authenticated.
     pub fn set_max_frame_bytes(&mut self, max_frame_bytes: usize) {
         self.max_frame_bytes = max_frame_bytes;
     }
 
-    /// How bytes get to the peer, in a word.
+    /// Returns the name of the transport: `ring` (shared memory), `unix`, `tls` or `tcp`.
     pub fn kind(&self) -> &'static str {
         self.transport.kind()
     }
 
-    /// What went through it so far.
+    /// Returns the number of bytes sent and received so far.
     pub fn traffic(&self) -> Traffic {
         self.traffic
     }
 
-    /// Whether what is said goes through memory that both sides share.
+    /// Whether the connection uses the shared-memory transport.
     pub fn uses_shm(&self) -> bool {
         self.transport.uses_shm()
     }
 
-    /// Sends what is queued, and with it the descriptor by which the peer finds the other side of
-    /// `rings`. They carry everything after that.
+    /// Sends the queued output together with the file descriptor of `rings`, and switches all
+    /// further traffic to the rings.
     pub(super) fn offer_shm(&mut self, rings: Rings, descriptor: &OwnedFd) -> Result<(), NetError> {
         self.transport
             .send_with_fd(&self.output[self.sent..], descriptor)?;
@@ -182,7 +184,8 @@ impl Connection {
         Ok(())
     }
 
-    /// [`receive`](Self::receive), and what the peer [`offer_shm`](Self::offer_shm)s.
+    /// Like [`receive`](Self::receive), but also returns the file descriptor that the peer sent
+    /// with [`offer_shm`](Self::offer_shm).
     pub(super) fn receive_with_fd(&mut self) -> Result<(bool, Option<OwnedFd>), NetError> {
         self.reserve_input()?;
         let into = &mut self.input[self.filled.end..];
@@ -191,7 +194,7 @@ impl Connection {
         Ok((count > 0, fd))
     }
 
-    /// Goes on through the memory that the peer has handed over.
+    /// Maps the rings that the peer has offered, and switches all further traffic to them.
     pub(super) fn attach_shm(&mut self, descriptor: &OwnedFd) -> Result<(), NetError> {
         if !self.filled.is_empty() {
             return Err(plurix_wire::Error::Invalid("bytes after the handshake").into());
@@ -200,30 +203,32 @@ impl Connection {
         Ok(())
     }
 
-    /// Whether it is known without a system call that there is something to read or to send.
+    /// Whether a read or a pending send is known to make progress. Makes no system call.
     #[inline]
     pub fn is_ready(&self) -> bool {
         self.transport.is_ready(self.is_sending())
     }
 
-    /// Reads what is there; returns whether there was anything. Asks shared memory alone, if there
-    /// is some, which does not tell that the peer has closed. Never blocks.
+    /// Reads without blocking, for use in a spin loop. Returns whether any bytes arrived.
+    ///
+    /// With shared memory, this checks only the ring. Call [`check_closed`](Self::check_closed) to
+    /// detect that the peer has closed the connection.
     pub fn poll_input(&mut self) -> Result<bool, NetError> {
         if self.uses_shm() && !self.is_ready() {
-            // For the other thread of this processor's core, if there is one.
+            // Leaves the core's resources to the sibling hyperthread, if there is one.
             std::hint::spin_loop();
             return Ok(false);
         }
         self.read(Transport::poll_input)
     }
 
-    /// Reads what is there; returns whether there was anything. Never blocks.
+    /// Reads without blocking. Returns whether any bytes arrived.
     pub fn receive(&mut self) -> Result<bool, NetError> {
         self.read(|transport, into| transport.receive(into, Wait::Never))
     }
 
-    /// Reads what is there and forgets it and what was received before; returns whether there was
-    /// anything. No message can be read after that. Never blocks.
+    /// Reads without blocking and discards all input, including buffered input. Returns whether any
+    /// bytes arrived. No message can be decoded afterwards, because framing is lost.
     pub fn discard(&mut self) -> Result<bool, NetError> {
         self.filled = 0..0;
         let received = self.receive();
@@ -231,13 +236,13 @@ impl Connection {
         received
     }
 
-    /// Sleeps until there is something to read, or for 20 ms, and reads it; returns whether there
-    /// was anything.
+    /// Reads, blocking for up to 20 ms until data is available. Returns whether any bytes arrived.
     pub fn receive_blocking(&mut self) -> Result<bool, NetError> {
         self.read(|transport, into| transport.receive(into, Wait::Short))
     }
 
-    /// Sees to it that [`poll_input`](Self::poll_input) tells, from here on, that the peer has closed.
+    /// Checks the socket for EOF, so that [`poll_input`](Self::poll_input) reports a closed peer
+    /// even with shared memory.
     pub fn check_closed(&mut self) -> Result<(), NetError> {
         self.transport.check_closed()
     }
@@ -253,15 +258,15 @@ impl Connection {
         Ok(count > 0)
     }
 
-    /// The next whole message that was received.
+    /// Decodes the next message, or returns `None` if no complete frame is buffered.
     #[allow(
         clippy::should_implement_trait,
-        reason = "what comes next depends on what the caller takes it for"
+        reason = "the caller chooses the message type for each call"
     )]
     pub fn next<M: Message + DeserializeOwned>(&mut self) -> Result<Option<M>, NetError> {
         let buffered = &self.input[self.filled.clone()];
         let length = frame::length(buffered, self.max_frame_bytes)?.unwrap_or(0);
-        // Of a buffer that is much longer, too much would stay with it.
+        // A frame must not pin a buffer that is much larger than the frame itself.
         let min_len = MIN_ZERO_COPY_FRAME_BYTES.max(self.input.len() / 4);
         if (min_len..=buffered.len()).contains(&length) {
             let frame = self.take_frame(length);
@@ -270,7 +275,8 @@ impl Connection {
         self.next_with(frame::decode)
     }
 
-    /// The first frame received, which has so many bytes, as a part of the buffer where it is.
+    /// Returns the first `length` buffered bytes without copying them, and continues with another
+    /// input buffer.
     fn take_frame(&mut self, length: usize) -> Bytes {
         let frame = self.filled.start..self.filled.start + length;
         let rest = &self.input[frame.end..self.filled.end];
@@ -292,7 +298,7 @@ impl Connection {
         frame
     }
 
-    /// The next whole frame that was received, as `decode` reads it.
+    /// Like [`next`](Self::next), but decodes the frame with `decode`.
     pub fn next_with<M>(
         &mut self,
         decode: impl FnOnce(&[u8]) -> Result<M, plurix_wire::Error>,
@@ -317,20 +323,22 @@ impl Connection {
         Ok(frame::encode(message, &mut self.output)?)
     }
 
-    /// Sends what is queued and then `message`, as [`flush`](Self::flush) does. Its long byte
-    /// strings are copied only if the socket does not take them at once.
+    /// Queues `message` and then behaves like [`flush`](Self::flush). Large byte strings in the
+    /// message are copied only if the socket does not accept them immediately.
     pub fn send<M: Message>(&mut self, message: &M) -> Result<bool, NetError> {
         self.send_inner(message, false)
     }
 
-    /// As [`send`](Self::send), and wakes nobody for it who [dozes deeply](Self::prepare_deep_sleep).
+    /// Like [`send`](Self::send), but does not wake a peer in [deep
+    /// sleep](Self::prepare_deep_sleep).
     pub fn send_deferrable<M: Message>(&mut self, message: &M) -> Result<bool, NetError> {
         self.send_inner(message, true)
     }
 
     fn send_inner<M: Message>(&mut self, message: &M, deferrable: bool) -> Result<bool, NetError> {
         if self.is_sending() {
-            // The socket was full, and takes hardly all of both: what waits is copied once.
+            // The socket was full and is unlikely to accept everything, so append to the queue.
+            // That copies the message only once.
             self.queue(message)?;
             return self.flush();
         }
@@ -357,7 +365,7 @@ impl Connection {
             let count = sent.as_ref().map_or(0, |count| count.unwrap_or(0));
             self.traffic.sent += count as u64;
             IoSlice::advance_slices(&mut slices, count);
-            // The message does not stay; what the socket has not taken of it is kept here.
+            // The message is only borrowed, so copy the part that was not sent.
             if slices.is_empty() {
                 self.output.clear();
             } else {
@@ -370,7 +378,7 @@ impl Connection {
         self.flush_inner(deferrable)
     }
 
-    /// Sends what is queued, as far as the socket takes it; returns whether that was all.
+    /// Sends as much queued output as possible without blocking. Returns `true` if none remains.
     pub fn flush(&mut self) -> Result<bool, NetError> {
         self.flush_inner(false)
     }
@@ -392,12 +400,12 @@ impl Connection {
         self.transport.flush()
     }
 
-    /// Bytes that wait to be sent.
+    /// Returns the number of bytes in the send queue.
     pub fn queued_bytes(&self) -> usize {
         self.output.len() - self.sent
     }
 
-    /// Whether a whole message was received that nobody has taken.
+    /// Whether a complete frame is buffered and not yet consumed.
     pub fn has_frame(&self) -> bool {
         let buffered = &self.input[self.filled.clone()];
         let length = frame::length(buffered, self.max_frame_bytes);
@@ -412,7 +420,7 @@ impl Connection {
     }
 
     /// Makes the connection fail when the peer's host has acknowledged nothing for `timeout`. The
-    /// kernel of a busy or stopped peer still does, as long as little is sent.
+    /// kernel of a busy or stopped peer keeps acknowledging, provided that little data is sent.
     pub fn detect_host_failure(&self, timeout: Duration) -> io::Result<()> {
         if self.is_local() {
             return Ok(());
@@ -426,45 +434,46 @@ impl Connection {
         socket.set_tcp_user_timeout(Some(timeout))
     }
 
-    /// Whether something waits to be sent.
+    /// Whether any output is waiting to be sent.
     pub fn is_sending(&self) -> bool {
         self.sent < self.output.len() || self.transport.is_sending()
     }
 
-    /// Says that this side is about to sleep on its socket; returns whether it may. If so, whoever
-    /// sleeps says afterwards that it is awake: [`mark_awake`](Self::mark_awake).
+    /// Announces that this side is about to sleep on its socket. Returns `false` if it must not
+    /// sleep because work is pending. After sleeping, call [`mark_awake`](Self::mark_awake).
     pub fn prepare_sleep(&self) -> bool {
         self.transport.prepare_sleep(self.is_sending(), false)
     }
 
-    /// As [`prepare_sleep`](Self::prepare_sleep), of a side that looks by itself before it needs what the peer sends [quietly](Self::send_deferrable).
-    /// Only through shared memory can anything come without waking it.
+    /// Like [`prepare_sleep`](Self::prepare_sleep), but [deferrable
+    /// messages](Self::send_deferrable) do not wake this side, so the caller must poll before it
+    /// needs them. The difference applies only to the shared-memory transport.
     pub fn prepare_deep_sleep(&self) -> bool {
         self.transport.prepare_sleep(self.is_sending(), true)
     }
 
-    /// Says that this side is awake.
+    /// Announces that this side has woken up, so that the peer stops sending wake-ups.
     pub fn mark_awake(&self) {
         self.transport.mark_awake();
     }
 
-    /// Whether the peer was on the processor of this thread when it said something last: then only one of both can go on.
-    /// `None` if that is not known; it is known of those who share memory.
+    /// Whether the peer last sent from this thread's CPU, in which case the two cannot run in
+    /// parallel. Returns `None` if that is unknown, as it always is without shared memory.
     pub fn peer_on_same_cpu(&self) -> Option<bool> {
         self.transport.peer_on_same_cpu()
     }
 
-    /// What a side that sleeps on its socket waits for there.
+    /// Returns the poll events to wait for on the connection's socket.
     pub fn interest(&self) -> PollFlags {
         self.transport.interest(self.is_sending())
     }
 
-    /// Blocks until there is something to read, what is queued can be sent, or `timeout` is over.
+    /// Blocks until input is available, queued output can be sent, or `timeout` expires.
     pub fn wait(&mut self, timeout: Duration) -> Result<(), NetError> {
         self.transport.wait(self.is_sending(), timeout)
     }
 
-    /// Sees to it that a read has room: for the rest of the frame that has begun, at least.
+    /// Makes space in the input buffer for the next read, by compacting or growing it.
     fn reserve_input(&mut self) -> Result<(), NetError> {
         let buffered = &self.input[self.filled.clone()];
         let frame = frame::length(buffered, self.max_frame_bytes)?.unwrap_or(0);
@@ -475,12 +484,13 @@ impl Connection {
         }
         self.input.copy_within(self.filled.clone(), 0);
         self.filled = 0..self.filled.len();
-        // Grows with what has arrived, not with what is announced: an announcement is free.
+        // Grow in proportion to the bytes received, not to the announced frame length, which costs
+        // an attacker nothing.
         let wanted = frame
             .min(4 * self.filled.len())
             .max(self.filled.len() + READ_BYTES);
         if self.input.len() < wanted.max(READ_BYTES) {
-            // Frames that grow little by little need no new buffer each time.
+            // Add headroom, so that slowly growing frames do not reallocate each time.
             let min_len = wanted.max(READ_BYTES);
             self.input.resize(min_len + min_len / 8, 0);
         }

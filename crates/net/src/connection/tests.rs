@@ -1,4 +1,4 @@
-//! What a connection promises, whichever way its bytes go.
+//! Tests of the guarantees that a connection gives on every transport.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -10,13 +10,12 @@ use plurix_wire::{CommitNumber, Generation, PAGE_BYTES, PageNumber, StreamSequen
 use super::*;
 use serde::{Deserialize, Serialize};
 
-/// Whatever somebody may say.
+/// Wraps any serializable value as a message.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
 pub(crate) struct TestMessage<T>(pub(crate) T);
 
 impl<T: Serialize> Message for TestMessage<T> {}
 
-/// How bytes get to the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TransportKind {
     Socket,
@@ -30,7 +29,7 @@ const TRANSPORTS: [TransportKind; 3] = [
     TransportKind::Tls,
 ];
 
-/// Two connected sides.
+/// Returns both ends of a new connection.
 fn pair(max_frame_bytes: usize, transport: TransportKind) -> (Connection, Connection) {
     match transport {
         TransportKind::Socket => {
@@ -47,7 +46,7 @@ fn pair(max_frame_bytes: usize, transport: TransportKind) -> (Connection, Connec
     }
 }
 
-/// Two sides that share memory, and that memory as a file.
+/// Returns both ends of a shared-memory connection, and the file that backs its rings.
 fn shm_pair(max_frame_bytes: usize) -> (Connection, Connection, File) {
     let (mut a, mut b) = pair(max_frame_bytes, TransportKind::Socket);
     let (rings, descriptor) = Rings::create().unwrap();
@@ -59,7 +58,7 @@ fn shm_pair(max_frame_bytes: usize) -> (Connection, Connection, File) {
     (a, b, File::from(descriptor))
 }
 
-/// Carries over what is queued: `count` messages, and any that should not be there.
+/// Transfers the queued output, and returns the `count` expected messages plus any unexpected ones.
 fn pump(from: &mut Connection, to: &mut Connection, count: usize) -> Vec<TestMessage<Vec<u8>>> {
     let mut messages = Vec::new();
     let start = Instant::now();
@@ -69,7 +68,7 @@ fn pump(from: &mut Connection, to: &mut Connection, count: usize) -> Vec<TestMes
         while let Some(message) = to.next().unwrap() {
             messages.push(message);
         }
-        // The system may still have to carry what it has taken.
+        // Data that the kernel has accepted may still be in transit.
         let is_done = messages.len() >= count || start.elapsed().as_secs() >= 10;
         if sent && !received && is_done {
             break;
@@ -129,7 +128,7 @@ fn pages_arrive_whole(transport: TransportKind) {
                 to.receive().unwrap();
                 while let Some(message) = to.next::<ToStation>().unwrap() {
                     assert_eq!(message, batch(received));
-                    // Some stay, and with them the buffer.
+                    // Retain some messages, which pins their input buffers.
                     retained.extend((received % 3 > 0).then_some((received, message)));
                     received += 1;
                 }
@@ -189,13 +188,13 @@ fn corrupted_ring_positions_are_rejected() {
             .unwrap();
         (local, remote)
     };
-    // Where the two sides say how much they have pushed.
+    // Offsets of the two write positions.
     for at in [0, 256] {
         let (mut local, mut remote) = corrupted(at);
         let errors = local.receive().err().or(remote.receive().err());
         assert!(matches!(errors, Some(NetError::Memory(_))), "{at}");
     }
-    // Where they say how much they have pulled: looked at for lack of room.
+    // Offsets of the two read positions, which a writer checks only when its ring seems full.
     for at in [128, 384] {
         let (mut local, mut remote) = corrupted(at);
         let mut errors = Vec::new();

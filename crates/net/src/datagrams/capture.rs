@@ -1,7 +1,7 @@
-//! Pages taken from the wire: what passes an interface, whomever it is for.
+//! Promiscuous packet capture of page datagrams, regardless of their destination.
 //!
-//! Packets come as IPv4 has them, so that a datagram may be in several of them: its fragments (RFC 791) are put together
-//! here. Those of which one is missing are forgotten when many others have begun.
+//! A packet socket delivers raw IPv4 packets, so this module reassembles fragmented datagrams (RFC
+//! 791). When too many datagrams are incomplete, the oldest is dropped.
 
 use std::collections::VecDeque;
 use std::io::{self, Read as _};
@@ -14,17 +14,16 @@ use socket2::{Domain, Protocol, Socket, Type};
 use super::sockets::{enlarge_receive_buffer, interfaces};
 use super::{DATAGRAM_BYTES, PageDatagram, decode};
 
-/// The number of IPv4 among all that Ethernet carries.
+/// EtherType of IPv4.
 const IPV4: u16 = 0x0800;
-/// The number of UDP among all that IPv4 carries.
+/// IP protocol number of UDP.
 const UDP: u8 = 17;
 const UDP_HEADER_BYTES: usize = 8;
-/// Datagrams of which fragments are missing.
+/// Maximum number of datagrams that are being reassembled at a time.
 const MAX_PARTIAL_DATAGRAMS: usize = 64;
-/// The longest packet.
 const MAX_PACKET_BYTES: usize = 1 << 16;
 
-/// See the module's text.
+/// A packet socket that captures page datagrams in promiscuous mode.
 #[derive(Debug)]
 pub struct PacketCapture {
     socket: Socket,
@@ -33,11 +32,11 @@ pub struct PacketCapture {
 }
 
 impl PacketCapture {
-    /// Hears what passes one interface, or all of this machine.
+    /// Starts capturing on `interface`, or on all interfaces if it is `None`.
     ///
     /// # Errors
-    /// [`io::ErrorKind::PermissionDenied`] without the right to that (`CAP_NET_RAW`); [`io::ErrorKind::NotFound`] if there is
-    /// no such interface.
+    /// [`io::ErrorKind::PermissionDenied`] without `CAP_NET_RAW`, and [`io::ErrorKind::NotFound`]
+    /// if the interface does not exist.
     pub fn open(interface: Option<&str>) -> io::Result<Self> {
         let protocol = Protocol::from(i32::from(IPV4.to_be()));
         let socket = Socket::new(Domain::PACKET, Type::DGRAM, Some(protocol))?;
@@ -58,15 +57,15 @@ impl PacketCapture {
         })
     }
 
-    /// Waits for packets for so long, and no longer.
+    /// Sets the maximum time for which [`receive`](Self::receive) blocks.
     pub fn set_read_timeout(&self, timeout: Duration) -> io::Result<()> {
         self.socket.set_read_timeout(Some(timeout))
     }
 
-    /// Takes the next packet; `None` if no page is complete with it.
+    /// Reads one packet. Returns `None` if it does not complete a page datagram.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] if there is none.
+    /// [`io::ErrorKind::WouldBlock`] if no packet arrives before the timeout.
     pub fn receive(&mut self) -> io::Result<Option<PageDatagram>> {
         let length = self.socket.read(&mut self.packet)?;
         let datagram = self.fragments.push(&self.packet[..length]);
@@ -74,10 +73,10 @@ impl PacketCapture {
     }
 }
 
-/// Who sent a datagram, to whom, and its number among those.
+/// The source and destination addresses, and the IPv4 identification field.
 type DatagramId = ([u8; 8], [u8; 2]);
 
-/// Datagrams of which some fragments have come.
+/// Reassembles IPv4 fragments. Holds the incomplete datagrams, oldest first.
 #[derive(Debug, Default)]
 struct Reassembler(VecDeque<PartialDatagram>);
 
@@ -89,14 +88,15 @@ struct PartialDatagram {
 }
 
 impl Reassembler {
-    /// Takes a packet; returns what a datagram of UDP holds that is complete with it, if it is as long as one of ours.
+    /// Processes an IPv4 packet. Returns the UDP payload if the packet completes a datagram that
+    /// has the length of a page datagram.
     fn push(&mut self, packet: &[u8]) -> Option<Bytes> {
         let header = packet.first_chunk::<20>()?;
         let header_bytes = usize::from(header[0] & 0xf) * 4;
         let length = usize::from(u16::from_be_bytes([header[2], header[3]]));
         let flags_and_offset = u16::from_be_bytes([header[6], header[7]]);
         let offset = usize::from(flags_and_offset & 0x1fff) * 8;
-        // Behind a short packet there may be padding.
+        // A short packet may be followed by link-layer padding.
         let bytes = packet.get(header_bytes..length)?;
         let total_bytes = UDP_HEADER_BYTES + DATAGRAM_BYTES;
         if header[9] != UDP || offset + bytes.len() > total_bytes {
@@ -135,7 +135,7 @@ impl Reassembler {
 mod tests {
     use super::*;
 
-    /// A packet with a part of a datagram.
+    /// Builds an IPv4 packet that carries one fragment.
     fn packet(number: u8, offset: usize, payload: &[u8]) -> Vec<u8> {
         let mut packet = vec![0; 20];
         packet[0] = 0x45;
@@ -158,12 +158,12 @@ mod tests {
             fragments.push(&packet(number, from, &whole[from..to]))
         };
         let datagram = Some(Bytes::copy_from_slice(&whole[UDP_HEADER_BYTES..]));
-        assert_eq!(push(1, 0, whole.len()), datagram, "in one");
+        assert_eq!(push(1, 0, whole.len()), datagram, "unfragmented");
         assert_eq!(push(2, 1480, 2960), None);
-        assert_eq!(push(3, 0, 1480), None, "of another one");
+        assert_eq!(push(3, 0, 1480), None, "fragment of another datagram");
         assert_eq!(push(2, 2960, whole.len()), None);
         assert_eq!(push(2, 0, 1480), datagram);
-        assert_eq!(push(2, 0, 1480), None, "it is there once");
+        assert_eq!(push(2, 0, 1480), None, "a datagram is delivered only once");
     }
 
     #[test]

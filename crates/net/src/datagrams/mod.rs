@@ -1,12 +1,14 @@
-//! Pages as datagrams: how stations send them where the page server hears them, too.
+//! Page transfer over UDP, which lets the page server snoop on the pages that stations send to each
+//! other.
 //!
 //! ```text
-//!   0        4         20     28     30     34                     4130
-//!   | "PLXP" | cluster | team | rank | page | the bytes of the page |      numbers are little-endian
+//!   0        4         20     28     30     34              4130
+//!   | "PLXP" | cluster | team | rank | page | page contents |      integers are little-endian
 //! ```
 //!
-//! A datagram may be lost, old or forged. Nothing is taken for what it says it is: whoever wants a page knows its
-//! [`digest`]. It is longer than a packet between machines may be, and the kernel takes it apart and puts it together again.
+//! A datagram may be lost, stale or forged, so its contents are not trusted: a receiver checks the
+//! page against a [`digest`] that it already knows. Datagrams exceed the usual MTU and rely on IP
+//! fragmentation.
 
 mod capture;
 mod sockets;
@@ -22,35 +24,35 @@ const MAGIC: [u8; 4] = *b"PLXP";
 const HEADER_BYTES: usize = 34;
 const DATAGRAM_BYTES: usize = HEADER_BYTES + PAGE_BYTES;
 
-/// What names the bytes of a page.
+/// Returns the SHA-256 digest of a page's contents.
 #[must_use]
 pub fn digest(bytes: &PageBytes) -> Digest {
     Digest(Sha256::digest(bytes).into())
 }
 
-/// Whom a datagram is for.
+/// The station that a datagram is addressed to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recipient {
-    /// The cluster.
+    /// The station's cluster.
     pub cluster: ClusterId,
-    /// The team, by a number that no other has.
+    /// The unique id of the station's team.
     pub team: u64,
-    /// The station's place in it.
+    /// The station's rank in its team.
     pub rank: Rank,
 }
 
-/// A page that has come.
+/// A received page datagram, not yet verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PageDatagram {
-    /// Whom it is for.
+    /// The intended recipient.
     pub to: Recipient,
-    /// Which page it is said to be.
+    /// The page number that the sender claims.
     pub page: PageNumber,
-    /// As many bytes as a page has.
+    /// The page contents, exactly one page long.
     pub bytes: Bytes,
 }
 
-/// Writes a datagram.
+/// Encodes a page datagram into `out`, replacing its contents.
 fn encode(to: Recipient, page: PageNumber, bytes: &PageBytes, out: &mut Vec<u8>) {
     out.clear();
     out.extend_from_slice(&MAGIC);
@@ -61,7 +63,7 @@ fn encode(to: Recipient, page: PageNumber, bytes: &PageBytes, out: &mut Vec<u8>)
     out.extend_from_slice(bytes);
 }
 
-/// Reads a datagram; `None` if it is none of ours.
+/// Decodes a page datagram. Returns `None` if its length or magic bytes are wrong.
 fn decode(datagram: &Bytes) -> Option<PageDatagram> {
     let header = datagram
         .first_chunk::<HEADER_BYTES>()

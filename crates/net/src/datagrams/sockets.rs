@@ -1,4 +1,4 @@
-//! The sockets by which pages are sent and heard.
+//! UDP sockets that send and receive page datagrams.
 
 use std::io::{self, Read as _};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
@@ -12,12 +12,12 @@ use socket2::{Domain, InterfaceIndexOrAddress, Protocol, Socket, Type};
 
 use super::{DATAGRAM_BYTES, PageDatagram, Recipient, decode, encode};
 
-/// What may wait to be sent or heard, if the system allows: some hundreds of pages.
+/// Requested size of the socket buffers, enough for hundreds of pages. The kernel may grant less.
 const BUFFER_BYTES: usize = 8 << 20;
-/// An interface that takes nothing for so long is not waited for.
+/// Maximum time that a send blocks on a full socket buffer.
 const SEND_TIMEOUT: Duration = Duration::from_millis(5);
 
-/// Sends pages.
+/// A UDP socket that sends page datagrams.
 #[derive(Debug)]
 pub struct PageSender {
     socket: Socket,
@@ -25,7 +25,8 @@ pub struct PageSender {
 }
 
 impl PageSender {
-    /// Sends by the interface that has this address; what is sent to a group reaches this machine as well.
+    /// Creates a sender that multicasts on the interface with address `host`. Multicast datagrams
+    /// are also looped back to this machine.
     pub fn new(host: Ipv4Addr) -> io::Result<Self> {
         let socket = udp()?;
         socket.set_multicast_if_v4(&host)?;
@@ -37,8 +38,8 @@ impl PageSender {
         })
     }
 
-    /// Sends a page to a group or a station, as fast as the interface takes it. What the system does not take is lost, like what
-    /// gets lost on the way.
+    /// Sends a page to a multicast group or to one station, paced by the interface. Send errors are
+    /// treated as packet loss and ignored.
     pub fn send(
         &mut self,
         address: UdpAddress,
@@ -53,14 +54,14 @@ impl PageSender {
     }
 }
 
-/// Hears pages.
+/// A UDP socket that receives page datagrams.
 #[derive(Debug)]
 pub struct PageReceiver {
     socket: Socket,
 }
 
 impl PageReceiver {
-    /// Hears what is sent to a group, by whatever interface.
+    /// Creates a receiver that joins the multicast `group` on all interfaces that allow it.
     pub fn join_group(group: UdpAddress) -> io::Result<Self> {
         let (socket, group) = (udp()?, to_socket_addr(group));
         socket.set_reuse_address(true)?;
@@ -77,7 +78,7 @@ impl PageReceiver {
         Self::from_socket(socket)
     }
 
-    /// Hears what is sent to this address of the machine, at a port of its own.
+    /// Creates a unicast receiver on an ephemeral port of the local address `host`.
     pub fn bind(host: Ipv4Addr) -> io::Result<Self> {
         let socket = udp()?;
         socket.bind(&SocketAddrV4::new(host, 0).into())?;
@@ -89,7 +90,7 @@ impl PageReceiver {
         Ok(Self { socket })
     }
 
-    /// Where it hears.
+    /// Returns the address that the socket is bound to.
     pub fn address(&self) -> io::Result<UdpAddress> {
         match self.socket.local_addr()?.as_socket() {
             Some(SocketAddr::V4(address)) => Ok(UdpAddress {
@@ -100,18 +101,20 @@ impl PageReceiver {
         }
     }
 
-    /// Waits for pages for so long, and no longer; not at all if `None`.
+    /// Sets the maximum time for which [`receive`](Self::receive) blocks. `None` makes it
+    /// non-blocking.
     pub fn set_read_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         self.socket.set_nonblocking(timeout.is_none())?;
         self.socket.set_read_timeout(timeout)
     }
 
-    /// The next datagram; `None` if it is no page.
+    /// Receives one datagram. Returns `None` if it is not a page datagram.
     ///
     /// # Errors
-    /// [`io::ErrorKind::WouldBlock`] if there is none.
+    /// [`io::ErrorKind::WouldBlock`] if no datagram arrives before the timeout.
     pub fn receive(&mut self) -> io::Result<Option<PageDatagram>> {
-        // A byte more, so that a datagram that is too long is not taken for one of ours.
+        // The extra byte detects oversized datagrams, which would otherwise be truncated to a valid
+        // length.
         let mut datagram = vec![0; DATAGRAM_BYTES + 1];
         let length = self.socket.read(&mut datagram)?;
         datagram.truncate(length);
@@ -127,19 +130,19 @@ fn udp() -> io::Result<Socket> {
     Socket::new(Domain::IPV4, Type::DGRAM, Some(Protocol::UDP))
 }
 
-/// Lets as much wait in a socket as the system allows.
+/// Raises the socket's receive buffer to `BUFFER_BYTES`, or as far as the kernel allows.
 pub(super) fn enlarge_receive_buffer(socket: &Socket) -> io::Result<()> {
-    // Only root may have more than `net.core.rmem_max`.
+    // Only a privileged process may exceed `net.core.rmem_max`.
     set_socket_recv_buffer_size_force(socket, BUFFER_BYTES)
         .or_else(|_| set_socket_recv_buffer_size(socket, BUFFER_BYTES))?;
     Ok(())
 }
 
-/// The names and numbers of this machine's interfaces.
+/// Returns the name and index of each network interface.
 pub(super) fn interfaces() -> io::Result<Vec<(String, u32)>> {
     let socket = udp()?;
     let table = std::fs::read_to_string("/proc/net/dev")?;
-    // Two lines of headings, then a name and a colon in each.
+    // After two header lines, each line starts with an interface name and a colon.
     let names = table
         .lines()
         .skip(2)
@@ -164,10 +167,10 @@ mod tests {
             host: [239, 255, 80, 88],
             port: 17_981,
         };
-        let receivers =
-            [0; 2].map(|_| PageReceiver::join_group(group).expect("groups can be joined"));
-        let unicast = PageReceiver::bind(Ipv4Addr::LOCALHOST).expect("there is a port");
-        let mut sender = PageSender::new(Ipv4Addr::LOCALHOST).expect("there is a port");
+        let receivers = [0; 2]
+            .map(|_| PageReceiver::join_group(group).expect("cannot join the multicast group"));
+        let unicast = PageReceiver::bind(Ipv4Addr::LOCALHOST).expect("cannot bind the receiver");
+        let mut sender = PageSender::new(Ipv4Addr::LOCALHOST).expect("cannot create the sender");
         let to = Recipient {
             cluster: ClusterId([7; 16]),
             team: u64::from(std::process::id()),
@@ -175,15 +178,20 @@ mod tests {
         };
         let (page, bytes) = (PageNumber(4), [3; PAGE_BYTES]);
         sender.send(group, to, page, &bytes);
-        sender.send(unicast.address().expect("it is bound"), to, page, &bytes);
+        sender.send(
+            unicast.address().expect("the receiver is bound"),
+            to,
+            page,
+            &bytes,
+        );
         for mut receiver in receivers.into_iter().chain([unicast]) {
             receiver
                 .set_read_timeout(Some(Duration::from_secs(10)))
-                .expect("a timeout");
+                .expect("cannot set the read timeout");
             let received = receiver
                 .receive()
-                .expect("it was sent")
-                .expect("it is a page");
+                .expect("no datagram received")
+                .expect("not a page datagram");
             assert_eq!((received.to, received.page), (to, page));
             assert_eq!(received.bytes[..], bytes);
         }

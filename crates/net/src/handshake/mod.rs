@@ -1,5 +1,5 @@
-//! Both sides of the handshake of [`plurix_wire::handshake`]: who speaks here, which cluster, and
-//! does the other side know the secret.
+//! Client and server sides of the handshake defined in [`plurix_wire::handshake`]. It checks the
+//! protocol version and the cluster id, and authenticates both sides with the shared secret.
 
 mod server_role;
 
@@ -27,68 +27,68 @@ use super::transport::Stream;
 use super::unix;
 pub use server_role::ServerRole;
 
-/// Why a page server could not be joined.
+/// An error while connecting to a page server.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
-    /// Nobody answers there.
-    #[error("no page server answers at {address}: {source}")]
+    /// The socket connection could not be established.
+    #[error("cannot connect to a page server at {address}: {source}")]
     Unreachable {
-        /// The address tried.
+        /// The server's address.
         address: Address,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// The connection broke during the handshake.
     #[error("the handshake with {address} failed: {source}")]
     HandshakeFailed {
-        /// The address tried.
+        /// The server's address.
         address: Address,
-        /// What happened.
+        /// The underlying connection error.
         source: NetError,
     },
-    /// The two sides do not trust each other, or somebody between them interferes.
-    #[error("the connection to {address} is not safe: {source}")]
+    /// TLS authentication failed, or the connection was tampered with.
+    #[error("cannot establish a secure connection to {address}: {source}")]
     Tls {
-        /// The address tried.
+        /// The server's address.
         address: Address,
-        /// What is the matter.
+        /// The underlying TLS error.
         source: TlsError,
     },
-    /// The address is another machine's, and there are no keys.
+    /// The address is on another machine, but no TLS keys are configured.
     #[error(
-        "{0} is on another machine, and what is said on the way there would not be protected; give this \
-         machine's keys (--keys, from plurix keys issue), or allow it (--insecure-plain)"
+        "{0} is on another machine, and the connection would be unencrypted; pass --keys (see \
+         plurix keys issue), or allow unencrypted traffic with --insecure-plain"
     )]
     KeysNeeded(Address),
     /// The peer did not finish the handshake in time.
-    #[error("{0} does not answer; check that its host is up and that it is a page server")]
+    #[error("handshake with {0} timed out; check that the host is up and runs a page server")]
     TimedOut(Address),
-    /// One side rejects the other.
+    /// One side rejected the handshake.
     #[error("{address}: {reason}")]
     Rejected {
-        /// The address tried.
+        /// The server's address.
         address: Address,
-        /// Why.
+        /// The reason for the rejection.
         reason: Rejection,
     },
-    /// It is one of several page servers, and does not lead.
+    /// The server is a follower and redirected the client.
     #[error("{address} is a follower, and {}", leader.as_ref().map_or_else(
         || "no leader is elected".to_owned(),
         |leader| format!("this machine cannot reach its leader {leader}"),
     ))]
     NotLeader {
-        /// The address tried.
+        /// The follower's address.
         address: Address,
-        /// Who leads, as far as it knows.
+        /// The current leader, if the follower knows one.
         leader: Option<Address>,
-        /// All page servers.
+        /// All page servers of the cluster.
         servers: Vec<Address>,
     },
 }
 
 impl ConnectError {
-    /// Whether trying again later may help.
+    /// Whether a later retry may succeed.
     #[must_use]
     pub fn is_transient(&self) -> bool {
         !matches!(
@@ -97,8 +97,8 @@ impl ConnectError {
         )
     }
 
-    /// Whether somebody on the way could have caused it. So it is no reason to give a session up that has
-    /// been: the true peer may answer the next time.
+    /// Whether an attacker on the network path could have caused this error. Such an error must not
+    /// end an established session, because the real peer may answer the next attempt.
     pub fn may_be_forged(&self) -> bool {
         let unauthenticated = [
             Rejection::TlsUnavailable,
@@ -113,33 +113,35 @@ impl ConnectError {
     }
 }
 
-/// Who connects, and what it wants.
+/// Client-side parameters of a connection attempt.
 #[derive(Debug)]
 pub struct Client<'a> {
-    /// With a secret, the server must prove that it knows it too; with keys, that it is who it should be.
+    /// The client's credentials. If they include a secret, the server must prove that it knows the
+    /// secret. If they include keys, the server must present a valid certificate.
     pub credentials: &'a Credentials,
-    /// The only cluster that will do.
+    /// If set, a server of any other cluster rejects the connection.
     pub cluster: Option<ClusterId>,
-    /// On one host, what is said goes through shared memory, if that can be had.
+    /// Whether to request the shared-memory transport if the server is on the same host.
     pub shm_transport: bool,
-    /// The time for all of it.
+    /// Timeout for connecting and completing the handshake.
     pub timeout: Duration,
-    /// It only reads, and has a snapshot from any of several page servers.
+    /// Whether the client only reads snapshots, which a follower can also serve.
     pub read_only: bool,
 }
 
-/// Who is at the other end of a new connection.
+/// The result of a successful client handshake.
 #[derive(Debug)]
 pub struct Connected {
-    /// The connection.
+    /// The established connection.
     pub connection: Connection,
-    /// Its cluster; all zero if it has none yet.
+    /// The server's cluster id, or all zeros if it has none yet.
     pub cluster: ClusterId,
-    /// All page servers, if there are several.
+    /// All page servers of a replicated cluster. Empty for a standalone server.
     pub servers: Vec<Address>,
 }
 
-/// Connects to the page server at `address`, or to the one that leads if there are several, and shakes hands.
+/// Connects to the page server at `address` and performs the handshake. In a replicated cluster,
+/// follows redirects to the leader.
 pub fn connect(
     address: &Address,
     client: &Client<'_>,
@@ -147,7 +149,7 @@ pub fn connect(
     LeaderLocator::new(address).connect(client)
 }
 
-/// Connects to the process at `address`, and to no other, as a `caller`.
+/// Connects to `address` in the role `caller`, without following redirects.
 pub fn connect_to(
     address: &Address,
     client: &Client<'_>,
@@ -170,7 +172,7 @@ fn open(address: &Address, client: &Client<'_>) -> Result<Connection, ConnectErr
         }
         Address::Tcp(text) => text,
         Address::Any(_) => {
-            let reason = "it names several places";
+            let reason = "expected one address, not a list";
             return Err(unreachable(io::Error::new(
                 io::ErrorKind::InvalidInput,
                 reason,
@@ -178,7 +180,10 @@ fn open(address: &Address, client: &Client<'_>) -> Result<Connection, ConnectErr
         }
     };
     let credentials = client.credentials;
-    let mut last_error = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
+    let mut last_error = io::Error::new(
+        io::ErrorKind::NotFound,
+        "the host name resolves to no address",
+    );
     for socket in text.to_socket_addrs().map_err(unreachable)? {
         if let Some(stream) = unix::connect_alias(socket, client.timeout) {
             return over_unix(stream);
@@ -201,7 +206,7 @@ fn open(address: &Address, client: &Client<'_>) -> Result<Connection, ConnectErr
     Err(unreachable(last_error))
 }
 
-/// Begins TLS, if there are keys.
+/// Starts a TLS client session if `credentials` include keys.
 fn start_tls_if_configured(
     mut connection: Connection,
     address: &Address,
@@ -305,12 +310,12 @@ fn client_handshake(
     }
 }
 
-/// Those of the texts that are addresses.
+/// Parses `texts`, skipping invalid addresses.
 fn parse_addresses(texts: &[String]) -> Vec<Address> {
     texts.iter().filter_map(|text| text.parse().ok()).collect()
 }
 
-/// The server's cluster, nonce and proof, if it speaks this version.
+/// Checks the protocol version, and returns the server's cluster id, nonce and proof.
 fn parse_server_hello(hello: ServerFrame) -> Result<(ClusterId, Nonce, Option<Proof>), Rejection> {
     match hello {
         ServerFrame::Rejected(reason) => Err(reason),
@@ -328,7 +333,8 @@ fn parse_server_hello(hello: ServerFrame) -> Result<(ClusterId, Nonce, Option<Pr
     }
 }
 
-/// Sends what is queued and waits for the server's next frame, and what is passed with it.
+/// Flushes queued output and waits for the server's next frame. Also returns any file descriptor
+/// attached to it.
 fn await_reply(
     connection: &mut Connection,
     address: &Address,
@@ -337,13 +343,14 @@ fn await_reply(
     let handshake_error = |source| ConnectError::from_net_error(address, source);
     let mut memory = None;
     loop {
-        // Who has sent a last word takes no more; what it said tells more than that.
+        // A server closes the connection after a rejection, which can make the flush fail. Read
+        // first, because the rejection is the more useful error.
         let flushed = connection.flush();
         let received = connection.receive_with_fd().map(|(_, fd)| {
             memory = fd.or(memory.take());
         });
         if let Err(NetError::Tls(source)) = received {
-            // Lets the peer know.
+            // Send the TLS alert to the peer.
             let _ = connection.flush();
             return Err(match connection.plaintext_reply() {
                 Some(ServerFrame::Rejected(reason)) => ConnectError::Rejected {
@@ -356,7 +363,7 @@ fn await_reply(
         match connection.next() {
             Ok(Some(frame)) => return Ok((frame, memory)),
             Ok(None) => {}
-            // To try again would not make it one.
+            // The peer uses another protocol, so report a permanent error.
             Err(NetError::Wire(_)) => {
                 return Err(ConnectError::Rejected {
                     address: address.clone(),
@@ -375,7 +382,7 @@ fn await_reply(
     }
 }
 
-/// The server's side of one handshake; it never waits.
+/// The server side of a handshake, as a non-blocking state machine.
 #[derive(Debug)]
 pub struct ServerHandshake {
     cluster: ClusterId,
@@ -389,7 +396,7 @@ pub struct ServerHandshake {
 enum ServerState {
     New,
     AwaitingHello {
-        /// The peer has left out TLS.
+        /// Set if TLS is required but the client did not start it.
         lacks_tls: bool,
     },
     AwaitingProof {
@@ -399,21 +406,21 @@ enum ServerState {
     },
 }
 
-/// How far a handshake has come.
+/// The status of a [`ServerHandshake`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Progress {
-    /// The peer has to say more.
+    /// More input from the client is needed.
     Waiting,
-    /// The connection is open.
+    /// The handshake succeeded, and the connection is ready for use.
     Accepted,
-    /// It must be closed, once the reason is sent.
+    /// The client was rejected. Flush the reply, then close the connection.
     Rejected(Rejection),
-    /// The same, for the peer looks for whoever leads.
+    /// The client was redirected to the leader. Flush the reply, then close the connection.
     Redirected,
 }
 
 impl ServerHandshake {
-    /// One that has heard nothing yet.
+    /// Creates the handshake for a newly accepted connection.
     #[must_use]
     pub fn new(cluster: ClusterId, credentials: Credentials) -> Self {
         Self {
@@ -425,20 +432,20 @@ impl ServerHandshake {
         }
     }
 
-    /// One of several page servers.
+    /// Sets the server's role in a replicated cluster. The default is a standalone server.
     #[must_use]
     pub fn role(mut self, role: ServerRole) -> Self {
         self.role = role;
         self
     }
 
-    /// What has connected, once it is accepted.
+    /// Returns the kind of client. Valid only after the handshake has been accepted.
     #[must_use]
     pub fn caller(&self) -> ClientKind {
         self.caller
     }
 
-    /// Goes on with what the connection has received, and queues the answer.
+    /// Processes the connection's buffered input and queues the replies.
     pub fn advance(&mut self, connection: &mut Connection) -> Result<Progress, NetError> {
         loop {
             let reply = match &self.state {
@@ -487,8 +494,10 @@ impl ServerHandshake {
         }
     }
 
-    /// Looks whether the peer begins with TLS, and whether it should; returns why not to go on, if it is
-    /// known.
+    /// Detects whether the client starts with TLS, and starts a TLS session if so.
+    ///
+    /// Returns `None` if more input is needed, `Some(None)` to continue, and `Some(Some(reason))`
+    /// to reject the client.
     fn detect_tls(
         &mut self,
         connection: &mut Connection,
@@ -497,7 +506,7 @@ impl ServerHandshake {
             return Ok(None);
         };
         let keys = self.credentials.keys.as_ref();
-        // Nobody is between the ends of a Unix socket.
+        // A Unix socket cannot be intercepted, so it needs no TLS.
         let keys = keys.filter(|_| !connection.is_local());
         let lacks_tls = keys.is_some() && !starts_tls;
         self.state = ServerState::AwaitingHello { lacks_tls };
@@ -573,7 +582,8 @@ impl ServerHandshake {
     }
 }
 
-/// Opens the connection, with shared memory if the client wishes that and the system has some.
+/// Accepts the client, and switches to shared memory if a local client requested it and the rings
+/// can be created.
 fn accept(
     connection: &mut Connection,
     wants_shm: bool,

@@ -1,21 +1,23 @@
-//! How a page server stands among several, and whom it sends elsewhere.
+//! A page server's role in its cluster, which determines the clients that it redirects to the
+//! leader.
 
 use plurix_wire::ClusterId;
 use plurix_wire::handshake::ClientKind;
 
-/// What those who connect are told.
+/// The cluster state that a page server reports during the handshake.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServerRole {
-    /// All of them, itself included; none if it is alone.
+    /// The addresses of all page servers, including this one. Empty for a standalone server.
     pub servers: Vec<String>,
-    /// If it does not lead: who does, as far as it knows.
+    /// `None` on the leader. Otherwise `Some(leader)`, with the leader's address if it is known.
     pub redirect: Option<Option<String>>,
-    /// It only votes.
+    /// Whether this server is a witness, which votes but stores no pages.
     pub is_witness: bool,
 }
 
 impl ServerRole {
-    /// Who leads, as far as this server of `cluster` knows, if the caller has come to the wrong one.
+    /// Returns `Some(leader)` if `caller` must be redirected, or `None` if this server can serve
+    /// it.
     pub(super) fn redirect_for(
         &self,
         caller: ClientKind,

@@ -1,4 +1,4 @@
-//! Who is let in, who is not, and what both sides hear of it.
+//! Tests of which handshakes are accepted or rejected, and of the result on each side.
 
 use std::os::unix::net::UnixStream;
 
@@ -24,8 +24,8 @@ fn client(credentials: &Credentials, cluster: Option<ClusterId>) -> Client<'_> {
     }
 }
 
-/// Shakes hands over a socket pair; returns what each side made of it, and the server's
-/// connection.
+/// Runs a handshake over a socket pair. Returns the client's result, the server's result and the
+/// server's connection.
 fn run_handshake(
     server_secret: Option<&str>,
     client_secret: Option<&str>,

@@ -1,4 +1,4 @@
-//! The authority of a cluster: makes itself, and machines' keys.
+//! The cluster's certificate authority (CA), which issues machine certificates.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -13,11 +13,13 @@ use super::{
     SECONDS_PER_DAY, SECRET_FILE, files, unix_now,
 };
 
-/// Machines' clocks may differ by so much.
+/// Tolerated clock skew between machines, in seconds. Certificates are backdated by this much.
 const CLOCK_SKEW: u64 = 60 * 60;
 
-/// Who signs the certificates of a cluster's machines. Its directory is needed to make keys, and
-/// nowhere else; who has it can be any machine of the cluster.
+/// A cluster's certificate authority (CA).
+///
+/// Its directory is needed only to issue certificates. Anyone who can read the directory can
+/// impersonate any machine of the cluster.
 #[derive(Debug)]
 pub struct Authority {
     dir: PathBuf,
@@ -26,24 +28,25 @@ pub struct Authority {
     key: KeyPair,
 }
 
-/// A machine that gets keys.
+/// The parameters of a machine certificate.
 #[derive(Debug, Clone)]
 pub struct Machine {
-    /// How people call it.
+    /// A human-readable name, used as the certificate's common name.
     pub name: String,
-    /// The host names and IP addresses by which others connect to it. Without any, nobody can: it only
-    /// connects to others.
+    /// The host names and IP addresses that peers use to connect to the machine. If empty, the
+    /// certificate is valid only for outgoing connections.
     pub hosts: Vec<String>,
-    /// How long its certificate is valid, from now on; never longer than the authority's.
+    /// Validity period in days from now, capped at the expiry of the CA certificate.
     pub days: u32,
 }
 
 impl Authority {
-    /// Makes an authority that is valid for `days`, and a secret, in `dir`. What is there is replaced
-    /// only on demand.
+    /// Creates a CA that is valid for `days`, and a shared secret, in `dir`. Existing files are
+    /// overwritten only if `replace` is set.
     ///
     /// # Errors
-    /// [`KeysError`]; then nothing was replaced, unless the disk failed.
+    /// If the files cannot be generated or written. No file has then been replaced, unless the disk
+    /// failed.
     pub fn init(dir: &Path, days: u32, replace: bool) -> Result<Self, KeysError> {
         let key = KeyPair::generate()?;
         let mut params = certificate_params(
@@ -68,7 +71,7 @@ impl Authority {
         Self::open(dir)
     }
 
-    /// Finds the authority that is in `dir`.
+    /// Loads the CA from `dir`.
     pub fn open(dir: &Path) -> Result<Self, KeysError> {
         let (path, key) = (dir.join(CA_CERT_FILE), dir.join(CA_KEY_FILE));
         let pem = files::read(&path)?;
@@ -80,7 +83,7 @@ impl Authority {
         if !certificate.is_authority() {
             return Err(KeysError::malformed(
                 &path,
-                "it is not that of an authority",
+                "the certificate is not a CA certificate",
             ));
         }
         if certificate.not_after() <= unix_now() {
@@ -95,17 +98,18 @@ impl Authority {
         })
     }
 
-    /// What the authority's certificate says.
+    /// Returns the CA certificate.
     #[must_use]
     pub fn certificate(&self) -> &Certificate {
         &self.certificate
     }
 
-    /// Makes the keys of a machine in `dir`, from where they are copied to it. What is there is replaced
-    /// only on demand.
+    /// Issues a certificate for `machine`, and writes the key directory `dir` to be copied to that
+    /// machine. Existing files are overwritten only if `replace` is set.
     ///
     /// # Errors
-    /// [`KeysError`]; then nothing was replaced, unless the disk failed.
+    /// If a name is invalid, or the files cannot be generated or written. No file has then been
+    /// replaced, unless the disk failed.
     pub fn issue(
         &self,
         machine: &Machine,
@@ -139,7 +143,7 @@ impl Authority {
         Certificate::from_file(&dir.join(MACHINE_CERT_FILE))
     }
 
-    /// What of the authority goes into the certificates that it signs.
+    /// Returns the CA's parameters that appear in the certificates that it signs.
     fn issuer_params(&self) -> Result<CertificateParams, KeysError> {
         let mut params = CertificateParams::new(Vec::new())?;
         params.distinguished_name = distinguished_name(self.certificate.name());
@@ -148,7 +152,8 @@ impl Authority {
     }
 }
 
-/// A certificate for `name` that is valid from now on, and not after `not_after`.
+/// Returns the parameters of a certificate for `name` that is valid for `days` from now, but no
+/// later than the Unix time `not_after`.
 fn certificate_params(
     name: &str,
     days: u32,
@@ -163,7 +168,7 @@ fn certificate_params(
     params.not_after = at(not_after.min(unix_now() + u64::from(days) * SECONDS_PER_DAY));
     params.distinguished_name = distinguished_name(name);
     let mut serial = random::<16>()?;
-    // A positive number of full length.
+    // Make the serial number positive and exactly 16 bytes long.
     serial[0] = serial[0] & 0x7f | 0x40;
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     Ok(params)

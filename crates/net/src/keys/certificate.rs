@@ -1,5 +1,5 @@
-//! What a certificate says, as far as people want to know it (RFC 5280). Whether it is true is for TLS
-//! to find out.
+//! A minimal X.509 parser (RFC 5280) for the fields that are shown to users. Verification is left
+//! to rustls.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::Path;
@@ -15,10 +15,10 @@ const INTEGER: u8 = 0x02;
 const OCTET_STRING: u8 = 0x04;
 const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
-/// Only in certificates that have one: the version, and the extensions.
+/// Context-specific tags of the optional version and extensions fields.
 const VERSION: u8 = 0xa0;
 const EXTENSIONS: u8 = 0xa3;
-/// Kinds of names in the extension for them.
+/// Tags of the name types in the subject alternative name extension.
 const DNS_NAME: u8 = 0x82;
 const IP_ADDRESS: u8 = 0x87;
 
@@ -26,7 +26,7 @@ const COMMON_NAME: [u8; 3] = [0x55, 0x04, 0x03];
 const ALTERNATIVE_NAMES: [u8; 3] = [0x55, 0x1d, 0x11];
 const BASIC_CONSTRAINTS: [u8; 3] = [0x55, 0x1d, 0x13];
 
-/// What a certificate says.
+/// The descriptive fields of an X.509 certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Certificate {
     name: String,
@@ -39,56 +39,57 @@ pub struct Certificate {
 }
 
 impl Certificate {
-    /// The first certificate in a file of the PEM format.
+    /// Reads the first certificate of a PEM file.
     pub fn from_file(path: &Path) -> Result<Self, KeysError> {
         let all = files::certificates(path)?;
         Self::from_der(&all[0])
-            .ok_or_else(|| KeysError::malformed(path, "the certificate is damaged"))
+            .ok_or_else(|| KeysError::malformed(path, "the certificate is malformed"))
     }
 
-    /// Whom it is for.
+    /// The subject's common name.
     #[must_use]
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// Who has issued it.
+    /// The issuer's common name.
     #[must_use]
     pub fn issuer(&self) -> &str {
         &self.issuer
     }
 
-    /// Its number, in hexadecimal digits.
+    /// The serial number, in hexadecimal.
     #[must_use]
     pub fn serial(&self) -> &str {
         &self.serial
     }
 
-    /// The host names and IP addresses by which others may connect to the machine.
+    /// The host names and IP addresses for which the certificate is valid (subject alternative
+    /// names).
     #[must_use]
     pub fn hosts(&self) -> &[String] {
         &self.hosts
     }
 
-    /// Since when it is valid, in seconds since 1970.
+    /// Start of the validity period, in seconds since the Unix epoch.
     #[must_use]
     pub fn not_before(&self) -> u64 {
         self.not_before
     }
 
-    /// Until when it is valid, in seconds since 1970.
+    /// End of the validity period, in seconds since the Unix epoch.
     #[must_use]
     pub fn not_after(&self) -> u64 {
         self.not_after
     }
 
-    /// Whether others may be signed with it.
+    /// Whether this is a CA certificate.
     #[must_use]
     pub fn is_authority(&self) -> bool {
         self.is_authority
     }
 
-    /// Reads the DER encoding; `None` if it is none.
+    /// Parses a DER-encoded certificate. Returns `None` if it is malformed.
     pub(super) fn from_der(bytes: &[u8]) -> Option<Self> {
         let mut signed = Der(bytes).nested(SEQUENCE)?;
         let mut fields = signed.nested(SEQUENCE)?;
@@ -142,7 +143,7 @@ impl Certificate {
     }
 }
 
-/// A name as people write it; `None` for kinds that are not for machines.
+/// Formats a subject alternative name. Returns `None` unless it is a DNS name or an IP address.
 fn format_host(kind: u8, name: &[u8]) -> Option<String> {
     match kind {
         DNS_NAME => Some(String::from_utf8_lossy(name).into_owned()),
@@ -155,7 +156,7 @@ fn format_host(kind: u8, name: &[u8]) -> Option<String> {
     }
 }
 
-/// The common name of a distinguished one; empty if it has none.
+/// Extracts the common name from a distinguished name. Returns an empty string if there is none.
 fn common_name(mut parts: Der<'_>) -> Option<String> {
     const SET: u8 = 0x31;
     let mut name = String::new();
@@ -168,7 +169,8 @@ fn common_name(mut parts: Der<'_>) -> Option<String> {
     Some(name)
 }
 
-/// A time in seconds since 1970; those before count as that.
+/// Parses a `UTCTime` or `GeneralizedTime` into seconds since the Unix epoch. Earlier dates are
+/// clamped to 1970-01-01.
 fn parse_time(from: &mut Der<'_>) -> Option<u64> {
     let (kind, text) = from.read_any()?;
     let text = text.strip_suffix(b"Z")?;
@@ -181,7 +183,7 @@ fn parse_time(from: &mut Der<'_>) -> Option<u64> {
         digits.iter().try_fold(0, number)
     };
     let (year, rest) = match kind {
-        // Two digits are a year from 1950 on.
+        // Two-digit years range from 1950 to 2049.
         UTC_TIME => {
             let (digits, rest) = text.split_at_checked(2)?;
             let year = number(digits)?;
@@ -208,7 +210,7 @@ fn parse_time(from: &mut Der<'_>) -> Option<u64> {
 
 /// Source: Howard Hinnant, "chrono-Compatible Low-Level Date Algorithms", `days_from_civil`.
 fn days_since_1970(year: u64, month: u64, day: u64) -> u64 {
-    // A year that begins in March has the odd day at its end.
+    // Start the year in March, so that the leap day comes last.
     let year = if month <= 2 {
         year.saturating_sub(1)
     } else {
@@ -219,24 +221,24 @@ fn days_since_1970(year: u64, month: u64, day: u64) -> u64 {
     (year * 365 + leap_days + day_of_year).saturating_sub(719_468)
 }
 
-/// What is left to read of a DER encoding (X.690).
+/// A cursor over DER-encoded data (X.690).
 #[derive(Clone, Copy)]
 struct Der<'a>(&'a [u8]);
 
 impl<'a> Der<'a> {
-    /// The tag of what comes next.
+    /// Returns the tag of the next element without consuming it.
     fn peek_tag(&self) -> Option<u8> {
         self.0.first().copied()
     }
 
-    /// What comes next: its tag and content.
+    /// Consumes the next element, and returns its tag and content.
     fn read_any(&mut self) -> Option<(u8, &'a [u8])> {
         let (&tag, rest) = self.0.split_first()?;
         let (&first, rest) = rest.split_first()?;
         let (length, rest) = if first < 0x80 {
             (usize::from(first), rest)
         } else {
-            // How many bytes the length has.
+            // Long form: the low bits give the number of length bytes.
             let count = usize::from(first & 0x7f);
             let (bytes, rest) = rest.split_at_checked(count).filter(|_| count <= 4)?;
             let length = bytes
@@ -249,19 +251,20 @@ impl<'a> Der<'a> {
         Some((tag, content))
     }
 
-    /// The content of what comes next, which must have this tag.
+    /// Consumes the next element, and returns its content if it has the expected `tag`.
     fn read_value(&mut self, tag: u8) -> Option<&'a [u8]> {
         self.read_any()
             .filter(|(found, _)| *found == tag)
             .map(|(_, content)| content)
     }
 
-    /// The same, to be read itself.
+    /// Consumes the next element, and returns a cursor over its content if it has the expected
+    /// `tag`.
     fn nested(&mut self, tag: u8) -> Option<Self> {
         self.read_value(tag).map(Self)
     }
 
-    /// The same of one that stands alone.
+    /// Like [`Self::nested`], but takes the cursor by value.
     fn into_nested(mut self, tag: u8) -> Option<Self> {
         self.nested(tag)
     }

@@ -1,81 +1,81 @@
-//! What can be wrong with files of keys, and what to do about it.
+//! Errors in key and certificate files.
 
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// Why keys cannot be used or made.
+/// An error while loading or generating keys.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum KeysError {
     /// A file cannot be read.
-    #[error("cannot read {path}: {source}; make keys with: plurix keys issue")]
+    #[error("cannot read {path}: {source}; create keys with: plurix keys issue")]
     Unreadable {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// A file cannot be written.
     #[error("cannot write {path}: {source}")]
     Unwritable {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What the system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
-    /// A file does not hold what it should.
-    #[error("{path} cannot be used: {reason}; make it again with: plurix keys issue --force")]
+    /// A file has invalid contents.
+    #[error("{path} is invalid: {reason}; recreate it with: plurix keys issue --force")]
     Malformed {
-        /// The file.
+        /// The path of the file.
         path: PathBuf,
-        /// What is wrong.
+        /// A description of the defect.
         reason: String,
     },
-    /// Anybody on the machine could take the key.
-    #[error("{path} can be read by everybody; make it yours alone: chmod 600 {path}")]
+    /// A private key file is accessible to all users of the machine.
+    #[error("{path} is accessible to all users; restrict it with: chmod 600 {path}")]
     InsecurePermissions {
-        /// The file.
+        /// The path of the private key.
         path: PathBuf,
     },
-    /// A certificate is not that of its key.
-    #[error("{key} is not the key to {certificate}; copy both from the same directory")]
+    /// The private key does not match the certificate.
+    #[error("{key} does not match {certificate}; copy both from the same directory")]
     Mismatch {
-        /// The certificate.
+        /// The path of the certificate.
         certificate: PathBuf,
-        /// The key.
+        /// The path of the private key.
         key: PathBuf,
     },
-    /// A certificate was not made by the authority beside it.
+    /// The machine's certificate was not issued by the CA in the same directory.
     #[error("{certificate} was not issued by {authority}; copy both from the same directory")]
     WrongIssuer {
-        /// The certificate.
+        /// The path of the machine's certificate.
         certificate: PathBuf,
-        /// The authority.
+        /// The path of the CA certificate.
         authority: PathBuf,
     },
-    /// A certificate has ended.
-    #[error("{path} ended {days} days ago; make a new one with: plurix keys issue --force")]
+    /// A certificate has expired.
+    #[error("{path} expired {days} days ago; renew it with: plurix keys issue --force")]
     Expired {
-        /// The certificate.
+        /// The path of the certificate.
         path: PathBuf,
-        /// How long ago.
+        /// Number of days since the certificate expired.
         days: u64,
     },
-    /// A certificate is for later.
-    #[error("{} is not valid yet; set this machine's clock", .0.display())]
+    /// A certificate's validity period has not started yet.
+    #[error("{} is not valid yet; check this machine's clock", .0.display())]
     NotYetValid(PathBuf),
-    /// There are keys already.
-    #[error("{path} is there already; choose another directory, or replace it with --force")]
+    /// A file already exists, and overwriting was not requested.
+    #[error("{path} already exists; choose another directory, or overwrite it with --force")]
     Exists {
-        /// The file.
+        /// The path of the existing file.
         path: PathBuf,
     },
-    /// A name cannot be in a certificate.
-    #[error("'{0}' cannot be in a certificate; give a host name or an IP address, without a port")]
+    /// A machine name or host is not valid in a certificate.
+    #[error("invalid certificate name '{0}': expected a host name or IP address without a port")]
     InvalidName(String),
-    /// The cryptography fails.
-    #[error("cannot make keys: {0}")]
+    /// Key generation or signing failed.
+    #[error("cannot generate keys: {0}")]
     GenerationFailed(String),
 }
 

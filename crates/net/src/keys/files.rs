@@ -1,8 +1,9 @@
-//! Files of keys on disk: for their owner alone, whole or not at all, and not replaced by accident.
+//! Key file I/O. Files are private to their owner, are written atomically, and are overwritten only
+//! on request.
 
 #![cfg_attr(
     not(feature = "authority"),
-    allow(dead_code, reason = "only who makes keys writes them")
+    allow(dead_code, reason = "only the certificate authority writes key files")
 )]
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
@@ -14,14 +15,16 @@ use rustls::pki_types::CertificateDer;
 
 use super::KeysError;
 
-/// The longest file of keys that is read.
+/// Maximum size of a key file, in bytes.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// What is in a file.
+/// Reads a key file of at most `MAX_FILE_BYTES`.
 pub(super) fn read(path: &Path) -> Result<Vec<u8>, KeysError> {
     let read = fs::metadata(path).and_then(|found| match found.len() <= MAX_FILE_BYTES {
         true => fs::read(path),
-        false => Err(io::Error::other("it is too long for keys")),
+        false => Err(io::Error::other(
+            "the file is too large for a key or certificate",
+        )),
     });
     read.map_err(|source| KeysError::Unreadable {
         path: path.to_owned(),
@@ -29,14 +32,14 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, KeysError> {
     })
 }
 
-/// The certificates in a file; at least one.
+/// Reads the certificates in a PEM file. Fails if there are none.
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, KeysError> {
     super::parse_certificates(&read(path)?).map_err(|error| KeysError::malformed(path, error))
 }
 
-/// Sees to it that a key is not open to everybody.
+/// Fails if the file at `path` grants any permission to all users.
 pub(super) fn check_permissions(path: &Path) -> Result<(), KeysError> {
-    // Who cannot ask, cannot read it either, and hears of that.
+    // If `stat` fails, the subsequent read also fails and reports the error.
     let is_exposed = fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 0o007 != 0);
     match is_exposed {
         true => Err(KeysError::InsecurePermissions {
@@ -46,13 +49,14 @@ pub(super) fn check_permissions(path: &Path) -> Result<(), KeysError> {
     }
 }
 
-/// Makes a directory for keys, if it is not there.
+/// Creates a key directory with mode 0700, unless it exists.
 pub(super) fn create_dir(path: &Path) -> Result<(), KeysError> {
     let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
     created.map_err(|source| unwritable(path, source))
 }
 
-/// Writes all `files` of a directory; none of them if one is there already and not to be replaced.
+/// Writes `files` to `dir`. Unless `replace` is set, writes nothing if any of them exists with
+/// different contents.
 pub(super) fn write_all(
     dir: &Path,
     files: &[(&str, &[u8])],
@@ -78,12 +82,12 @@ pub(super) fn write_all(
     synced.map_err(|source| unwritable(dir, source))
 }
 
-/// Writes one file in one step.
+/// Writes one file atomically, by way of a temporary file.
 fn write_atomically(path: &Path, bytes: &[u8], replace: bool) -> io::Result<()> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(format!(".{}.new", std::process::id()));
     let temp_path = Path::new(&temp_path);
-    // Left by a process that died and had the same number.
+    // A crashed process with the same PID may have left this file.
     let _ = fs::remove_file(temp_path);
     let mut options = OpenOptions::new();
     let mut file = options
@@ -94,7 +98,7 @@ fn write_atomically(path: &Path, bytes: &[u8], replace: bool) -> io::Result<()> 
     let written = file.write_all(bytes).and_then(|()| file.sync_all());
     let installed = written.and_then(|()| match replace {
         true => fs::rename(temp_path, path),
-        // Fails if somebody else was faster.
+        // Unlike `rename`, this fails if another process has created the file meanwhile.
         false => fs::hard_link(temp_path, path),
     });
     let _ = fs::remove_file(temp_path);

@@ -1,12 +1,12 @@
-//! A machine's keys: its certificate, the key to it, and the authority that both sides of a connection
-//! trust.
+//! A machine's TLS identity: its certificate, its private key, and the certificate authority (CA)
+//! that both sides of a connection trust.
 //!
 //! ```text
-//!   the authority's directory          a machine's directory
-//!     authority.pem        ──copied──►   authority.pem     whom this machine trusts
-//!     authority-key.pem    ──signs───►   machine.pem       who this machine is
-//!     secret               ──copied──►   secret            the cluster's
-//!                                        machine-key.pem   the proof of it; never leaves the machine
+//!   CA directory                    machine directory
+//!     authority.pem     ──copied──►   authority.pem     trusted CA certificates
+//!     authority-key.pem ──signs───►   machine.pem       the machine's certificate
+//!     secret            ──copied──►   secret            the cluster's shared secret
+//!                                     machine-key.pem   private key; never sent to peers
 //! ```
 
 #[cfg(feature = "authority")]
@@ -33,28 +33,28 @@ pub use authority::{Authority, Machine};
 pub use certificate::Certificate;
 pub use error::KeysError;
 
-/// The authority's certificate, in both kinds of directories. It may hold several, to change from one
-/// to another.
+/// The CA certificate, in both the CA directory and each machine directory. The file may hold
+/// several certificates, for CA rotation.
 const CA_CERT_FILE: &str = "authority.pem";
-/// What the authority signs with.
+/// The CA's private key.
 #[cfg(feature = "authority")]
 const CA_KEY_FILE: &str = "authority-key.pem";
 /// A machine's certificate.
 const MACHINE_CERT_FILE: &str = "machine.pem";
-/// The key to it.
+/// A machine's private key.
 const MACHINE_KEY_FILE: &str = "machine-key.pem";
-/// The cluster's secret.
+/// The cluster's shared secret.
 pub(super) const SECRET_FILE: &str = "secret";
 
-/// A certificate that ends within this time should be replaced.
+/// A certificate that expires within this period should be renewed.
 const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * SECONDS_PER_DAY);
 const SECONDS_PER_DAY: u64 = 24 * 60 * 60;
 
-/// What a machine shows on connections to others, and whom it trusts there. Cheap to clone.
+/// A machine's TLS certificate, private key and trusted CAs. Cheap to clone.
 ///
-/// With keys, each connection over TCP is protected by TLS 1.3, and both sides must show a certificate
-/// of the same authority; whoever is connected to must be called so in its certificate. Unix sockets
-/// stay as they are.
+/// With keys, every TCP connection uses mutual TLS 1.3. Both sides must present a certificate from
+/// the same CA, and the server's certificate must match the host that the client connects to. Unix
+/// sockets are not encrypted.
 #[derive(Clone)]
 pub struct Keys(Arc<Inner>);
 
@@ -65,11 +65,11 @@ struct Inner {
 }
 
 impl Keys {
-    /// Reads the directory that [`Authority::issue`], or `plurix keys issue`, has made.
+    /// Loads a key directory created by [`Authority::issue`] or `plurix keys issue`.
     ///
     /// # Errors
-    /// [`KeysError`], also if the certificate has ended, is not that of the key, or is not of the
-    /// authority.
+    /// If a file is unreadable or malformed, or if the certificate has expired, does not match the
+    /// private key, or was not issued by the CA.
     pub fn from_dir(dir: &Path) -> Result<Self, KeysError> {
         let [authority, machine, key] =
             [CA_CERT_FILE, MACHINE_CERT_FILE, MACHINE_KEY_FILE].map(|name| dir.join(name));
@@ -81,7 +81,7 @@ impl Keys {
         }
         let chain = files::certificates(&machine)?;
         let certificate = Certificate::from_der(&chain[0])
-            .ok_or_else(|| KeysError::malformed(&machine, "the certificate is damaged"))?;
+            .ok_or_else(|| KeysError::malformed(&machine, "the certificate is malformed"))?;
         files::check_permissions(&key)?;
         let private_key = files::read(&key)?;
         let private_key = PrivateKeyDer::from_pem_slice(&private_key)
@@ -104,14 +104,14 @@ impl Keys {
         };
         let mut client = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(&[&TLS13])
-            .expect("the provider has cipher suites of TLS 1.3")
+            .expect("the provider supports TLS 1.3")
             .with_root_certificates(roots)
             .with_client_auth_cert(chain.clone(), private_key.clone_key())
             .map_err(mismatch)?;
         client.resumption = Resumption::disabled();
         let mut server = ServerConfig::builder_with_provider(provider)
             .with_protocol_versions(&[&TLS13])
-            .expect("the provider has cipher suites of TLS 1.3")
+            .expect("the provider supports TLS 1.3")
             .with_client_cert_verifier(verifier)
             .with_single_cert(chain, private_key)
             .map_err(mismatch)?;
@@ -123,13 +123,14 @@ impl Keys {
         })))
     }
 
-    /// What this machine's certificate says.
+    /// Returns this machine's certificate.
     #[must_use]
     pub fn certificate(&self) -> &Certificate {
         &self.0.certificate
     }
 
-    /// The days until this machine's certificate ends, if they are so few that it should be replaced.
+    /// Returns the number of days until this machine's certificate expires, if that is fewer than
+    /// 30.
     #[must_use]
     pub fn expires_in_days(&self) -> Option<u64> {
         let remaining = self.0.certificate.not_after().saturating_sub(unix_now());
@@ -151,7 +152,8 @@ impl fmt::Debug for Keys {
     }
 }
 
-/// The cryptography of TLS. The shorter key of AES is as good as the other one for this, and faster.
+/// Returns a crypto provider for TLS 1.3 that prefers AES-128, which is sufficient here and faster
+/// than AES-256.
 fn provider() -> CryptoProvider {
     let mut provider = ring::default_provider();
     let suites = &mut provider.cipher_suites;
@@ -161,7 +163,7 @@ fn provider() -> CryptoProvider {
     provider
 }
 
-/// Why a machine's own certificate would be refused by others.
+/// Converts a failure to verify this machine's own certificate into a [`KeysError`].
 fn verification_error(
     machine: &Path,
     authority: &Path,
@@ -189,17 +191,17 @@ fn verification_error(
     }
 }
 
-/// The certificates of a file, of which there is one at least.
+/// Parses the certificates in `pem`. Fails if there are none.
 fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
     let all = all.map_err(|error| error.to_string())?;
     if all.is_empty() {
-        return Err("there is no certificate in it".to_owned());
+        return Err("the file contains no certificate".to_owned());
     }
     Ok(all)
 }
 
-/// Seconds since 1970.
+/// Returns the current time in seconds since the Unix epoch.
 fn unix_now() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
     since.unwrap_or_default().as_secs()

@@ -1,66 +1,65 @@
-//! Why two machines do not trust each other, with what to do about it.
+//! TLS errors, with messages that suggest a remedy.
 
 use std::io;
 
 use rustls::{AlertDescription, CertificateError};
 
-/// Why a connection is not, or no longer, protected.
+/// An error while establishing or using a TLS connection.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum TlsError {
-    /// The peer's certificate has ended, or has not begun.
+    /// The peer's certificate has expired or is not valid yet.
     #[error(
-        "the peer's certificate is not valid now; make it a new one (plurix keys issue), or set the clocks"
+        "the peer's certificate has expired or is not valid yet; renew it (plurix keys issue), or \
+         check the clocks"
     )]
     Expired,
-    /// The peer's certificate is of another authority.
+    /// The peer's certificate was issued by an untrusted CA.
     #[error(
-        "the peer's certificate is of another authority; issue both machines' keys from one (plurix keys \
-         issue)"
+        "the peer's certificate was issued by an unknown certificate authority; issue both \
+         machines' keys from the same authority (plurix keys issue)"
     )]
     UnknownAuthority,
-    /// The peer's certificate is that of another machine.
+    /// The peer's certificate does not match the host that was connected to.
     #[error(
-        "the peer's certificate is for {presented}, not for {expected}; join it by one of these names, or \
-         make it keys with that one too (plurix keys issue --host)"
+        "the peer's certificate is valid for {presented}, not for {expected}; connect to one of \
+         those names, or reissue it with this name (plurix keys issue --host)"
     )]
     WrongHost {
-        /// How this side calls it.
+        /// The host name or IP address that was connected to.
         expected: String,
-        /// What its certificate says.
+        /// The names in the certificate, separated by commas.
         presented: String,
     },
-    /// The peer's certificate is not for what the peer does.
+    /// The extended key usage of the peer's certificate does not permit the peer's role.
     #[error(
-        "the peer's certificate is not for a machine that is connected to; make it keys with --host (plurix \
-         keys issue)"
+        "the peer's certificate is not valid for accepting connections; reissue it with \
+         plurix keys issue --host"
     )]
     WrongPurpose,
-    /// The peer has no certificate.
-    #[error("the peer has shown no certificate; give it keys (--keys)")]
+    /// The peer presented no certificate.
+    #[error("the peer presented no certificate; start it with --keys")]
     NoCertificate,
-    /// A certificate cannot be read.
-    #[error("the peer's certificate is none: {0}")]
+    /// The peer's certificate is invalid for another reason.
+    #[error("the peer's certificate is invalid: {0}")]
     BadCertificate(String),
-    /// The peer does not take this side's certificate.
-    #[error("the peer refuses this machine's certificate: {reason}")]
+    /// The peer rejected this machine's certificate.
+    #[error("the peer rejected this machine's certificate: {reason}")]
     CertificateRejected {
-        /// What it says of it, and what to do.
+        /// An explanation of the peer's TLS alert, with a remedy.
         reason: &'static str,
     },
-    /// Bytes were changed on the way, or are those of another connection.
-    #[error("what arrived is not what was sent; the connection was tampered with")]
+    /// Data was modified in transit, or replayed from another connection.
+    #[error("TLS integrity check failed: the data was corrupted or tampered with in transit")]
     Tampered,
-    /// What arrived is not TLS.
-    #[error(
-        "the peer does not speak TLS; check the address, and that both sides have keys (--keys)"
-    )]
+    /// The peer sent data that is not TLS.
+    #[error("the peer does not use TLS; check the address, and that both sides have keys (--keys)")]
     NotTls,
-    /// An address has no name that a certificate could have.
-    #[error("'{0}' is no name that a certificate can have; join by a host name or an IP address")]
+    /// The address's host is not a valid TLS server name.
+    #[error("invalid TLS server name '{0}': expected a host name or an IP address")]
     InvalidServerName(String),
-    /// Anything else.
-    #[error("TLS: {0}")]
+    /// Any other error from rustls.
+    #[error("TLS error: {0}")]
     Other(rustls::Error),
 }
 
@@ -90,7 +89,7 @@ impl From<CertificateError> for TlsError {
             | Certificate::NotValidYet
             | Certificate::NotValidYetContext { .. } => Self::Expired,
             Certificate::UnknownIssuer => Self::UnknownAuthority,
-            // Another authority of the same name.
+            // The issuer is a different CA with the same name.
             Certificate::BadSignature => Self::UnknownAuthority,
             Certificate::NotValidForNameContext {
                 expected,
@@ -111,7 +110,7 @@ impl From<CertificateError> for TlsError {
     }
 }
 
-/// A name of a certificate without its kind, which is written around it: `DnsName("node-1")`.
+/// Extracts `node-1` from a name that rustls formats as `DnsName("node-1")`.
 fn strip_name_type(name: &str) -> &str {
     let inside = name
         .split_once('(')
@@ -123,17 +122,18 @@ impl From<AlertDescription> for TlsError {
     fn from(alert: AlertDescription) -> Self {
         let reason = match alert {
             AlertDescription::UnknownCA => {
-                "it is of another authority; issue both machines' keys from one (plurix keys issue)"
+                "unknown certificate authority; issue both machines' keys from the same authority \
+                 (plurix keys issue)"
             }
             AlertDescription::CertificateExpired => {
-                "it has ended there; make a new one (plurix keys issue), or set the clocks"
+                "the certificate has expired; renew it (plurix keys issue), or check the clocks"
             }
-            AlertDescription::CertificateRequired => "it has seen none; give the keys (--keys)",
+            AlertDescription::CertificateRequired => "no certificate was presented; pass --keys",
             AlertDescription::BadCertificate
             | AlertDescription::UnsupportedCertificate
             | AlertDescription::CertificateUnknown
             | AlertDescription::AccessDenied => {
-                "it is not one that it can use; make a new one (plurix keys issue)"
+                "the certificate is invalid or unsupported; reissue it (plurix keys issue)"
             }
             AlertDescription::BadRecordMac
             | AlertDescription::DecryptError
@@ -148,7 +148,7 @@ impl From<AlertDescription> for TlsError {
 
 impl From<io::Error> for TlsError {
     fn from(error: io::Error) -> Self {
-        // Only of the session's own making: it is read from memory.
+        // The session reads from memory, so any I/O error originates in rustls.
         Self::Other(rustls::Error::General(error.to_string()))
     }
 }

@@ -1,16 +1,17 @@
-//! TLS 1.3 between two machines, as one more way for bytes to get to the peer.
+//! TLS 1.3 transport between machines.
 //!
 //! ```text
-//!   recv ──► wire ──► rustls ──► the connection's input         all of it, each time
-//!   the connection's output ──► rustls ──► records ──► sendmsg  a record or more ahead of the socket
+//!   recv ──► ciphertext ──► rustls ──► input buffer    each read is processed completely
+//!   output buffer ──► rustls ──► records ──► sendmsg   records queue until the socket takes them
 //! ```
 //!
-//! The session knows no socket, and there is no thread behind it: whoever drives the connection drives
-//! it. A look at an empty socket costs what it costs without TLS. What one read brings is deciphered at
-//! once and as a whole, so that nobody who sleeps on the socket can miss what is here already.
+//! A session owns no socket and no thread; the connection's owner drives it. Polling an empty
+//! socket costs the same as without TLS. The data of each read is decrypted immediately and
+//! completely, so a thread that sleeps on the socket cannot miss buffered input.
 //!
-//! Both sides show a certificate of the cluster's authority, each time: no session is resumed, so there
-//! are no tickets to steal, and nothing is said before both are known, so there is nothing to replay.
+//! Both sides present a certificate from the cluster's CA on every connection. Session resumption
+//! is disabled, so there are no tickets to steal. There is no early data, so nothing can be
+//! replayed.
 
 mod error;
 #[cfg(test)]
@@ -31,32 +32,35 @@ use super::connection::NetError;
 use super::keys::Keys;
 use super::transport::{Wait, map_recv_result};
 
-/// Most bytes of one read.
+/// Maximum number of bytes per socket read.
 const READ_BYTES: usize = 64 << 10;
-/// The longest record (RFC 8446, section 5.2), with its header; what is kept of one that has not come
-/// to its end is shorter.
+/// Maximum size of a record, including its header (RFC 8446, section 5.2). This bounds the partial
+/// record that rustls may hold.
 const MAX_RECORD_BYTES: usize = 5 + (1 << 14) + 256;
-/// The first byte of every TLS connection: a record of the handshake (RFC 8446, section 5.1).
+/// Content type of a handshake record, and the first byte of every TLS connection (RFC 8446,
+/// section 5.1).
 const HANDSHAKE_RECORD: u8 = 22;
-/// The version that every record of the handshake has for its major one.
+/// Major version in the header of every handshake record.
 const RECORD_VERSION: u8 = 3;
-/// What records begin with.
+/// Valid values of a record's first byte.
 const CONTENT_TYPES: std::ops::RangeInclusive<u8> = 20..=23;
-/// What is kept of the answer of a peer that does not speak TLS.
+/// Maximum number of bytes retained from the reply of a peer that does not use TLS.
 const MAX_PLAINTEXT_REPLY_BYTES: usize = 512;
 
-/// The label under which both ends derive what only they know. Source: RFC 9266, section 2.
+/// Exporter label for the channel binding (RFC 9266, section 2).
 const CHANNEL_BINDING_LABEL: &[u8] = b"EXPORTER-Channel-Binding";
 
-/// What only the two ends of one connection know.
+/// A value that is unique to one TLS connection and known only to its two ends.
 pub(crate) type ChannelBinding = [u8; 32];
 
-/// Whether a connection that says this first wants TLS; `None` if more must be heard.
+/// Whether `prefix`, the first bytes of a connection, starts a TLS handshake. Returns `None` if
+/// more bytes are needed.
 pub(crate) fn starts_tls(prefix: &[u8]) -> Option<bool> {
     match *prefix {
         [] => None,
         [kind] if kind == HANDSHAKE_RECORD => None,
-        // A plain frame that begins with these two would be longer than a stranger may send.
+        // This is unambiguous: a plaintext frame with these first two bytes would exceed the size
+        // limit for unauthenticated peers.
         [kind, version, ..] => Some(kind == HANDSHAKE_RECORD && version == RECORD_VERSION),
         _ => Some(false),
     }
@@ -66,20 +70,20 @@ pub(crate) fn starts_tls(prefix: &[u8]) -> Option<bool> {
 #[derive(Debug)]
 pub(crate) struct Session {
     session: rustls::Connection,
-    /// What a read brings.
+    /// Buffer for socket reads.
     ciphertext: Box<[u8]>,
-    /// The peer has said that it will say no more.
+    /// Set when the peer has sent `close_notify`.
     peer_closed: bool,
-    /// The peer cannot be trusted any more; what it says is dropped.
+    /// Set after a TLS error. Further input is not decrypted.
     has_failed: bool,
-    /// The first words of a server that does not speak TLS.
+    /// The first bytes from a server that does not use TLS.
     plaintext_reply: Vec<u8>,
-    /// Something has been heard.
+    /// Whether any bytes have been received.
     has_received: bool,
 }
 
 impl Session {
-    /// The side that connects, to a machine that must be called `host`.
+    /// Creates a client session. The server's certificate must be valid for `host`.
     pub(crate) fn client(keys: &Keys, host: &str) -> Result<Self, TlsError> {
         let name = ServerName::try_from(host.to_owned());
         let name = name.map_err(|_| TlsError::InvalidServerName(host.to_owned()))?;
@@ -87,7 +91,7 @@ impl Session {
         Ok(Self::new(session.into()))
     }
 
-    /// The side that is connected to.
+    /// Creates a server session.
     pub(crate) fn server(keys: &Keys) -> Result<Self, TlsError> {
         let session = ServerConnection::new(Arc::clone(keys.server()))?;
         Ok(Self::new(session.into()))
@@ -104,7 +108,7 @@ impl Session {
         }
     }
 
-    /// What only the two ends of this connection know, once they know each other.
+    /// Returns the channel binding. Fails until the TLS handshake is complete.
     pub(crate) fn channel_binding(&self) -> Result<ChannelBinding, TlsError> {
         let empty = ChannelBinding::default();
         Ok(self
@@ -112,12 +116,13 @@ impl Session {
             .export_keying_material(empty, CHANNEL_BINDING_LABEL, Some(b""))?)
     }
 
-    /// What a peer has answered that does not speak TLS.
+    /// Returns the reply of a peer that does not use TLS, or an empty slice.
     pub(crate) fn plaintext_reply(&self) -> &[u8] {
         &self.plaintext_reply
     }
 
-    /// Takes what is there; zero if that is nothing that is meant for the peer's reader.
+    /// Reads from the socket and decrypts to `into`. Returns the number of plaintext bytes, which
+    /// may be zero.
     pub(crate) fn receive(
         &mut self,
         socket: BorrowedFd<'_>,
@@ -127,9 +132,12 @@ impl Session {
         if self.peer_closed {
             return Err(NetError::Closed);
         }
-        // So there is room for all that it can turn out to be.
+        // Limit the read so that all plaintext fits, including that of a buffered partial record.
         let max_len = READ_BYTES.min(into.len().saturating_sub(MAX_RECORD_BYTES));
-        assert!(max_len > 0, "a read has room for more than a record");
+        assert!(
+            max_len > 0,
+            "the read buffer must be larger than one TLS record"
+        );
         let read = recv(socket, &mut self.ciphertext[..max_len], wait.flags());
         let count = map_recv_result(read.map(|(count, _)| count))?;
         if self.has_failed || count == 0 {
@@ -141,7 +149,7 @@ impl Session {
         decrypted
     }
 
-    /// Deciphers what has come.
+    /// Decrypts `ciphertext` to `into`, and returns the number of plaintext bytes.
     pub(crate) fn decrypt(
         &mut self,
         mut ciphertext: &[u8],
@@ -171,7 +179,7 @@ impl Session {
     fn fail(&mut self, error: TlsError) -> TlsError {
         self.has_failed = true;
         match error {
-            // It did speak TLS.
+            // The peer started with valid TLS, so the invalid record was corrupted in transit.
             TlsError::NotTls if self.plaintext_reply.is_empty() => TlsError::Tampered,
             error => error,
         }
@@ -194,7 +202,8 @@ impl Session {
         }
     }
 
-    /// Enciphers `slices` and sends them, as far as there is room; `None` if there is none.
+    /// Encrypts and sends as much of `slices` as fits. Returns the number of bytes accepted, or
+    /// `None` if none can be accepted now.
     pub(crate) fn send(
         &mut self,
         socket: BorrowedFd<'_>,
@@ -206,13 +215,14 @@ impl Session {
         if self.has_failed {
             return Err(NetError::Closed);
         }
-        // As much as the session keeps: what the socket does not take of that is sent later.
+        // Fill the session's buffer. Records that the socket does not accept are sent by a later
+        // flush.
         let count = self.session.writer().write_vectored(slices)?;
         self.flush(socket)?;
         Ok((count > 0).then_some(count))
     }
 
-    /// Sends the records that wait; returns whether that was all.
+    /// Sends buffered records. Returns `true` if none remain.
     pub(crate) fn flush(&mut self, socket: BorrowedFd<'_>) -> Result<bool, NetError> {
         while self.session.wants_write() {
             match self.session.write_tls(&mut SocketWriter(socket)) {
@@ -230,20 +240,20 @@ impl Session {
         Ok(true)
     }
 
-    /// Whether records wait to be sent.
+    /// Whether records are waiting to be sent.
     pub(crate) fn is_sending(&self) -> bool {
         self.session.wants_write()
     }
 
-    /// Says that nothing follows. A peer that does not hear it, because the connection breaks, makes
-    /// nothing else of it: each message says itself where it ends.
+    /// Sends `close_notify`, ignoring errors. Its loss is harmless, because message framing already
+    /// detects truncation.
     pub(crate) fn send_close_notify(&mut self, socket: BorrowedFd<'_>) {
         self.session.send_close_notify();
         let _ = self.flush(socket);
     }
 }
 
-/// Lets the session write to a socket without waiting.
+/// Non-blocking `Write` adapter through which rustls writes to a socket.
 struct SocketWriter<'a>(BorrowedFd<'a>);
 
 impl Write for SocketWriter<'_> {

@@ -1,5 +1,5 @@
-//! TLS between two machines, and whoever is between them: each attempt ends with an error that says what
-//! it was, and nobody is let in.
+//! Tests of TLS authentication and of man-in-the-middle attacks. Each attack must fail with a
+//! specific error.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -24,7 +24,7 @@ const CLUSTER: ClusterId = ClusterId([7; 16]);
 const TIMEOUT: Duration = Duration::from_secs(20);
 const LOCALHOST: &str = "127.0.0.1";
 
-/// A cluster's authority, with a directory for keys.
+/// A certificate authority with a temporary directory for the keys that it issues.
 struct TestCa {
     dir: tempfile::TempDir,
     authority: Authority,
@@ -48,7 +48,7 @@ impl TestCa {
         Keys::from_dir(&dir)
     }
 
-    /// What a machine has that others reach at this address.
+    /// Issues credentials that are valid for `LOCALHOST`.
     fn machine(&self, name: &str) -> Credentials {
         with_keys(self.issue(name, &[LOCALHOST], 10).unwrap())
     }
@@ -61,7 +61,7 @@ fn with_keys(keys: Keys) -> Credentials {
     }
 }
 
-/// Two sockets that are connected.
+/// Returns a pair of connected TCP sockets.
 fn socket_pair() -> (TcpStream, TcpStream) {
     let listener = TcpListener::bind((LOCALHOST, 0)).unwrap();
     let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
@@ -72,14 +72,14 @@ fn connection(stream: TcpStream, max_frame_bytes: usize) -> Connection {
     Connection::new(Stream::Tcp(stream), max_frame_bytes).unwrap()
 }
 
-/// The socket beneath, for whoever speaks behind the connection's back.
+/// Clones the connection's socket, for I/O that bypasses TLS.
 fn raw_socket(connection: &Connection) -> TcpStream {
     let stream = TcpStream::from(connection.as_fd().try_clone_to_owned().unwrap());
     stream.set_nonblocking(false).unwrap();
     stream
 }
 
-/// Two sides that know each other.
+/// Returns both ends of a connection that has completed the TLS handshake.
 pub(crate) fn pair(max_frame_bytes: usize) -> (Connection, Connection) {
     let ca = TestCa::new();
     let (a, b) = socket_pair();
@@ -106,7 +106,7 @@ pub(crate) fn pair(max_frame_bytes: usize) -> (Connection, Connection) {
     (a, b)
 }
 
-/// Lets one in, or not, as a page server does; returns what came of it.
+/// Spawns a thread that runs the server handshake for one connection and returns its result.
 fn serve(credentials: Credentials) -> (Address, JoinHandle<Result<Progress, NetError>>) {
     let listener = TcpListener::bind((LOCALHOST, 0)).unwrap();
     let address = Address::from(listener.local_addr().unwrap());
@@ -141,7 +141,7 @@ fn connect_as(address: &Address, credentials: &Credentials) -> Result<Connection
     connect(address, &client).map(|(connection, _)| connection)
 }
 
-/// What both sides make of it.
+/// Runs a handshake, and returns the client's and the server's result.
 fn run_handshake(
     server: Credentials,
     client: &Credentials,
@@ -183,7 +183,7 @@ fn certificate_without_hosts_is_valid_only_for_clients() {
     let operator = with_keys(ca.issue("operator", &[], 10).unwrap());
     let (client_result, _) = run_handshake(ca.machine("server"), &operator);
     assert!(client_result.is_ok(), "{client_result:?}");
-    // And nobody takes it for a machine.
+    // The same certificate is not accepted from a server.
     let (client_result, served) = run_handshake(operator, &ca.machine("client"));
     let error = client_result.unwrap_err();
     assert!(
@@ -204,7 +204,7 @@ fn is_tls_error(error: &ConnectError, predicate: impl Fn(&TlsError) -> bool) -> 
 #[test]
 fn client_of_another_ca_is_rejected_with_a_reason() {
     let (our_ca, other_ca) = (TestCa::new(), TestCa::new());
-    // It believes the server, so that the server has to see to it.
+    // The client trusts both CAs, so that the rejection has to come from the server.
     let path = other_ca.dir.path().join("client");
     other_ca.issue("client", &[LOCALHOST], 10).unwrap();
     let both = [our_ca.dir.path(), other_ca.dir.path()].map(|dir| read(&dir.join("authority.pem")));
@@ -241,7 +241,7 @@ fn client_rejects_server_with_wrong_ca_or_name() {
         )),
         "{error:?}"
     );
-    // The keys of one machine do not make another one of it.
+    // One machine's keys cannot be used to impersonate another.
     let stolen = with_keys(our_ca.issue("other", &["10.9.9.9"], 10).unwrap());
     let (client_result, served) = run_handshake(stolen, &our_ca.machine("client"));
     let error = client_result.unwrap_err();
@@ -263,7 +263,7 @@ fn client_rejects_server_with_wrong_ca_or_name() {
 #[test]
 fn expired_certificate_is_rejected() {
     let ca = TestCa::new();
-    // It was loaded while it was valid, which it is until this second is over.
+    // A certificate for zero days is valid until the current second ends. Load it before then.
     let old = loop {
         if let Ok(keys) = ca.issue("old", &[LOCALHOST], 0) {
             break with_keys(keys);
@@ -316,7 +316,7 @@ fn tls_and_plaintext_mismatch_is_reported_on_both_sides() {
 
 #[test]
 fn remote_connection_requires_keys_or_explicit_opt_out() {
-    // An address for documentation, where nobody is (RFC 5737).
+    // An unroutable address reserved for documentation (RFC 5737).
     let remote = "192.0.2.1:7700".parse().unwrap();
     let error = connect_as(&remote, &Credentials::default()).unwrap_err();
     assert!(matches!(error, ConnectError::KeysNeeded(_)) && !error.is_transient());
@@ -329,7 +329,8 @@ fn remote_connection_requires_keys_or_explicit_opt_out() {
     );
 }
 
-/// Somebody between client and server, who does something to what the server says, or the client.
+/// Spawns a man-in-the-middle proxy for `server`. `tamper` receives the client's and the server's
+/// socket.
 fn spawn_proxy(
     server: &Address,
     tamper: impl FnOnce(TcpStream, TcpStream) + Send + 'static,
@@ -344,7 +345,8 @@ fn spawn_proxy(
     (address, thread)
 }
 
-/// Passes on what one says, changed by `change`, until it ends; tells the other one of the end.
+/// Forwards data from `from` to `to`, modified by `change`, until EOF. Then shuts down both
+/// sockets.
 fn forward(mut from: TcpStream, mut to: TcpStream, mut change: impl FnMut(&mut Vec<u8>)) {
     let mut part = [0; 4096];
     loop {
@@ -363,7 +365,7 @@ fn forward(mut from: TcpStream, mut to: TcpStream, mut change: impl FnMut(&mut V
     let _ = from.shutdown(Shutdown::Both);
 }
 
-/// Passes on both directions.
+/// Forwards data in both directions.
 fn relay(
     client: &TcpStream,
     server: &TcpStream,
@@ -381,7 +383,8 @@ fn relay(
 fn bit_flips_fail_the_handshake() {
     let ca = TestCa::new();
     let (server, client) = (ca.machine("server"), ca.machine("client"));
-    // In the hello, in its random number, in the key share, in what is enciphered, and in each direction.
+    // The offsets hit the hello header, its random value, the key share and the encrypted records,
+    // in both directions.
     for (at, from_server) in [
         (5, false),
         (20, false),
@@ -431,7 +434,7 @@ fn replayed_session_is_rejected() {
     drop(connect_as(&address, &client).unwrap());
     assert!(matches!(served.join().unwrap(), Ok(Progress::Accepted)));
     proxy.join().unwrap();
-    // The same words, to the same server, from somebody without keys.
+    // An attacker without keys replays the recorded bytes to the same server.
     let (address, served) = serve(server);
     let mut replay = TcpStream::connect(address.to_string()).unwrap();
     for bytes in recorded {
@@ -458,7 +461,7 @@ fn drain_and_join(
 #[test]
 fn duplicated_record_fails_the_connection() {
     let (mut from, to) = pair(1 << 20);
-    // The bytes of one message, sent by hand a second time behind the socket's back.
+    // Capture the record of one message, and inject it again on the raw socket.
     let spy = raw_socket(&to);
     from.queue(&TestMessage("pay 100")).unwrap();
     from.flush().unwrap();
@@ -496,13 +499,13 @@ fn duplicated_record_fails_the_connection() {
 fn client_never_downgrades_to_plaintext() {
     let ca = TestCa::new();
     let client = ca.machine("client");
-    // A proxy that leaves TLS away would answer as a server does that has no keys.
+    // A proxy that strips TLS would reply like a server without keys.
     let (address, served) = serve(Credentials::default());
     let error = connect_as(&address, &client).unwrap_err();
     let reason = Rejection::TlsUnavailable;
     assert!(matches!(error, ConnectError::Rejected { reason: found, .. } if found == reason));
     assert!(matches!(served.join().unwrap(), Ok(Progress::Rejected(_))));
-    // Or with the words of a page server, in the hope that the client goes on without TLS.
+    // It could also send a plaintext server hello, to make the client continue without TLS.
     let listener = TcpListener::bind((LOCALHOST, 0)).unwrap();
     let address = Address::from(listener.local_addr().unwrap());
     let fake = std::thread::spawn(move || {
@@ -525,8 +528,8 @@ fn client_never_downgrades_to_plaintext() {
     fake.join().unwrap();
 }
 
-/// Somebody has keys that the client trusts, and passes on what it says to the true server: the secret
-/// tells that there are two connections.
+/// An attacker with a trusted certificate relays the handshake to the real server. The channel
+/// binding in the secret's proof reveals that there are two connections.
 #[test]
 fn secret_proof_cannot_be_relayed_to_another_connection() {
     let ca = TestCa::new();
@@ -556,7 +559,10 @@ fn secret_proof_cannot_be_relayed_to_another_connection() {
         let answer: ServerFrame = next_message(&mut server, &mut client).unwrap();
         client.queue(&answer).unwrap();
         let proof: Option<ClientProof> = next_message(&mut client, &mut server);
-        assert!(proof.is_none(), "the client saw the trick first");
+        assert!(
+            proof.is_none(),
+            "the client must detect the relay before it sends its proof"
+        );
     });
     let error = connect_as(&address, &with_secret("client")).unwrap_err();
     assert!(
@@ -573,7 +579,7 @@ fn secret_proof_cannot_be_relayed_to_another_connection() {
     assert!(!matches!(served.join().unwrap(), Ok(Progress::Accepted)));
 }
 
-/// The next message of one of two, while both are driven.
+/// Drives both connections until `from` yields a message. Returns `None` if either fails.
 fn next_message<M: plurix_wire::frame::Message + serde::de::DeserializeOwned>(
     from: &mut Connection,
     other: &mut Connection,
@@ -592,7 +598,7 @@ fn next_message<M: plurix_wire::frame::Message + serde::de::DeserializeOwned>(
 #[test]
 fn truncated_connection_is_reported_as_closed() {
     let (from, mut to) = pair(1000);
-    // Without a word, and in the midst of a record.
+    // Close in the middle of a record, without `close_notify`.
     let mut raw = raw_socket(&from);
     raw.write_all(&[23, 3, 3, 1, 0, 42]).unwrap();
     drop((raw, from));

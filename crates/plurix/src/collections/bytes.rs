@@ -1,7 +1,7 @@
-//! Bytes and strings that change in place and grow.
+//! Growable, mutable byte buffers and strings.
 //!
 //! ```text
-//!  header (32 bytes)                          block, as long as the capacity
+//!  header (32 bytes)                          buffer of `capacity` bytes
 //!   fingerprint │ at │ capacity │ length ────► H e l l o . . .
 //! ```
 
@@ -11,26 +11,27 @@ use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// The smallest block.
+/// Minimum buffer capacity, in bytes.
 const CAPACITY_MIN: u64 = 16;
-/// The name for what is damaged.
+/// Name of this structure in corruption errors.
 const WHAT: &str = "string";
 
 #[plain]
 struct Header {
     fingerprint: u64,
+    /// Heap offset of the buffer.
     at: u64,
     capacity: u64,
     length: u64,
 }
 
 handle! {
-    /// Bytes in the heap, with room to grow.
+    /// A growable byte buffer in the heap.
     ///
-    /// Reading reads the header and as many lines as there are bytes. [`set`](Self::set) and
-    /// [`push`](Self::push) write the header and the lines of what is new; a push that finds no room
-    /// moves all to a block of twice the size, so that n bytes are pushed in O(n). So everybody who
-    /// changes the same bytes conflicts with everybody who reads them.
+    /// A read accesses the header and the cache lines of the contents. [`set`](Self::set) and
+    /// [`push`](Self::push) write the header and the new bytes, so every writer conflicts with
+    /// every reader. A push that exceeds the capacity moves the contents to a buffer of twice the
+    /// size, so pushing n bytes takes O(n) in total.
     ///
     /// ```
     /// use plurix::collections::HeapBytes;
@@ -45,15 +46,15 @@ handle! {
     /// # Ok::<_, plurix::Error>(())
     /// ```
     HeapBytes [],
-    /// What [`HeapBytes`] lead to.
+    /// The header of a [`HeapBytes`].
     BytesHeader holds Header
 }
 
 handle! {
-    /// A string in the heap that changes in place and grows.
+    /// A growable, mutable string in the heap.
     ///
-    /// It costs what [`HeapBytes`] cost, and conflicts as they do. That it is UTF-8 is checked when it is
-    /// read. For keys of maps there is [`HeapStr`](super::HeapStr).
+    /// Costs and conflicts are the same as for [`HeapBytes`]. The contents are validated as UTF-8
+    /// when they are read. For map keys, use [`HeapStr`](super::HeapStr).
     ///
     /// ```
     /// use plurix::collections::HeapString;
@@ -72,15 +73,15 @@ handle! {
     /// # Ok::<_, plurix::Error>(())
     /// ```
     HeapString [],
-    /// What a [`HeapString`] leads to.
+    /// The header of a [`HeapString`].
     StringHeader holds Header
 }
 
-/// What both can do, whose contents are lent as `$content`.
+/// Implements the methods that `HeapBytes` and `HeapString` share. `$content` is the borrowed form.
 macro_rules! contents {
     ($name:ident, $content:ty) => {
         impl $name {
-            /// Makes an empty one.
+            /// Creates an empty buffer.
             pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
                 let header = Header {
                     fingerprint: Self::FINGERPRINT,
@@ -91,46 +92,46 @@ macro_rules! contents {
                 Self::make(tx, header)
             }
 
-            /// Puts `content` into a new one.
+            /// Creates a buffer that contains `content`.
             pub fn new(tx: &mut Transaction<'_>, content: &$content) -> Result<Self> {
                 let made = Self::create(tx)?;
                 made.set(tx, content)?;
                 Ok(made)
             }
 
-            /// Replaces what is in it.
+            /// Replaces the contents.
             pub fn set(self, tx: &mut Transaction<'_>, content: &$content) -> Result<()> {
                 self.write(tx, 0, content.as_ref())
             }
 
-            /// How many bytes there are.
+            /// Returns the length in bytes.
             pub fn len(self, tx: &Transaction<'_>) -> Result<usize> {
                 Ok(self.header(tx)?.contents()?.len())
             }
 
-            /// Whether there are none.
+            /// Returns whether the length is zero.
             pub fn is_empty(self, tx: &Transaction<'_>) -> Result<bool> {
                 Ok(self.len(tx)? == 0)
             }
 
-            /// How many bytes there can be without another block.
+            /// Returns the number of bytes that fit without reallocating.
             pub fn capacity(self, tx: &Transaction<'_>) -> Result<usize> {
                 Ok(self.header(tx)?.capacity as usize)
             }
 
-            /// Makes it empty, and keeps the room.
+            /// Removes the contents and keeps the capacity.
             pub fn clear(self, tx: &mut Transaction<'_>) -> Result<()> {
                 self.write(tx, 0, &[])
             }
 
-            /// Frees it.
+            /// Frees the buffer and its header.
             pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
                 self.header(tx)?.free_block(tx)?;
                 tx.get_mut(self.inner())?.fingerprint = 0;
                 tx.free(self.inner())
             }
 
-            /// Keeps the first `kept` bytes and puts `bytes` behind them.
+            /// Keeps the first `kept` bytes and appends `bytes`.
             fn write(self, tx: &mut Transaction<'_>, kept: usize, bytes: &[u8]) -> Result<()> {
                 let header = self.header(tx)?.splice_tail(tx, kept as u64, bytes)?;
                 *tx.get_mut(self.inner())? = header;
@@ -150,12 +151,12 @@ contents!(HeapBytes, [u8]);
 contents!(HeapString, str);
 
 impl HeapBytes {
-    /// The bytes.
+    /// Returns the contents.
     pub fn as_bytes<'t>(self, tx: &'t Transaction<'_>) -> Result<&'t [u8]> {
         self.header(tx)?.read(tx)
     }
 
-    /// The bytes, to be changed in place.
+    /// Returns the contents for modification in place.
     pub fn as_bytes_mut<'t>(self, tx: &'t mut Transaction<'_>) -> Result<&'t mut [u8]> {
         let contents = self.header(tx)?.contents()?;
         if contents.is_empty() {
@@ -164,26 +165,26 @@ impl HeapBytes {
         tx.get_mut(contents).or_corrupt(WHAT)
     }
 
-    /// Adds `bytes` at the end.
+    /// Appends `bytes`.
     pub fn push(self, tx: &mut Transaction<'_>, bytes: &[u8]) -> Result<()> {
         self.write(tx, self.len(tx)?, bytes)
     }
 
-    /// Keeps the first `length` bytes, or all if there are fewer.
+    /// Shortens the buffer to `length` bytes. Does nothing if it is already shorter.
     pub fn truncate(self, tx: &mut Transaction<'_>, length: usize) -> Result<()> {
         self.write(tx, length.min(self.len(tx)?), &[])
     }
 }
 
 impl HeapString {
-    /// The string.
+    /// Returns the contents.
     pub fn as_str<'t>(self, tx: &'t Transaction<'_>) -> Result<&'t str> {
         std::str::from_utf8(self.header(tx)?.read(tx)?)
             .ok()
             .or_corrupt(WHAT)
     }
 
-    /// Adds `text` at the end.
+    /// Appends `text`.
     pub fn push_str(self, tx: &mut Transaction<'_>, text: &str) -> Result<()> {
         self.write(tx, self.len(tx)?, text.as_bytes())
     }
@@ -212,7 +213,7 @@ impl Header {
             .or_corrupt(WHAT)
     }
 
-    /// The header of the first `kept` bytes with `bytes` behind them, which are written.
+    /// Keeps the first `kept` bytes, appends `bytes`, and returns the updated header.
     fn splice_tail(mut self, tx: &mut Transaction<'_>, kept: u64, bytes: &[u8]) -> Result<Self> {
         self.length = kept;
         let length = kept.saturating_add(bytes.len() as u64);
@@ -227,7 +228,8 @@ impl Header {
         Ok(self)
     }
 
-    /// The contents in a block that has room for `length`, and at least twice the room of before.
+    /// Moves the contents to a buffer that holds `length` bytes and has at least twice the
+    /// capacity.
     fn grow(self, tx: &mut Transaction<'_>, length: u64) -> Result<Self> {
         let contents = self.read(tx)?.to_vec();
         let capacity = length.max(self.capacity.saturating_mul(2));

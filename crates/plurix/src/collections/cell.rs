@@ -1,4 +1,4 @@
-//! A register: one value, and what a program does to it as a whole.
+//! A transactional cell that holds a single value.
 
 use super::handle;
 use crate::error::Result;
@@ -6,12 +6,12 @@ use crate::plain::Plain;
 use crate::transaction::Transaction;
 
 handle! {
-    /// A value in the heap that is read and replaced as a whole.
+    /// A single value in the heap that is read and replaced as a whole.
     ///
-    /// Every operation is O(1) and touches the value's own lines alone. [`get`](Self::get),
-    /// [`update`](Self::update) and [`swap`](Self::swap) read it, so the transaction runs again if anybody
-    /// else has changed it meanwhile; [`set`](Self::set) does not read it: of any number of stations that
-    /// set it at once none runs again, and the last commit wins.
+    /// Every operation is O(1) and touches only the value's cache lines. [`get`](Self::get),
+    /// [`update`](Self::update) and [`swap`](Self::swap) read the value, so the transaction
+    /// restarts if another station changes it concurrently. [`set`](Self::set) is a blind write:
+    /// concurrent calls do not conflict, and the last commit wins.
     ///
     /// ```
     /// use plurix::collections::HeapCell;
@@ -29,27 +29,27 @@ handle! {
 }
 
 impl<T: Plain> HeapCell<T> {
-    /// Makes a register whose value is all zeros.
+    /// Creates a cell with a zeroed value.
     pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
         Self::new(tx, T::new_zeroed())
     }
 
-    /// Puts `value` into a new register.
+    /// Creates a cell that contains `value`.
     pub fn new(tx: &mut Transaction<'_>, value: T) -> Result<Self> {
         tx.alloc(value).map(Self::from_ptr)
     }
 
-    /// Its value.
+    /// Returns a copy of the value.
     pub fn get(self, tx: &Transaction<'_>) -> Result<T> {
         tx.get(self.as_ptr()).copied()
     }
 
-    /// Replaces its value without reading it.
+    /// Replaces the value without reading it.
     pub fn set(self, tx: &mut Transaction<'_>, value: T) -> Result<()> {
         tx.set(self.as_ptr(), value)
     }
 
-    /// Changes its value in place; returns what `change` does.
+    /// Modifies the value in place and returns the result of `change`.
     pub fn update<R>(
         self,
         tx: &mut Transaction<'_>,
@@ -58,12 +58,12 @@ impl<T: Plain> HeapCell<T> {
         Ok(change(tx.get_mut(self.as_ptr())?))
     }
 
-    /// Replaces its value; returns what it was.
+    /// Replaces the value and returns the previous one.
     pub fn swap(self, tx: &mut Transaction<'_>, value: T) -> Result<T> {
         self.update(tx, |old| std::mem::replace(old, value))
     }
 
-    /// Frees it.
+    /// Frees the cell.
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
         tx.free(self.as_ptr())
     }

@@ -1,4 +1,4 @@
-//! A counter that any number of stations add to without a conflict.
+//! A striped counter that stations can increment concurrently without conflicts.
 
 use super::striped_sum::{self, Stripes};
 use super::{check_fingerprint, handle};
@@ -8,12 +8,13 @@ use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
 handle! {
-    /// A number that is added to from many stations at once.
+    /// A counter that many stations can increment concurrently.
     ///
-    /// [`add`](Self::add) is O(1), reads a line that nobody writes any more, and changes a line of this
-    /// station's own: stations do not conflict (beyond 64 they share lines). [`get`](Self::get) is O(8)
-    /// for each eight stations and reads all their lines: a transaction that gets the number runs again
-    /// if anybody adds to it meanwhile, unless it changes nothing itself. It takes 640 bytes.
+    /// [`add`](Self::add) is O(1). It reads a rarely written cache line and writes this station's
+    /// own stripe, so up to 64 stations do not conflict; further stations share stripes.
+    /// [`get`](Self::get) reads all stripes, in groups of eight, so a transaction that calls it
+    /// restarts after any concurrent `add` unless it is read-only. A new counter occupies 640
+    /// bytes.
     ///
     /// ```
     /// use plurix::collections::Counter;
@@ -26,7 +27,7 @@ handle! {
     /// # Ok::<_, plurix::Error>(())
     /// ```
     Counter [],
-    /// What a [`Counter`] leads to.
+    /// The header of a [`Counter`].
     CounterHeader holds Header
 }
 
@@ -38,7 +39,7 @@ struct Header {
 }
 
 impl Counter {
-    /// Makes a counter that is zero.
+    /// Creates a counter with the value zero.
     pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
         let header = Header {
             fingerprint: Self::FINGERPRINT,
@@ -48,24 +49,24 @@ impl Counter {
         Self::make(tx, header)
     }
 
-    /// Adds `delta`, modulo 2^64.
+    /// Adds `delta`, wrapping on overflow.
     pub fn add(self, tx: &mut Transaction<'_>, delta: i64) -> Result<()> {
         let stripes = self.stripes(tx)?;
         striped_sum::add(tx, stripes, delta)
     }
 
-    /// The sum of all that was added.
+    /// Returns the current value.
     pub fn get(self, tx: &Transaction<'_>) -> Result<i64> {
         striped_sum::sum(tx, self.stripes(tx)?)
     }
 
-    /// Makes it zero; conflicts with everybody who adds.
+    /// Resets the counter to zero. Conflicts with every concurrent [`add`](Self::add).
     pub fn reset(self, tx: &mut Transaction<'_>) -> Result<()> {
         let stripes = self.stripes(tx)?;
         striped_sum::reset(tx, stripes)
     }
 
-    /// Frees it.
+    /// Frees the counter.
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
         let stripes = self.stripes(tx)?;
         striped_sum::destroy(tx, stripes)?;

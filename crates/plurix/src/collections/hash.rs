@@ -1,8 +1,8 @@
-//! The hash function of keys: part of the heap's format, so it is written out here, and its values
-//! are fixed by a test.
+//! The hash function for keys. It is part of the heap format, so it is implemented here and a test
+//! pins its values.
 //!
-//! It multiplies words to twice their width and folds the halves together, as wyhash (Wang Yi, 2019)
-//! and its descendants do. It has no seed: who can choose keys freely can choose ones that collide.
+//! It multiplies two words into a 128-bit product and folds the halves together, like wyhash (Wang
+//! Yi, 2019). It has no random seed, so an attacker who controls the keys can cause collisions.
 
 const SEEDS: [u64; 4] = [
     0xa076_1d64_78bd_642f,
@@ -11,7 +11,6 @@ const SEEDS: [u64; 4] = [
     0x5899_65cc_7537_4cc3,
 ];
 
-/// The hash of `bytes`.
 #[inline]
 pub(super) fn hash(bytes: &[u8]) -> u64 {
     let length = bytes.len() as u64;
@@ -26,7 +25,7 @@ pub(super) fn hash(bytes: &[u8]) -> u64 {
     fold(fold(low ^ SEEDS[0], high ^ SEEDS[1]) ^ SEEDS[2], SEEDS[3])
 }
 
-/// Up to eight bytes as a number.
+/// Reads up to eight bytes as a little-endian integer.
 #[inline]
 fn load_short(bytes: &[u8]) -> u64 {
     let mut word = [0; 8];
@@ -34,7 +33,8 @@ fn load_short(bytes: &[u8]) -> u64 {
     u64::from_le_bytes(word)
 }
 
-/// Words of more than 16 bytes; the last two overlap those before them.
+/// Reduces an input of more than 16 bytes to two words. The last 16 bytes may overlap the preceding
+/// chunk.
 fn mix_long(bytes: &[u8]) -> (u64, u64) {
     let mut state = bytes.len() as u64;
     let (mut at, end) = (0, bytes.len() - 16);

@@ -1,4 +1,4 @@
-//! Short strings that are plain values.
+//! Fixed-capacity strings that are stored inline.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -11,8 +11,8 @@ use crate::error::{Error, ErrorKind, OrCorrupt as _, Result};
 use crate::plain::{Layout, Plain};
 use crate::transaction::Transaction;
 
-/// A string of at most `N` bytes (up to 255) that lies where it is stored: a plain value of `N + 1`
-/// bytes, and a key that is looked up by `&str`.
+/// A string of at most `N` bytes (up to 255), stored inline as a plain value of `N + 1` bytes. As a
+/// map key, it is looked up by `&str`.
 ///
 /// ```
 /// use plurix::collections::{HeapMap, InlineString};
@@ -37,17 +37,17 @@ use crate::transaction::Transaction;
 #[repr(C)]
 pub struct InlineString<const N: usize> {
     length: u8,
-    /// Zero behind the string.
+    /// The string, padded with zeros.
     bytes: [u8; N],
 }
 
 impl<const N: usize> InlineString<N> {
-    /// The string `text`.
+    /// Creates a copy of `text`.
     ///
     /// # Errors
-    /// [`ErrorKind::StringTooLong`] if it has more than `N` bytes.
+    /// [`ErrorKind::StringTooLong`] if `text` is longer than `N` bytes.
     pub fn new(text: &str) -> Result<Self> {
-        const { assert!(N <= u8::MAX as usize, "255 bytes at most") };
+        const { assert!(N <= u8::MAX as usize, "N must not exceed 255") };
         if text.len() > N {
             let (bytes, limit) = (text.len(), N);
             return Err(ErrorKind::StringTooLong { bytes, limit }.into());
@@ -57,14 +57,14 @@ impl<const N: usize> InlineString<N> {
         Ok(Self { length, bytes })
     }
 
-    /// The string.
+    /// Returns the contents after validating them as UTF-8.
     pub fn as_str(&self) -> Result<&str> {
         let text = self.bytes.get(..usize::from(self.length));
         let text = text.and_then(|text| std::str::from_utf8(text).ok());
         text.or_corrupt("inline string")
     }
 
-    /// Its bytes, whatever they are.
+    /// Returns the contents without UTF-8 validation.
     fn raw_bytes(&self) -> &[u8] {
         &self.bytes[..usize::from(self.length).min(N)]
     }
@@ -101,7 +101,7 @@ impl<const N: usize> Key for InlineString<N> {
     }
 }
 
-/// By bytes, as `str` does.
+/// Compares bytewise, like `str`.
 impl<const N: usize> OrderedKey for InlineString<N> {
     fn compare(&self, _: &Transaction<'_>, query: &str) -> Result<Ordering> {
         Ok(self.raw_bytes().cmp(query.as_bytes()))

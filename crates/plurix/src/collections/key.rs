@@ -1,5 +1,5 @@
-//! What can be a key: values that are hashed and compared by their bytes, and strings, which are
-//! looked up without making one in the heap first.
+//! Key types for maps: plain values that are hashed and compared bytewise, and strings that are
+//! looked up without a heap allocation.
 
 use std::cmp::Ordering;
 
@@ -7,44 +7,43 @@ use crate::error::Result;
 use crate::plain::Plain;
 use crate::transaction::Transaction;
 
-/// A key of a [collection](crate::collections), as it is stored there.
+/// The stored form of a key in a [collection](crate::collections).
 ///
-/// Most keys are [`PlainKey`]s, which have this trait already: the integers, arrays of bytes, and
-/// whatever plain type says `impl PlainKey for MyType {}`. They are looked up by value. Strings are
-/// looked up by `&str`.
+/// Every [`PlainKey`] implements this trait and is looked up by value. That covers integers, byte
+/// arrays, and any plain type with `impl PlainKey for MyType {}`. Strings are looked up by `&str`.
 ///
-/// Hashes are part of the heap's format: what [`hash_of`](Self::hash_of) returns must be the same in
+/// Hashes are part of the heap format: [`hash_of`](Self::hash_of) must return the same value in
 /// every program that opens the heap.
 pub trait Key: Plain {
-    /// What a key is looked up by, inserted from, and removed by.
+    /// The borrowed form of the key, used for lookup, insertion and removal.
     type Query<'q>: Copy;
-    /// Whether [`release`](Self::release) has anything to do.
+    /// Whether the key owns heap memory that [`release`](Self::release) must free.
     const OWNS_MEMORY: bool;
 
-    /// The hash of the key that `query` means.
+    /// Returns the hash of `query`.
     fn hash_of(query: Self::Query<'_>) -> u64;
 
-    /// The hash of this key.
+    /// Returns the hash of this key.
     fn hash(&self, tx: &Transaction<'_>) -> Result<u64>;
 
-    /// Whether this is the key that `query` means.
+    /// Returns whether this key equals `query`.
     fn matches(&self, tx: &Transaction<'_>, query: Self::Query<'_>) -> Result<bool>;
 
-    /// The key that `query` means, to be stored. It may take memory, which is its own.
+    /// Converts `query` to its stored form, which may allocate heap memory that the key then owns.
     fn store(tx: &mut Transaction<'_>, query: Self::Query<'_>) -> Result<Self>;
 
-    /// Frees what [`store`](Self::store) took.
+    /// Frees the memory that [`store`](Self::store) allocated.
     fn release(self, tx: &mut Transaction<'_>) -> Result<()>;
 }
 
-/// A key that has an order.
+/// A key with a total order.
 pub trait OrderedKey: Key {
-    /// How this key compares with the one that `query` means.
+    /// Compares this key with `query`.
     fn compare(&self, tx: &Transaction<'_>, query: Self::Query<'_>) -> Result<Ordering>;
 }
 
-/// A [`Key`] that is all in its own bytes. Plain data has no padding, so equal values have equal
-/// bytes; a plain type becomes a key by one line:
+/// A [`Key`] that consists only of its own bytes. Plain data has no padding, so equal values have
+/// equal bytes. An empty `impl` makes a plain type usable as a key:
 ///
 /// ```
 /// #[plurix::plain]

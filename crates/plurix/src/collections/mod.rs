@@ -1,22 +1,22 @@
-//! Collections in the heap: what programs keep their data in, rather than in blocks and pointers of
-//! their own.
+//! Transactional collections that live in the heap.
 //!
 //! ```text
 //!  handle (8 bytes, Copy, Plain)          in the heap
-//!   HeapMap<K, V> ──► header: fingerprint of K and V, where the rest is ──► nodes, leaves, …
+//!   HeapMap<K, V> ──► header: fingerprint of K and V, links ──► nodes, leaves, …
 //! ```
 //!
-//! A handle is a checked offset, like a [`Ptr`]: it can be stored in any other structure, nested in
-//! another collection, or be a root (see [`Transaction::named`]). Every operation takes the
-//! transaction and is part of it: any number of them, on any collections, happen as a whole or not at
-//! all. All are built on [`Transaction::get`], [`get_mut`](Transaction::get_mut),
-//! [`set`](Transaction::set), [`alloc`](Transaction::alloc) and [`free`](Transaction::free) alone.
+//! A handle is a checked offset, like a [`Ptr`]. It can be stored in any heap structure, nested in
+//! another collection, or used as a root (see [`Transaction::named`]). Every operation runs inside
+//! the transaction that is passed to it, so any number of operations on any collections commit
+//! atomically. The collections use only [`Transaction::get`], [`get_mut`](Transaction::get_mut),
+//! [`set`](Transaction::set), [`alloc`](Transaction::alloc) and [`free`](Transaction::free).
 //!
-//! A collection is not freed with its last handle: [`destroy`](HeapCell::destroy) it. Values that are
-//! handles or pointers themselves are the program's to free, unless they are those of an [`OwningMap`].
+//! Dropping a handle does not free the collection: call [`destroy`](HeapCell::destroy). The program
+//! must also free any elements that are handles or pointers, except for the values of an
+//! [`OwningMap`].
 //!
-//! Anybody can write anything anywhere, so nothing read here is trusted: links, lengths and
-//! fingerprints are checked, and a contradiction is [`ErrorKind::Corrupt`].
+//! Any station can write anywhere in the heap, so links, lengths and fingerprints are validated
+//! when they are read. An inconsistency is reported as [`ErrorKind::Corrupt`].
 
 mod blocks;
 mod btree;
@@ -48,26 +48,26 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// A handle of a collection, and the block in the heap by which it is known.
+/// A handle to a collection, which is identified by its header in the heap.
 pub trait Collection: Plain {
-    /// What the handle leads to.
+    /// The header that the handle points to.
     type Header: Plain;
 
-    /// Makes an empty one.
+    /// Creates an empty collection.
     fn create(tx: &mut Transaction<'_>) -> Result<Self>;
 
-    /// Frees it, with all that is its own.
+    /// Frees the collection and all memory that it owns.
     fn destroy(self, tx: &mut Transaction<'_>) -> Result<()>;
 
-    /// The handle of the collection whose header is at `ptr`.
+    /// Returns the handle of the collection whose header is at `ptr`.
     fn from_ptr(ptr: Ptr<Self::Header>) -> Self;
 
-    /// Where its header is; what a [root](Transaction::set_root) can stand for.
+    /// Returns a pointer to the header, for example to use as a [root](Transaction::set_root).
     fn as_ptr(self) -> Ptr<Self::Header>;
 }
 
 impl Transaction<'_> {
-    /// The collection that `name` stands for; an empty one is made if there is none.
+    /// Returns the collection stored under the root `name`, creating an empty one if there is none.
     ///
     /// ```
     /// # use plurix::collections::HeapCell;
@@ -88,8 +88,8 @@ impl Transaction<'_> {
     }
 }
 
-/// Defines a handle, which leads to `$header`. Its layout does not depend on its parameters, as that of a
-/// pointer does not, so that a value can hold a collection of its own kind.
+/// Defines a handle type that points to `$header`. As with a pointer, the handle's fingerprint
+/// ignores its type parameters, so that a type can contain a collection of itself.
 macro_rules! handle {
     (
         $(#[$attribute:meta])*
@@ -107,25 +107,25 @@ macro_rules! handle {
         );
 
         impl<$($parameter: $bound),*> $name<$($parameter),*> {
-            /// The handle that leads nowhere; the same as `default`.
+            /// Returns the null handle, which is also the default value.
             #[must_use]
             pub const fn null() -> Self {
                 Self(0, std::marker::PhantomData)
             }
 
-            /// Whether it leads nowhere.
+            /// Whether the handle is null.
             #[must_use]
             pub const fn is_null(self) -> bool {
                 self.0 == 0
             }
 
-            /// The handle of what is at `ptr`.
+            /// Returns the handle of the collection at `ptr`.
             #[must_use]
             pub fn from_ptr(ptr: $crate::Ptr<$header>) -> Self {
                 Self(ptr.offset(), std::marker::PhantomData)
             }
 
-            /// Where it leads; what a root can stand for.
+            /// Returns the handle as a pointer, for example to use as a root.
             #[must_use]
             pub fn as_ptr(self) -> $crate::Ptr<$header> {
                 $crate::Ptr::at(self.0)
@@ -178,8 +178,8 @@ macro_rules! handle {
             }
         }
     };
-    // With a header of its own: a plain struct `$inner` behind a type that carries the fingerprints of
-    // the parameters.
+    // This form also defines the header type: a wrapper around the plain struct `$inner` whose
+    // fingerprint includes the type parameters.
     (
         $(#[$attribute:meta])*
         $name:ident [$($parameter:ident: $bound:path),*],
@@ -203,17 +203,17 @@ macro_rules! handle {
         );
 
         impl<$($parameter: $bound),*> $name<$($parameter),*> {
-            /// The header, without the types.
+            /// Pointer to the untyped header.
             fn inner(self) -> $crate::Ptr<$inner> {
                 $crate::Ptr::at(self.0)
             }
 
-            /// Puts the header of a new one into the heap.
+            /// Allocates the header of a new collection.
             fn make(tx: &mut $crate::Transaction<'_>, inner: $inner) -> $crate::Result<Self> {
                 tx.alloc($header(inner, std::marker::PhantomData)).map(Self::from_ptr)
             }
 
-            /// What the header begins with, to tell collections of other types.
+            /// First word of the header, which identifies the collection's type.
             const FINGERPRINT: u64 =
                 <$header<$($parameter),*> as $crate::Plain>::LAYOUT.0;
         }
@@ -236,8 +236,8 @@ macro_rules! handle {
 }
 pub(crate) use handle;
 
-/// Refuses a header that does not begin with the fingerprint of `what` as this program knows it: it
-/// was destroyed, is no header, or was made by a program with other types.
+/// Checks the fingerprint at the start of a header. A mismatch means that the collection was
+/// destroyed, that the memory is not a header, or that a program with different types created it.
 #[inline]
 fn check_fingerprint(found: u64, expected: u64, what: &'static str) -> Result<()> {
     if found == expected {

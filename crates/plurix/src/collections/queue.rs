@@ -1,16 +1,17 @@
-//! A queue of which producers and consumers touch different lines, as long as it is not empty.
+//! A FIFO queue whose producers and consumers touch different cache lines unless it is nearly
+//! empty.
 //!
 //! ```text
-//!  header, line 0: head   first segment, how many were popped     consumers
-//!  header, line 1: tail   last segment, how many were pushed      producers
+//!  header, cache line 0: head   first segment, pop count     consumers
+//!  header, cache line 1: tail   last segment, push count     producers
 //!
 //!  head ──► segment ──next──► segment ──next──► segment ◄── tail
-//!           [mark, value] [mark, value] …
+//!           [marker, value] [marker, value] …
 //! ```
 //!
-//! A consumer does not read the tail to learn whether there is an element: the slot says it by its
-//! mark, which is zero until a producer fills it. So a consumer of an empty queue conflicts with the
-//! producer who fills that slot, and else with none.
+//! A consumer does not read the tail to find out whether an element exists. It reads the slot's
+//! marker, which is zero until a producer fills the slot. A consumer of an empty queue therefore
+//! conflicts only with the producer that fills that slot.
 
 use std::time::Duration;
 
@@ -24,9 +25,9 @@ use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
 const WHAT: &str = "queue";
-/// A size class of the allocator, in whole lines.
+/// Target segment size: an allocator size class that is a multiple of the cache line size.
 const SEGMENT_BYTES: usize = 1344;
-/// What a segment has at least, however large the values are.
+/// Minimum number of slots per segment, regardless of the element size.
 const SLOTS_MIN: usize = 8;
 
 #[crate::plain]
@@ -36,18 +37,18 @@ struct Inner {
     tail: End,
 }
 
-/// One end of a queue.
+/// The head or the tail of a queue.
 #[crate::plain]
 struct End {
     fingerprint: u64,
     segment: u64,
-    /// How many elements have ever passed.
+    /// Total number of elements ever popped (head) or pushed (tail).
     position: u64,
     unused: [u64; 5],
 }
 
 handle!(
-    /// A queue in the heap, first in, first out.
+    /// A first-in, first-out queue in the heap.
     ///
     /// | operation | cost | reads | writes |
     /// |---|---|---|---|
@@ -58,11 +59,10 @@ handle!(
     /// | [`len`](HeapQueue::len) | O(1) | head, tail | |
     /// | [`iter`](HeapQueue::iter) | O(n) | head, all slots | |
     ///
-    /// Producers conflict with each other, and so do consumers. A producer and a consumer do not,
-    /// unless the slots that they are at share a line, that is, unless the queue is nearly empty; and
-    /// once for each of its segments, of some 1300 bytes, they may in the allocator. `len` conflicts
-    /// with all of them: ask [`is_empty`](HeapQueue::is_empty) where that is meant, which looks at one
-    /// slot only.
+    /// Producers conflict with other producers, and consumers with other consumers. A producer
+    /// conflicts with a consumer only if their slots share a cache line, which happens when the
+    /// queue is nearly empty, or in the allocator, once per segment of about 1300 bytes. `len`
+    /// conflicts with both, so prefer [`is_empty`](HeapQueue::is_empty), which reads only one slot.
     ///
     /// ```
     /// use plurix::collections::HeapQueue;
@@ -82,27 +82,30 @@ handle!(
     QueueHeader holds Inner
 );
 
-/// A filled slot: where its value is.
+/// The location of a filled slot's value.
 struct FilledSlot<T: Plain> {
     segment: u64,
     value: Ptr<T>,
 }
 
 impl<T: Plain> HeapQueue<T> {
-    /// Bytes from a slot's mark to its value.
+    /// Offset of the value within a slot, after the marker.
     const VALUE_OFFSET: usize = {
-        assert!(size_of::<T>() > 0, "a value in the heap has bytes");
-        assert!(align_of::<T>() <= LINE_BYTES, "values are aligned to lines");
+        assert!(size_of::<T>() > 0, "zero-sized elements are not supported");
+        assert!(
+            align_of::<T>() <= LINE_BYTES,
+            "element alignment must not exceed a cache line"
+        );
         if align_of::<T>() > size_of::<u64>() {
             align_of::<T>()
         } else {
             size_of::<u64>()
         }
     };
-    /// Bytes from one slot to the next.
+    /// Size of a slot, in bytes.
     const STRIDE: usize =
         (Self::VALUE_OFFSET + size_of::<T>()).next_multiple_of(Self::VALUE_OFFSET);
-    /// Slots of a segment.
+    /// Number of slots per segment.
     const SLOTS: u64 = {
         let fit = (SEGMENT_BYTES - LINE_BYTES) / Self::STRIDE;
         if fit < SLOTS_MIN {
@@ -111,10 +114,10 @@ impl<T: Plain> HeapQueue<T> {
             fit as u64
         }
     };
-    /// Bytes of a segment; its first line is the link to the next.
+    /// Size of a segment, in bytes. Its first cache line holds the link to the next segment.
     const BYTES: usize = LINE_BYTES + Self::SLOTS as usize * Self::STRIDE;
 
-    /// An empty queue.
+    /// Creates an empty queue.
     pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
         let end = End {
             fingerprint: Self::FINGERPRINT,
@@ -150,7 +153,7 @@ impl<T: Plain> HeapQueue<T> {
         Ok(())
     }
 
-    /// Appends what `values` yields.
+    /// Appends every element of `values`.
     pub fn extend(
         self,
         tx: &mut Transaction<'_>,
@@ -160,7 +163,7 @@ impl<T: Plain> HeapQueue<T> {
         values.try_for_each(|value| self.push(tx, value))
     }
 
-    /// Removes the first element; `None` if there is none.
+    /// Removes and returns the first element, or returns `None` if the queue is empty.
     pub fn pop(self, tx: &mut Transaction<'_>) -> Result<Option<T>> {
         let head = self.end(tx, self.head())?;
         let Some(found) = Self::find(tx, head.segment, head.position)? else {
@@ -175,9 +178,11 @@ impl<T: Plain> HeapQueue<T> {
         Ok(Some(value))
     }
 
-    /// Removes the first element. If there is none, the error says that the transaction waits until one
-    /// is pushed, and the closure runs again then: return it, as `?` does. Of the queue it watches the
-    /// head and one slot; whatever else the closure has read can wake it, too.
+    /// Removes and returns the first element, waiting for one if the queue is empty.
+    ///
+    /// To wait, this returns an error that the closure must propagate, as `?` does. The transaction
+    /// then sleeps and runs again after a push. It watches the queue's head and one slot, and a
+    /// change to anything else that the closure has read also wakes it.
     ///
     /// ```
     /// use plurix::collections::HeapQueue;
@@ -202,8 +207,8 @@ impl<T: Plain> HeapQueue<T> {
         }
     }
 
-    /// As [`pop_wait`](Self::pop_wait), for no longer than `limit`, which counts from the first wait of
-    /// this transaction; then `None`.
+    /// Like [`pop_wait`](Self::pop_wait), but returns `None` after `timeout`, measured from the
+    /// first wait of this transaction.
     ///
     /// ```
     /// use plurix::collections::HeapQueue;
@@ -223,7 +228,7 @@ impl<T: Plain> HeapQueue<T> {
         }
     }
 
-    /// Removes up to `limit` elements, in order.
+    /// Removes and returns up to `max_count` elements, in order.
     pub fn drain(self, tx: &mut Transaction<'_>, max_count: usize) -> Result<Vec<T>> {
         let mut values = Vec::new();
         while values.len() < max_count {
@@ -235,35 +240,35 @@ impl<T: Plain> HeapQueue<T> {
         Ok(values)
     }
 
-    /// The first element, which stays.
+    /// Returns the first element without removing it.
     pub fn peek<'t>(self, tx: &'t Transaction<'_>) -> Result<Option<&'t T>> {
         let head = self.end(tx, self.head())?;
         let value = Self::find(tx, head.segment, head.position)?.map(|found| found.value);
         value.map(|at| tx.get(at).or_corrupt(WHAT)).transpose()
     }
 
-    /// Whether there is no element. Reads one slot, and not the tail.
+    /// Returns whether the queue is empty. Reads one slot, but not the tail.
     pub fn is_empty(self, tx: &Transaction<'_>) -> Result<bool> {
         Ok(self.peek(tx)?.is_none())
     }
 
-    /// How many elements there are. Reads both ends, so it conflicts with all who push or pop.
+    /// Returns the number of elements. Reads both ends, so it conflicts with every push and pop.
     pub fn len(self, tx: &Transaction<'_>) -> Result<u64> {
         let (popped, pushed) = (self.popped(tx)?, self.pushed(tx)?);
         pushed.checked_sub(popped).or_corrupt(WHAT)
     }
 
-    /// How many elements were ever pushed.
+    /// Returns the total number of elements ever pushed.
     pub fn pushed(self, tx: &Transaction<'_>) -> Result<u64> {
         Ok(self.end(tx, self.tail())?.position)
     }
 
-    /// How many were ever removed.
+    /// Returns the total number of elements ever removed.
     pub fn popped(self, tx: &Transaction<'_>) -> Result<u64> {
         Ok(self.end(tx, self.head())?.position)
     }
 
-    /// All elements, in order; they stay.
+    /// Iterates over the elements in order, without removing them.
     pub fn iter<'t, 's>(self, tx: &'t Transaction<'s>) -> Result<QueueIter<'t, 's, T>> {
         let head = self.end(tx, self.head())?;
         Ok(QueueIter {
@@ -292,19 +297,20 @@ impl<T: Plain> HeapQueue<T> {
         Ok(())
     }
 
-    /// Frees the queue with all its elements; what they point to stays.
+    /// Frees the queue and its elements, but not the memory that the elements point to.
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
         self.clear(tx)?;
         let segment = tx.get(self.tail())?.segment;
         blocks::free(tx, segment, Self::BYTES, WHAT)?;
-        // A handle that is left over somewhere is told that there is no queue any more.
+        // Clear the fingerprints so that using a stale handle fails.
         for end in [self.head(), self.tail()] {
             *tx.get_mut(end)? = End::new_zeroed();
         }
         tx.free(self.inner()).or_corrupt(WHAT)
     }
 
-    /// The slot of element `position`, if it is filled; `segment` has it, or ends before it.
+    /// Returns the slot of element `position` if it is filled. The slot is in `segment` or is the
+    /// first one of the next segment.
     #[inline]
     fn find(tx: &Transaction<'_>, segment: u64, position: u64) -> Result<Option<FilledSlot<T>>> {
         let mut segment = segment;
@@ -340,7 +346,7 @@ impl<T: Plain> HeapQueue<T> {
         Ptr::at(self.0.saturating_add(size_of::<End>() as u64))
     }
 
-    /// Where the slot of element `position` begins in its segment.
+    /// Heap offset of the slot of element `position`, which is in `segment`.
     fn slot(segment: u64, position: u64) -> Result<u64> {
         let within = LINE_BYTES as u64 + position % Self::SLOTS * Self::STRIDE as u64;
         segment.checked_add(within).or_corrupt(WHAT)
@@ -352,19 +358,19 @@ impl<T: Plain> HeapQueue<T> {
     }
 }
 
-/// The mark of the slot of element `position`: never zero, and no other element's.
+/// The marker of element `position`, which is unique and never zero.
 fn slot_marker(position: u64) -> u64 {
     position.wrapping_add(1).max(1)
 }
 
-/// The elements of a [`HeapQueue`] in order; made by [`HeapQueue::iter`]. After an error it ends.
+/// An iterator over a [`HeapQueue`], created by [`HeapQueue::iter`]. It ends after the first error.
 #[derive(Debug)]
 pub struct QueueIter<'t, 's, T: Plain> {
     tx: &'t Transaction<'s>,
     queue: HeapQueue<T>,
     segment: u64,
     position: u64,
-    /// More elements than these are in no heap.
+    /// Upper bound on the remaining elements, used to detect cycles.
     remaining: u64,
 }
 

@@ -1,4 +1,4 @@
-//! Strings as keys: an immutable string in the heap that is compared with a `&str` where it lies.
+//! Immutable heap strings for use as keys, which are compared with a `&str` in place.
 
 use std::cmp::Ordering;
 
@@ -9,14 +9,14 @@ use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// The name for what is damaged.
+/// Name of this structure in corruption errors.
 const WHAT: &str = "string";
 
-/// A string in the heap that does not change: the key of a map of strings, 24 bytes beside the string
-/// itself.
+/// An immutable string in the heap, for use as a map key. It occupies 24 bytes in addition to its
+/// contents.
 ///
-/// A map looks such keys up by `&str` and allocates nothing for that. It makes the string when a key is
-/// inserted, and frees it when the key is removed.
+/// Maps look up these keys by `&str`, without allocating. A map allocates the string when the key
+/// is inserted and frees it when the key is removed.
 ///
 /// ```
 /// use plurix::collections::{HeapMap, HeapStr};
@@ -31,18 +31,19 @@ const WHAT: &str = "string";
 #[derive(Debug)]
 pub struct HeapStr {
     at: u64,
-    /// Kept, so that a map that grows need not read its strings.
+    /// Cached so that a growing map does not have to read its strings.
     hash: u64,
     bytes: u32,
-    /// The first bytes, then zeros: mostly enough to tell two strings apart.
+    /// The first four bytes, zero-padded. They usually suffice to distinguish two strings.
     prefix: [u8; 4],
 }
 
 impl HeapStr {
-    /// Puts `text` into the heap.
+    /// Copies `text` into the heap.
     ///
     /// # Errors
-    /// As [`Transaction::alloc`]; [`ErrorKind::StringTooLong`] for 4 GiB and more.
+    /// [`ErrorKind::StringTooLong`] if `text` is 4 GiB or longer, and the errors of
+    /// [`Transaction::alloc`].
     pub fn new(tx: &mut Transaction<'_>, text: &str) -> Result<Self> {
         let bytes = u32::try_from(text.len()).map_err(|_| ErrorKind::StringTooLong {
             bytes: text.len(),
@@ -56,14 +57,14 @@ impl HeapStr {
         })
     }
 
-    /// The string.
+    /// Returns the contents after validating them as UTF-8.
     pub fn as_str<'t>(&self, tx: &'t Transaction<'_>) -> Result<&'t str> {
         std::str::from_utf8(self.as_bytes(tx)?)
             .ok()
             .or_corrupt(WHAT)
     }
 
-    /// Frees it.
+    /// Frees the string.
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
         tx.free(self.ptr()).or_corrupt(WHAT)
     }
@@ -103,7 +104,7 @@ impl Key for HeapStr {
     }
 }
 
-/// By bytes, as `str` does.
+/// Compares bytewise, like `str`.
 impl OrderedKey for HeapStr {
     fn compare(&self, tx: &Transaction<'_>, query: &str) -> Result<Ordering> {
         Ok(match self.prefix.cmp(&prefix(query)) {

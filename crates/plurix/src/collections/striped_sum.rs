@@ -1,25 +1,25 @@
-//! A number that many stations change at once: each adds to a line of its own, and whoever wants the
-//! number adds the lines up.
+//! A striped sum that many stations update concurrently. Each station adds to its own cache line,
+//! and a reader sums all stripes.
 //!
 //! ```text
-//!  groups, one line       [0] [1] [2] … [7]       written when a group is made, then only read
-//!                          │
-//!                          ▼
-//!  group, eight lines     stripe 0 │ stripe 1 │ … │ stripe 7       one for each arena
+//!  groups, 1 cache line    [0] [1] [2] … [7]       written once per new group, otherwise read-only
+//!                           │
+//!                           ▼
+//!  group, 8 cache lines    stripe 0 │ stripe 1 │ … │ stripe 7       one per arena
 //! ```
 //!
-//! Stations have arenas in ascending order, so a heap with up to eight stations needs one group.
+//! Arenas are assigned to stations in ascending order, so up to eight stations need only one group.
 
 use crate::error::{OrCorrupt as _, Result};
 use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// Arenas with stripes of their own; stations beyond share them.
+/// Number of stripes. If there are more stations, they share stripes.
 const STRIPES: usize = 64;
 const STRIPES_PER_GROUP: usize = 8;
 
-/// Where the stripes are.
+/// Pointers to the lazily allocated groups of stripes.
 #[plain]
 pub(super) struct Stripes {
     groups: [Ptr<Group>; STRIPES / STRIPES_PER_GROUP],
@@ -30,14 +30,14 @@ pub(super) struct Group {
     stripes: [Stripe; STRIPES_PER_GROUP],
 }
 
-/// What the stations of one arena have added.
+/// The partial sum of the stations that use one arena.
 #[plain]
 pub(super) struct Stripe {
     sum: i64,
     _unused: [u64; 7],
 }
 
-/// The name for what is damaged.
+/// Name of this structure in corruption errors.
 const WHAT: &str = "counter";
 
 impl Stripes {
@@ -45,7 +45,8 @@ impl Stripes {
         groups: [Ptr::at(0); STRIPES / STRIPES_PER_GROUP],
     };
 
-    /// With the stripe of this station, so that the first one to add conflicts with nobody.
+    /// Creates a zero sum. This station's group is allocated eagerly, so that the first `add` does
+    /// not cause a conflict.
     pub(super) fn create(tx: &mut Transaction<'_>) -> Result<Self> {
         let mut stripes = Self::NONE;
         stripes.groups[tx.start.arena % STRIPES / STRIPES_PER_GROUP] = Group::create(tx)?;
@@ -65,7 +66,7 @@ impl Group {
     }
 }
 
-/// Adds to this station's stripe, modulo 2^64.
+/// Adds `delta` to this station's stripe, wrapping on overflow.
 pub(super) fn add(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>, delta: i64) -> Result<()> {
     let stripe = tx.start.arena % STRIPES;
     let at = stripe / STRIPES_PER_GROUP;
@@ -80,7 +81,7 @@ pub(super) fn add(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>, delta: i64) -
     Ok(())
 }
 
-/// What all have added, modulo 2^64.
+/// Returns the wrapping sum of all stripes.
 pub(super) fn sum(tx: &Transaction<'_>, stripes: Ptr<Stripes>) -> Result<i64> {
     let mut sum = 0i64;
     for group in tx.get(stripes)?.groups {
@@ -94,7 +95,7 @@ pub(super) fn sum(tx: &Transaction<'_>, stripes: Ptr<Stripes>) -> Result<i64> {
     Ok(sum)
 }
 
-/// Makes it zero.
+/// Resets all stripes to zero.
 pub(super) fn reset(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>) -> Result<()> {
     for group in tx.get(stripes)?.groups {
         for stripe in 0..if group.is_null() {
@@ -109,7 +110,7 @@ pub(super) fn reset(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>) -> Result<(
     Ok(())
 }
 
-/// Frees the stripes, but not what says where they are.
+/// Frees the groups, but not the [`Stripes`] table itself.
 pub(super) fn destroy(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>) -> Result<()> {
     for group in tx.get(stripes)?.groups {
         if !group.is_null() {

@@ -1,4 +1,4 @@
-//! What can go wrong for a program, each with what to do about it.
+//! The library's error types.
 
 mod team;
 
@@ -11,272 +11,285 @@ use plurix_wire::{CommitNumber, Generation};
 use plurix_net::ConnectError;
 pub use team::TeamError;
 
-/// The result of what the library does.
+/// A `Result` whose error type defaults to [`Error`].
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Why something was not done. Small, so that the results of memory accesses stay in registers.
+/// The library's error type. It is boxed so that the results of heap accesses fit in registers.
 pub struct Error(Box<ErrorKind>);
 
 /// The kinds of [`Error`].
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The transaction must run again; return this from the closure, the library does the rest.
-    #[error("the transaction must run again; return this error from its closure")]
+    /// The transaction must restart. Return this error from the closure, and the library runs the
+    /// closure again.
+    #[error("the transaction must restart; return this error from its closure")]
     Restart,
-    /// The program gave the transaction up with [`Transaction::abort`](crate::Transaction::abort).
+    /// The program aborted the transaction with [`Transaction::abort`](crate::Transaction::abort).
     #[error("the transaction was aborted: {0}")]
     Aborted(Box<dyn std::error::Error + Send + Sync>),
-    /// The transaction has not happened: its station can do no more, for it has given up a commit of
-    /// which nobody here knows whether it happened.
-    #[error("the transaction was not run: its station can do no more; open another one")]
+    /// The transaction did not run, because its station is unusable after abandoning a commit with
+    /// an unknown outcome.
+    #[error("the transaction was not run because its station is no longer usable; join again")]
     NotRun,
     /// A pointer is null.
     #[error("null pointer")]
     Null,
-    /// A pointer leads beyond the heap.
-    #[error("{length} bytes at {offset:#x} leave the heap; the pointer is no pointer of this heap")]
+    /// A pointer is outside the heap.
+    #[error("access of {length} bytes at {offset:#x} is outside the heap; the pointer is invalid")]
     OutOfBounds {
-        /// Where it points.
+        /// Heap offset of the access.
         offset: u64,
-        /// What it points to, in bytes.
+        /// Length of the access, in bytes.
         length: u64,
     },
-    /// A pointer does not fit its type's alignment.
-    #[error("{offset:#x} is not aligned to {align}; the pointer is none of its type")]
+    /// A pointer is not aligned for its type.
+    #[error("pointer {offset:#x} is not aligned to {align} bytes, as its type requires")]
     Misaligned {
-        /// Where it points.
+        /// Heap offset of the access.
         offset: u64,
-        /// What its type needs, in bytes.
+        /// Required alignment, in bytes.
         align: usize,
     },
-    /// Two values to be changed together share bytes.
-    #[error("the values at {first:#x} and {second:#x} overlap; change them one after the other")]
+    /// Two values that were borrowed mutably together overlap.
+    #[error("the values at {first:#x} and {second:#x} overlap; borrow them one at a time")]
     Overlap {
-        /// One value.
+        /// Heap offset of the first value.
         first: u64,
-        /// The other.
+        /// Heap offset of the second value.
         second: u64,
     },
-    /// A slice was written with one of another length.
-    #[error("a slice of {expected} was set from one of {found}")]
+    /// The source and destination of a slice write have different lengths.
+    #[error("cannot copy {found} elements into a heap slice of length {expected}")]
     LengthMismatch {
         /// Length of the slice in the heap.
         expected: usize,
-        /// Length of the slice given.
+        /// Length of the source slice.
         found: usize,
     },
-    /// A string does not fit where it is to be stored.
+    /// A string is too long for the type that stores it.
     #[error(
-        "a string of {bytes} bytes does not fit {limit}; shorten it, or use a type with more room"
+        "string of {bytes} bytes exceeds the limit of {limit}; shorten it or use a larger type"
     )]
     StringTooLong {
-        /// Its length, in bytes.
+        /// Length of the string, in bytes.
         bytes: usize,
-        /// The most there can be, in bytes.
+        /// Maximum length, in bytes.
         limit: usize,
     },
     /// Too many keys of a map have the same hash.
-    #[error("{keys} keys of a map have the same hash; change what the keys are made of")]
+    #[error("{keys} keys of a map have the same hash; change the representation of the keys")]
     HashCollision {
-        /// How many there are.
+        /// Number of colliding keys.
         keys: usize,
     },
-    /// The heap has no room.
-    #[error("no room in the heap for {bytes} bytes; free something, or make a larger heap")]
+    /// The heap has no free block that is large enough.
+    #[error("out of heap memory: cannot allocate {bytes} bytes; free memory or use a larger heap")]
     OutOfMemory {
-        /// What was asked for, in bytes.
+        /// Size of the failed allocation, in bytes.
         bytes: u64,
     },
-    /// What was freed is not allocated.
-    #[error("{offset:#x} is not the start of an allocated block of {bytes} bytes; freed twice?")]
+    /// The pointer passed to `free` does not refer to an allocated block.
+    #[error(
+        "cannot free {offset:#x}: no allocated block of {bytes} bytes starts there (double free?)"
+    )]
     InvalidFree {
-        /// Where the pointer leads.
+        /// Heap offset of the pointer.
         offset: u64,
-        /// The size that its type gives, in bytes.
+        /// Size of the pointer's target type, in bytes.
         bytes: u64,
     },
-    /// The heap's own structures contradict themselves: a program has overwritten them.
-    #[error("the heap's {what} is damaged; a program wrote through a pointer that was not its own")]
+    /// A data structure in the heap is inconsistent because a program has overwritten it.
+    #[error("corrupt {what} in the heap; a program wrote through an invalid pointer")]
     Corrupt {
-        /// Which structure.
+        /// Name of the corrupt structure.
         what: &'static str,
     },
-    /// The heap is not one that this version can use.
+    /// The heap's format version is not supported by this release.
     #[error(
-        "the heap has format {found}, this program needs {expected}; use the release that made it"
+        "unsupported heap format {found}: expected {expected}; use the release that created the \
+         heap"
     )]
     HeapFormat {
-        /// The format found.
+        /// Format version of the heap.
         found: u64,
-        /// The format needed.
+        /// Format version that this release supports.
         expected: u64,
     },
-    /// There is no root of this name.
+    /// No root has this name.
     #[error("the heap has no root named '{0}'")]
     NoSuchRoot(String),
-    /// A name is empty or too long.
-    #[error("'{name}' is no name; names have 1 to {limit} bytes")]
+    /// A root name is empty or too long.
+    #[error("invalid name '{name}': expected 1 to {limit} bytes")]
     InvalidName {
-        /// The name.
+        /// The invalid name.
         name: String,
-        /// The limit, in bytes.
+        /// Maximum length, in bytes.
         limit: usize,
     },
-    /// What a root or activity holds is not what the program takes it for.
+    /// A root, task or collection in the heap has a different type layout than this program
+    /// expects.
     #[error(
-        "'{name}' has another layout in the heap than in this program; it was made by other code"
+        "layout of '{name}' in the heap does not match this program; it was created with other \
+         types"
     )]
     LayoutMismatch {
-        /// The root or activity.
+        /// Name of the root or task, or the kind of collection.
         name: String,
     },
-    /// An activity's function is not registered in this program.
-    #[error("activity '{0}' is not registered in this program")]
+    /// A pending task's type is not registered in this program.
+    #[error("task '{0}' is not registered in this program; call Station::register first")]
     NotRegistered(String),
-    /// An activity ended with an error.
-    #[error("activity '{name}' failed: {reason}")]
+    /// A task ended with an error.
+    #[error("task '{name}' failed: {reason}")]
     TaskFailed {
-        /// The activity.
+        /// Name of the task type.
         name: String,
-        /// What it answered.
+        /// The task's error message.
         reason: String,
     },
-    /// A sink did not take an entry of an outbox.
+    /// A sink failed to accept an outbox entry.
     #[error("entry {number} of outbox '{outbox}' was not delivered: {source}")]
     NotDelivered {
-        /// The outbox.
+        /// Name of the outbox.
         outbox: String,
-        /// The number of the entry, which is still there.
+        /// Number of the entry, which remains in the outbox.
         number: u64,
-        /// What the sink answered.
+        /// The error that the sink returned.
         source: std::io::Error,
     },
-    /// A sink remembers entries that were never pushed.
+    /// A sink has recorded more entries than were ever pushed to the outbox.
     #[error(
-        "the sink of outbox '{outbox}' has entry {last_number}, and {pushed} were pushed; it belongs to \
-         another heap, give this one a sink of its own"
+        "the sink of outbox '{outbox}' is at entry {last_number}, but only {pushed} were pushed; \
+         it belongs to another heap, so use a new sink"
     )]
     SinkMismatch {
-        /// The outbox.
+        /// Name of the outbox.
         outbox: String,
-        /// The newest entry that the sink has.
+        /// Number of the last entry that the sink has recorded.
         last_number: u64,
-        /// How many entries the outbox had so far.
+        /// Number of entries ever pushed to the outbox.
         pushed: u64,
     },
-    /// There is no commit of this number.
-    #[error("nothing was committed as {0}; was it told in another generation, or another heap?")]
+    /// No commit has this number.
+    #[error("{0} has not been committed; the number may be from another generation or heap")]
     NoSuchCommit(CommitNumber),
-    /// The transaction changed more than one commit can carry.
-    #[error("the transaction changed {bytes} bytes, {limit} are the limit; split it")]
+    /// The transaction's write set exceeds the commit size limit.
+    #[error("the transaction wrote {bytes} bytes, but the limit is {limit}; split it up")]
     TooLarge {
-        /// What it changed, in bytes.
+        /// Size of the write set, in bytes.
         bytes: usize,
-        /// The limit, in bytes.
+        /// Maximum size of a commit, in bytes.
         limit: usize,
     },
-    /// The transaction's snapshot was forgotten before it could read all it needed.
+    /// The transaction's snapshot repeatedly expired from the page server's version store before
+    /// the transaction had finished reading.
     #[error(
-        "the transaction ran so long that its snapshot was forgotten {tries} times; raise the page \
+        "the transaction ran so long that its snapshot expired {tries} times; raise the page \
          server's --history-bytes or shorten the transaction"
     )]
     SnapshotTooOld {
-        /// How often it was tried.
+        /// Number of attempts whose snapshot expired.
         tries: u32,
     },
-    /// The transaction takes longer than others wait for it.
+    /// The transaction keeps conflicting because it takes longer than it may hold the priority
+    /// token.
     #[error(
-        "the transaction takes {milliseconds} ms, and others committed in between although it was its \
-         turn, {tries} times; shorten it, or raise the page server's --token-max"
+        "the transaction takes {milliseconds} ms and conflicted {tries} times despite the priority \
+         token; shorten it or raise the page server's --token-max"
     )]
     TooLong {
-        /// How long the last attempt took.
+        /// Duration of the last attempt, in milliseconds.
         milliseconds: u64,
-        /// How often it had the token in vain.
+        /// Number of attempts that conflicted despite the priority token.
         tries: u32,
     },
-    /// A transaction waited for a change of what it had read, and none came in time.
-    #[error("nothing that the transaction had read has changed within {seconds} s")]
+    /// A transaction timed out while waiting for a change to the data that it had read.
+    #[error(
+        "timed out after {seconds} s waiting for a change to the data that the transaction read"
+    )]
     TimedOut {
-        /// How long it waited.
+        /// Time spent waiting, in seconds.
         seconds: f64,
     },
-    /// A transaction that has read nothing waits for a change.
+    /// A transaction tried to wait for a change without a timeout, but had not read anything.
     #[error(
-        "the transaction has read nothing whose change could end its wait; read first, or wait with \
-         a limit"
+        "the transaction would wait forever because it has read nothing; read the data to watch \
+         first, or wait with a timeout"
     )]
     NothingToWaitFor,
-    /// The page server could not take a checkpoint; those before it, and the heap, are as they were.
-    #[error("no checkpoint was taken: {0}")]
+    /// The page server could not take a checkpoint. The heap and earlier checkpoints are
+    /// unaffected.
+    #[error("checkpoint failed: {0}")]
     CheckpointFailed(String),
     /// The page server did not [discard](crate::Station::discard) memory in time.
     #[error("the page server did not release unused memory: {0}; try again later")]
     DiscardFailed(String),
-    /// The page server's log has had no room for a while.
-    #[error("the page server's log is full; make room on its disk and try again")]
+    /// The page server's write-ahead log remained full for longer than
+    /// [`Options::log_full_timeout`](crate::Options::log_full_timeout).
+    #[error("the page server's log is full; free space on its disk and try again")]
     LogFull,
-    /// The station was taken for dead while its commit was under way.
+    /// The station was declared failed while its commit was in flight.
     #[error(
-        "the station was dropped while it committed; the transaction may or may not have happened"
+        "the station was declared failed during a commit; the transaction may or may not have \
+         committed"
     )]
     OutcomeUnknown,
-    /// Answered commits were lost since this handle joined, be they among those that it has seen or not.
-    #[error(
-        "the heap was rolled back to {rollback_point} (generation {generation}); open a new station"
-    )]
+    /// The heap was rolled back after this station joined, and acknowledged commits were lost. This
+    /// is reported whether or not the station had observed them.
+    #[error("the heap was rolled back to {rollback_point} (generation {generation}); join again")]
     RolledBack {
         /// The new generation.
         generation: Generation,
-        /// Where it began.
+        /// The commit to which the heap was rolled back.
         rollback_point: CommitNumber,
     },
-    /// The page server wants no session with this station.
-    #[error("the page server refuses this station: {0}")]
+    /// The page server rejected this station's session.
+    #[error("the page server rejected this station: {0}")]
     Refused(SessionRejection),
-    /// No page server can be reached.
+    /// Connecting to the page server failed.
     #[error(transparent)]
     Connect(#[from] ConnectError),
-    /// No page server could be reached for too long.
-    #[error("the page server has been gone for {seconds} s: {last_error}")]
+    /// The page server was unreachable for longer than
+    /// [`Options::connect_timeout`](crate::Options::connect_timeout).
+    #[error("the page server has been unreachable for {seconds} s: {last_error}")]
     ServerUnreachable {
-        /// How long.
+        /// Duration of the outage, in seconds.
         seconds: u64,
-        /// The last attempt.
+        /// The error of the last connection attempt.
         last_error: Box<dyn std::error::Error + Send + Sync>,
     },
-    /// The station cannot reserve as much address space as the heap needs.
+    /// The station cannot reserve enough address space for the heap.
     #[error(
-        "this process may map {available} bytes, the heap has {needed}; raise its limit on \
-         addresses (ulimit -v), or make a smaller heap (page-server --heap-bytes)"
+        "cannot map a heap of {needed} bytes: only {available} are available; raise the address \
+         space limit (ulimit -v) or use a smaller heap (page-server --heap-bytes)"
     )]
     Reservation {
-        /// What the system allows, in bytes.
+        /// Address space that could be reserved, in bytes.
         available: u64,
-        /// What the heap needs, in bytes.
+        /// Size of the heap, in bytes.
         needed: u64,
     },
-    /// A part of a region was asked for that is not in it.
-    #[error("{start}..{end} leaves a region of {len} values")]
+    /// An index range is out of bounds for a region.
+    #[error("range {start}..{end} is out of bounds for a region of length {len}")]
     OutOfRegion {
-        /// The first value asked for.
+        /// Start of the range.
         start: usize,
-        /// The value behind the last one.
+        /// End of the range (exclusive).
         end: usize,
-        /// How many there are.
+        /// Number of elements in the region.
         len: usize,
     },
-    /// Another worker of this station has a slice with some of the same bytes.
+    /// Another worker of this station has borrowed an overlapping slice.
     #[error(transparent)]
     AlreadyBorrowed(AccessError),
-    /// A team cannot begin or go on.
+    /// A team cannot start or continue.
     #[error(transparent)]
     Team(Box<TeamError>),
-    /// The system refuses memory or threads.
-    #[error("the system refuses: {0}")]
+    /// The operating system failed to provide a resource such as memory or a thread.
+    #[error("system error: {0}")]
     System(Box<dyn std::error::Error + Send + Sync>),
-    /// The program asked the station to stop.
+    /// The program interrupted the station.
     #[error("interrupted")]
     Interrupted,
 }
@@ -288,19 +301,20 @@ impl ErrorKind {
 }
 
 impl Error {
-    /// Which kind it is.
+    /// Returns the kind of error.
     #[must_use]
     pub fn kind(&self) -> &ErrorKind {
         &self.0
     }
 
-    /// The kind, owned.
+    /// Converts the error into its kind.
     #[must_use]
     pub fn into_kind(self) -> ErrorKind {
         *self.0
     }
 
-    /// The error of following a link inside `what`.
+    /// Converts an invalid-pointer error, caused by following a link inside the structure `what`,
+    /// into a corruption error.
     #[cold]
     #[inline(never)]
     fn into_corruption(self, what: &'static str) -> Self {
@@ -312,7 +326,8 @@ impl Error {
     }
 }
 
-/// Whether an error says something of the station rather than of the work that met it.
+/// Whether an error is caused by the state of the station rather than by the work that it was
+/// doing.
 pub(crate) fn is_station_error(kind: &ErrorKind) -> bool {
     if let ErrorKind::Team(reason) = kind {
         return matches!(**reason, TeamError::Fenced | TeamError::Excluded { .. });
@@ -332,7 +347,7 @@ pub(crate) fn is_station_error(kind: &ErrorKind) -> bool {
 }
 
 impl<K: Into<ErrorKind>> From<K> for Error {
-    // Inlined, it would keep what can fail from being so.
+    // Inlining this would make fallible callers too large to be inlined themselves.
     #[cold]
     #[inline(never)]
     fn from(kind: K) -> Self {
@@ -340,9 +355,11 @@ impl<K: Into<ErrorKind>> From<K> for Error {
     }
 }
 
-/// For whoever follows a link in the heap, or calculates with what is there.
+/// Reports failures as corruption, for code that follows links or computes with values from the
+/// heap.
 pub(crate) trait OrCorrupt<T> {
-    /// If that led nowhere, `what` is damaged; the program has made no mistake.
+    /// Turns `None` or an invalid-pointer error into a corruption error for the structure `what`,
+    /// since the caller did not supply the bad value.
     fn or_corrupt(self, what: &'static str) -> Result<T>;
 }
 
@@ -360,7 +377,7 @@ impl<T> OrCorrupt<T> for Option<T> {
     }
 }
 
-/// What is in `what` contradicts itself.
+/// Creates the error for an inconsistency in the structure `what`.
 #[cold]
 #[inline(never)]
 pub(crate) fn corrupt(what: &'static str) -> Error {
@@ -374,7 +391,7 @@ impl From<AccessError> for ErrorKind {
             AccessError::Misaligned { offset, align } => Self::Misaligned { offset, align },
             AccessError::Overlap { first, second } => Self::Overlap { first, second },
             borrowed @ AccessError::AlreadyBorrowed { .. } => Self::AlreadyBorrowed(borrowed),
-            // Missing pages are fetched before an access error is answered.
+            // Missing pages are fetched before an access error reaches this point.
             _ => Self::Restart,
         }
     }

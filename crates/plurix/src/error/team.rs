@@ -1,4 +1,4 @@
-//! Why a team cannot begin or go on.
+//! Errors of teams.
 
 use std::io;
 use std::sync::Arc;
@@ -9,28 +9,30 @@ use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::message::team_checkpoint::TeamCheckpointError;
 use plurix_wire::{CommitNumber, Consistency, Rank};
 
-/// Why a team cannot begin or go on.
+/// The reason why a team cannot start or continue.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum TeamError {
-    /// A team has 1 to 64 stations with one worker at least.
-    #[error("a team has 1 to {TEAM_SIZE_MAX} stations, with 1 worker at least")]
+    /// The team does not have 1 to 64 stations and at least one worker.
+    #[error("invalid team size: expected 1 to {TEAM_SIZE_MAX} stations and at least 1 worker")]
     InvalidSize,
-    /// Others have made it of another size.
-    #[error("the team has {found} stations, not {requested}; choose another name for another team")]
+    /// A team with this name already exists and has a different number of stations.
+    #[error(
+        "the team already exists with {found} stations, not {requested}; use another team name"
+    )]
     SizeMismatch {
-        /// As it is in the heap.
+        /// Number of stations in the existing team.
         found: u16,
-        /// As it was asked for.
+        /// Number of stations requested.
         requested: u16,
     },
-    /// All its places are taken by stations that live.
+    /// All ranks of the team are held by live stations.
     #[error(
-        "all {0} ranks of the team are held by live stations; start no more than {0}, or use another \
-         team name"
+        "all {0} ranks of the team are held by live stations; start no more than {0}, or use \
+         another team name"
     )]
     Full(u16),
-    /// Its stations have come to the end of the program.
+    /// The team has already run its program to completion.
     #[error("the team has already finished; to run it again, call plurix::team::remove first")]
     Finished,
     /// The named team cannot be removed or run again, because live stations are still in it.
@@ -57,105 +59,115 @@ pub enum TeamError {
     /// A job has printed more than this many MiB.
     #[error("the job has printed more than {0} MiB; write large results to a file")]
     TooMuchOutput(u64),
-    /// Somebody did not come.
-    #[error("{0} of the team has not come; are all its stations started?")]
-    JoinTimeout(Rank),
-    /// This station cannot be reached.
-    #[error("cannot listen for the others of the team: {0}")]
-    Listen(Arc<dyn std::error::Error + Send + Sync>),
-    /// Other stations of the team are on other machines.
+    /// The station of this rank did not join in time.
     #[error(
-        "this station listens for the others of its team at {0}, which those on other machines cannot \
-         reach; choose an address of the network (listen)"
+        "timed out waiting for {0} of the team; check that all of its stations have been started"
+    )]
+    JoinTimeout(Rank),
+    /// This station cannot listen for connections from its peers.
+    #[error("cannot listen for the other stations of the team: {0}")]
+    Listen(Arc<dyn std::error::Error + Send + Sync>),
+    /// This station listens on a host-local address, but the team spans several hosts.
+    #[error(
+        "this station listens at {0}, which team members on other hosts cannot reach; set the \
+         listen option to a network address"
     )]
     UnreachableAddress(Address),
-    /// The address is longer than the heap has room for.
-    #[error("the address {0} is too long; choose a shorter one (listen)")]
+    /// This station's listen address is too long to be stored in the team's record in the heap.
+    #[error("the address {0} is too long; set the listen option to a shorter one")]
     AddressTooLong(String),
     /// Another station cannot be reached.
     #[error("cannot reach another station of the team: {0}")]
     Connect(Arc<ConnectError>),
     /// The connection to another station broke.
-    #[error("{rank} of the team is lost: {reason}")]
+    #[error("lost the connection to {rank} of the team: {reason}")]
     PeerFailed {
-        /// Who.
+        /// Rank of the other station.
         rank: Rank,
-        /// What happened.
+        /// Description of the connection error.
         reason: Arc<str>,
     },
-    /// The recovery line that the team went on from is gone, or this station is none of the living.
-    #[error("the team's recovery line: {0}")]
+    /// The page server no longer has the checkpoint from which the team resumed, or has removed
+    /// this station from the cluster.
+    #[error("the page server rejected the team's checkpoint request: {0}")]
     CheckpointLost(TeamCheckpointError),
-    /// What stations have [logged](crate::team::TeamOptions::message_logging) does not bring the team to where this station's workers are.
-    /// It forms anew, and they begin again.
-    #[error("the team's logs do not lead to where this station's workers are, so they go back")]
+    /// Replaying the [message logs](crate::team::TeamOptions::message_logging) does not reach the state of
+    /// this station's workers. The team re-forms and the workers roll back.
+    #[error("the message logs do not reach the state of this station's workers, so they roll back")]
     ReplayIncomplete,
-    /// Very many teams have had recovery lines since this one.
+    /// The page server has evicted this team's checkpoint record in favor of those of newer teams.
     #[error(
-        "the page server has forgotten how the team goes on from its recovery line {0}, since very many \
-         other teams have had lines after it; choose another name, and it begins anew"
+        "cannot resume the team: the record of its checkpoint {0} was evicted by checkpoints of \
+         many other teams; use another team name to start over"
     )]
     CheckpointExpired(CommitNumber),
-    /// What the recovery line holds beside its pages cannot be read.
-    #[error("the team's recovery line {0} was left by another version; use that, or another name")]
-    IncompatibleCheckpoint(CommitNumber),
-    /// The process has no addresses left for the regions.
+    /// The metadata of the team's checkpoint cannot be decoded.
     #[error(
-        "a team maps the heap of {0} bytes three times, more than this process may; raise `ulimit -v`, or \
-         make a smaller heap (page-server --heap-bytes)"
+        "the team's checkpoint {0} was written by another version of Plurix; use that version, \
+         or another team name"
+    )]
+    IncompatibleCheckpoint(CommitNumber),
+    /// The process does not have enough address space for the team's mappings of the heap.
+    #[error(
+        "not enough address space to map the heap of {0} bytes three times, as a team requires; \
+         raise `ulimit -v` or use a smaller heap (page-server --heap-bytes)"
     )]
     Reservation(u64),
-    /// The kernel refuses to open or close memory.
-    #[error("weak memory: {0}")]
+    /// The kernel failed to map memory or to change its protection.
+    #[error("cannot map or protect the team's memory: {0}")]
     Memory(Arc<plurix_memory::Error>),
-    /// Another station gave up, or broke the protocol.
+    /// Another station aborted or violated the protocol.
     #[error(transparent)]
     Protocol(#[from] ProtocolError),
-    /// The options of a region make no sense.
-    #[error("a region's unit is 4 KiB to 64 KiB, a power of two, and a turn is not empty")]
-    InvalidRegion,
-    /// There are more regions than a team can have.
-    #[error("a team has {0} regions at most; put several arrays into one")]
-    TooManyRegions(usize),
-    /// Other stations would not see at once what is stored to a cell.
+    /// A region's options are invalid.
     #[error(
-        "only regions with Consistency::Sequential or TotalStoreOrder have cells; this one is {0}"
+        "invalid region: the block size must be a power of two from 4 KiB to 64 KiB, and cyclic \
+         chunks and adopted memory must not be empty"
     )]
+    InvalidRegion,
+    /// The team has more regions than the maximum.
+    #[error("a team can have at most {0} regions; combine several arrays into one region")]
+    TooManyRegions(usize),
+    /// Cells were used in a region whose consistency model does not make stores visible without
+    /// synchronization.
+    #[error("cells require Consistency::Sequential or TotalStoreOrder, but this region is {0}")]
     CellsUnsupported(Consistency),
-    /// A worker uses a transactional region of a team that has others as well.
+    /// In a team with mixed consistency models, a worker accessed a transactional region outside an
+    /// atomic section.
     #[error(
-        "a phase cannot run again once others have seen what it wrote: where a team has other regions too, a \
-         transactional one is used within Worker::atomically"
+        "transactional region accessed outside Worker::atomically; this is not allowed in a team \
+         that also has other regions, because its phases cannot be restarted"
     )]
     OutsideAtomicSection,
-    /// A step uses a transactional region, and changes something else.
+    /// An atomic section accessed a transactional region and also wrote to another kind of region.
     #[error(
-        "a step with a transactional region may run again, so it changes nothing else: return what shall be \
-         written elsewhere from Worker::atomically, and write it then"
+        "an atomic section that uses a transactional region may restart, so it must not write to \
+         other regions; return the values from Worker::atomically and write them afterwards"
     )]
     MixedAtomicSection,
-    /// What a worker does with pages has no meaning where phases are transactions.
-    #[error("{0}: not in a transactional team, whose workers use Worker::atomically")]
+    /// The named operation is not available in a transactional team.
+    #[error("{0} is not supported in a transactional team; use Worker::atomically")]
     UnsupportedInTransactions(&'static str),
-    /// A worker of a transactional team meets others after it has written.
+    /// A worker of a transactional team synchronized with other workers after writing in the same
+    /// phase.
     #[error(
-        "in a transactional phase others see what a worker writes when the phase has ended; let it end \
-         before you meet them"
+        "cannot synchronize after a write in a transactional phase, because writes become visible \
+         only when the phase ends; end the phase first"
     )]
     SyncAfterWrite,
-    /// A worker of a transactional team writes in the program's last phase.
+    /// A worker of a transactional team wrote in the program's last phase.
     #[error(
-        "the last phase of a transactional team writes nothing: write in the phase before, and return \
-         `Turn::Next` from that"
+        "the last phase of a transactional team must not write; write in an earlier phase that \
+         returns `Phase::Continue`"
     )]
     WriteInLastPhase,
-    /// A worker meets others in the middle of a step.
-    #[error("within Worker::atomically a worker reads and writes, and does nothing with others")]
+    /// A worker synchronized with other workers inside an atomic section.
+    #[error("cannot synchronize with other workers inside Worker::atomically")]
     SyncInAtomicSection,
     /// The cluster declared this station failed, so it can no longer affect the team.
     #[error(
-        "this station was declared failed because the page server did not hear from it in time; if \
-         it was only slow, raise --failure-timeout"
+        "this station was declared failed because its heartbeats did not reach the page server in \
+         time; if it was only slow, raise --failure-timeout"
     )]
     Fenced,
     /// This station cannot reach another station of the team although both reach the page server.
@@ -180,28 +192,31 @@ pub enum TeamError {
         /// The error that caused the last restart.
         last: Arc<str>,
     },
-    /// Others have made it of another number of workers.
-    #[error("the team has {0} workers; choose another name for another team")]
+    /// A team with this name already exists and has a different number of workers.
+    #[error("the team already exists with {0} workers; use another team name")]
     WorkerCountMismatch(usize),
-    /// More stations cannot be joined from here.
-    #[error("a transactional team needs a page server that its stations can reach by an address")]
+    /// The team needs additional sessions, but this station did not join through a page server
+    /// address.
+    #[error("a transactional team requires a station that joined through a page server address")]
     NoServerAddress,
-    /// The program wants something in a heap, and there is none.
-    #[error("threads of one process have regions, and no heap for anything else")]
+    /// The program accessed the heap while running on plain threads, which have no heap.
+    #[error("the program uses the heap, but a team that runs on plain threads has only regions")]
     NoHeap,
-    /// Workers did not do the same.
-    #[error("the workers brought different things to a barrier; all must come to the same ones")]
+    /// The workers called different collective operations at the same barrier.
+    #[error(
+        "mismatched collective operation; all workers must make the same calls in the same order"
+    )]
     CollectiveMismatch,
     /// A worker of this station failed.
     #[error("another worker of this station has failed")]
     WorkerFailed,
-    /// The program gave itself up with [`Worker::abort`](crate::team::Worker::abort).
+    /// The program aborted with [`Worker::abort`](crate::team::Worker::abort).
     #[error("{0}")]
     Aborted(Arc<dyn std::error::Error + Send + Sync>),
 }
 
 impl TeamError {
-    /// The page that a worker of this station has touched, if the team cannot go on because it is in no region.
+    /// Returns the page number if the error is a worker's access to a page outside all regions.
     #[must_use]
     pub fn page_outside_regions(&self) -> Option<u64> {
         match self {
@@ -210,7 +225,8 @@ impl TeamError {
         }
     }
 
-    /// Whether a station was lost, or something else that the next formation can do without.
+    /// Whether the team can recover from this error, such as a station failure, by starting a new
+    /// membership epoch.
     pub(crate) fn is_recoverable(&self) -> bool {
         matches!(
             self,

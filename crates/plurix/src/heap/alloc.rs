@@ -1,4 +1,4 @@
-//! Allocating and freeing, as programs see it.
+//! The public allocation API, and its dispatch to the slab and buddy allocators.
 
 use plurix_wire::PAGE_BYTES;
 
@@ -10,10 +10,10 @@ use crate::plain::Plain;
 use crate::ptr::{Pointee, Ptr};
 use crate::transaction::Transaction;
 
-/// A block just allocated.
+/// A newly allocated block.
 #[derive(Debug, Clone, Copy)]
 enum Block {
-    /// One of a slab, at this offset.
+    /// A slab block at this heap offset.
     Small(u64),
     Extent(Extent),
 }
@@ -28,22 +28,24 @@ impl Block {
 }
 
 impl Transaction<'_> {
-    /// Puts `value` into the heap. It stays until it is [freed](Self::free), and can be reached
-    /// by whoever finds a pointer to it, for instance from a [root](Self::set_root).
+    /// Allocates `value` in the heap. It remains until it is [freed](Self::free), and any station
+    /// that has a pointer to it can access it, for example through a [root](Self::set_root).
     ///
     /// # Errors
-    /// [`ErrorKind::OutOfMemory`] if there is no room; the transaction can go on.
+    /// [`ErrorKind::OutOfMemory`] if the heap is full. The transaction can continue.
     pub fn alloc<T: Plain>(&mut self, value: T) -> Result<Ptr<T>> {
         let ptr = Ptr::at(self.allocate(request_for::<T>(1)?)?.offset());
         self.set(ptr, value)?;
         Ok(ptr)
     }
 
-    /// Makes a slice of `count` zeros, of any length. Large slices are zero without being written
-    /// unless their memory was used before. Then a few MiB are zeroed here, and count among what the
-    /// transaction changes; for more than that the transaction runs again, after transactions of
-    /// their own have zeroed the free memory. They cannot do so with what this transaction frees
-    /// itself: free a large slice in one transaction and make the next in another.
+    /// Allocates a zeroed slice of `count` elements, of any size.
+    ///
+    /// Pages that were never used are already zero and are not written. This transaction zeroes up
+    /// to a few MiB of reused pages itself, which counts toward its commit size. For more, the
+    /// library zeroes the free pages in separate transactions and then restarts this one. That
+    /// cannot work for pages that this same transaction has freed, so free a large slice in one
+    /// transaction and allocate the next in another.
     pub fn alloc_slice<T: Plain>(&mut self, count: usize) -> Result<Ptr<[T]>> {
         if count == 0 {
             return Ok(empty_slice());
@@ -57,19 +59,20 @@ impl Transaction<'_> {
         Ok(Ptr::slice_at(block.offset(), count as u64))
     }
 
-    /// Makes a slice of `count` values, at least one, that are whatever lay there before: for who writes
-    /// each of them before reading it.
+    /// Allocates `count` elements with unspecified contents and prefetches their pages. The caller
+    /// must write each element before reading it.
     pub(crate) fn alloc_slice_uninit<T: Plain>(&mut self, count: usize) -> Result<Ptr<[T]>> {
         let ptr = self.reserve_slice(count)?;
         self.prefetch(ptr);
         Ok(ptr)
     }
 
-    /// Allocates `count` values with unspecified contents, without touching their pages. Write each
-    /// value before reading it, or zero them with [`Station::discard`](crate::Station::discard).
+    /// Allocates `count` elements with unspecified contents, without touching their pages. Write
+    /// each element before reading it, or zero them with
+    /// [`Station::discard`](crate::Station::discard).
     ///
     /// # Errors
-    /// [`ErrorKind::OutOfMemory`] if there is no room; the transaction can continue.
+    /// [`ErrorKind::OutOfMemory`] if the heap is full. The transaction can continue.
     pub fn reserve_slice<T: Plain>(&mut self, count: usize) -> Result<Ptr<[T]>> {
         if count == 0 {
             return Ok(empty_slice());
@@ -78,7 +81,7 @@ impl Transaction<'_> {
         Ok(Ptr::slice_at(block.offset(), count as u64))
     }
 
-    /// Puts a copy of `values` into the heap.
+    /// Allocates a copy of `values` in the heap.
     pub fn alloc_slice_from<T: Plain>(&mut self, values: &[T]) -> Result<Ptr<[T]>> {
         if values.is_empty() {
             return Ok(empty_slice());
@@ -88,12 +91,12 @@ impl Transaction<'_> {
         Ok(ptr)
     }
 
-    /// Frees a value or a whole slice. Pointers to it must not be used any more: what they then
-    /// lead to is whatever lies there. A slice without values may be freed any number of times.
+    /// Frees a value or an entire slice. Remaining pointers to it must not be used, because the
+    /// memory may be reused. Freeing an empty slice does nothing.
     ///
     /// # Errors
-    /// [`ErrorKind::Null`]; [`ErrorKind::InvalidFree`] if no block of this size begins there, above
-    /// all because it was freed before.
+    /// [`ErrorKind::Null`] for a null pointer. [`ErrorKind::InvalidFree`] if no allocated block of
+    /// this size starts at `ptr`, usually because of a double free.
     pub fn free<T: Pointee + ?Sized>(&mut self, ptr: Ptr<T>) -> Result<()> {
         let offset = ptr.offset();
         let invalid = |bytes| ErrorKind::InvalidFree { offset, bytes };
@@ -124,7 +127,7 @@ impl Transaction<'_> {
 }
 
 impl Allocator<'_, '_> {
-    /// Allocates a block of `shape`; `None` if there is no room.
+    /// Allocates a block for `request`. Returns `None` if the heap is full.
     fn allocate(&mut self, request: AllocRequest) -> Result<Option<Block>> {
         let (block, bytes) = if let Some(class) = request.class() {
             let block = self.alloc_block(class)?.map(Block::Small);
@@ -140,7 +143,8 @@ impl Allocator<'_, '_> {
         Ok(block)
     }
 
-    /// Frees the block of `shape` at `offset`; false if there is none.
+    /// Frees the block at `offset` that was allocated for `request`. Returns false if there is no
+    /// such block.
     fn release(&mut self, offset: u64, request: AllocRequest) -> Result<bool> {
         let page = offset / PAGE_BYTES as u64;
         if !self.geometry.contains(page, 1) {
@@ -178,7 +182,7 @@ impl Allocator<'_, '_> {
         Ok(released)
     }
 
-    /// Takes pages for a large block; `None` if there is no room.
+    /// Allocates the pages of a large block. Returns `None` if the heap is full.
     fn alloc_extent(&mut self, pages: u64) -> Result<Option<Extent>> {
         if pages > self.geometry.pages() {
             return Ok(None);
@@ -198,16 +202,21 @@ impl Allocator<'_, '_> {
     }
 }
 
-/// The shape of `count` values.
+/// The size and alignment of `count` values of `T`.
 fn request_for<T: Plain>(count: usize) -> Result<AllocRequest> {
-    const { assert!(size_of::<T>() > 0, "a value in the heap has bytes") };
+    const {
+        assert!(
+            size_of::<T>() > 0,
+            "zero-sized types cannot be allocated in the heap"
+        )
+    };
     let bytes = (count as u64).checked_mul(size_of::<T>() as u64);
     let bytes = bytes.ok_or(ErrorKind::OutOfMemory { bytes: u64::MAX })?;
     let align = align_of::<T>();
     Ok(AllocRequest { bytes, align })
 }
 
-/// A slice without values takes no room, but its pointer is not null.
+/// Returns a non-null pointer to an empty slice, which needs no memory.
 fn empty_slice<T: Plain>() -> Ptr<[T]> {
     Ptr::slice_at(PAGE_BYTES as u64, 0)
 }

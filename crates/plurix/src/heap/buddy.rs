@@ -1,20 +1,21 @@
-//! Runs of pages, by a buddy system (Knowlton 1965; Knuth, TAOCP 1, 2.5) over the page map.
+//! Buddy allocator for extents of pages (Knowlton 1965; Knuth, TAOCP 1, 2.5).
 //!
-//! Free pages are kept as blocks of 2ᵒʳᵈᵉʳ pages, aligned to their size and listed by order. A run
-//! of any length is cut from the smallest block that holds it; what is left goes back as smaller
-//! blocks, and a block that is freed beside its free buddy joins it:
+//! Free pages are kept as naturally aligned blocks of 2ᵒʳᵈᵉʳ pages, with one free list per order.
+//! An extent of any length is taken from the smallest block that fits, and the remainder is
+//! returned as smaller blocks. A freed block is coalesced with its buddy if that is free too:
 //!
 //! ```text
-//!   take 3 of 8:   [ run    |1|   4   ]        free it:   [ 2 |1|1|   4   ] ──► [       8       ]
+//!   alloc 3 of 8:  [ extent |1|   4   ]        free it:   [ 2 |1|1|   4   ] ──► [       8       ]
 //! ```
 //!
-//! The page map has an entry for each page, which says what begins there; the entries of a block's
-//! other pages are zero. A new heap is a handful of blocks, so laying it out touches a handful of
-//! lines, however large it is.
+//! The page map has one entry per page, which describes the block that starts at that page. The
+//! entries of a block's other pages are zero. A new heap consists of only a few blocks, so
+//! initializing it touches only a few cache lines, regardless of its size.
 //!
-//! Each free block also knows which of its pages may have been written; the [`written`](super::written)
-//! range begins in the entry of its second page and ends in that of its first. The rest is zero, and
-//! is not zeroed again. Since runs are cut from the front, most of a heap stays like that.
+//! Each free block also records its [dirty range](super::dirty_range): the pages that may be
+//! nonzero. The range's end is stored in the entry of the block's first page, and its start in the
+//! entry of the second. Pages outside the range need no zeroing. Extents are taken from the front
+//! of a block, so most of a heap is never dirtied.
 
 use plurix_wire::PAGE_BYTES;
 
@@ -26,23 +27,23 @@ use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// The largest order: half of the largest heap.
+/// The largest order. A block of this order is half of the largest possible heap.
 pub(super) const ORDER_MAX: u32 = 31;
 
-/// What [`PageEntry::state`] can be; zero for a page other than the first of a free block or an
-/// allocated run.
+/// Values of [`PageEntry::state`]. The state is zero for all but the first page of a free block or
+/// an allocated extent.
 pub(super) mod state {
     /// The first page of a free block.
     pub(in crate::heap) const FREE: u8 = 1;
-    /// The first page of an allocated run.
+    /// The first page of an allocated extent.
     pub(in crate::heap) const EXTENT: u8 = 2;
     /// A slab.
     pub(in crate::heap) const SLAB: u8 = 3;
-    /// A page that an arena keeps for its next slab.
+    /// A page that an arena has reserved for a future slab.
     pub(in crate::heap) const IDLE: u8 = 4;
 }
 
-/// What the page map says about one page.
+/// The page map's entry for one page.
 #[plain]
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct PageEntry {
@@ -52,28 +53,28 @@ pub(super) struct PageEntry {
     pub(super) kind: u8,
     /// `SLAB`, `IDLE`: the arena.
     pub(super) arena: u16,
-    /// `EXTENT`: its length in pages. `FREE`: before which page the block's last written page lies;
-    /// in the entry of its second page: where the first one does.
+    /// `EXTENT`: its length in pages. `FREE`: the end of the block's dirty range. In the entry of a
+    /// free block's second page: the start of the dirty range.
     pub(super) pages: u32,
-    /// `FREE`: the block before it in its list; 0 for none.
+    /// `FREE`: the previous block in the free list, or 0.
     pub(super) previous: u32,
-    /// `FREE`, `IDLE`: the one after it in its list; 0 for none.
+    /// `FREE`, `IDLE`: the next block in the list, or 0.
     pub(super) next: u32,
 }
 
 const _: () = assert!(size_of::<PageEntry>() as u64 == PAGE_ENTRY_BYTES);
 
-/// The free blocks of one order.
+/// The head of the free list of one order.
 #[plain]
 pub(super) struct FreeList {
-    /// The first of them; 0 for none.
+    /// First page of the first block, or 0 if the list is empty.
     pub(super) first: u32,
     _unused: u32,
-    /// How many there are.
+    /// Number of blocks in the list.
     pub(super) count: u64,
 }
 
-/// Pages that were free.
+/// A newly allocated extent: its first page, and the pages in it that may be nonzero.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Extent {
     pub(super) first: u32,
@@ -81,7 +82,7 @@ pub(super) struct Extent {
 }
 
 impl Allocator<'_, '_> {
-    /// Makes free blocks of all pages that programs may have, in a heap that has none.
+    /// Puts all allocatable pages of a new heap on the free lists.
     pub(super) fn init_free_lists(&mut self) -> Result<()> {
         let mut first = self.geometry.first;
         while first < self.geometry.end {
@@ -92,8 +93,8 @@ impl Allocator<'_, '_> {
         Ok(())
     }
 
-    /// Takes `pages` pages; `None` if no free block is large enough. The map's entry of the first
-    /// page is for the caller to write, or pages to be given back.
+    /// Allocates `pages` pages, or returns `None` if no free block is large enough. The caller must
+    /// either write the page map entry of the first page or free the pages again.
     pub(super) fn alloc_pages(&mut self, pages: u64) -> Result<Option<Extent>> {
         let smallest = pages.next_power_of_two().trailing_zeros();
         for order in smallest..=ORDER_MAX {
@@ -115,7 +116,7 @@ impl Allocator<'_, '_> {
         Ok(None)
     }
 
-    /// Gives `pages` pages back, which may have been written.
+    /// Frees `pages` pages starting at `first`, and marks them all as dirty.
     pub(super) fn free_pages(&mut self, first: u32, pages: u32) -> Result<()> {
         *self.entry_mut(first)? = PageEntry::default();
         let (mut at, end) = (u64::from(first), u64::from(first) + u64::from(pages));
@@ -127,13 +128,12 @@ impl Allocator<'_, '_> {
         Ok(())
     }
 
-    /// What the page map says about `page`.
+    /// Returns the page map entry of `page`.
     #[inline]
     pub(super) fn entry(&self, page: u32) -> Result<&PageEntry> {
         self.tx.get(self.entry_ptr(page)?)
     }
 
-    /// As [`entry`](Self::entry), to be changed.
     #[inline]
     pub(super) fn entry_mut(&mut self, page: u32) -> Result<&mut PageEntry> {
         let ptr = self.entry_ptr(page)?;
@@ -148,7 +148,7 @@ impl Allocator<'_, '_> {
         Ok(entry_at(page))
     }
 
-    /// Frees one block, joined with its buddy as long as that is free.
+    /// Frees one block, repeatedly coalescing it with its buddy while the buddy is free.
     fn free_and_coalesce(
         &mut self,
         mut page: u32,
@@ -175,7 +175,7 @@ impl Allocator<'_, '_> {
         self.push(page, order, dirty)
     }
 
-    /// Puts a block on the list of its order.
+    /// Pushes a block onto the free list of its order.
     fn push(&mut self, page: u32, order: u32, dirty: DirtyRange) -> Result<()> {
         let list = self.tx.get_mut(free_list(order))?;
         let next = list.first;
@@ -197,7 +197,7 @@ impl Allocator<'_, '_> {
         self.set_dirty_range(page, order, dirty)
     }
 
-    /// Takes a block off its list; returns which of its pages may have been written.
+    /// Removes a block from its free list and returns its dirty range.
     fn unlink(&mut self, page: u32, order: u32) -> Result<DirtyRange> {
         let corrupt_list = || corrupt("list of free pages");
         let pages = 1u32 << order;
@@ -234,8 +234,8 @@ impl Allocator<'_, '_> {
         Ok(dirty)
     }
 
-    /// Notes what may have been written of the free block of `order` at `page`. Both entries are on
-    /// one line.
+    /// Stores the dirty range of the free block of `order` at `page`. Both entries are in the same
+    /// cache line.
     pub(super) fn set_dirty_range(
         &mut self,
         page: u32,
@@ -250,7 +250,7 @@ impl Allocator<'_, '_> {
     }
 }
 
-/// What may have been written of the free block of `order` at `page`.
+/// Returns the dirty range of the free block of `order` at `page`.
 pub(super) fn dirty_range_of(tx: &Transaction<'_>, page: u32, order: u32) -> Result<DirtyRange> {
     let to = tx.get(entry_at(page))?.pages;
     let from = match order {
@@ -265,18 +265,18 @@ pub(super) fn dirty_range_of(tx: &Transaction<'_>, page: u32, order: u32) -> Res
 }
 
 impl PageEntry {
-    /// Whether a free block of `order` begins here.
+    /// Whether a free block of `order` starts at this page.
     pub(super) fn is_free(&self, order: u32) -> bool {
         self.state == state::FREE && u32::from(self.kind) == order
     }
 }
 
-/// The list of the free blocks of `order`.
+/// Pointer to the head of the free list of `order`.
 pub(super) fn free_list(order: u32) -> Ptr<FreeList> {
     Ptr::at(FREE_LISTS + u64::from(order) * FREE_LIST_STRIDE)
 }
 
-/// The page map's entry of `page`.
+/// Pointer to the page map entry of `page`.
 pub(super) fn entry_at(page: u32) -> Ptr<PageEntry> {
     Ptr::at(PAGE_MAP + u64::from(page) * PAGE_ENTRY_BYTES)
 }

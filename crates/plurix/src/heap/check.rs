@@ -1,5 +1,5 @@
-//! Checks the heap's management from outside: one read transaction walks the page map, every slab,
-//! every list and the name directory, and compares what it finds with what they say of each other.
+//! Heap consistency checker. One read-only transaction walks the page map, all slabs, all lists and
+//! the name directory, and cross-checks them.
 
 use plurix_wire::PAGE_BYTES;
 use serde::Serialize;
@@ -15,44 +15,44 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// Entries of the page map in one page.
+/// Number of page map entries per page.
 const ENTRIES_PER_PAGE: u64 = PAGE_BYTES as u64 / size_of::<PageEntry>() as u64;
 
-/// What [`Station::check_heap`](crate::Station::check_heap) found; all of it is consistent.
+/// Statistics from a successful [`Station::check_heap`](crate::Station::check_heap).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct HeapReport {
-    /// How much is in use; the blocks found are as many as were counted.
+    /// Heap usage, verified against the blocks that the check found.
     pub usage: Usage,
-    /// Pages cut into small blocks.
+    /// Number of slabs, which are pages divided into small blocks.
     pub slabs: u64,
-    /// Large blocks, each a run of pages.
+    /// Number of large blocks, each an extent of whole pages.
     pub extents: u64,
-    /// Blocks of free pages.
+    /// Number of free blocks in the buddy allocator.
     pub free_blocks: u64,
-    /// Pages that arenas keep for their next slabs.
+    /// Number of pages that arenas have reserved for future slabs.
     pub idle_pages: u64,
-    /// Names in the directory.
+    /// Number of roots in the name directory.
     pub roots: u64,
 }
 
-/// Compares all that the heap's management says of itself.
+/// Cross-checks all heap metadata.
 pub(crate) fn check(tx: &Transaction<'_>) -> Result<HeapReport> {
     let mut inventory = Inventory::from_page_map(tx)?;
     inventory.compare_lists(tx)?;
     inventory.report(tx)
 }
 
-/// What the page map and the slabs' headers say.
+/// The state of the heap according to the page map and the slab headers.
 #[derive(Default)]
 struct Inventory {
     /// (order, page) of each free block.
     free: Vec<(u32, u32)>,
     /// (arena, page) of each idle page.
     idle: Vec<(usize, u32)>,
-    /// (arena, class, page) of each slab with room.
+    /// (arena, class, page) of each slab that has a free block.
     partial: Vec<(usize, usize, u32)>,
-    /// How many slabs without a block each arena has.
+    /// Number of empty slabs in each arena.
     empty: Vec<u32>,
     free_pages: u64,
     blocks: u64,
@@ -62,7 +62,7 @@ struct Inventory {
 }
 
 impl Inventory {
-    /// Walks the map from end to end, so that no page is counted twice or left out.
+    /// Walks the entire page map, so that every page is counted exactly once.
     fn from_page_map(tx: &Transaction<'_>) -> Result<Self> {
         let geometry = Geometry::of(tx.pages.len());
         let mut inventory = Self {
@@ -81,7 +81,7 @@ impl Inventory {
         Ok(inventory)
     }
 
-    /// Counts what begins at `page`; returns its length in pages.
+    /// Records the block that starts at `page` and returns its length in pages.
     fn add(&mut self, tx: &Transaction<'_>, page: u32, entry: &PageEntry) -> Result<u64> {
         match entry.state {
             state::FREE => self.add_free(tx, page, entry),
@@ -120,7 +120,7 @@ impl Inventory {
             && geometry.contains(u64::from(buddy), pages)
             && tx.get(entry_at(buddy))?.is_free(order)
         {
-            return Err(corrupt("page map")); // Two buddies, both free, are one block.
+            return Err(corrupt("page map")); // Free buddies must have been coalesced.
         }
         self.free.push((order, page));
         self.free_pages += pages;
@@ -155,7 +155,7 @@ impl Inventory {
         Ok(())
     }
 
-    /// Compares what is on the lists with what belongs there.
+    /// Checks that the free, idle and partial lists match the inventory.
     fn compare_lists(&mut self, tx: &Transaction<'_>) -> Result<()> {
         let mut free = Vec::new();
         for order in 0..=ORDER_MAX {
@@ -215,8 +215,9 @@ impl Inventory {
     }
 }
 
-/// Follows a list of pages: `visit` is given the page before, the page, and what is `at` it, and returns the next
-/// one if all is as it should be.
+/// Walks a linked list of pages. `at` locates a page's list node. `visit` receives the previous
+/// page, the current page and its node, and returns the next page, or `None` if the list is
+/// corrupt.
 fn walk_list<T: Plain>(
     tx: &Transaction<'_>,
     first: u32,
@@ -232,7 +233,7 @@ fn walk_list<T: Plain>(
     Ok(())
 }
 
-/// Checks that nothing begins inside a run.
+/// Checks that no other block starts inside an extent.
 fn check_extent_interior(tx: &Transaction<'_>, first: u32, pages: u64) -> Result<()> {
     let (mut page, end) = (u64::from(first) + 1, u64::from(first) + pages);
     if pages == 0 || end > Geometry::of(tx.pages.len()).end {

@@ -1,10 +1,10 @@
-//! Which pages of a block may have been written. All others are still zero from the beginning of
-//! the heap, or were zeroed while they were free; a program that wants zeros gets them for nothing.
+//! The range of pages in a free block that may be nonzero. All other pages were never used or were
+//! zeroed while free, so they can be allocated as zeros without being written.
 //!
-//! One range says it, so that a free block needs no more room in the page map than two of its
-//! entries. Where blocks join, what lies between their ranges counts as written, too.
+//! A single range per block fits into two page map entries. When blocks are coalesced, the pages
+//! between their ranges also count as dirty.
 
-/// Pages `from..to`, counted from the first page of a block; `from <= to`.
+/// The pages `from..to`, relative to the first page of a block. Invariant: `from <= to`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) struct DirtyRange {
     pub(super) from: u32,
@@ -14,7 +14,7 @@ pub(super) struct DirtyRange {
 impl DirtyRange {
     pub(super) const NONE: Self = Self { from: 0, to: 0 };
 
-    /// All pages of a block of `pages`.
+    /// The range that covers an entire block of `pages` pages.
     pub(super) fn all(pages: u32) -> Self {
         Self { from: 0, to: pages }
     }
@@ -23,14 +23,15 @@ impl DirtyRange {
         self.to - self.from
     }
 
-    /// What the `pages` pages from `at` on have of it, counted from `at`.
+    /// The part of this range within the `pages` pages that start at `at`, relative to `at`.
     pub(super) fn slice(self, at: u32, pages: u32) -> Self {
         let from = self.from.saturating_sub(at);
         let to = self.to.saturating_sub(at).min(pages);
         Self { from, to }.normalized()
     }
 
-    /// That of a block of `pages`, which has this, and one behind it, which has `next`.
+    /// The range of a coalesced block. `self` belongs to the lower block, which has `pages` pages,
+    /// and `next` to the upper block.
     pub(super) fn join(self, next: Self, pages: u32) -> Self {
         match (self.pages(), next.pages()) {
             (_, 0) => self,
@@ -45,9 +46,9 @@ impl DirtyRange {
         }
     }
 
-    /// The next at most `max_pages` pages to zero so that in the end no page of `wanted` is written, and
-    /// what is written then. The range shrinks from the end from which `wanted` is reached with
-    /// fewer pages. `None` if nothing is to be done.
+    /// Returns the next chunk of at most `max_pages` pages to zero, and the range that remains
+    /// dirty afterwards. Returns `None` once no page of `wanted` is dirty. The range shrinks from
+    /// the end that clears `wanted` with less zeroing.
     pub(super) fn next_chunk(self, wanted: Self, max_pages: u32) -> Option<(Self, Self)> {
         let (first, end) = (self.from.max(wanted.from), self.to.min(wanted.to));
         if first >= end {

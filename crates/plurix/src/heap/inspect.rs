@@ -1,4 +1,4 @@
-//! What lies where in a heap, for people: what each page is, and what an address belongs to.
+//! Heap inspection: reports how each page is used and which block an address belongs to.
 
 use std::collections::BTreeMap;
 
@@ -17,15 +17,15 @@ use crate::error::{Result, corrupt};
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// Some pages of a heap that are one thing.
+/// A range of consecutive pages that form one block or one part of the heap's metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct PageSpan {
     /// The first page.
     pub page: u32,
-    /// How many there are.
+    /// Number of pages.
     pub pages: u64,
-    /// What they are.
+    /// How the pages are used.
     #[serde(flatten)]
     pub kind: PageUse,
 }
@@ -35,53 +35,53 @@ pub struct PageSpan {
 #[serde(tag = "use", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum PageUse {
-    /// The heap's own management.
+    /// Heap metadata.
     Metadata {
-        /// Which part of it.
+        /// Name of the metadata structure.
         part: &'static str,
     },
-    /// No block.
+    /// A free block.
     Free,
-    /// Kept by an arena for its next slab.
+    /// A page that an arena has reserved for a future slab.
     Idle {
-        /// The arena.
+        /// Index of the arena.
         arena: u16,
     },
-    /// Small blocks of one size.
+    /// A page divided into small blocks of one size.
     Slab {
-        /// The arena that it belongs to.
+        /// Index of the arena that owns the slab.
         arena: u16,
-        /// Bytes of a block.
+        /// Size of each block, in bytes.
         block_bytes: u16,
-        /// Blocks that it has.
+        /// Number of blocks in the slab.
         blocks: u32,
-        /// How many of them are allocated.
+        /// Number of allocated blocks.
         used: u32,
     },
-    /// One large block.
+    /// One large allocated block.
     Extent,
 }
 
-/// What an address belongs to.
+/// Describes the block and root that a heap address belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct AddressInfo {
     /// The address, in bytes from the start of the heap.
     pub offset: u64,
-    /// What is there, in a few words.
+    /// A short description of what is stored at the address.
     pub description: String,
-    /// Where the allocated block that holds it begins, if one does,
+    /// Heap offset of the allocated block that contains the address, if any.
     pub block: Option<u64>,
-    /// and how long that is, in bytes.
+    /// Size of that allocated block, in bytes.
     pub block_bytes: Option<u64>,
-    /// The root that it belongs to, if one was found.
+    /// Name of a root from which the address is reachable, if one was found.
     pub root: Option<String>,
-    /// How many pointers lead there from the root, if that is a guess: something that looks like a
-    /// pointer to the block. None if the block is what the root stands for.
+    /// Number of hops from the root, if the root was guessed by following words that look like
+    /// pointers. `None` if the root points directly to the block.
     pub guessed_hops: Option<u32>,
 }
 
-/// What the pages from `first` on are, up to page `end`; the first `limit` things of them.
+/// Returns up to `limit` spans that overlap the pages `first..end`.
 pub(crate) fn page_map(
     tx: &Transaction<'_>,
     first: u32,
@@ -102,7 +102,7 @@ pub(crate) fn page_map(
     Ok(blocks)
 }
 
-/// What the addresses `offsets` belong to, and from which roots they can be reached.
+/// Describes each address in `offsets` and looks for a root from which it is reachable.
 pub(crate) fn locate(tx: &Transaction<'_>, offsets: &[u64]) -> Result<Vec<AddressInfo>> {
     let page_of = |offset: u64| offset / PAGE_BYTES as u64;
     let last = offsets.iter().copied().map(page_of).max().unwrap_or(0);
@@ -123,7 +123,7 @@ pub(crate) fn locate(tx: &Transaction<'_>, offsets: &[u64]) -> Result<Vec<Addres
         let block = block.filter(|(from, block)| page_of(offset) < *from + block.pages);
         addresses.push(match block {
             Some((_, block)) => describe_address(tx, offset, block)?,
-            None => AddressInfo::new(offset, "nothing: beyond the heap".to_owned()),
+            None => AddressInfo::new(offset, "beyond the end of the heap".to_owned()),
         });
     }
     reachability::find_roots(tx, &mut addresses)?;
@@ -143,7 +143,7 @@ impl AddressInfo {
     }
 }
 
-/// What `offset` is, which lies in `block`.
+/// Describes the address `offset`, which lies in `block`.
 fn describe_address(tx: &Transaction<'_>, offset: u64, block: &PageSpan) -> Result<AddressInfo> {
     let within = offset - offset_of(block.page);
     Ok(match &block.kind {
@@ -183,7 +183,7 @@ fn describe_address(tx: &Transaction<'_>, offset: u64, block: &PageSpan) -> Resu
     })
 }
 
-/// What a part of the heap's own management is.
+/// Describes an address within the heap's metadata.
 fn describe_metadata(offset: u64) -> String {
     match offset {
         ..NAMES => "superblock".to_owned(),
@@ -195,7 +195,7 @@ fn describe_metadata(offset: u64) -> String {
                 1 => "claimed",
                 _ => "finished",
             };
-            format!("activity queue: stripe {}, {part}", at / STRIPE_BYTES)
+            format!("task queue: stripe {}, {part}", at / STRIPE_BYTES)
         }
         ARENAS..FREE_LISTS => {
             let at = offset - ARENAS;
@@ -214,14 +214,14 @@ fn describe_metadata(offset: u64) -> String {
     }
 }
 
-/// Tells every block of the heap in order, until `visit` wants no more.
+/// Calls `visit` for each span of the heap in address order, until it returns false.
 fn walk(tx: &Transaction<'_>, mut visit: impl FnMut(PageSpan) -> Result<bool>) -> Result<()> {
     let geometry = Geometry::of(tx.pages.len());
     let page = |offset: u64| offset / PAGE_BYTES as u64;
     let parts = [
         (0, page(NAMES), "superblock"),
         (page(NAMES), page(TASKS), "name directory"),
-        (page(TASKS), page(ARENAS), "activity queue"),
+        (page(TASKS), page(ARENAS), "task queue"),
         (page(ARENAS), page(PAGE_MAP), "allocator"),
         (page(PAGE_MAP), geometry.first, "page map"),
     ];
@@ -255,7 +255,7 @@ fn walk(tx: &Transaction<'_>, mut visit: impl FnMut(PageSpan) -> Result<bool>) -
     Ok(())
 }
 
-/// What begins at `page`, and how long it is.
+/// Returns the length in pages and the use of the block that starts at `page`.
 fn describe_page(tx: &Transaction<'_>, page: u32, entry: &PageEntry) -> Result<(u64, PageUse)> {
     let arena = entry.arena;
     match entry.state {

@@ -1,55 +1,55 @@
-//! Where the heap keeps its own management.
+//! The fixed locations of the heap's metadata.
 //!
 //! ```text
-//!  page  0        superblock; byte 0 stays unused, so that no pointer to anything is null
+//!  page  0        superblock; byte 0 is unused, so that no valid pointer is null
 //!  page  1        name directory: hash buckets
-//!  pages 2..10    activity queue: 64 stripes of 512 bytes
+//!  pages 2..10    task queue: 64 stripes of 512 bytes
 //!  pages 10..26   allocator: 64 arenas of 1024 bytes
-//!  page  26       allocator: heads of the lists of free page runs, a line for each order
+//!  page  26       allocator: buddy free list heads, one cache line per order
 //!  pages 32..     page map: 16 bytes for each page of the heap
-//!  then           what programs allocate
+//!  then           allocatable pages
 //! ```
 //!
-//! Every part is ordinary transactional data: a station that allocates takes part in the same
-//! validation as one that writes an account, and a commit that dies leaves no leak.
+//! All of this is ordinary transactional data. Allocations are validated like any other write, and
+//! a transaction that does not commit leaks nothing.
 
 use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES};
 
-/// The superblock.
+/// Offset of the superblock.
 pub(crate) const SUPERBLOCK: u64 = 64;
-/// The name directory.
+/// Offset of the name directory.
 pub(crate) const NAMES: u64 = PAGE_BYTES as u64;
-/// The stripes of the activity queue.
+/// Offset of the task queue's stripes.
 pub(crate) const TASKS: u64 = 2 * PAGE_BYTES as u64;
-/// Bytes of one stripe.
+/// Size of one task queue stripe, in bytes.
 pub(crate) const STRIPE_BYTES: u64 = 512;
-/// Stripes, and arenas: stations beyond share them.
+/// Number of task queue stripes and of arenas. If there are more stations, they share them.
 pub(crate) const STRIPES: usize = 64;
-/// The arenas.
+/// Offset of the arenas.
 pub(crate) const ARENAS: u64 = 10 * PAGE_BYTES as u64;
-/// Bytes of one arena.
+/// Size of one arena, in bytes.
 pub(crate) const ARENA_BYTES: u64 = 1024;
-/// The heads of the lists of free page runs.
+/// Offset of the buddy allocator's free list heads.
 pub(crate) const FREE_LISTS: u64 = 26 * PAGE_BYTES as u64;
-/// Bytes from one such head to the next: stations that take runs of different orders touch
-/// different lines.
+/// Distance between free list heads, chosen so that allocations of different orders touch different
+/// cache lines.
 pub(crate) const FREE_LIST_STRIDE: u64 = CACHE_LINE_BYTES as u64;
-/// The page map.
+/// Offset of the page map.
 pub(crate) const PAGE_MAP: u64 = 32 * PAGE_BYTES as u64;
-/// Bytes that the page map has for each page.
+/// Size of a page map entry, in bytes.
 pub(crate) const PAGE_ENTRY_BYTES: u64 = 16;
 
-/// Which pages of a heap programs may have; follows from its size alone.
+/// The range of allocatable pages, which depends only on the size of the heap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Geometry {
     /// The first page after the page map.
     pub(crate) first: u64,
-    /// The page after the last one.
+    /// One past the last page of the heap.
     pub(crate) end: u64,
 }
 
 impl Geometry {
-    /// That of a heap of `heap_bytes`.
+    /// The geometry of a heap of `heap_bytes` bytes.
     pub(crate) fn of(heap_bytes: u64) -> Self {
         let pages = heap_bytes / PAGE_BYTES as u64;
         let map_pages = (pages * PAGE_ENTRY_BYTES).div_ceil(PAGE_BYTES as u64);
@@ -59,12 +59,12 @@ impl Geometry {
         }
     }
 
-    /// Whether programs may have all `pages` pages from `first` on.
+    /// Whether all `pages` pages starting at `first` are allocatable.
     pub(crate) fn contains(self, first: u64, pages: u64) -> bool {
         first >= self.first && first <= self.end && pages <= self.end - first
     }
 
-    /// How many pages programs may have.
+    /// Number of allocatable pages.
     pub(crate) fn pages(self) -> u64 {
         self.end.saturating_sub(self.first)
     }

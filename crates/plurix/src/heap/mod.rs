@@ -1,26 +1,26 @@
-//! The heap's own management, which lives in the heap as transactional data: superblock, allocator
-//! and name directory.
+//! Heap management: the superblock, the allocator and the name directory. All of their metadata is
+//! transactional data in the heap.
 //!
 //! ```text
 //!  tx.alloc, tx.free          tx.set_root, tx.root
 //!        │                          │
-//!   alloc ──── which block? ◄──── names       hash buckets, chained entries
+//!   alloc ◄──── allocates ──────── roots       name directory: hash buckets, chained entries
 //!    │     │
-//!    │     └─► slab    small blocks: one-page slabs in arenas, one arena a station
+//!    │     └─► slab    small blocks: one-page slabs in arenas, one arena per station
 //!    │          │ pages, 16 at a time
-//!    └─► runs ◄─┘      large blocks: runs of pages by a buddy system over the page map
-//!         └─► scrub    zeroes what was used before
+//!    └─► buddy ◄┘      large blocks: extents of pages from a buddy allocator
+//!         └─► zero_fill  zeroes reused pages
 //! ```
 //!
-//! All of it is written with [`Transaction::get`](crate::Transaction::get),
-//! [`get_mut`](crate::Transaction::get_mut) and [`set`](crate::Transaction::set), as a program would
-//! do it. So there are no locks and no recovery: two stations that take the same block conflict,
-//! and an attempt that fails leaves no trace. What stations allocate at the same time lies in
-//! different lines as far as can be: each has an arena with its own slabs, lists and counters.
+//! The metadata is accessed with [`Transaction::get`](crate::Transaction::get),
+//! [`get_mut`](crate::Transaction::get_mut) and [`set`](crate::Transaction::set), like any program
+//! data, so it needs neither locks nor recovery. Two stations that allocate the same block
+//! conflict, and a failed attempt leaves no trace. To make conflicts rare, each station has an
+//! arena with its own slabs, lists and counters in separate cache lines.
 //!
-//! A program can write anywhere, by a pointer that was not its own. Nothing read here is therefore
-//! trusted: page numbers are checked against the heap, links against what they lead to, and a
-//! contradiction is [`Corrupt`](crate::ErrorKind::Corrupt).
+//! A program can overwrite any part of the heap through an invalid pointer, so metadata is
+//! validated when it is read: page numbers against the heap's bounds, and links against their
+//! targets. An inconsistency is reported as [`Corrupt`](crate::ErrorKind::Corrupt).
 
 mod alloc;
 mod buddy;
@@ -50,7 +50,7 @@ pub(crate) use zero_fill::{INLINE_ZEROING_BYTES_MAX, zero_fill};
 use crate::transaction::Transaction;
 use layout::Geometry;
 
-/// The allocator, at work in one transaction.
+/// The allocator, bound to one transaction.
 struct Allocator<'a, 's> {
     tx: &'a mut Transaction<'s>,
     geometry: Geometry,

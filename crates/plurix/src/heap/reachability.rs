@@ -1,6 +1,6 @@
-//! From which roots a block can be reached: by the root that stands for it, or by a guess. Whatever
-//! looks like a pointer into the block counts as one, as for a conservative collector (Boehm, Weiser
-//! 1988); the heap does not say which words are pointers.
+//! Finds a root from which a block is reachable. The heap does not record which words are pointers,
+//! so any word that looks like a pointer into the block counts as one, as in a conservative garbage
+//! collector (Boehm, Weiser 1988).
 
 use plurix_wire::PAGE_BYTES;
 
@@ -11,14 +11,14 @@ use crate::error::Result;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// Bytes of one root that are looked at.
+/// Maximum number of bytes scanned in each root.
 const ROOT_BYTES_MAX: u64 = 1 << 20;
-/// Bytes that are looked at behind a pointer of a root.
+/// Number of bytes scanned at the target of each pointer found in a root.
 const TARGET_BYTES_MAX: u64 = PAGE_BYTES as u64;
-/// Pointers of all roots that are followed.
+/// Maximum number of pointers followed, over all roots.
 const FOLLOWED_MAX: usize = 1024;
 
-/// Notes the root that leads to each of the `places`, if one is found.
+/// Sets the `root` of each address that is reachable from a root in at most two hops.
 pub(super) fn find_roots(tx: &Transaction<'_>, addresses: &mut [AddressInfo]) -> Result<()> {
     let roots = roots::roots(tx)?;
     for address in addresses.iter_mut() {
@@ -58,7 +58,7 @@ fn any_without_root(addresses: &[AddressInfo]) -> bool {
     addresses.iter().any(lacks_root)
 }
 
-/// Notes all blocks into which `word` points.
+/// Attributes every block that `word` points into to `root`, unless the block already has a root.
 fn mark_reachable(addresses: &mut [AddressInfo], word: u64, root: &str, hops: u32) {
     for address in addresses
         .iter_mut()
@@ -72,7 +72,7 @@ fn mark_reachable(addresses: &mut [AddressInfo], word: u64, root: &str, hops: u3
     }
 }
 
-/// The words of some memory that can be pointers to what programs have.
+/// Returns the words in a byte range whose values point into allocatable pages.
 fn candidate_pointers(tx: &Transaction<'_>, offset: u64, bytes: u64) -> Result<Vec<u64>> {
     let begin = offset.next_multiple_of(8);
     let geometry = Geometry::of(tx.pages.len());

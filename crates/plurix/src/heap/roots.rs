@@ -1,5 +1,5 @@
-//! The name directory: roots, by which a program finds in the heap what it, or another program,
-//! left there. A hash table of fixed size with chained entries.
+//! The name directory, which maps root names to pointers so that programs can find data in the
+//! heap. It is a fixed-size hash table with chaining.
 
 use plurix_wire::PAGE_BYTES;
 use serde::Serialize;
@@ -12,55 +12,54 @@ use crate::plain::{FNV_OFFSET, fnv};
 use crate::ptr::{Pointee, Ptr};
 use crate::transaction::Transaction;
 
-/// The longest name, in bytes.
+/// Maximum length of a root name, in bytes.
 const NAME_BYTES_MAX: usize = 64;
 const BUCKETS: u64 = PAGE_BYTES as u64 / size_of::<Link>() as u64;
-/// Roots in one bucket; more are taken for a cycle.
+/// Maximum length of a bucket's chain. A longer chain is assumed to be a cycle.
 const CHAIN_MAX: usize = 1 << 16;
 
-/// The name for what is damaged.
+/// Name of this structure in corruption errors.
 const WHAT: &str = "name directory";
-/// Bytes of an entry.
 pub(super) const ENTRY_BYTES: u64 = size_of::<Entry>() as u64;
 
-/// Where an entry is; zero for none.
+/// A link in a bucket's chain, which is null at the end.
 type Link = Ptr<Entry>;
 
-/// One root.
+/// The directory entry of one root.
 #[plain]
 struct Entry {
-    /// The next one of the bucket.
+    /// The next entry in the same bucket.
     next: Link,
     /// The pointer, padded with zeros.
     pointer: [u8; 16],
-    /// The layout of what it points to.
+    /// Layout fingerprint of the pointer's target.
     fingerprint: u64,
-    /// The length of what it points to, in bytes.
+    /// Size of the pointer's target, in bytes.
     bytes: u64,
     name_bytes: u64,
     name: [u8; NAME_BYTES_MAX],
 }
 
-/// A name in the heap and what it stands for.
+/// A root: a named pointer into the heap.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct Root {
-    /// The name.
+    /// The root's name.
     pub name: String,
-    /// Where the value or slice begins, in bytes from the start of the heap.
+    /// Heap offset of the value or slice, in bytes.
     pub offset: u64,
-    /// Its length, in bytes.
+    /// Size of the value or slice, in bytes.
     pub bytes: u64,
-    /// Tells the layout of its type from others.
+    /// Layout fingerprint of its type.
     pub fingerprint: u64,
-    /// Where its entry in the directory begins.
+    /// Heap offset of the root's directory entry.
     #[serde(skip)]
     pub(super) entry: u64,
 }
 
 impl Transaction<'_> {
-    /// Lets `name` (1 to 64 bytes) stand for what `ptr` points to, in place of what it stood for
-    /// before.
+    /// Stores `ptr` as the root called `name` (1 to 64 bytes), replacing any existing root of that
+    /// name.
     ///
     /// ```
     /// # let mut cluster = plurix::Cluster::local(2)?;
@@ -93,17 +92,17 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// What `name` stands for.
+    /// Returns the root called `name`.
     ///
     /// # Errors
-    /// [`ErrorKind::NoSuchRoot`]; [`ErrorKind::LayoutMismatch`] if it was set as something else than
-    /// a `T`; [`ErrorKind::InvalidName`].
+    /// [`ErrorKind::NoSuchRoot`] if it does not exist, [`ErrorKind::LayoutMismatch`] if its type is
+    /// not `T`, and [`ErrorKind::InvalidName`] if `name` is empty or too long.
     pub fn root<T: Pointee + ?Sized>(&self, name: &str) -> Result<Ptr<T>> {
         let found = self.find_root(name)?;
         found.ok_or_else(|| ErrorKind::NoSuchRoot(name.to_owned()).into())
     }
 
-    /// What `name` stands for, if anything.
+    /// Returns the root called `name`, or `None` if it does not exist.
     pub fn find_root<T: Pointee + ?Sized>(&self, name: &str) -> Result<Option<Ptr<T>>> {
         let found = *self.get(self.find_link(name)?)?;
         if found.is_null() {
@@ -115,10 +114,10 @@ impl Transaction<'_> {
             return Err(ErrorKind::LayoutMismatch { name }.into());
         }
         let pointer = Ptr::read_from_prefix(&entry.pointer);
-        Ok(Some(pointer.expect("a pointer has 16 bytes at most").0))
+        Ok(Some(pointer.expect("a pointer has at most 16 bytes").0))
     }
 
-    /// Lets `name` stand for nothing any more. What it stood for stays in the heap.
+    /// Removes the root called `name`. The data that it points to is not freed.
     pub fn remove_root(&mut self, name: &str) -> Result<()> {
         let link = self.find_link(name)?;
         let found = *self.get(link)?;
@@ -129,7 +128,8 @@ impl Transaction<'_> {
         self.free(found)
     }
 
-    /// The link that leads to the entry of `name`, or that is null where it would be.
+    /// Returns the link that points to the entry for `name`, or the null link at the end of its
+    /// chain.
     fn find_link(&self, name: &str) -> Result<Ptr<Link>> {
         if name.is_empty() || name.len() > NAME_BYTES_MAX {
             let (name, limit) = (name.to_owned(), NAME_BYTES_MAX);
@@ -141,7 +141,7 @@ impl Transaction<'_> {
             if next.is_null() || self.get(next).or_corrupt(WHAT)?.name()? == name {
                 return Ok(link);
             }
-            // An entry begins with its own link.
+            // `next` is the first field of an entry.
             link = Ptr::at(next.offset());
         }
         Err(corrupt(WHAT))
@@ -157,7 +157,7 @@ impl Entry {
     }
 }
 
-/// All roots, by name.
+/// Returns all roots, sorted by name.
 pub(crate) fn roots(tx: &Transaction<'_>) -> Result<Vec<Root>> {
     let mut roots = Vec::new();
     for index in 0..BUCKETS {
@@ -190,7 +190,6 @@ fn bucket(index: u64) -> Ptr<Link> {
     Ptr::at(NAMES + index * size_of::<Link>() as u64)
 }
 
-/// The bucket that `name` belongs in.
 fn bucket_of(name: &str) -> u64 {
     fnv(FNV_OFFSET, name.as_bytes()) % BUCKETS
 }

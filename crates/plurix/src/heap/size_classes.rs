@@ -1,23 +1,24 @@
-//! Size classes: small blocks come in a few sizes, so that a freed one fits the next request.
+//! Size classes. Small allocations are rounded up to one of a few sizes, so that freed blocks can
+//! be reused.
 
 use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES};
 
-/// The block sizes, in bytes. Up to 128 each multiple of 16, then four to each doubling; the last
-/// two are a third and a half of what a slab has for blocks.
+/// Block size of each class, in bytes: every multiple of 16 up to 128, then four classes per
+/// doubling. The last two are a third and a half of a slab's usable space.
 pub(super) const CLASS_BYTES: [u16; 22] = [
     16, 32, 48, 64, 80, 96, 112, 128, 160, 192, 224, 256, 320, 384, 448, 512, 640, 768, 896, 1024,
     1344, 2016,
 ];
-/// The classes.
+/// Number of size classes.
 pub(super) const CLASSES: usize = CLASS_BYTES.len();
 
-/// Bytes of a slab before its blocks: its header, one line.
+/// Size of a slab's header, which is one cache line.
 pub(super) const SLAB_HEADER_BYTES: usize = CACHE_LINE_BYTES;
-/// The largest small block.
+/// Largest size that is allocated from a slab.
 const SMALL_BYTES_MAX: u64 = CLASS_BYTES[CLASSES - 1] as u64;
 const GRAIN_BYTES: usize = 16;
 
-/// For each multiple of [`GRAIN_BYTES`], the smallest class that holds as much.
+/// Maps a size, in units of [`GRAIN_BYTES`], to the smallest class that fits it.
 const CLASS_OF_GRAINS: [u8; SMALL_BYTES_MAX as usize / GRAIN_BYTES + 1] = {
     let mut table = [0; SMALL_BYTES_MAX as usize / GRAIN_BYTES + 1];
     let (mut grains, mut class) = (0, 0);
@@ -31,7 +32,7 @@ const CLASS_OF_GRAINS: [u8; SMALL_BYTES_MAX as usize / GRAIN_BYTES + 1] = {
     table
 };
 
-/// What a block must hold.
+/// The size and alignment of an allocation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AllocRequest {
     /// Length in bytes, at least 1.
@@ -41,10 +42,10 @@ pub(super) struct AllocRequest {
 }
 
 impl AllocRequest {
-    /// The size class of blocks for this; `None` if it takes whole pages.
+    /// Returns the size class for this allocation, or `None` if it needs whole pages.
     ///
-    /// A slab's blocks begin at its second line, so those of a class are aligned to whatever
-    /// divides both the class and a line.
+    /// A slab's blocks start at its second cache line, so they are aligned to every common divisor
+    /// of the class size and the cache line size.
     #[inline]
     pub(super) fn class(self) -> Option<usize> {
         if self.bytes > SMALL_BYTES_MAX || self.align > CACHE_LINE_BYTES {
@@ -55,13 +56,13 @@ impl AllocRequest {
         (smallest..CLASSES).find(|&class| usize::from(CLASS_BYTES[class]) % self.align == 0)
     }
 
-    /// Pages of the run that holds this, if it has no size class.
+    /// Number of pages needed if the allocation has no size class.
     pub(super) fn pages(self) -> u64 {
         self.bytes.div_ceil(PAGE_BYTES as u64)
     }
 }
 
-/// Blocks in a slab of `class`.
+/// Number of blocks in a slab of `class`.
 #[inline]
 pub(super) fn capacity(class: usize) -> usize {
     (PAGE_BYTES - SLAB_HEADER_BYTES) / usize::from(CLASS_BYTES[class])

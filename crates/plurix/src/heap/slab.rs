@@ -1,17 +1,18 @@
-//! Small blocks: pages cut into blocks of one size class ("slabs", Bonwick 1994), kept in arenas.
+//! Slab allocator for small blocks (Bonwick 1994). A slab is a page divided into blocks of one size
+//! class, and belongs to an arena.
 //!
 //! ```text
-//!  arena (1024 bytes, each part on lines of its own)      slab (one page)
-//!   line  0   counters                                     line 0   class, arena, used, links,
-//!   line  1   idle pages ──► page ──► page                          a bit for each block
-//!   line  2.. one list for each class:                     line 1.. blocks
-//!             partial ──► slab ◄──► slab
+//!  arena (1024 bytes, in cache lines)                slab (one page, in cache lines)
+//!   0    counters                                     0    class, arena, used, links,
+//!   1    idle pages ──► page ──► page                      allocation bitmap
+//!   2..  one list per size class:                     1..  blocks
+//!        partial ──► slab ◄──► slab
 //! ```
 //!
-//! A station allocates from its own arena. Only pages pass between an arena and the buddy system,
-//! 16 at a time, so that the map's entries of an arena's pages share no line with those of others.
-//! A block is freed into its slab, whosever arena that is in. Only when memory runs out are other
-//! arenas' slabs and idle pages used.
+//! A station allocates from its own arena. An arena takes pages from the buddy allocator 16 at a
+//! time, so that the page map entries of different arenas do not share cache lines. A freed block
+//! returns to its slab, whichever arena owns that slab. The slabs and idle pages of other arenas
+//! are used only when memory runs out.
 
 use plurix_wire::mutant::{self, Mutant};
 
@@ -23,50 +24,50 @@ use crate::error::{OrCorrupt as _, Result, corrupt};
 use crate::plain;
 use crate::ptr::Ptr;
 
-/// Pages that an arena takes from the buddy system at once: as many entries of the page map as fill
-/// four lines.
+/// Number of pages that an arena takes from the buddy allocator at a time. Their page map entries
+/// fill four cache lines.
 const SPAN_PAGES: u64 = 16;
-/// With more idle pages than this, an arena gives those that become free back.
+/// Maximum number of idle pages per arena. Further pages are returned to the buddy allocator.
 const IDLE_PAGES_MAX: u32 = 32;
-/// Where an arena's idle pages are.
+/// Offset of the idle page list within an arena.
 const IDLE: u64 = 64;
-/// Where an arena's lists of slabs begin.
+/// Offset of the lists of partial slabs within an arena.
 const PARTIAL: u64 = 128;
-/// Bytes from one such list to the next.
+/// Distance between two lists of partial slabs, in bytes.
 const PARTIAL_STRIDE: u64 = 32;
 
 const _: () = assert!(PARTIAL + CLASSES as u64 * PARTIAL_STRIDE <= ARENA_BYTES);
 
-/// The pages of an arena without a block.
+/// The pages of an arena that contain no allocated block.
 #[plain]
 pub(super) struct IdlePages {
-    /// The first page that belongs to no slab, the others follow by the map; 0 for none.
+    /// First idle page, or 0. Idle pages belong to no slab and are linked through the page map.
     pub(super) first: u32,
-    /// How many such pages there are.
+    /// Number of idle pages.
     pub(super) count: u32,
-    /// Slabs without a block. Each is the only one on its list, and stays: to allocate and free one
-    /// block in turn shall not make and unmake a slab.
+    /// Number of empty slabs. An empty slab is retained if it is the only one on its list, so that
+    /// repeatedly allocating and freeing one block does not create and destroy a slab each time.
     pub(super) slabs: u32,
 }
 
-/// The slabs of one class and arena that have room.
+/// The list of an arena's slabs of one size class that have a free block.
 #[plain]
 pub(super) struct PartialList {
-    /// The first of them; 0 for none.
+    /// Page of the first slab, or 0.
     pub(super) first: u32,
 }
 
-/// The header of a slab, its first line.
+/// The header of a slab, which is its first cache line.
 #[plain]
 #[derive(Debug)]
 pub(super) struct Slab {
     pub(super) class: u16,
     pub(super) arena: u16,
-    /// How many blocks are allocated.
+    /// Number of allocated blocks.
     pub(super) used: u32,
-    /// The slab before it in its list; 0 for none. A full slab is on no list.
+    /// The previous slab in the partial list, or 0. A full slab is not on any list.
     pub(super) previous: u32,
-    /// The one after it.
+    /// The next slab in the partial list, or 0.
     pub(super) next: u32,
     _unused: [u64; 2],
     /// Bit `i % 64` of word `i / 64` is set while block `i` is allocated.
@@ -76,7 +77,7 @@ pub(super) struct Slab {
 const _: () = assert!(size_of::<Slab>() == SLAB_HEADER_BYTES);
 
 impl Allocator<'_, '_> {
-    /// Allocates a block of `class`; `None` if there is no room.
+    /// Allocates a block of `class`. Returns `None` if the heap is full.
     pub(super) fn alloc_block(&mut self, class: usize) -> Result<Option<u64>> {
         let own = self.arena();
         let mut page = self.tx.get(partial(own, class))?.first;
@@ -92,7 +93,7 @@ impl Allocator<'_, '_> {
         self.alloc_from_slab(page, class).map(Some)
     }
 
-    /// Frees block `index` of the slab at `page`; false if it is not allocated.
+    /// Frees block `index` of the slab at `page`. Returns false if the block is not allocated.
     pub(super) fn free_block(&mut self, page: u32, class: usize, index: usize) -> Result<bool> {
         let slab = self.slab_mut(page, class)?;
         let (word, bit) = (index / 64, 1 << (index % 64));
@@ -112,8 +113,8 @@ impl Allocator<'_, '_> {
         Ok(true)
     }
 
-    /// Gives all pages without a block, in all arenas, back to the buddy system; returns whether
-    /// that gave it any.
+    /// Returns the idle pages and empty slabs of all arenas to the buddy allocator. Returns whether
+    /// there were any.
     pub(super) fn reclaim(&mut self) -> Result<bool> {
         let mut any = false;
         for arena in 0..STRIPES {
@@ -136,7 +137,7 @@ impl Allocator<'_, '_> {
         self.tx.start.arena % STRIPES
     }
 
-    /// Takes the first free block of the slab at `page`.
+    /// Allocates the first free block of the slab at `page`.
     #[inline]
     fn alloc_from_slab(&mut self, page: u32, class: usize) -> Result<u64> {
         let capacity = capacity(class);
@@ -162,14 +163,14 @@ impl Allocator<'_, '_> {
         Ok(offset_of(page) + at as u64)
     }
 
-    /// Makes an idle page of `arena` a slab; takes more pages if there is none. `None` if there are
-    /// no more.
+    /// Turns an idle page of `arena` into a slab, first refilling the idle list if it is empty.
+    /// Returns `None` if no pages are left.
     fn new_slab(&mut self, arena: usize, class: usize) -> Result<Option<u32>> {
         let mut page = self.pop_idle(arena)?;
         if page.is_none() {
             for pages in [SPAN_PAGES, 1] {
                 if let Some(extent) = self.alloc_pages(pages)? {
-                    // The last first, so that they are used in ascending order.
+                    // Push in reverse, so that the pages are used in ascending order.
                     for page in (extent.first..extent.first + pages as u32).rev() {
                         self.push_idle(page, arena)?;
                     }
@@ -185,7 +186,7 @@ impl Allocator<'_, '_> {
             arena: arena as u16,
             ..PageEntry::default()
         };
-        // Whatever lies there is of no interest: the entry says that it is this transaction's.
+        // A blind write suffices, because the page map entry already reserves the page.
         let slab = Slab {
             class: class as u16,
             arena: arena as u16,
@@ -201,7 +202,8 @@ impl Allocator<'_, '_> {
         Ok(Some(page))
     }
 
-    /// Finds room where one does not look at first, because others allocate there.
+    /// Finds a slab with a free block in other arenas. This is a last resort, because it conflicts
+    /// with the stations that allocate there.
     #[cold]
     fn scavenge(&mut self, own: usize, class: usize) -> Result<Option<u32>> {
         for arena in 0..STRIPES {
@@ -216,7 +218,7 @@ impl Allocator<'_, '_> {
         Ok(None)
     }
 
-    /// The slab at `page` has no block any more: it stays if it is the only one on its list.
+    /// Retires the newly empty slab at `page`, unless it is the only slab on its list.
     fn on_slab_empty(&mut self, page: u32, arena: usize, class: usize) -> Result<()> {
         let slab = self.slab_mut(page, class)?;
         if slab.previous == 0 && slab.next == 0 {
@@ -225,7 +227,7 @@ impl Allocator<'_, '_> {
         self.retire(page, arena, class)
     }
 
-    /// Makes the empty slab on a list, if there is one, a page without a slab.
+    /// Retires the empty slab on a partial list, if there is one, which releases its page.
     fn retire_empty(&mut self, arena: usize, class: usize) -> Result<()> {
         let page = self.tx.get(partial(arena, class))?.first;
         if page != 0 && self.slab_mut(page, class)?.used == 0 {
@@ -280,7 +282,7 @@ impl Allocator<'_, '_> {
         Ok(())
     }
 
-    /// Puts the slab at `page`, which is on no list, at the front of its list.
+    /// Pushes the unlinked slab at `page` onto the front of its partial list.
     fn link(&mut self, page: u32, arena: usize, class: usize) -> Result<()> {
         let list = self.tx.get_mut(partial(arena, class))?;
         let next = std::mem::replace(&mut list.first, page);
@@ -320,8 +322,8 @@ impl Allocator<'_, '_> {
         Ok(())
     }
 
-    /// The header of the slab at `page`, which the page map and the header itself must know as one
-    /// of `class`.
+    /// Returns the header of the slab at `page`, after checking that both the page map and the
+    /// header identify it as a slab of `class`.
     #[inline]
     fn slab_mut(&mut self, page: u32, class: usize) -> Result<&mut Slab> {
         let entry = self.entry(page)?;
@@ -337,12 +339,12 @@ impl Allocator<'_, '_> {
     }
 }
 
-/// The pages of `arena` without a block.
+/// Pointer to the idle page list of `arena`.
 pub(super) fn idle(arena: usize) -> Ptr<IdlePages> {
     Ptr::at(ARENAS + arena as u64 * ARENA_BYTES + IDLE)
 }
 
-/// The slabs of `arena` and `class` that have room.
+/// Pointer to the list of partial slabs of `class` in `arena`.
 pub(super) fn partial(arena: usize, class: usize) -> Ptr<PartialList> {
     let list = PARTIAL + class as u64 * PARTIAL_STRIDE;
     Ptr::at(ARENAS + arena as u64 * ARENA_BYTES + list)

@@ -1,4 +1,4 @@
-//! The superblock says that the heap has been laid out, and how.
+//! The superblock, which marks the heap as initialized and records its format.
 
 use plurix_wire::PAGE_BYTES;
 
@@ -10,7 +10,7 @@ use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"PLURIXHP");
-/// Raised whenever the heap's own structures change their meaning.
+/// Format version. Increment it whenever the meaning of the heap's metadata changes.
 const FORMAT: u64 = 1;
 
 const SUPERBLOCK_PTR: Ptr<Superblock> = Ptr::at(SUPERBLOCK);
@@ -22,12 +22,12 @@ struct Superblock {
     format: u64,
     /// Size of the heap, in bytes.
     heap_bytes: u64,
-    /// The first page that programs may have.
+    /// The first allocatable page.
     first_page: u64,
 }
 
-/// Checks the heap's format, and lays the heap out if nobody has. Of two stations that do so at
-/// once, one commits; the other runs again and finds it done.
+/// Checks the heap's format, and initializes the heap if it is new. If two stations initialize it
+/// concurrently, one commits, and the other restarts and finds it initialized.
 pub(crate) fn open(tx: &mut Transaction<'_>) -> Result<()> {
     let heap_bytes = tx.pages.len();
     let geometry = Geometry::of(heap_bytes);
@@ -42,7 +42,7 @@ pub(crate) fn open(tx: &mut Transaction<'_>) -> Result<()> {
         return Ok(());
     }
     if superblock.magic != 0 {
-        // What is not a heap of Plurix has no format; the number zero was never given out.
+        // A wrong magic is reported as format 0, which no release has used.
         let has_magic = superblock.magic == MAGIC;
         let found = if has_magic { superblock.format } else { 0 };
         if found == FORMAT {

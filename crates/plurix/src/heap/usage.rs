@@ -1,7 +1,8 @@
-//! Accounting: each arena counts what its stations allocate and free, and the sum is exact.
+//! Allocation accounting. Each arena counts the allocations and frees of its stations, and the sum
+//! over all arenas is exact.
 //!
-//! A station counts in its own arena what it frees of others, so that nobody writes the counters of
-//! another station; a counter alone may therefore be negative.
+//! A station counts a free in its own arena even if another station allocated the block, so it
+//! never writes another arena's counters. An individual counter may therefore be negative.
 
 use serde::Serialize;
 
@@ -14,10 +15,10 @@ use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// The name for what is damaged.
+/// Name of this structure in corruption errors.
 const COUNTERS: &str = "allocation counters";
 
-/// What an arena's stations have allocated, less what they have freed.
+/// Allocations minus frees by the stations of one arena.
 #[plain]
 struct Counters {
     blocks: i64,
@@ -30,14 +31,14 @@ struct Counters {
 pub struct Usage {
     /// Size of the heap, in bytes.
     pub heap_bytes: u64,
-    /// Pages that programs can have at most; the others hold the heap's own management.
+    /// Number of allocatable pages. The remaining pages hold heap metadata.
     pub program_pages: u64,
-    /// Pages without a block.
+    /// Number of pages that contain no allocated block.
     pub free_pages: u64,
-    /// Blocks allocated: values, slices, and one for each root.
+    /// Number of allocated blocks: one for each value, slice and root.
     pub blocks: u64,
-    /// Bytes of these blocks. A block is the value or slice, rounded up to its size class or to
-    /// whole pages.
+    /// Total size of the allocated blocks in bytes, each rounded up to its size class or to whole
+    /// pages.
     pub allocated_bytes: u64,
 }
 
@@ -52,7 +53,7 @@ impl Allocator<'_, '_> {
     }
 }
 
-/// Adds up all counters.
+/// Sums the counters of all arenas.
 pub(crate) fn usage(tx: &Transaction<'_>) -> Result<Usage> {
     tx.prefetch(Ptr::<[u8]>::slice_at(ARENAS, STRIPES as u64 * ARENA_BYTES));
     let (mut blocks, mut bytes, mut free_pages) = (0i64, 0i64, 0u64);

@@ -1,21 +1,21 @@
-//! Zeroing what was written before, within what one commit can carry.
+//! Zeroing of reused pages without exceeding the commit size limit.
 //!
-//! A slice of zeros may lie where something else lay. A little is zeroed by the transaction that
-//! allocates it. More than that is zeroed beforehand: the attempt is given up, the pages are zeroed
-//! piece by piece while they are still free, each piece by a transaction of its own, and then the
-//! program's transaction runs again:
+//! A zeroed slice may be allocated in memory that was used before. The allocating transaction
+//! zeroes small amounts itself. For larger amounts, the attempt is aborted, the pages are zeroed
+//! while they are still free, one chunk per transaction, and then the program's transaction
+//! restarts:
 //!
 //! ```text
-//!   free block          written                    attempt: 20 MiB of zeros? give up
+//!   free block          dirty                      attempt needs 20 MiB of zeros: abort
 //!   [..................xxxxxxxxxxxxxxx.......]
-//!   [..................xxxxxxxxxx............]     commit: a piece is zero, the block says so
+//!   [..................xxxxxxxxxx............]     commit: one chunk zeroed, dirty range shrinks
 //!   [..................xxxxx.................]     commit
-//!   [........................................]     commit, then the attempt is made again
+//!   [........................................]     commit, then restart the attempt
 //! ```
 //!
-//! The block is on its list all the time. So nothing is lost when a station dies half-way, what it
-//! did serves the next one, and another station may take the block at any moment: whoever commits
-//! first wins, as always.
+//! The block stays on its free list throughout. A station failure therefore leaks nothing, and the
+//! next station benefits from the partial work. Another station may allocate the block at any time;
+//! as usual, the first commit wins.
 
 use plurix_wire::message::PageRange;
 use plurix_wire::{PAGE_BYTES, PageNumber};
@@ -27,15 +27,16 @@ use crate::error::Result;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// What a transaction zeroes of runs itself; the rest of a commit is for what the program writes.
+/// Maximum number of bytes of extents that a transaction zeroes itself. The rest of the commit size
+/// limit is left for the program's writes.
 pub(crate) const INLINE_ZEROING_BYTES_MAX: u64 = 8 << 20;
-/// Pages that one transaction zeroes beforehand: few enough not to hold up the commits of others.
+/// Number of pages zeroed per helper transaction, small enough not to delay other commits.
 const CHUNK_PAGES: u32 = (4 << 20) / PAGE_BYTES as u32;
 
 static ZEROS: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 
-/// Zeroes some of `pages_to_zero`, pages that may have been written, if they are free; returns whether there was
-/// anything to do.
+/// Zeroes one chunk of the free block that contains `pages_to_zero`. Returns false if those pages
+/// are already clean or are not free.
 pub(crate) fn zero_fill(tx: &mut Transaction<'_>, pages_to_zero: PageRange) -> Result<bool> {
     let mut allocator = Allocator::new(tx);
     let Some((block, order)) = allocator.free_block_containing(pages_to_zero.first.0)? else {
@@ -58,8 +59,8 @@ pub(crate) fn zero_fill(tx: &mut Transaction<'_>, pages_to_zero: PageRange) -> R
 }
 
 impl Transaction<'_> {
-    /// Makes the first `bytes` bytes of the run just `extent` zero, or gives the attempt up so that
-    /// they are zeroed before the next one.
+    /// Zeroes the first `bytes` bytes of a newly allocated extent. If that is too much for this
+    /// transaction, aborts the attempt so that the pages are zeroed before the next one.
     pub(super) fn zero_extent(&mut self, extent: Extent, bytes: u64) -> Result<()> {
         let first = extent.first + extent.dirty.from;
         let start = offset_of(first);
@@ -73,14 +74,14 @@ impl Transaction<'_> {
         self.zero_pages(start, dirty_bytes)
     }
 
-    /// Makes `bytes` bytes from `offset` on zero, whatever is there.
+    /// Zeroes up to one page of bytes at `offset` with a blind write.
     pub(super) fn zero(&mut self, offset: u64, bytes: u64) -> Result<()> {
         let zeros = &ZEROS[..bytes as usize];
         self.set_slice(Ptr::slice_at(offset, bytes), zeros)
     }
 
-    /// As [`zero`](Self::zero), of any length and page by page: a page that is zero is left alone.
-    /// Most of a large block may never have been written, nobody keeps account of that.
+    /// Zeroes a range of any length, skipping pages that are already zero. The dirty range is
+    /// conservative, so most of a large block may never have been written.
     fn zero_pages(&mut self, mut offset: u64, bytes: u64) -> Result<()> {
         self.prefetch(Ptr::<[u8]>::slice_at(offset, bytes));
         let end = offset + bytes;
@@ -96,7 +97,7 @@ impl Transaction<'_> {
 }
 
 impl Allocator<'_, '_> {
-    /// The free block that `page` lies in, and its order.
+    /// Returns the first page and the order of the free block that contains `page`.
     fn free_block_containing(&self, page: u32) -> Result<Option<(u32, u32)>> {
         for order in 0..=ORDER_MAX {
             let block = page & !((1 << order) - 1);

@@ -1,16 +1,17 @@
-//! Delivering an outbox: claim, read, wait until durable, hand over, remove.
+//! The delivery loop of an outbox.
 //!
 //! ```text
-//!   claim and read --> wait until the snapshot is durable --> sink takes each --> settle --> remove
-//!     ^    |                                                                                   |
-//!     |    +-- nothing there: done                                                             |
-//!     +----------------------------------------------------------------------------------------+
+//!   claim and read --> wait until the snapshot is durable --> sink accepts --> sync --> remove
+//!     ^    |                                                                              |
+//!     |    +-- no entries: done                                                           |
+//!     +-----------------------------------------------------------------------------------+
 //! ```
 //!
-//! A station that was taken for dead while it delivers has lost its claim, and another one may
-//! deliver the same entries. It finds out before the next entry, if it can, and removes nothing.
-//! That it may hand over one entry beside its successor, nobody outside of the sink can prevent; a
-//! sink that both can reach must let one in at a time, as [`Journal`](super::Journal) does.
+//! A station that is declared failed during delivery loses its claim, and another station may
+//! deliver the same entries. The old deliverer checks its incarnation before each entry, and
+//! removes nothing once it has lost the claim. It can still deliver one entry concurrently with its
+//! successor. Only the sink can prevent that, so a sink that both can reach must enforce mutual
+//! exclusion, as [`Journal`](super::Journal) does.
 
 use plurix_wire::mutant::{self, Mutant};
 
@@ -22,24 +23,25 @@ use crate::station::Station;
 /// How a delivery ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Delivery {
-    /// So many entries were handed over or known to the sink, and removed; there are no more.
+    /// The outbox is now empty. Contains the number of entries removed, including those that the
+    /// sink already had.
     Done(u64),
-    /// A station that is alive delivers this outbox.
+    /// Another live station has claimed this outbox.
     Claimed,
 }
 
 impl Station {
-    /// Hands over the entries of an outbox to `take`, in order and outside of any transaction, once
-    /// each is durable, and removes them; until there are none. Where nothing was ever pushed, there
-    /// are none. Waits for the page server's disk, not for new entries: for these,
-    /// [`wait_for_update`](Self::wait_for_update).
+    /// Delivers the entries of an outbox to `on_entry` and removes them, until the outbox is empty.
+    /// Entries are delivered in order, outside any transaction, and only once they are durable. An
+    /// outbox that does not exist counts as empty. This call waits for the page server's disk but
+    /// not for new entries; use [`wait_for_update`](Self::wait_for_update) for those.
     ///
-    /// The first station that delivers an outbox claims it, until its life ends or it
-    /// [gives the claim back](Self::release_outbox).
+    /// The first station that delivers from an outbox claims it, until its incarnation ends or it
+    /// calls [`release_outbox`](Self::release_outbox).
     ///
     /// # Errors
-    /// [`ErrorKind::NotDelivered`] if `take` returns an error: those before it are delivered.
-    /// As [`transaction`](Self::transaction); what was handed over may then come again.
+    /// [`ErrorKind::NotDelivered`] if `on_entry` fails; all earlier entries have been delivered.
+    /// After an error of [`transaction`](Self::transaction), entries may be delivered again.
     pub fn deliver(
         &mut self,
         outbox: &str,
@@ -48,11 +50,12 @@ impl Station {
         self.deliver_to(outbox, &mut on_entry)
     }
 
-    /// [`deliver`](Self::deliver) to a sink that may remember what it has.
+    /// Like [`deliver`](Self::deliver), but for a [`Sink`], which can skip entries that it already
+    /// has.
     ///
     /// # Errors
-    /// As [`deliver`](Self::deliver); [`ErrorKind::SinkMismatch`] if the sink has more than was ever
-    /// pushed.
+    /// [`ErrorKind::SinkMismatch`] if the sink has recorded more entries than were ever pushed, and
+    /// the errors of [`deliver`](Self::deliver).
     pub fn deliver_to(&mut self, outbox: &str, sink: &mut dyn Sink) -> Result<Delivery> {
         let mut delivered = 0;
         loop {
@@ -92,13 +95,13 @@ impl Station {
         }
     }
 
-    /// Lets another station deliver an outbox that this one has claimed.
+    /// Releases this station's claim on an outbox, so that another station can deliver it.
     pub fn release_outbox(&mut self, outbox: &str) -> Result<()> {
         self.transaction(|tx| queue::release(tx, outbox))
     }
 
-    /// Hands over a batch, as long as the claim holds; returns the last entry that the sink has for
-    /// certain, and at which number it failed, if it did.
+    /// Passes a batch to the sink while the claim is valid. Returns the last entry that the sink
+    /// has accepted and synced, and the entry number and error of any failure.
     fn deliver_batch<'b>(
         &self,
         batch: &'b Batch,

@@ -1,12 +1,11 @@
-//! A file to which each entry is appended exactly once, whoever dies when: one line for each, which
-//! people can read.
+//! An append-only file sink with exactly-once delivery. Each entry is one human-readable record.
 //!
 //! ```text
 //!  17 8ad2c04e 7 paid 30\n
 //!  |  |        | content, then a line feed
 //!  |  |        length of the content, in bytes
-//!  |  CRC-32 (IEEE 802.3) of number, as 8 bytes little-endian, and content, in hexadecimal
-//!  number of the entry; each line has the next one
+//!  |  CRC-32 (IEEE 802.3) of the number (8 bytes, little-endian) and the content, in hexadecimal
+//!  entry number; consecutive records have consecutive numbers
 //! ```
 
 use std::fs::File;
@@ -16,42 +15,44 @@ use std::path::Path;
 
 use super::{Entry, Sink};
 
-/// The longest beginning of a line: number, checksum and length, each followed by a space.
+/// Maximum length of a record's prefix: number, checksum and length, each followed by a space.
 const PREFIX_BYTES_MAX: u64 = 20 + 1 + 8 + 1 + 20 + 1;
 
-/// A file that has each entry of an outbox exactly once and in order, from the first that it was
-/// given on.
+/// A sink that appends each outbox entry to a file exactly once and in order, starting with the
+/// first entry that it receives.
 ///
-/// - The process dies in the middle of a line: what is left of it is cut off by the next one, to whom
-///   the entry is delivered again. A line that is whole is recognized, and not written again.
-/// - The page server dies: what is in the file was durable before.
-/// - The machine of the file loses power: entries are removed from the heap only after the file was
-///   brought on disk. Of the lines behind that, those before the first one that is damaged count.
-/// - A deliverer was taken for dead and lives on: the file is locked as long as a `Journal` is open,
-///   so that its successor is told so instead of writing beside it. This needs both on one machine, or
-///   a file system whose locks hold between machines.
+/// It tolerates these failures:
 ///
-/// It is *not* exactly once if the file is exchanged, shortened or copied back while entries in it
-/// have not been removed; a file that lacks entries in the middle takes no more. To begin a new file,
-/// exchange it after a delivery that was [`Done`](super::Delivery::Done); an empty one begins with
-/// whatever comes first.
+/// - The process crashes while writing a record. The next deliverer truncates the partial record
+///   and writes the entry again. Complete records are recognized and not repeated.
+/// - The page server crashes. Every entry in the file was already durable.
+/// - The file's machine loses power. Entries are removed from the heap only after the file has been
+///   synced. Later records are kept up to the first corrupt one.
+/// - A deliverer is declared failed but keeps running. The file is locked while a `Journal` is
+///   open, so the successor gets an error instead of writing concurrently. This requires both to be
+///   on one machine, or a file system with cross-machine locks.
+///
+/// Delivery is *not* exactly once if the file is replaced, truncated or restored from a backup
+/// while some of its entries are still in the outbox. A journal rejects an entry that would leave a
+/// gap. To rotate the file, replace it after a delivery has returned
+/// [`Done`](super::Delivery::Done); an empty file accepts any first entry.
 #[derive(Debug)]
 pub struct Journal {
     file: File,
     last_number: u64,
-    /// Where its whole lines end.
+    /// File offset after the last complete record.
     end: u64,
-    /// There is something behind the end.
+    /// Whether the file has an incomplete or corrupt tail after `end`.
     is_torn: bool,
 }
 
 impl Journal {
-    /// Opens the file at `path`, or makes it; reads all of it.
+    /// Opens or creates the journal at `path`, and scans the entire file.
     ///
     /// # Errors
-    /// [`ErrorKind::WouldBlock`] if somebody else has it open; whatever the file system returns.
+    /// [`ErrorKind::WouldBlock`] if another `Journal` has the file open, and any I/O error.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
-        let file = super::open_locked(path.as_ref(), "is being delivered to")?;
+        let file = super::open_locked(path.as_ref(), "is locked by another journal")?;
         let mut reader = BufReader::new(&file);
         let (mut last_number, mut end) = (0, 0);
         while let Some((number, bytes)) = read_record(&mut reader)?
@@ -69,8 +70,8 @@ impl Journal {
         })
     }
 
-    /// Cuts off what a deliverer that died has left behind the last whole line. Only now: when the
-    /// file was opened, it was not known to belong to this outbox.
+    /// Truncates any data that a crashed deliverer left after the last complete record. `open` does
+    /// not do this, because at that point the file is not yet known to belong to this outbox.
     fn truncate_torn_tail(&mut self) -> io::Result<()> {
         if self.is_torn {
             self.file.set_len(self.end)?;
@@ -90,8 +91,8 @@ impl Sink for Journal {
         if self.last_number > 0 && *number != self.last_number + 1 {
             let last_number = self.last_number;
             let message = format!(
-                "the file ends with entry {last_number}, and {number} comes next: those between were \
-                 delivered elsewhere; use the file that has them, or begin a new one"
+                "the journal ends with entry {last_number}, but the next is {number}; the entries \
+                 in between went elsewhere, so use the file that has them or start a new one"
             );
             return Err(Error::new(ErrorKind::InvalidData, message));
         }
@@ -104,7 +105,7 @@ impl Sink for Journal {
         .into_bytes();
         record.extend_from_slice(content);
         record.push(b'\n');
-        // Until all of it is there, what is behind the end is no whole line.
+        // If the write fails, it may leave a partial record.
         self.is_torn = true;
         self.file.write_all_at(&record, self.end)?;
         self.is_torn = false;
@@ -119,7 +120,8 @@ impl Sink for Journal {
     }
 }
 
-/// The number of the next line, and its length in bytes; `None` if it is no whole one.
+/// Reads the next record and returns its entry number and size in bytes, or `None` if it is
+/// incomplete or corrupt.
 fn read_record(reader: &mut impl io::BufRead) -> io::Result<Option<(u64, u64)>> {
     let mut prefix = Vec::new();
     for _ in 0..3 {
@@ -132,7 +134,7 @@ fn read_record(reader: &mut impl io::BufRead) -> io::Result<Option<(u64, u64)>> 
     let Some([number, crc, length]) = parse_prefix(&prefix) else {
         return Ok(None);
     };
-    // What is not there is not made room for.
+    // The length is untrusted, so do not preallocate the buffer.
     let mut content = Vec::new();
     let wanted = length.saturating_add(1);
     reader.by_ref().take(wanted).read_to_end(&mut content)?;
@@ -143,7 +145,7 @@ fn read_record(reader: &mut impl io::BufRead) -> io::Result<Option<(u64, u64)>> 
     Ok(Some((number, prefix.len() as u64 + wanted)))
 }
 
-/// Number, checksum and length.
+/// Parses a record's number, checksum and length.
 fn parse_prefix(prefix: &[u8]) -> Option<[u64; 3]> {
     let mut words = std::str::from_utf8(prefix)
         .ok()?
@@ -221,8 +223,8 @@ mod tests {
     }
 
     proptest! {
-        /// Wherever it was torn, and whatever then stands behind the tear, each entry is there once
-        /// in the end.
+        /// After redelivery, each entry appears exactly once, regardless of where the file was torn
+        /// and what garbage followed.
         #[test]
         fn redelivery_repairs_torn_tail(
             contents in proptest::collection::vec(proptest::collection::vec(any::<u8>(), 0..40), 1..8),

@@ -1,41 +1,42 @@
-//! Outboxes: what a transaction wants to tell the world outside of the heap, and the way there.
+//! Transactional outboxes, through which transactions produce output outside the heap.
 //!
-//! A closure that runs again must not print. So it [pushes](Outbox::push) an entry into an outbox,
-//! which is part of the heap: if the transaction commits, the entry is there once, with a number that
-//! it keeps for ever; if not, it never was. A *deliverer* takes the entries out, in order, once no
-//! failure can take them back:
+//! A transaction's closure may run several times, so it must not perform I/O. Instead it
+//! [pushes](Outbox::push) an entry to an outbox in the heap. If the transaction commits, the entry
+//! exists exactly once and has a permanent sequence number; otherwise it never existed. A
+//! *deliverer* passes the entries to a sink in order, once they are durable:
 //!
 //! ```text
 //!  transactions            heap                          deliverer
-//!   push ------>  [17][18][19][20]  --read at a snapshot--> wait until that is durable
+//!   push ------>  [17][18][19][20]  --read at a snapshot--> wait until it is durable
 //!                                                             |
-//!                 [19][20]         <--remove through 18----- sink took 17, 18
+//!                 [19][20]         <--remove through 18----- sink accepted 17, 18
 //! ```
 //!
 //! ```
 //! # let mut cluster = plurix::Cluster::local(1)?;
 //! # let station = &mut cluster.stations()[0];
 //! station.transaction(|tx| tx.outbox("receipts")?.push(b"paid 30"))?;
-//! let mut told = Vec::new();
+//! let mut delivered = Vec::new();
 //! station.deliver("receipts", |entry| {
-//!     told.push((entry.number, entry.content.clone()));
+//!     delivered.push((entry.number, entry.content.clone()));
 //!     Ok(())
 //! })?;
-//! assert_eq!(told, [(1, b"paid 30".to_vec())]);
+//! assert_eq!(delivered, [(1, b"paid 30".to_vec())]);
 //! # Ok::<_, plurix::Error>(())
 //! ```
 //!
-//! **What is promised.** The numbers of an outbox are 1, 2, 3, … in the order of the commits that
-//! pushed. Entries are delivered in that order, each *at least once*, and only when a loss of power of
-//! the page server's machine cannot take back the commit that pushed it, in both modes of durability.
-//! If the deliverer dies between a sink's taking an entry and its removal, the next one delivers that
-//! entry again, with the same number. A sink that remembers the number of the last entry which it took
-//! makes *exactly once* of that: [`Journal`] does, [`Printer`] nearly.
+//! **Guarantees.** Entries are numbered 1, 2, 3, … in commit order, and are delivered in that order
+//! *at least once*. In both durability modes, an entry is delivered only after its commit would
+//! survive a power loss on the page server's machine. If the deliverer fails after the sink has
+//! accepted an entry but before the entry is removed, the next deliverer delivers it again with the
+//! same number. A sink that records the number of its last entry can therefore provide
+//! *exactly-once* delivery. [`Journal`] does so, and [`Printer`] comes close.
 //!
-//! Two transactions that push to one outbox at the same time conflict, as two that increase one counter
-//! do, which its dense numbers are. Where the order among stations does not matter, give each its own.
-//! Pushing and delivering hardly meet: in the allocator, where a delivery gives back the memory of the
-//! entries, up to 256 at a time, and on the line of the last entry, where who delivers runs again.
+//! **Conflicts.** Concurrent pushes to one outbox conflict, because the gap-free numbering is a
+//! shared counter. If the order between stations does not matter, give each station its own outbox.
+//! Pushes rarely conflict with delivery: only in the allocator, where delivery frees up to 256
+//! entries at a time, and on the cache line of the last entry, where the deliverer is the one that
+//! restarts.
 
 mod deliver;
 mod journal;
@@ -54,35 +55,35 @@ pub use journal::Journal;
 pub use printer::Printer;
 pub use queue::Outbox;
 
-/// One thing to be told.
+/// An entry of an outbox.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Entry {
-    /// Its number: 1 for the first of its outbox, and so on without gaps. It never changes.
+    /// The entry's permanent sequence number. Numbers start at 1 in each outbox and have no gaps.
     pub number: u64,
-    /// What was pushed.
+    /// The bytes that were pushed.
     pub content: Vec<u8>,
 }
 
-/// Where entries go. A closure that takes an [`Entry`] is one that remembers nothing.
+/// The destination of outbox entries. Any closure that takes an [`Entry`] is a stateless sink.
 pub trait Sink {
-    /// The number of the newest entry that it has taken, as far as it remembers: entries up to there
-    /// are not offered again. Zero if it has none, or remembers nothing.
+    /// The number of the last entry that the sink has recorded. Entries up to this number are not
+    /// offered again. Zero if the sink is empty or stateless.
     fn last_number(&self) -> u64 {
         0
     }
 
-    /// Takes an entry. They come in order; after a failure, one that was taken can come again.
+    /// Processes an entry. Entries arrive in order, but may be repeated after a failure.
     ///
     /// # Errors
-    /// Whatever keeps it from doing so. Delivery ends, and the entry stays in the outbox.
+    /// An error ends the delivery, and the entry remains in the outbox.
     fn accept(&mut self, entry: &Entry) -> io::Result<()>;
 
-    /// Everything taken so far is about to be removed from the heap: brings it on disk, if it is to
-    /// survive a loss of power here.
+    /// Called before the accepted entries are removed from the heap. A sink that must survive a
+    /// power loss flushes them to disk here.
     ///
     /// # Errors
-    /// Whatever keeps it from doing so. What was taken since the last time stays in the outbox.
+    /// After an error, the entries accepted since the previous call remain in the outbox.
     fn sync(&mut self) -> io::Result<()> {
         Ok(())
     }
@@ -94,8 +95,8 @@ impl<F: FnMut(&Entry) -> io::Result<()>> Sink for F {
     }
 }
 
-/// Opens the file of a sink, or makes it, and locks it as long as it is open; `in_use` says what it means that
-/// somebody else has it.
+/// Opens or creates a sink's file and locks it until it is closed. `in_use` completes the error
+/// message for a file that is already locked.
 fn open_locked(path: &Path, in_use: &str) -> io::Result<File> {
     let mut options = OpenOptions::new();
     let options = options.read(true).write(true).create(true).truncate(false);
@@ -105,9 +106,7 @@ fn open_locked(path: &Path, in_use: &str) -> io::Result<File> {
         let path = path.display();
         let message = match errno {
             Errno::WOULDBLOCK => format!("{path} {in_use}"),
-            _ => format!(
-                "{path} cannot be locked ({errno}); choose a file system with locks (flock)"
-            ),
+            _ => format!("cannot lock {path} ({errno}); use a file system that supports flock"),
         };
         io::Error::new(io::Error::from(errno).kind(), message)
     })?;

@@ -1,12 +1,14 @@
-//! Any writer, for instance standard output, and a small file that remembers what it was given.
+//! A sink for any writer, such as standard output, with a small state file that records its
+//! progress.
 //!
 //! ```text
-//!  state:  | number | check | number | check |     u64 little-endian each
-//!          |  even entries  |   odd entries  |     the newest whole one counts
+//!  state:  | number | check | number | check |     each a little-endian u64
+//!          |  even entries  |   odd entries  |     the highest valid number counts
 //! ```
 //!
-//! `check` is the number's complement, so that neither an empty file nor half a write is taken for
-//! whole. Two places, used in turn, so that a write that is torn destroys nothing that counts.
+//! `check` is the bitwise complement of the number, so neither an empty file nor a torn write
+//! appears valid. The two slots are written alternately, so a torn write cannot destroy the
+//! previous state.
 
 use std::fs::File;
 use std::io::{self, Error, ErrorKind, Write};
@@ -17,18 +19,18 @@ use super::{Entry, Sink};
 
 const SLOT_BYTES: usize = 16;
 
-/// Writes the content of each entry, as it is, to a writer that cannot be asked what it has.
+/// A sink that writes the raw content of each entry to a writer that cannot be read back.
 ///
-/// *Nearly* exactly once, and never less than once:
+/// Delivery is at least once, and duplicates occur only in these cases:
 ///
-/// - The writer takes an entry and the process dies before it has noted that: that one entry, the
-///   last, is written again. It may also have been written in part. Between the two there are two
-///   system calls, and no way to make one of them.
-/// - The machine loses power: what was written since the last entries were removed from the heap is
-///   written again. What the writer itself loses then, for instance a file that nobody has synced, is
-///   lost.
+/// - The process crashes after writing an entry but before recording it in the state file. That
+///   entry, which may have been written only in part, is written again. The two writes are separate
+///   system calls and cannot be made atomic.
+/// - The machine loses power. Entries written since the last removal from the heap are written
+///   again. Data that the writer itself loses, for example in a file that was not synced, is not
+///   recovered.
 ///
-/// Entries that were noted are never written again. For exactly once, write to a
+/// Entries that the state file records are never written again. For exactly-once delivery, use a
 /// [`Journal`](super::Journal).
 #[derive(Debug)]
 pub struct Printer<W> {
@@ -38,18 +40,18 @@ pub struct Printer<W> {
 }
 
 impl<W: Write> Printer<W> {
-    /// Writes to `writer`, and notes in the file at `state`, which is made if there is none, which
-    /// entry was the last. The file is locked as long as this lives.
+    /// Creates a printer that writes to `writer` and records the last entry number in the file at
+    /// `state`. The file is created if necessary, and is locked until the printer is dropped.
     ///
     /// # Errors
-    /// [`ErrorKind::WouldBlock`] if somebody else has the file open; [`ErrorKind::InvalidData`] if it
-    /// is something else; whatever the file system returns.
+    /// [`ErrorKind::WouldBlock`] if another printer has the file open, [`ErrorKind::InvalidData`]
+    /// if it is not a state file, and any I/O error.
     pub fn new(writer: W, state: impl AsRef<Path>) -> io::Result<Self> {
         let path = state.as_ref();
-        let state = super::open_locked(path, "is used by another printer")?;
+        let state = super::open_locked(path, "is locked by another printer")?;
         if state.metadata()?.len() > 2 * SLOT_BYTES as u64 {
             let message = format!(
-                "{} is no state of a printer; name another file",
+                "{} is not a printer state file; choose another path",
                 path.display()
             );
             return Err(Error::new(ErrorKind::InvalidData, message));
@@ -84,7 +86,7 @@ impl<W: Write> Sink for Printer<W> {
     }
 }
 
-/// The number in one place of the file; zero if it has no whole one.
+/// Returns the entry number in slot `index` of the state file, or zero if the slot is invalid.
 fn read_slot(state: &File, index: u64) -> io::Result<u64> {
     let mut bytes = [0; SLOT_BYTES];
     match state.read_exact_at(&mut bytes, index * SLOT_BYTES as u64) {
@@ -132,7 +134,7 @@ mod tests {
         let mut written = Vec::new();
         print(&mut Printer::new(&mut written, &state).unwrap(), 1..=5);
         let intact = fs::read(&state).unwrap();
-        // The place of the odd entries, byte by byte.
+        // Corrupt each byte of the slot for odd entries.
         for torn in SLOT_BYTES..2 * SLOT_BYTES {
             let mut bytes = intact.clone();
             bytes[torn] ^= 0x40;

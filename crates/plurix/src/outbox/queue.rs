@@ -1,7 +1,8 @@
-//! An outbox in the heap: a queue of entries, whose numbers are their places in it, and who delivers it.
+//! The heap representation of an outbox: a queue of entries, numbered by position, and the
+//! deliverer's claim.
 //!
-//! Pushers and the deliverer are at different ends, which are on different lines; they meet where the queue
-//! is nearly empty, and where memory is given back.
+//! Producers and the deliverer use opposite ends of the queue, which are in different cache lines.
+//! They conflict only when the queue is nearly empty, or in the allocator when entries are freed.
 
 use plurix_wire::{CommitNumber, Incarnation};
 
@@ -12,31 +13,32 @@ use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// Entries that are delivered and removed together: after a failure, so many at most come again.
+/// Maximum number of entries that are delivered and removed together, and therefore of entries that
+/// are redelivered after a failure.
 const BATCH_MAX: usize = 256;
-/// A batch ends after the entry that takes it beyond so many bytes.
+/// A batch ends with the entry that brings it to this size, in bytes.
 const BATCH_BYTES: usize = 1 << 20;
 
-/// What a root stands for.
+/// The root object of an outbox. Its type and field names are part of the stored fingerprint.
 #[plain]
 struct Record {
     entries: HeapQueue<Ptr<[u8]>>,
-    /// The life that delivers; zero for none.
+    /// The incarnation that has claimed delivery, or zero.
     claimer: u64,
 }
 
-/// What a deliverer has found.
+/// Entries that a deliverer has read from an outbox.
 pub(super) struct Batch {
-    /// Who delivers.
+    /// The incarnation that read the batch.
     pub(super) claimer: Incarnation,
-    /// Everything in it was committed by then.
+    /// The snapshot at which the batch was read.
     pub(super) snapshot: CommitNumber,
-    /// How many entries were ever pushed.
+    /// Total number of entries ever pushed.
     pub(super) pushed: u64,
     pub(super) entries: Vec<Entry>,
 }
 
-/// An outbox, as a transaction sees it.
+/// Access to an outbox within a transaction.
 #[derive(Debug)]
 pub struct Outbox<'t, 's> {
     tx: &'t mut Transaction<'s>,
@@ -44,8 +46,8 @@ pub struct Outbox<'t, 's> {
 }
 
 impl<'s> Transaction<'s> {
-    /// The outbox that is called `name` (1 to 64 bytes); it is made if there is none. It is a root of
-    /// the heap, so its name must be nothing else's.
+    /// Returns the outbox called `name` (1 to 64 bytes), creating it if necessary. An outbox is a
+    /// root of the heap, so no other root may have the same name.
     pub fn outbox<'t>(&'t mut self, name: &str) -> Result<Outbox<'t, 's>> {
         let entries = match self.find_root::<Record>(name)? {
             Some(record) => self.get(record)?.entries,
@@ -62,26 +64,26 @@ impl<'s> Transaction<'s> {
 }
 
 impl Outbox<'_, '_> {
-    /// Adds an entry; returns the number that it has once the transaction has committed.
+    /// Appends an entry and returns the number that it will have if the transaction commits.
     pub fn push(&mut self, content: &[u8]) -> Result<u64> {
         let content = self.tx.alloc_slice_from(content)?;
         self.entries.push(self.tx, content)?;
         self.pushed()
     }
 
-    /// How many entries were ever pushed, which is the number of the last of them.
+    /// Returns the total number of entries ever pushed, which is also the number of the last entry.
     pub fn pushed(&self) -> Result<u64> {
         self.entries.pushed(self.tx)
     }
 
-    /// How many of them have been delivered and removed.
+    /// Returns the number of entries that have been delivered and removed.
     pub fn removed(&self) -> Result<u64> {
         self.entries.popped(self.tx)
     }
 }
 
-/// The outbox's next entries for this station, which claims it unless somebody alive has it: then
-/// `None`. An outbox that nobody has made is empty.
+/// Claims the outbox for this station and reads the next batch. Returns `None` if another live
+/// station holds the claim. An outbox that does not exist is treated as empty.
 pub(super) fn claim(tx: &mut Transaction<'_>, name: &str) -> Result<Option<Batch>> {
     let mut batch = Batch {
         claimer: tx.incarnation(),
@@ -116,8 +118,8 @@ pub(super) fn claim(tx: &mut Transaction<'_>, name: &str) -> Result<Option<Batch
     Ok(Some(batch))
 }
 
-/// Removes the entries up to number `through`, which have been delivered; returns whether the claim
-/// of `claimer` still held.
+/// Removes the delivered entries up to and including number `through`. Returns false, without
+/// removing anything, if `claimer` has lost the claim.
 pub(super) fn remove(
     tx: &mut Transaction<'_>,
     name: &str,
@@ -136,7 +138,7 @@ pub(super) fn remove(
     Ok(true)
 }
 
-/// Gives the claim back, if this station has it.
+/// Releases the claim if this station holds it.
 pub(super) fn release(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     if let Some(record) = tx.find_root::<Record>(name)?
         && tx.get(record)?.claimer == tx.incarnation().0

@@ -1,6 +1,8 @@
-//! Drives the protocol of one station: connection, clock and reconnection. Whoever holds the baton (the
-//! lock around the driver) drives: the program's thread while it waits, the service thread while
-//! the program computes. There is no hand-over on the way of a commit or a miss.
+//! The I/O driver of a station's protocol: its connection, clock and reconnection logic.
+//!
+//! The thread that holds the driver lock runs it: the program's thread while it waits, and the
+//! service thread while the program computes. A commit or a page miss therefore needs no thread
+//! switch.
 
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, TryRecvError};
@@ -23,13 +25,13 @@ use super::watch::SessionWatch;
 use crate::error::{ErrorKind, Result};
 use crate::platform::{Link, Platform};
 
-/// The shortest and the longest pause between two attempts to reach the page server.
+/// Bounds of the back-off between two attempts to reconnect to the page server.
 const BACKOFF_MIN: Duration = Duration::from_millis(1);
 const BACKOFF_MAX: Duration = Duration::from_millis(100);
-/// A pause takes this part of the outage so far: so it becomes longer by no more than that for having
-/// been looked at now and then only.
+/// The back-off is the duration of the outage divided by this value, so it lengthens the outage by
+/// at most that fraction.
 const BACKOFF_DIVISOR: u32 = 8;
-/// A station that ends gives the page server so long to take what is nowhere else.
+/// Maximum time that a leaving station waits for the write-back of its dirty pages.
 const WRITE_BACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this much silence from the leader, the station looks for a new leader in the background.
 const SEARCH_AFTER: Duration = Duration::from_millis(300);
@@ -40,18 +42,18 @@ const REPORT_AFTER: Duration = Duration::from_secs(5);
 /// Minimum interval between two updates of the [`SessionWatch`].
 const PUBLISH_PERIOD: Duration = Duration::from_millis(5);
 
-/// Whoever asks whether something has arrived does the rest of what is due so often.
+/// Maximum time spent busy-polling between two full driver steps.
 const SPIN_STEP_INTERVAL: Duration = Duration::from_micros(200);
 
-/// What came of asking for a while.
+/// The result of busy-polling the connection.
 enum SpinResult {
     Received,
     NoData,
-    /// Others need the processor.
+    /// Other threads need the processor.
     CpuContended,
 }
 
-/// The protocol of one station and what it needs of the system.
+/// A station's protocol state machine, together with its connection and platform.
 #[derive(Debug)]
 pub(crate) struct Driver {
     pub(crate) machine: Machine,
@@ -69,13 +71,13 @@ pub(crate) struct Driver {
     cluster: Option<ClusterId>,
     origin: Instant,
     last_step: Instant,
-    /// Since when there is no connection, and when to try again.
+    /// Reconnection state while there is no connection.
     outage: Outage,
     spinner: Spinner,
     interrupt: Arc<Flag>,
-    /// The leader's last word, if the heap went back behind what this handle has seen.
+    /// The leader's rejection, if the heap has been rolled back since this station joined.
     rolled_back: Option<SessionRejection>,
-    /// It gave up a commit that may have happened.
+    /// Set after abandoning a commit whose outcome is unknown.
     abandoned: bool,
     pub(crate) metrics: Metrics,
 }
@@ -100,8 +102,8 @@ impl Outage {
 }
 
 impl Driver {
-    /// Connects to the page server of `platform` and asks to join. The first connection is not retried:
-    /// a wrong address shall be told at once.
+    /// Connects to the page server through `platform` and requests a session. The first connection
+    /// is not retried, so that a wrong address is reported immediately.
     pub(crate) fn open(mut platform: Box<dyn Platform>, options: Options) -> Result<Self> {
         let (connection, cluster) = platform.connect(None)?;
         let now = platform.now();
@@ -134,22 +136,22 @@ impl Driver {
         &self.options
     }
 
-    /// The cluster that it is connected to, or was last.
+    /// The id of the cluster that the station is or was last connected to.
     pub(crate) fn cluster(&self) -> ClusterId {
         self.cluster.unwrap_or_default()
     }
 
-    /// Makes whoever waits, now or later, stop waiting.
+    /// Returns a handle that interrupts the current and all future waits.
     pub(crate) fn interrupt_handle(&self) -> Interrupt {
         Interrupt(Arc::clone(&self.interrupt))
     }
 
-    /// The generation of the heap that commit numbers belong to.
+    /// The heap generation to which commit numbers refer.
     pub(crate) fn generation(&self) -> Generation {
         self.machine.generation().unwrap_or_default()
     }
 
-    /// Whether transactions may begin.
+    /// Fails if the station has been interrupted or has abandoned a commit.
     pub(crate) fn check_usable(&self) -> Result<()> {
         if self.interrupt.is_set() {
             return Err(ErrorKind::Interrupted.into());
@@ -160,30 +162,30 @@ impl Driver {
         Ok(())
     }
 
-    /// Gives up the commit under way. Memory may lack what it changed, so that no transaction of
-    /// this station may begin any more.
+    /// Abandons the commit in flight. Local memory may now lack its changes, so the station cannot
+    /// begin any more transactions.
     pub(crate) fn abandon(&mut self, pages: &mut HeapMemory) {
         self.machine.abandon_transaction(pages);
         self.abandoned = true;
     }
 
-    /// As [`abandon`](Self::abandon), for everything that was submitted.
+    /// Like [`abandon`](Self::abandon), for all pipelined commits.
     pub(crate) fn abandon_pipeline(&mut self, pages: &mut HeapMemory) {
         self.machine.abandon_pipeline(pages);
         self.abandoned = true;
     }
 
-    /// Sends what is due and takes what has arrived, without waiting.
+    /// Sends pending messages and processes received ones, without blocking.
     pub(crate) fn poll(&mut self) -> Result<()> {
         if let Some(connection) = &mut self.connection {
-            // A failure shows itself in the next read.
+            // The next read reports any error.
             let _ = connection.check_closed();
         }
         self.step(false)
     }
 
-    /// Sends what is due and takes what has arrived. If something was `received` just now, nobody
-    /// asks for more.
+    /// Sends pending messages, processes received ones and handles timers. If `received` is set,
+    /// the caller has just read from the connection, and it is not read again.
     fn step(&mut self, received: bool) -> Result<()> {
         let before = std::mem::replace(&mut self.last_step, self.platform.now());
         let now = self.now();
@@ -192,7 +194,8 @@ impl Driver {
             self.machine.reset_leader_timeout(now);
             self.outage.since = self.last_step;
         }
-        // First what has arrived: after a stall of this process it tells that the leader lives.
+        // Receive before checking timeouts: after a local stall, queued data shows that the leader
+        // is alive.
         let was_active = matches!(self.machine.state(), State::Active);
         let exchanged = self.exchange(now, received).and(self.poll_follower_reads());
         if !was_active && matches!(self.machine.state(), State::Active) {
@@ -255,7 +258,7 @@ impl Driver {
                 .last_error
                 .as_ref()
                 .filter(|_| self.connection.is_none());
-            let cause = cause.map_or("it does not answer".to_owned(), ToString::to_string);
+            let cause = cause.map_or("no response".to_owned(), ToString::to_string);
             warn!(target: "plurix::progress", "waiting for the page server: {cause}");
         }
         self.is_reported = is_long;
@@ -290,21 +293,21 @@ impl Driver {
         self.machine.connected(self.now());
         self.metrics.record_reconnect();
         let after = self.last_step.saturating_duration_since(self.outage.since);
-        info!(target: "plurix::session", ?after, "connected again");
+        info!(target: "plurix::session", ?after, "reconnected to the page server");
         self.connection = Some(connection);
         self.send_pending();
     }
 
-    /// Sends what is due, and nothing else. A failure shows itself in the next read.
+    /// Sends pending messages without receiving. The next read reports any error.
     pub(crate) fn send_pending(&mut self) {
         if let Some(connection) = &mut self.connection {
             let _ = send(&mut self.machine, &mut **connection);
         }
     }
 
-    /// [`poll`](Self::poll), unless that was done a moment ago. Without a session always: a
-    /// transaction that was given up for that would else be tried again, and given up again, until
-    /// that moment is over.
+    /// Calls [`poll`](Self::poll) unless the driver ran very recently. Without an active session it
+    /// always polls; otherwise a transaction that was aborted for lack of a session would retry in
+    /// a tight loop until the interval had passed.
     pub(crate) fn poll_if_stale(&mut self) -> Result<()> {
         let is_active = matches!(self.machine.state(), State::Active);
         if !is_active || self.platform.now() - self.last_step >= self.options.freshness {
@@ -314,7 +317,7 @@ impl Driver {
         }
     }
 
-    /// Drives until `done` holds or `timeout` is over; returns whether it holds.
+    /// Runs the driver until `done` returns true or `timeout` expires. Returns false on timeout.
     pub(crate) fn wait(
         &mut self,
         timeout: Option<Duration>,
@@ -357,7 +360,7 @@ impl Driver {
         }
     }
 
-    /// Waits until the next transaction will see everything that was committed before this call.
+    /// Waits until the next transaction will see every commit that preceded this call.
     pub(crate) fn catch_up(&mut self) -> Result<()> {
         loop {
             self.wait(None, |machine| matches!(machine.state(), State::Active))?;
@@ -365,15 +368,16 @@ impl Driver {
             self.wait(None, |machine| {
                 machine.has_latest() || !matches!(machine.state(), State::Active)
             })?;
-            // A connection that was lost took the question with it.
+            // If the connection was lost, so was the request, and it must be sent again.
             if self.machine.has_latest() {
                 return Ok(());
             }
         }
     }
 
-    /// Asks for a while whether something has arrived, and nothing else: each instruction here delays what
-    /// arrives in the meantime, and of many who wait in turns each one runs them at each turn.
+    /// Busy-polls the connection for a short time. The loop is kept minimal, because every
+    /// instruction adds latency, and stations that share a processor each execute it on every
+    /// yield.
     fn spin(&mut self, until: Instant) -> SpinResult {
         let until = until.min(self.last_step + SPIN_STEP_INTERVAL);
         let connection = &mut self.connection;
@@ -396,19 +400,19 @@ impl Driver {
         }
     }
 
-    /// Sleeps until something arrives, a heartbeat is due, or `end`; returns whether something was
-    /// received. What fails here shows itself in the next read.
+    /// Blocks until data arrives, a heartbeat is due, or `end` is reached. Returns whether data was
+    /// received. The next read reports any error.
     fn sleep(&mut self, end: Option<Instant>) -> bool {
         if self.follower_reader.sleep() {
             return false;
         }
-        // Who sleeps in a read of a Unix socket is woken, too, when the other side reads: no harm
-        // where the processor has nothing else to do, and a waste where others need it.
+        // A blocking read on a Unix socket also wakes up when the peer reads. That is harmless on
+        // an idle processor, but wasteful on a contended one.
         if let (Some(connection), None) = (&mut self.connection, end)
             && !connection.is_sending()
             && !self.spinner.is_backing_off(self.last_step)
         {
-            // A heartbeat may be late by the little that this sleeps at most.
+            // This blocks only briefly, so it delays a heartbeat only slightly.
             return connection.receive_blocking().unwrap_or(false);
         }
         let due = Duration::from_nanos(self.machine.next_timeout().since(self.now()).0);
@@ -422,8 +426,8 @@ impl Driver {
         false
     }
 
-    /// Whether to close a connection on which the leader is `silent`. A Unix socket is closed if the
-    /// page server dies, so silence there means a stall, and the station waits much longer.
+    /// Whether to close a connection on which the leader is `silent`. A Unix socket is closed when
+    /// the page server crashes, so silence there means a stall, and the station waits much longer.
     fn should_disconnect(&self, now: Time, silent: bool) -> bool {
         let silence = Duration::from_nanos(self.machine.time_since_leader_contact(now).0);
         let connection = self.connection.as_ref().filter(|_| silent);
@@ -436,12 +440,12 @@ impl Driver {
         Time(self.last_step.duration_since(self.origin).as_nanos() as u64)
     }
 
-    /// Sends what the protocol says, and tells it what has arrived.
+    /// Sends the state machine's output and feeds it the received messages.
     fn exchange(&mut self, now: Time, received: bool) -> Result<(), NetError> {
         let Some(connection) = &mut self.connection else {
             return Ok(());
         };
-        // The leader's last word may be there although it takes no more.
+        // Receive even if sending fails: the leader may have sent a rejection before closing.
         let sent = send(&mut self.machine, &mut **connection);
         let received = if received {
             Ok(true)
@@ -463,7 +467,7 @@ impl Driver {
         sent.and(received).map(drop)
     }
 
-    /// Has pages from another page server, if there are several.
+    /// Sends and receives follower reads, if the cluster has several page servers.
     fn poll_follower_reads(&mut self) -> Result<(), NetError> {
         if self.options.snapshot {
             return Ok(());
@@ -480,25 +484,25 @@ impl Driver {
         result.map_err(|_| NetError::Closed)
     }
 
-    /// Transactions can begin, for the first time or again.
+    /// Logs that the session has been opened or resumed.
     fn log_session_open(&self) {
         info!(
             target: "plurix::session",
             station = self.machine.station().map(|station| station.0),
             snapshot = self.machine.snapshot().0,
-            "the session is open"
+            "session opened"
         );
     }
 
     fn disconnect(&mut self) {
         if self.connection.take().is_some() {
             self.machine.disconnected();
-            warn!(target: "plurix::session", "the connection to the page server is lost");
+            warn!(target: "plurix::session", "lost the connection to the page server");
             self.outage = Outage::new(self.platform.now());
         }
     }
 
-    /// Whether the leader's last word leaves any hope.
+    /// Fails if the leader has rejected the session permanently.
     fn check_rejection(&mut self) -> Result<()> {
         if let Some(SessionRejection::RolledBack {
             generation,
@@ -512,7 +516,7 @@ impl Driver {
             .into());
         }
         match self.machine.state() {
-            // The predecessor's connection may not have been noticed to be gone; ask again.
+            // The leader may not have noticed yet that the previous incarnation is gone, so retry.
             State::Rejected(SessionRejection::StationTaken(_))
                 if self.platform.now() - self.outage.since
                     < self.options.connect_timeout.min(HANDSHAKE_TIMEOUT * 2) =>
@@ -539,7 +543,7 @@ impl Driver {
             }
             Err(error) if !error.is_transient() && !error.may_be_forged() => Err(error.into()),
             Err(error) => {
-                debug!(target: "plurix::session", %error, "the page server cannot be reached");
+                debug!(target: "plurix::session", %error, "cannot reach the page server");
                 let outage_duration = now.duration_since(self.outage.since);
                 if outage_duration > self.options.connect_timeout {
                     let (seconds, last) = (outage_duration.as_secs(), Box::new(error));
@@ -558,18 +562,19 @@ impl Driver {
         }
     }
 
-    /// Ends the session in order, as far as that can be done now.
+    /// Closes the session gracefully, on a best-effort basis.
     pub(crate) fn leave(&mut self) {
         self.write_back_all();
         self.machine.leave();
         if let Some(connection) = &mut self.connection {
-            // If the leader does not hear it, it notices the closed connection.
+            // If this message is lost, the leader notices the closed connection.
             let _ = send(&mut self.machine, &mut **connection);
         }
         self.connection = None;
     }
 
-    /// What own commits have changed may be here alone: waits until the page server has it.
+    /// Writes back all dirty pages, of which this station may have the only copy, and waits until
+    /// the page server has them.
     pub(crate) fn write_back_all(&mut self) {
         let begin = self.platform.now();
         while self.machine.needs_write_back()

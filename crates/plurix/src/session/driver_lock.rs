@@ -1,9 +1,10 @@
-//! The baton: who holds it drives a station. It is generic over what is driven, so that `loom` can
-//! try every way in which program, service and whoever interrupts may meet (`models`, below).
+//! The driver lock. The thread that holds it runs the station's protocol. It is generic over the
+//! driver, so that `loom` can explore every interleaving of the program, the service and an
+//! interrupting thread (see `models` below).
 //!
 //! ```text
-//!   program   take ── drives, sleeps ── put down ── computes ── … ── end: stop, leave, wake
-//!   service             attend: held              attend: looks        attend: stopped, ends
+//!   program   lock ── drives, sleeps ── unlock ── computes ── … ── shut_down: stop, leave, wake
+//!   service             poll: lock is held          poll: drives        poll: stopped, exits
 //! ```
 
 use std::sync::atomic::Ordering;
@@ -14,7 +15,7 @@ use loom::sync::{Mutex, MutexGuard, atomic::AtomicBool};
 #[cfg(not(loom))]
 use std::sync::{Mutex, MutexGuard, atomic::AtomicBool};
 
-/// A lock around what is driven, and whether that has come to its end.
+/// A mutex around the driver, and a flag that is set at shutdown.
 #[derive(Debug)]
 pub(crate) struct DriverLock<D> {
     driver: Mutex<D>,
@@ -29,28 +30,29 @@ impl<D> DriverLock<D> {
         }
     }
 
-    /// Takes the baton, for the program.
+    /// Locks the driver, blocking if necessary. Used by the program's thread.
     pub(crate) fn driver(&self) -> MutexGuard<'_, D> {
-        // A panic while driving leaves no half-done protocol step that a lock could hide: the
-        // machines assert their own invariants.
+        // Poisoning can be ignored: the state machines assert their own invariants, so a protocol
+        // step that was interrupted by a panic does not go unnoticed.
         self.driver.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Lets the service have a `try_poll`, if nobody drives; returns whether it shall ask again.
+    /// Runs the callback on the driver if the lock is free. Returns whether the service should keep
+    /// polling.
     pub(crate) fn try_poll(&self, try_poll: impl FnOnce(&mut D) -> bool) -> bool {
         let mut driver = match self.driver.try_lock() {
             Ok(driver) => driver,
             Err(TryLockError::Poisoned(driver)) => driver.into_inner(),
-            // Whoever holds the baton drives; then there is nothing to do here.
+            // The thread that holds the lock is already running the protocol.
             Err(TryLockError::WouldBlock) => return !self.stop.is_set(),
         };
-        // Asked with the baton in hand: before, the end could still come in between, and a look at
-        // what has left would join it again.
+        // Check the flag while holding the lock. Otherwise a shutdown could complete in between,
+        // and polling a station that has left would make it rejoin.
         !self.stop.is_set() && try_poll(&mut driver)
     }
 
-    /// Ends the driving by `leave`; nobody looks after that. Then `wake`s the service, so that it
-    /// learns of it at once.
+    /// Stops all further polling, calls `leave` on the driver, and then calls `wake` so that the
+    /// service exits immediately.
     pub(crate) fn shut_down(&self, leave: impl FnOnce(&mut D), wake: impl FnOnce()) {
         self.stop.set();
         leave(&mut self.driver());
@@ -58,8 +60,8 @@ impl<D> DriverLock<D> {
     }
 }
 
-/// The life of the service: it `poll`s after each `pause`, until there is nothing left to attend
-/// to. A pause that was cut short before it began is over at once.
+/// The service loop: calls `poll` after each `pause` until it returns false. A wake-up that
+/// precedes a pause must end that pause immediately.
 pub(crate) fn run_service(mut pause: impl FnMut(), mut poll: impl FnMut() -> bool) {
     pause();
     while poll() {
@@ -67,7 +69,8 @@ pub(crate) fn run_service(mut pause: impl FnMut(), mut poll: impl FnMut() -> boo
     }
 }
 
-/// Raised once, by any thread; who sees it raised sees what was done before.
+/// A one-shot flag that any thread can set. Setting it releases the thread's earlier writes, and
+/// observing it acquires them.
 #[derive(Debug)]
 pub(crate) struct Flag(AtomicBool);
 
@@ -85,8 +88,8 @@ impl Flag {
     }
 }
 
-/// Each model takes the step that a flaw may be in: as it is, it must hold; with the flaw it must
-/// not. `Cell` is loom's: it objects to accesses between which there is no order.
+/// Loom models. Each takes the operation under test as a parameter, and must pass with the real
+/// implementation and fail with a faulty one. Loom's `Cell` detects unsynchronized accesses.
 #[cfg(test)]
 #[cfg(loom)]
 mod models {
@@ -99,7 +102,7 @@ mod models {
 
     use super::*;
 
-    /// What is driven: how often it was, and whether it has left.
+    /// A driver that counts its steps and records whether it has left.
     #[derive(Clone)]
     struct MockDriver {
         steps: Arc<Cell<u32>>,
@@ -115,7 +118,7 @@ mod models {
         }
 
         fn step(&mut self) {
-            assert!(!self.has_left.get(), "driven after it has left");
+            assert!(!self.has_left.get(), "driven after leaving");
             self.steps.set(self.steps.get() + 1);
         }
 
@@ -137,8 +140,8 @@ mod models {
         lock.shut_down(MockDriver::leave, wake);
     }
 
-    /// The program drives, then ends, while the service attends when a clock wakes it. Parked
-    /// threads wait for ever here: were the last wake-up lost, nobody could go on.
+    /// The program drives and then shuts down, while a timer wakes the service to poll. Parking has
+    /// no timeout here, so a lost final wake-up is a deadlock.
     fn lifecycle(poll: PollFn, shut_down: ShutDownFn) {
         let lock = Arc::new(DriverLock::new(MockDriver::new()));
         let service = thread::spawn({
@@ -157,7 +160,7 @@ mod models {
 
     #[test]
     fn driving_is_exclusive_and_service_stops_on_shutdown() {
-        explore("baton, a life", || {
+        explore("driver lock, lifecycle", || {
             lifecycle(DriverLock::try_poll, shut_down)
         });
     }
@@ -184,23 +187,23 @@ mod models {
         assert!(failure_message.starts_with("deadlock"), "{failure_message}");
     }
 
-    /// The program waits, baton in hand, until the service has attended.
+    /// The program holds the lock until the service has finished polling.
     fn held_by_program(poll: PollFn) {
         let lock = Arc::new(DriverLock::new(MockDriver::new()));
         let mut driver = lock.driver();
         let service = thread::spawn({
             let lock = Arc::clone(&lock);
-            move || assert!(poll(&lock, try_poll), "it shall ask again")
+            move || assert!(poll(&lock, try_poll), "the service must keep polling")
         });
         driver.step();
         service.join().unwrap();
         driver.step();
-        assert_eq!(driver.steps.get(), 2, "nobody else drove");
+        assert_eq!(driver.steps.get(), 2, "only the program may drive");
     }
 
     #[test]
     fn service_skips_poll_while_lock_is_held() {
-        explore("baton, held by the program", || {
+        explore("driver lock, held by the program", || {
             held_by_program(DriverLock::try_poll)
         });
     }
@@ -212,8 +215,8 @@ mod models {
         assert!(failure_message.starts_with("deadlock"), "{failure_message}");
     }
 
-    /// The program looks at the flag whenever something wakes it; the last that does comes after
-    /// the flag was raised.
+    /// The program checks the flag after every wake-up, so the last wake-up must follow the setting
+    /// of the flag.
     fn interrupted(set: fn(&Flag, &Notify)) {
         let (flag, notify) = (Arc::new(Flag::new()), Arc::new(Notify::new()));
         let reason = Arc::new(Cell::new("none"));
@@ -233,7 +236,7 @@ mod models {
 
     #[test]
     fn interrupt_publishes_earlier_writes() {
-        explore("baton, an interrupt", || {
+        explore("driver lock, interrupt", || {
             interrupted(|flag, notify| {
                 flag.set();
                 notify.notify();

@@ -1,7 +1,8 @@
-//! The connection to a page server that does not lead, for pages that the leader need not send.
+//! Follower reads: a second connection, to a follower, over which the station fetches pages to
+//! offload the leader.
 //!
-//! There is one once the station has asked for many pages, and as long as the other server answers in time: what it is
-//! asked for holds up the leader's stream.
+//! The connection is opened once the station has requested many pages. It is kept only while the
+//! follower responds quickly, because outstanding follower reads block the leader's update stream.
 
 use std::time::{Duration, Instant};
 
@@ -12,18 +13,18 @@ use tracing::{debug, info};
 
 use crate::platform::{Link, Platform};
 
-/// A server that says nothing for longer is left, and the leader asked for everything.
+/// If the follower is silent for this long, the station disconnects and reads from the leader.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(10);
-/// After that no other one is looked for before this.
+/// Minimum time between disconnecting from a follower and connecting to one again.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// Whoever waits for copies looks at least so often whether the leader has said something.
+/// While waiting for the follower, the station checks the leader's connection at this interval.
 const LEADER_POLL_INTERVAL: Duration = Duration::from_micros(200);
 
-/// See the module's text.
+/// A station's connection to a follower for page reads.
 #[derive(Debug)]
 pub(super) struct FollowerReader {
     link: Option<Box<dyn Link>>,
-    /// When it was last asked or heard, while it has something to answer.
+    /// Time of the first pending request or the last received data. `None` if no read is pending.
     last_progress: Option<Instant>,
     retry_at: Instant,
 }
@@ -37,10 +38,10 @@ impl FollowerReader {
         }
     }
 
-    /// Asks what the machine wants to know, and tells it what was answered.
+    /// Sends the state machine's pending read requests and passes the responses back to it.
     ///
     /// # Errors
-    /// [`StreamError`] if the connection to the leader is of no use any more.
+    /// [`StreamError`] if the connection to the leader must be closed.
     pub(super) fn poll(
         &mut self,
         machine: &mut Machine,
@@ -52,14 +53,14 @@ impl FollowerReader {
             if machine.wants_follower() && now >= self.retry_at {
                 self.link = cluster.and_then(|cluster| platform.connect_follower(cluster));
                 if self.link.is_some() {
-                    info!(target: "plurix::session", "another page server sends pages, too");
+                    info!(target: "plurix::session", "reading pages from a follower");
                     machine.on_follower_connected();
                 }
             }
             return Ok(());
         }
         if let Some(request) = machine.poll_follower_read() {
-            let link = self.link.as_mut().expect("there is one");
+            let link = self.link.as_mut().expect("checked above");
             let sent = link.queue(&request).and_then(|()| link.flush());
             self.last_progress.get_or_insert(now);
             if sent.is_err() {
@@ -78,8 +79,8 @@ impl FollowerReader {
         last_progress: Instant,
         now: Instant,
     ) -> Result<(), StreamError> {
-        let link = self.link.as_mut().expect("it was asked");
-        // What is long remains to be sent, and a long answer comes in parts.
+        let link = self.link.as_mut().expect("a pending read has a connection");
+        // A large request may be only partly sent, and a large response arrives in pieces.
         let sent = link.flush();
         let received = link.poll_input();
         let mut is_healthy = sent.is_ok() && received.is_ok();
@@ -106,21 +107,21 @@ impl FollowerReader {
     }
 
     fn disconnect(&mut self, machine: &mut Machine, now: Instant) -> Result<(), StreamError> {
-        debug!(target: "plurix::session", "the other page server does not answer in time");
+        debug!(target: "plurix::session", "follower read timed out; falling back to the leader");
         (self.link, self.last_progress) = (None, None);
         self.retry_at = now + RETRY_AFTER;
         machine.on_follower_disconnected()
     }
 
-    /// Whether something was asked, and is not answered yet.
+    /// Whether a read is pending.
     pub(super) fn is_waiting(&self) -> bool {
         self.last_progress.is_some()
     }
 
-    /// Sleeps until something is answered, if anything was asked, but not for long; returns whether that was so.
+    /// If a read is pending, blocks briefly for the response and returns true.
     pub(super) fn sleep(&mut self) -> bool {
         let link = self.link.as_mut().filter(|_| self.last_progress.is_some());
-        // What fails here shows itself in the next turn.
+        // The next poll reports any error.
         link.map(|link| link.wait(LEADER_POLL_INTERVAL)).is_some()
     }
 }

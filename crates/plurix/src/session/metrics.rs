@@ -1,5 +1,5 @@
-//! What a station counts of itself for others to see. It is kept with the driver, whose lock is held
-//! anyway wherever there is something to count, and times are those that the driver has read.
+//! The statistics that a station reports to the leader. They live in the driver, whose lock is
+//! already held wherever something is counted, and reuse the driver's clock readings.
 
 use std::time::Duration;
 
@@ -7,62 +7,61 @@ use plurix_protocol::station::Station as Machine;
 use plurix_wire::PAGE_BYTES;
 use plurix_wire::message::introspection::StationStats;
 
-/// The counts of one handle, over all its sessions.
+/// A station's counters, accumulated over all of its sessions.
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
     stats: StationStats,
     waited: Duration,
-    /// The last wait that came to its end.
+    /// Duration of the most recently completed wait.
     last_wait: Duration,
 }
 
 impl Metrics {
-    /// An attempt begins.
+    /// Records the start of a transaction attempt.
     #[inline]
     pub(crate) fn record_attempt(&mut self, restarts_so_far: u64) {
         self.stats.attempts += 1;
         self.stats.restarts = restarts_so_far;
     }
 
-    /// A transaction that only read has ended.
+    /// Records a completed read-only transaction.
     #[inline]
     pub(crate) fn record_read(&mut self) {
         self.stats.reads += 1;
     }
 
-    /// The driver has waited so long.
+    /// Records that the driver has waited for `time`.
     #[inline]
     pub(crate) fn record_wait(&mut self, time: Duration) {
         self.last_wait = time;
         self.waited += time;
     }
 
-    /// The last wait was for the answer to a commit, which is in the heap or not.
+    /// Records the response to a commit request, using the last wait as its latency.
     #[inline]
     pub(crate) fn record_commit(&mut self, committed: bool) {
         self.stats.commits += u64::from(committed);
         self.stats.commit_latency.record(nanos(self.last_wait));
     }
 
-    /// A commit that nobody waited for alone is in the heap.
+    /// Records a successful pipelined commit, which has no latency of its own.
     #[inline]
     pub(crate) fn record_pipelined_commit(&mut self) {
         self.stats.commits += 1;
     }
 
-    /// The last wait was for a page.
+    /// Records a page miss, using the last wait as its latency.
     #[inline]
     pub(crate) fn record_miss(&mut self) {
         self.stats.misses += 1;
         self.stats.miss_latency.record(nanos(self.last_wait));
     }
 
-    /// The connection was made again.
     pub(crate) fn record_reconnect(&mut self) {
         self.stats.reconnects += 1;
     }
 
-    /// What others are told.
+    /// Returns the statistics to send to the leader.
     pub(crate) fn report(&self, machine: &Machine) -> StationStats {
         let pages = machine.pages_held() as u64;
         StationStats {

@@ -1,5 +1,6 @@
-//! The session of one station with its page server: the protocol, and who drives it. Whoever holds the
-//! baton does: the program while it waits, the service while the program computes.
+//! A station's session with its page server. The thread that holds the driver lock runs the
+//! protocol: the program's thread while it waits, and the service thread while the program
+//! computes.
 
 mod driver;
 mod driver_lock;
@@ -22,12 +23,12 @@ pub use options::Options;
 pub(crate) use os_platform::OsPlatform;
 pub(crate) use watch::SessionWatch;
 
-/// What the program's thread and the service thread share.
+/// The state that the program's thread and the service thread share.
 pub(crate) type Shared = DriverLock<Driver>;
 
 impl ServiceTarget for Shared {
     fn poll(&self) -> bool {
-        // What fails here the program learns from its next transaction.
+        // The program's next transaction reports any error.
         self.try_poll(|driver| {
             driver.poll().is_ok() || !matches!(driver.machine.state(), State::Rejected(_))
         })
@@ -43,12 +44,13 @@ impl ServiceTarget for Shared {
     }
 }
 
-/// Makes a station that waits stop waiting, from another thread or a signal handler's thread.
+/// A handle that interrupts a waiting station from another thread, such as a signal-handling
+/// thread.
 #[derive(Clone)]
 pub struct Interrupt(Arc<Flag>);
 
 impl Interrupt {
-    /// What the station does now, and everything it is asked later, returns
+    /// Makes the station's current operation, and all later ones, return
     /// [`ErrorKind::Interrupted`](crate::ErrorKind::Interrupted).
     pub fn interrupt(&self) {
         self.0.set();
@@ -61,14 +63,15 @@ impl fmt::Debug for Interrupt {
     }
 }
 
-/// Has a station leave its cluster, from another thread than the one that works with it: before a process ends without
-/// dropping its stations.
+/// A handle that makes a station leave its cluster from another thread. Use it before a process
+/// exits without dropping its stations.
 #[derive(Debug, Clone)]
 pub struct LeaveHandle(pub(crate) Weak<Shared>);
 
 impl LeaveHandle {
-    /// Leaves, as a station does that is dropped: the page server has what was nowhere else when this returns. What the
-    /// station is asked later returns [`ErrorKind::Interrupted`](crate::ErrorKind::Interrupted).
+    /// Leaves the cluster as if the station had been dropped, after writing back its dirty pages to
+    /// the page server. Later operations on the station return
+    /// [`ErrorKind::Interrupted`](crate::ErrorKind::Interrupted).
     pub fn leave(&self) {
         if let Some(shared) = self.0.upgrade() {
             let leave = |driver: &mut Driver| {

@@ -1,4 +1,4 @@
-//! What a program can wish of its station.
+//! Station options.
 
 use std::time::Duration;
 
@@ -6,56 +6,66 @@ use plurix_wire::{PAGE_BYTES, StationId};
 
 use plurix_net::Credentials;
 
-/// A page server that takes longer to shake hands is not there.
+/// Time after which a handshake with a page server is abandoned.
 pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How a station joins and waits. The defaults suit a station on the machine or in the local
-/// network of its page server.
+/// Options for joining a cluster and running transactions. The defaults suit a station on the same
+/// host or local network as its page server.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Options {
-    /// The number to take over, that of a predecessor; any if `None`, and another one later if that
-    /// has to be.
+    /// The station number to use, for example that of a failed predecessor. If `None`, the page
+    /// server assigns a number, which may change when the station rejoins.
     pub station: Option<u32>,
-    /// It observes and sets up, and is not counted among the workers.
+    /// Whether the station is an observer, which inspects or sets up the heap and is not counted
+    /// among the computing members.
     pub observer: bool,
-    /// It only reads, and all it sees is the newest checkpoint: one state of the heap for as long as its connection
-    /// lasts, and no trouble for who leads, since any page server can have it. Whoever commits is refused.
+    /// Opens a read-only session on the latest checkpoint. The station sees one fixed state of the
+    /// heap for as long as its connection lasts, and commits are rejected. Any page server can
+    /// serve such a session, so it need not load the leader.
     pub snapshot: bool,
-    /// What it shows to others, and wants to be shown.
+    /// Credentials for mutual authentication with other members.
     pub credentials: Credentials,
-    /// A waiting station asks its socket this long before it sleeps. Sleeping costs a wake-up of
-    /// some 20 µs, and the page server, who wakes, several; asking costs processor time, but gives
-    /// way to whoever else has use for it. The default outlasts a durable commit on a quick disk.
+    /// Time for which a waiting station busy-polls its connection before it blocks. Blocking costs
+    /// the station about 20 µs per wake-up, and the page server several more. Polling uses
+    /// processor time, but yields to other runnable threads. The default of 400 µs covers a durable
+    /// commit on a fast disk.
     pub spin: Duration,
-    /// A station that has not looked at its socket for this long looks before a transaction, so
-    /// that its snapshot is not much older.
+    /// If the station has not polled its connection for this long, it polls before starting a
+    /// transaction, which limits the staleness of the snapshot. Default: 100 µs.
     pub freshness: Duration,
     /// Maximum time for which [`Station::join`](crate::Station::join) retries while no page server
-    /// is listening. It never exceeds `connect_timeout`. Default: 10 s. Zero makes a single attempt.
+    /// is listening. It never exceeds `connect_timeout`. Default: 10 s. Zero makes a single
+    /// attempt.
     pub join_timeout: Duration,
-    /// A page server that has been gone this long is given up.
+    /// Maximum time for which the station tries to reconnect to an unreachable page server.
+    /// Default: 60 s.
     pub connect_timeout: Duration,
-    /// A transaction refused because the log is full is tried again this long.
+    /// Maximum time for which a transaction is retried while the page server's write-ahead log is
+    /// full. Default: 30 s.
     pub log_full_timeout: Duration,
-    /// A transaction whose snapshot was forgotten is tried again this often.
+    /// Maximum number of attempts of a transaction whose snapshot keeps expiring. Default: 16.
     pub snapshot_tries: u32,
-    /// After so many conflicts in a row a transaction asks for the token: then commits of others wait
-    /// until it has committed, for at most the page server's `--token-max`.
+    /// Number of consecutive conflicts after which a transaction requests the priority token. While
+    /// it holds the token, other commits wait, for at most the page server's `--token-max`.
+    /// Default: 8.
     pub token_after_conflicts: u32,
-    /// A transaction that was refused with the token so often takes too long for it.
+    /// Number of conflicts despite the priority token after which a transaction fails as too long.
+    /// Default: 4.
     pub token_tries: u32,
-    /// Most pages fetched ahead when pages are missed one after the other; twice as many are under way.
+    /// Maximum number of pages per read-ahead request during sequential misses. Up to twice as many
+    /// are in flight. Default: 256.
     pub read_ahead: u32,
-    /// Memory for pages of the heap. What was used the longest ago is given up between transactions, a
-    /// page at least is kept; a transaction that touches more has it until it ends, so a program that
-    /// reads more than there is memory for reads it in several transactions. Unlimited unless it is set:
-    /// a station does not know how many others share the machine.
+    /// Capacity of the station's page cache in bytes, at least one page. The least recently used
+    /// pages are evicted between transactions. A running transaction keeps every page that it
+    /// touches, so data larger than the cache must be read in several transactions. Default:
+    /// unlimited, because a station does not know how many others share the machine.
     pub cache_bytes: u64,
-    /// On one host, speaks with the page server through memory that both map, rather than over the
-    /// Unix socket.
+    /// Whether to use the shared-memory transport instead of the Unix socket when the page server
+    /// is on the same host. Default: true.
     pub shm_transport: bool,
-    /// Runs on memory that Miri and sanitizers understand, of at most this many bytes.
+    /// Whether to emulate the heap mapping in ordinary memory, so that Miri and sanitizers can
+    /// check it.
     pub emulated_memory: bool,
 }
 
@@ -83,7 +93,8 @@ impl Default for Options {
 }
 
 impl Options {
-    /// Those of a station of `process`, see [`Host::process_id`](crate::host::Host::process_id).
+    /// The protocol settings for a station in `process`; see
+    /// [`Platform::process_id`](crate::platform::Platform::process_id).
     pub(super) fn protocol_settings(&self, process: u64) -> plurix_protocol::station::Settings {
         plurix_protocol::station::Settings {
             process,

@@ -1,4 +1,4 @@
-//! The machine that a station really runs on: sockets, shared memory, a thread.
+//! The production [`Platform`]: operating-system sockets, shared memory and threads.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::sync::LazyLock;
@@ -14,12 +14,12 @@ use super::driver_lock;
 use super::options::{HANDSHAKE_TIMEOUT, Options};
 use crate::platform::{Link, Platform, Service};
 
-/// The real machine.
+/// The platform of a station that runs outside the simulator.
 #[derive(Debug)]
 pub(crate) struct OsPlatform {
     route: LeaderLocator,
     options: Options,
-    /// A connection to a second page server is being made.
+    /// The connection attempt to a follower that is in progress, if any.
     follower_attempt: Option<Receiver<Box<dyn Link>>>,
 }
 

@@ -1,7 +1,8 @@
 //! Shares the state of a session with the other threads of a team's station.
 //!
-//! The thread that drives the session holds its lock while it waits, possibly for as long as the
-//! leader is away. Failure detection must not wait for that lock, so the driver publishes a copy.
+//! The thread that drives the session holds the driver lock while it waits, possibly for an entire
+//! outage of the leader. Failure detection must not wait for that lock, so the driver publishes a
+//! copy.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};

@@ -1,4 +1,4 @@
-//! What a station knows of the page server's disk.
+//! Querying and waiting for the durability of commits.
 
 use std::time::Duration;
 
@@ -8,16 +8,17 @@ use super::Station;
 use crate::error::{ErrorKind, Result};
 
 impl Station {
-    /// The newest commit that is known here to survive a loss of power of the page server's machine,
-    /// with everything before it. With `durable` commits that is every commit that was answered.
+    /// The latest commit that this station knows to be durable. It and all earlier commits survive
+    /// a power loss on the page server's machine. In `durable` mode, this includes every
+    /// acknowledged commit.
     #[must_use]
     pub fn durable(&self) -> CommitNumber {
         self.shared.driver().machine.durable()
     }
 
-    /// Waits until `commit`, and everything before it, survives a loss of power of the page server's
-    /// machine, or `timeout` is over; returns whether it does. The page server brings its log on disk
-    /// for that, and serves everybody meanwhile.
+    /// Waits until `commit` and all earlier commits are durable, or `timeout` expires. Returns
+    /// false on timeout. The page server syncs its write-ahead log for this, and keeps serving
+    /// other requests meanwhile.
     ///
     /// ```
     /// # let mut cluster = plurix::Cluster::local(1)?;
@@ -30,9 +31,9 @@ impl Station {
     /// ```
     ///
     /// # Errors
-    /// [`ErrorKind::NoSuchCommit`] if nothing of that number has been committed;
-    /// [`ErrorKind::RolledBack`] if it was lost; if the station can never be a member again, or was
-    /// interrupted.
+    /// [`ErrorKind::NoSuchCommit`] if no commit has that number, and [`ErrorKind::RolledBack`] if
+    /// the commit was lost. Also fails if the station is interrupted or can no longer rejoin the
+    /// cluster.
     pub fn wait_durable(
         &mut self,
         commit: CommitNumber,
@@ -47,7 +48,8 @@ impl Station {
             if has_caught_up {
                 return Err(ErrorKind::NoSuchCommit(commit).into());
             }
-            // Another station may have told of a commit that has not arrived here.
+            // The number may come from another station, and its commit may not have arrived here
+            // yet.
             drop(driver);
             self.latest()?;
             has_caught_up = true;

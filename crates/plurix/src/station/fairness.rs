@@ -1,5 +1,5 @@
-//! A transaction that others were faster than again and again asks the page server for the token, with
-//! which it commits before them.
+//! Starvation avoidance. A transaction that conflicts repeatedly requests the priority token from
+//! the page server, which lets it commit ahead of other stations.
 
 use std::time::Instant;
 
@@ -9,27 +9,27 @@ use plurix_protocol::station::State;
 use super::Station;
 use crate::error::{ErrorKind, Result};
 
-/// What a transaction has suffered from faster ones.
+/// The conflict history of one transaction.
 #[derive(Debug, Default)]
 pub(super) struct Fairness {
     conflicts: u32,
-    /// When the present attempt began; measured from the first conflict on.
+    /// Start of the current attempt. Only measured after the first conflict.
     attempt_start: Option<Instant>,
-    /// How long the last attempt took, with its commit.
+    /// Duration of the last attempt, including its commit.
     last_duration: Span,
     has_token: bool,
-    /// How often it had the token and was refused all the same.
+    /// Number of attempts that conflicted despite the token.
     conflicts_with_token: u32,
 }
 
 impl Station {
-    /// Whether the next attempt of the transaction shall have the token.
+    /// Whether the next attempt should run with the priority token.
     pub(super) fn needs_token(&self, fairness: &Fairness) -> bool {
         fairness.conflicts > 0
             && fairness.conflicts >= self.shared.driver().options().token_after_conflicts
     }
 
-    /// Before an attempt: gets the token if it is time for that.
+    /// Acquires the priority token if the transaction has conflicted often enough.
     pub(super) fn before_attempt(&mut self, fairness: &mut Fairness) -> Result<()> {
         if fairness.conflicts == 0 {
             return Ok(());
@@ -52,19 +52,20 @@ impl Station {
                 machine.has_token() || !matches!(machine.state(), State::Active)
             });
             if waited.is_err() {
-                // Nobody shall wait for a station that does nothing any more.
+                // Release the token, so that other stations do not wait for one that has stopped.
                 driver.machine.return_token();
                 driver.send_pending();
             }
             waited?;
-            // A connection that was lost took the wish with it.
+            // If the connection was lost, so was the request, and it must be sent again.
             if driver.machine.has_token() {
                 return Ok(());
             }
         }
     }
 
-    /// After an attempt: gives back a token that it has not spent, and counts what went wrong.
+    /// Releases an unused priority token and counts conflicts. Fails if the transaction has
+    /// conflicted too often despite the token.
     pub(super) fn after_attempt(
         &mut self,
         fairness: &mut Fairness,

@@ -1,4 +1,4 @@
-//! What a station does with the heap as a whole: it lays it out, looks at it, and zeroes free pages.
+//! Whole-heap operations of a station: initialization, inspection and zeroing of free pages.
 
 use plurix_wire::message::PageRange;
 
@@ -8,21 +8,21 @@ use crate::heap::{self, AddressInfo, HeapReport, PageSpan, Root, Usage};
 use crate::plain::Plain;
 use crate::ptr::Ptr;
 
-/// Bytes that are read at once of a slice of any length.
+/// Chunk size of [`Station::read_chunks`], in bytes.
 const CHUNK_BYTES: usize = 1 << 20;
 
 impl Station {
-    /// Copies a slice out of the heap, a mebibyte at a time, so that it can be larger than this
-    /// station's memory, or than what is to be read before it changes. Each part is read in a
-    /// transaction of its own, and sees the heap as of then.
+    /// Copies a slice out of the heap in chunks of 1 MiB. This works for slices that exceed the
+    /// station's memory, or that would change before one transaction could read them. Each chunk is
+    /// read in its own transaction, so different chunks may come from different snapshots.
     ///
     /// ```
     /// # let mut cluster = plurix::Cluster::local(1)?;
     /// # let station = &mut cluster.stations()[0];
     /// let numbers = station.transaction(|tx| tx.alloc_slice_from(&vec![2u64; 300_000]))?;
     /// let mut sum = 0;
-    /// for part in station.read_chunks(numbers) {
-    ///     sum += part?.iter().sum::<u64>();
+    /// for chunk in station.read_chunks(numbers) {
+    ///     sum += chunk?.iter().sum::<u64>();
     /// }
     /// assert_eq!(sum, 600_000);
     /// # Ok::<_, plurix::Error>(())
@@ -34,18 +34,18 @@ impl Station {
         let length = (CHUNK_BYTES / size_of::<T>().max(1)).max(1);
         (0..slice.len()).step_by(length).map(move |first| {
             let chunk = slice.range(first..slice.len().min(first + length));
-            let chunk = chunk.expect("it ends where the slice does");
+            let chunk = chunk.expect("the chunk lies within the slice");
             self.transaction(|tx| tx.get(chunk).map(<[T]>::to_vec))
         })
     }
 
-    /// Opens the heap; the first station to do so lays it out.
+    /// Opens the heap, initializing it if it is new.
     pub(super) fn open_heap(&mut self) -> Result<()> {
         self.transaction(heap::open)
     }
 
-    /// Zeroes free pages that may have been written. Returns whether there was anything to do: there
-    /// is not if they are not free, or not any more.
+    /// Zeroes the free pages in `dirty`. Returns false if there was nothing to zero, for example
+    /// because the pages are not free.
     pub(super) fn zero_free_pages(&mut self, dirty: PageRange) -> Result<bool> {
         let mut any = false;
         loop {
@@ -56,34 +56,34 @@ impl Station {
         }
     }
 
-    /// All roots, by name.
+    /// Returns all roots, sorted by name.
     pub fn roots(&mut self) -> Result<Vec<Root>> {
         self.transaction(|tx| heap::roots(tx))
     }
 
-    /// How much of the heap is in use, as of one snapshot.
+    /// Returns the heap's usage as of one snapshot.
     pub fn usage(&mut self) -> Result<Usage> {
         self.transaction(|tx| heap::usage(tx))
     }
 
-    /// Checks that the heap's management is consistent, as of one snapshot: every page belongs to
-    /// exactly one block, slab or free run; every list holds exactly what belongs on it; the
-    /// counters are the sum of the blocks. Reads all of the page map that is in use.
+    /// Checks the heap's metadata in one snapshot: every page belongs to exactly one extent, slab
+    /// or free block, every list has exactly the right members, and the counters match the blocks.
+    /// Reads the entire used part of the page map.
     ///
     /// # Errors
-    /// [`ErrorKind::Corrupt`](crate::ErrorKind::Corrupt) names the first contradiction.
+    /// [`ErrorKind::Corrupt`](crate::ErrorKind::Corrupt) names the first inconsistent structure.
     pub fn check_heap(&mut self) -> Result<HeapReport> {
         self.transaction(|tx| heap::check(tx))
     }
 
-    /// What the pages from `first` on are, as of one snapshot; the first `limit` things of them, and
-    /// nothing beyond page `end`. Reads the page map up to there.
+    /// Describes how the pages `first..end` are used, in one snapshot. Returns at most `limit`
+    /// spans, and reads the page map up to the last of them.
     pub fn page_map(&mut self, first: u32, end: u64, limit: usize) -> Result<Vec<PageSpan>> {
         self.transaction(|tx| heap::page_map(tx, first, end, limit))
     }
 
-    /// What the addresses `offsets` belong to, as of one snapshot, and from which roots they can be
-    /// reached as far as a quick look tells. Reads the page map up to the last of them, and roots.
+    /// Describes each address in `offsets`, in one snapshot, and runs a shallow search for a root
+    /// from which it is reachable. Reads the roots, and the page map up to the highest address.
     pub fn locate(&mut self, offsets: &[u64]) -> Result<Vec<AddressInfo>> {
         self.transaction(|tx| heap::locate(tx, offsets))
     }

@@ -1,4 +1,4 @@
-//! A station: one member of the cluster, its memory, and the transactions it runs.
+//! The station: a cluster member with its page cache and its transactions.
 
 mod durable;
 mod fairness;
@@ -29,11 +29,11 @@ pub(crate) use tasks::{Claim, RegisteredTask, TaskRegistry};
 const JOIN_BACKOFF_MIN: Duration = Duration::from_millis(1);
 const JOIN_BACKOFF_MAX: Duration = Duration::from_millis(50);
 
-/// A member of a cluster that runs one transaction at a time. More parallelism is more stations,
-/// as threads or as processes.
+/// A cluster member that runs one transaction at a time. For parallelism, use several stations, in
+/// threads or in separate processes.
 ///
-/// Dropping it leaves the cluster. Killing its process does no harm: what it committed is in the
-/// heap, and what it had not never happened.
+/// Dropping a station leaves the cluster. Killing its process is also safe: its committed
+/// transactions remain in the heap, and uncommitted ones have no effect.
 #[derive(Debug)]
 pub struct Station {
     pages: HeapMemory,
@@ -42,40 +42,40 @@ pub struct Station {
     pub(crate) tasks: TaskRegistry,
     pipeline: Pipeline,
     statistics: Statistics,
-    /// State of the back-off's random numbers.
+    /// State of the random number generator for back-off.
     random_state: u64,
-    /// Where it found the page server; not known on a simulated host.
+    /// The route to the page server. `None` on a simulated platform.
     pub(crate) route: Option<LeaderLocator>,
-    /// Is shown what each transaction is about to commit.
+    /// Called with each transaction's write set before it commits.
     pub(crate) write_hook: Option<WriteHook>,
 }
 
-/// See [`Station::write_hook`].
+/// A callback that observes write sets; see [`Station::write_hook`].
 pub(crate) struct WriteHook(pub(crate) Box<dyn FnMut(&WriteSet) + Send>);
 
 impl fmt::Debug for WriteHook {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("SeesWrites")
+        f.write_str("WriteHook")
     }
 }
 
-/// What a station has done.
+/// Cumulative counters of one station.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Statistics {
-    /// Transactions that changed the heap.
+    /// Number of transactions that committed changes.
     pub commits: u64,
-    /// The number of the last of them.
+    /// Commit number of the station's latest commit.
     pub last_commit: CommitNumber,
-    /// What they changed, in bytes.
+    /// Total size of the committed write sets, in bytes.
     pub bytes: u64,
-    /// Transactions that only read.
+    /// Number of read-only transactions.
     pub reads: u64,
-    /// Attempts that had to run again.
+    /// Number of attempts that were restarted.
     pub restarts: u64,
-    /// Attempts that waited for a change of what they had read.
+    /// Number of attempts that waited for a change to the data that they had read.
     pub waits: u64,
-    /// Pages fetched.
+    /// Number of page misses.
     pub misses: u64,
 }
 
@@ -84,8 +84,8 @@ impl Station {
     /// [`Options::join_timeout`] if the page server is not listening yet.
     ///
     /// # Errors
-    /// [`ErrorKind::Connect`] if there is none, [`ErrorKind::Refused`] if it does not want this
-    /// station, [`ErrorKind::Reservation`] if this process cannot map the heap.
+    /// [`ErrorKind::Connect`] if no page server is reachable, [`ErrorKind::Refused`] if it rejects
+    /// this station, and [`ErrorKind::Reservation`] if this process cannot map the heap.
     pub fn join(address: &Address, options: Options) -> Result<Self> {
         let timeout = options.join_timeout.min(options.connect_timeout);
         let (start, mut backoff) = (Instant::now(), JOIN_BACKOFF_MIN);
@@ -115,7 +115,7 @@ impl Station {
         Ok(station)
     }
 
-    /// Joins the cluster whose page server `platform` connects to. For simulators; programs
+    /// Joins a cluster through a custom `platform`. This is meant for simulators; applications use
     /// [`join`](Self::join).
     pub fn join_on(platform: Box<dyn Platform>, options: Options) -> Result<Self> {
         let emulated = options.emulated_memory;
@@ -149,34 +149,34 @@ impl Station {
         Ok(station)
     }
 
-    /// The station's number: small, stable, taken over by its successor after a crash. One that
-    /// asked for no number in its [`Options`] has another if it was taken for dead, and its number
-    /// given away, before it came back.
+    /// The station's number: a small, stable integer that a replacement can reuse after a crash. If
+    /// [`Options::station`] is `None`, the number can change when the station is declared failed
+    /// and its number is reassigned before it rejoins.
     #[must_use]
     pub fn number(&self) -> u32 {
         let station = self.shared.driver().machine.station();
         station.map_or(0, |station| station.0)
     }
 
-    /// This life of the station.
+    /// The station's current incarnation, which changes whenever it rejoins the cluster.
     #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         let incarnation = self.shared.driver().machine.incarnation();
         incarnation.unwrap_or_default()
     }
 
-    /// The commit at which the next transaction sees the heap, at least.
+    /// A lower bound on the snapshot of the next transaction.
     #[must_use]
     pub fn snapshot(&self) -> CommitNumber {
         self.shared.driver().machine.snapshot()
     }
 
-    /// The cluster that it has joined.
+    /// The id of the cluster that the station has joined.
     pub(crate) fn cluster(&self) -> ClusterId {
         self.shared.driver().cluster()
     }
 
-    /// How the page server hears what stations of a team send each other.
+    /// How the page server snoops on page transfers between the stations of a team.
     pub(crate) fn snooping(&self) -> Snooping {
         self.shared.driver().machine.snooping()
     }
@@ -191,32 +191,32 @@ impl Station {
         self.pages.len()
     }
 
-    /// The generation of the heap that its commit numbers belong to: raised when answered commits
-    /// were lost with the page server's machine.
+    /// The heap generation to which commit numbers refer. It increases when a failure of the page
+    /// server's machine loses acknowledged commits.
     #[must_use]
     pub fn generation(&self) -> Generation {
         self.shared.driver().generation()
     }
 
-    /// What the station has done so far.
+    /// Returns the station's cumulative counters.
     #[must_use]
     pub fn statistics(&self) -> Statistics {
         self.statistics
     }
 
-    /// A handle that makes the station stop waiting.
+    /// Returns a handle through which another thread can interrupt the station.
     #[must_use]
     pub fn interrupt_handle(&self) -> Interrupt {
         self.shared.driver().interrupt_handle()
     }
 
-    /// A handle by which the station leaves its cluster while another thread has it.
+    /// Returns a handle through which another thread can make the station leave its cluster.
     #[must_use]
     pub fn leave_handle(&self) -> LeaveHandle {
         LeaveHandle(Arc::downgrade(&self.shared))
     }
 
-    /// How many stations are alive, as of the snapshot; observers are not counted.
+    /// Number of live stations as of the snapshot, excluding observers.
     #[must_use]
     pub fn members(&self) -> usize {
         let driver = self.shared.driver();
@@ -224,15 +224,15 @@ impl Station {
         members.filter(|member| !member.observer).count()
     }
 
-    /// Catches up with the cluster, for one round trip: the next transaction sees everything that
-    /// was committed by anybody before this call. Without it, a transaction that only reads sees a
-    /// snapshot that may be a little old, though never older than this station's own commits.
+    /// Catches up with the cluster in one round trip, so that the next transaction sees every
+    /// commit that preceded this call. Otherwise a read-only transaction may see a slightly stale
+    /// snapshot, though never one older than this station's own commits.
     pub fn latest(&mut self) -> Result<()> {
         self.shared.driver().catch_up()
     }
 
-    /// Waits until something in the heap that this station holds may have changed, or `timeout` is
-    /// over; returns whether something has.
+    /// Waits until data that this station caches may have changed, or `timeout` expires. Returns
+    /// false on timeout.
     pub fn wait_for_update(&mut self, timeout: Duration) -> Result<bool> {
         self.shared.driver().wait(
             Some(timeout),
@@ -250,7 +250,7 @@ impl Drop for Station {
             }
         });
         if let Some(service) = service {
-            // A panic there has been printed; there is nothing to add.
+            // A panic in the service thread has already been printed.
             let _ = service.join();
         }
     }

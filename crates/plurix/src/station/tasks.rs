@@ -1,4 +1,4 @@
-//! Which activities a station can run, and the one that it has taken.
+//! A station's registered task types and its current claim.
 
 use std::collections::BTreeMap;
 
@@ -7,26 +7,26 @@ use plurix_wire::Incarnation;
 use super::Station;
 use crate::error::Result;
 
-/// What a station knows of activities.
+/// The task state of one station.
 #[derive(Debug, Default)]
 pub(crate) struct TaskRegistry {
-    /// Those that it can run, by fingerprint.
+    /// The task types that this station can run, by fingerprint.
     pub(crate) registered: BTreeMap<u64, RegisteredTask>,
-    /// One that it has claimed, and neither brought to an end nor given back.
+    /// The task that this station has claimed and not yet finished or released.
     pub(crate) claim: Option<Claim>,
 }
 
-/// A function that a program has registered.
+/// A task type that the program has registered.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RegisteredTask {
     pub(crate) name: &'static str,
     pub(crate) run: fn(&mut Station, Claim) -> Result<()>,
 }
 
-/// An activity that a station has claimed.
+/// A station's claim on a task.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Claim {
-    /// Where it is in the heap.
+    /// Heap offset of the task's queue node.
     pub(crate) node: u64,
     pub(crate) incarnation: Incarnation,
 }

@@ -1,4 +1,4 @@
-//! Running a transaction to its end: begin, attempt, commit, back off, again.
+//! The transaction loop: begin, run the closure, commit, and on a conflict back off and retry.
 
 use std::cell::Cell;
 use std::time::{Duration, Instant};
@@ -15,25 +15,25 @@ use crate::error::{ErrorKind, Result};
 use crate::heap::INLINE_ZEROING_BYTES_MAX;
 use crate::transaction::{AttemptStart, CommitCallbacks, Guarantees, Retry, Transaction};
 
-/// The first back-off; doubled with each conflict in a row. About the time of one commit.
+/// Initial back-off, about the duration of one commit. It doubles with each consecutive conflict.
 const BACKOFF_MIN: Duration = Duration::from_micros(10);
-/// The longest back-off.
+/// Maximum back-off.
 const BACKOFF_MAX: Duration = Duration::from_millis(5);
-/// After so many times in a row that nothing could be zeroed beforehand, the transaction zeroes
-/// itself: the pages are free only in its own eyes. That another station took them each time is
-/// unlikely.
+/// After this many consecutive failures to zero pages in advance, the transaction zeroes them
+/// itself. The likely cause is that the transaction has freed those pages itself, not that another
+/// station allocated them each time.
 const FAILED_ZEROINGS_MAX: u32 = 8;
 /// The pause between two attempts when the log is full.
 const LOG_FULL_PAUSE: Duration = Duration::from_millis(20);
 
-/// A transaction's closure, which keeps its value itself. So all that follows is compiled once, and not
-/// for each transaction of a program.
+/// A type-erased transaction closure that stores its own result, so that the code below is not
+/// monomorphized for every transaction in a program.
 type Body<'b> = dyn FnMut(&mut Transaction<'_>) -> Result<()> + 'b;
 
-/// How one attempt ended, unless by an error that is final.
+/// The outcome of an attempt that did not fail permanently.
 type Attempt = std::result::Result<(), Retry>;
 
-/// A closure has run; its transaction has not ended.
+/// The result of running a closure whose transaction is still open.
 pub(crate) struct Executed {
     result: Result<()>,
     poison: Option<Retry>,
@@ -42,8 +42,9 @@ pub(crate) struct Executed {
 }
 
 impl Executed {
-    /// What the commit leads to; nothing if the closure gave up. `None` if the transaction must run again,
-    /// or asks for what it cannot have with others in flight.
+    /// For a pipelined attempt, returns the commit callbacks, or `Some(None)` if the closure
+    /// returned an error. Returns `None` if the transaction must restart, or needs a guarantee that
+    /// is unavailable while other commits are in flight.
     pub(crate) fn effects(self) -> Option<Option<CommitCallbacks>> {
         if self.poison.is_some() || self.guarantees.is_durable {
             return None;
@@ -56,7 +57,7 @@ impl Executed {
     }
 }
 
-/// What has gone wrong with the attempts so far.
+/// State that persists across the attempts of one transaction.
 #[derive(Debug, Default)]
 pub(crate) struct RetryState {
     conflicts: u32,
@@ -65,17 +66,17 @@ pub(crate) struct RetryState {
     log_full_since: Option<Instant>,
     pub(super) fairness: Fairness,
     pub(super) waits: WaitState,
-    /// What the program has asked for in an attempt holds for those that follow.
+    /// Guarantees obtained in one attempt also hold for later attempts.
     guarantees: Guarantees,
 }
 
 impl Station {
-    /// Runs `body` as a transaction: it sees one snapshot of the heap, and what it changes is there
-    /// for everybody, at once, when this call returns; or it has not happened. `body` runs again
-    /// whenever others were faster, so it must have no effects of its own.
+    /// Runs `body` as a transaction. It reads one consistent snapshot of the heap, and either all
+    /// of its changes are committed when this call returns, or none are. `body` runs again after a
+    /// conflict, so it must not have side effects outside the heap.
     ///
-    /// A body that changes nothing is a read at one snapshot and sends nothing; the snapshot is
-    /// never older than this station's own commits.
+    /// A read-only transaction sends no commit request. Its snapshot is never older than this
+    /// station's own commits.
     ///
     /// ```
     /// # let mut cluster = plurix::Cluster::local(1)?;
@@ -91,10 +92,9 @@ impl Station {
     /// ```
     ///
     /// # Errors
-    /// What `body` returns; [`ErrorKind::OutcomeUnknown`], [`ErrorKind::TooLarge`],
-    /// [`ErrorKind::LogFull`], [`ErrorKind::SnapshotTooOld`], [`ErrorKind::TimedOut`],
-    /// [`ErrorKind::TooLong`]; or why the station can no longer be a
-    /// member.
+    /// Any error that `body` returns; [`ErrorKind::OutcomeUnknown`], [`ErrorKind::TooLarge`],
+    /// [`ErrorKind::LogFull`], [`ErrorKind::SnapshotTooOld`], [`ErrorKind::TimedOut`] and
+    /// [`ErrorKind::TooLong`]; or the reason why the station can no longer be a cluster member.
     pub fn transaction<R>(
         &mut self,
         mut body: impl FnMut(&mut Transaction<'_>) -> Result<R>,
@@ -103,7 +103,7 @@ impl Station {
         self.run(&mut body)
     }
 
-    /// Runs `body` to its end, with nothing in flight.
+    /// Runs `body` until it commits or fails permanently. The pipeline must be empty.
     pub(crate) fn run<R>(
         &mut self,
         body: &mut dyn FnMut(&mut Transaction<'_>) -> Result<R>,
@@ -116,9 +116,10 @@ impl Station {
                 Ok(())
             };
             match self.attempt_fairly(&mut body, &mut retry_state)? {
-                Ok(()) => return Ok(value.expect("the closure returned it")),
+                Ok(()) => return Ok(value.expect("a successful attempt stores its value")),
                 Err(reason) => {
-                    // It may hold a lock that others need, who are now waited for.
+                    // The value may hold a lock needed by threads that this station is about to
+                    // wait for.
                     drop(value);
                     self.prepare_retry(&mut retry_state, reason)?;
                 }
@@ -126,7 +127,7 @@ impl Station {
         }
     }
 
-    /// An attempt, before which the station may have to wait for its turn.
+    /// Runs one attempt, first acquiring the priority token if the transaction is starving.
     fn attempt_fairly(
         &mut self,
         body: &mut Body<'_>,
@@ -139,7 +140,7 @@ impl Station {
         attempt
     }
 
-    /// Waits until another attempt makes sense.
+    /// Waits until a retry can succeed.
     fn prepare_retry(&mut self, retry_state: &mut RetryState, reason: Retry) -> Result<()> {
         if let Retry::WaitForChange(timeout) = reason {
             return self.wait_until_changed(&mut retry_state.waits, timeout);
@@ -149,7 +150,8 @@ impl Station {
         Ok(())
     }
 
-    /// One attempt. An error is final; everything else leaves the station between transactions.
+    /// Runs one attempt. An error is permanent; any other result leaves the station ready for the
+    /// next attempt.
     fn attempt(&mut self, body: &mut Body<'_>, retry_state: &mut RetryState) -> Result<Attempt> {
         let start = self.begin()?;
         let span = debug_span!(
@@ -174,7 +176,7 @@ impl Station {
         attempt
     }
 
-    /// [`attempt`](Self::attempt), from the closure on.
+    /// Runs the closure of an attempt that has begun, and commits or aborts it.
     fn execute_and_commit(
         &mut self,
         start: AttemptStart,
@@ -199,7 +201,7 @@ impl Station {
         failed
     }
 
-    /// Runs the closure, once. The transaction goes on.
+    /// Runs the closure once and leaves the transaction open.
     pub(crate) fn execute(
         &mut self,
         start: AttemptStart,
@@ -238,7 +240,7 @@ impl Station {
         }
     }
 
-    /// Brings memory to the newest snapshot and begins.
+    /// Applies the received updates to local memory and begins an attempt at that snapshot.
     fn begin(&mut self) -> Result<AttemptStart> {
         let mut driver = self.shared.driver();
         driver.check_usable()?;
@@ -268,7 +270,7 @@ impl Station {
             let mut driver = self.shared.driver();
             driver.machine.commit(self.pages.read_set(), writes);
             if let Err(error) = driver.wait(None, |machine| machine.has_commit_result()) {
-                // The station cannot go on; whether this commit happened, nobody here can say.
+                // The outcome of this commit is unknown, so the station becomes unusable.
                 driver.abandon(&mut self.pages);
                 return Err(error);
             }
@@ -299,7 +301,7 @@ impl Station {
         Ok(Ok(()))
     }
 
-    /// Ends a transaction that has changed nothing.
+    /// Ends a read-only transaction.
     pub(super) fn end_read(&mut self) {
         let mut driver = self.shared.driver();
         driver.machine.abort(&mut self.pages);
@@ -307,13 +309,15 @@ impl Station {
         self.statistics.reads += 1;
     }
 
-    /// Waits as long as the failed attempt makes sensible, or does what it lacked.
+    /// Handles the cause of a failed attempt: backs off, zeroes pages, or fails if a retry limit is
+    /// reached.
     fn pause_before_retry(&mut self, retry_state: &mut RetryState, reason: Retry) -> Result<()> {
         let pause = match reason {
             Retry::Conflict if self.needs_token(&retry_state.fairness) => Duration::ZERO,
             Retry::Conflict => {
                 retry_state.conflicts += 1;
-                // The first repetition has the newest snapshot and mostly succeeds.
+                // The first retry is immediate, because it has a fresh snapshot and usually
+                // succeeds.
                 let doublings = retry_state.conflicts.saturating_sub(2).min(16);
                 let max = (BACKOFF_MIN * (1 << doublings)).min(BACKOFF_MAX);
                 if retry_state.conflicts == 1 {
@@ -354,7 +358,7 @@ impl Station {
         Ok(())
     }
 
-    /// A random span up to `max` (xorshift64*, Vigna 2016); spreads stations that collided.
+    /// Returns a random duration up to `max` (xorshift64*, Vigna 2016), as jitter for the back-off.
     fn random_below(&mut self, max: Duration) -> Duration {
         self.random_state ^= self.random_state >> 12;
         self.random_state ^= self.random_state << 25;

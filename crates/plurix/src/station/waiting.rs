@@ -1,4 +1,4 @@
-//! How a station sleeps until what a transaction has read is changed.
+//! Blocks a station until data that a transaction has read changes.
 
 use std::time::{Duration, Instant};
 
@@ -7,7 +7,7 @@ use plurix_protocol::station::Station as Machine;
 use super::Station;
 use crate::error::{ErrorKind, Result};
 
-/// The waits of one transaction so far.
+/// The waiting state of one transaction, across its attempts.
 #[derive(Debug, Default)]
 pub(super) struct WaitState {
     since: Option<Instant>,
@@ -15,7 +15,7 @@ pub(super) struct WaitState {
 }
 
 impl Station {
-    /// Ends the attempt, whose lines read are those to watch.
+    /// Aborts the attempt and starts watching the cache lines in its read set.
     pub(super) fn abort_and_watch(&mut self, timeout: Option<Duration>) -> Result<()> {
         let reads = self.pages.read_set();
         let mut driver = self.shared.driver();
@@ -27,7 +27,7 @@ impl Station {
         Ok(())
     }
 
-    /// Sleeps until one of the lines watched has changed, or the limit is over.
+    /// Blocks until a watched cache line changes or `timeout` expires.
     pub(super) fn wait_until_changed(
         &mut self,
         waits: &mut WaitState,

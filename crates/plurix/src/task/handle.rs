@@ -1,4 +1,4 @@
-//! Handles of spawned activities, and their results.
+//! Task handles and result storage.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -10,15 +10,15 @@ use crate::plain::{Layout, Plain};
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// The name for what is damaged.
-const WHAT: &str = "result of an activity";
-/// The state of a result cell: a word, padded so that any value may follow it.
+/// Name of this structure in corruption errors.
+const WHAT: &str = "task result";
+/// Size of the state word at the start of a result cell, padded to align the value after it.
 const STATE_BYTES: u64 = 16;
 const PENDING: u64 = 0;
 const COMPLETED: u64 = 1;
 const FAILED: u64 = 2;
 
-/// Where the result of an activity will be. Plain data: it can be kept in the heap.
+/// A handle to the result of a spawned task. It is plain data and can be stored in the heap.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(transparent)]
 pub struct TaskHandle<O: Plain>(u64, PhantomData<fn() -> O>);
@@ -33,13 +33,13 @@ impl<O: Plain> TaskHandle<O> {
     }
 }
 
-/// Makes the cell for a result.
+/// Allocates the cell that will hold a task's state and result.
 pub(super) fn alloc_result_cell<O: Plain>(tx: &mut Transaction<'_>) -> Result<TaskHandle<O>> {
     let words = (STATE_BYTES as usize + size_of::<O>()).div_ceil(size_of::<u64>());
     Ok(TaskHandle::at(tx.alloc_slice::<u64>(words)?.offset()))
 }
 
-/// Puts the result into its cell.
+/// Stores a task's result and marks its cell as completed.
 pub(super) fn complete<O: Plain>(
     tx: &mut Transaction<'_>,
     cell: TaskHandle<O>,
@@ -49,21 +49,21 @@ pub(super) fn complete<O: Plain>(
     tx.set(Ptr::at(cell.0 + STATE_BYTES), value)
 }
 
-/// Notes that there will be no result.
+/// Marks a result cell as failed.
 pub(super) fn fail(tx: &mut Transaction<'_>, cell: u64) -> Result<()> {
     tx.set(Ptr::at(cell), FAILED)
 }
 
 impl Transaction<'_> {
-    /// The result of an activity; `None` while it is not finished.
+    /// Returns the result of a task, or `None` if it has not finished.
     ///
     /// # Errors
-    /// [`ErrorKind::TaskFailed`] if there will be none, and as [`get`](Self::get).
+    /// [`ErrorKind::TaskFailed`] if the task has failed, and the errors of [`get`](Self::get).
     pub fn result<O: Plain>(&self, spawned: TaskHandle<O>) -> Result<Option<O>> {
         match *self.get(Ptr::<u64>::at(spawned.0))? {
             PENDING => Ok(None),
             COMPLETED => {
-                // By bytes, so that a result without any is one too.
+                // Read the result as bytes so that zero-sized types work too.
                 let bytes = Ptr::<[u8]>::slice_at(spawned.0 + STATE_BYTES, size_of::<O>() as u64);
                 let value = O::read_from_bytes(self.get(bytes)?).ok();
                 value.or_corrupt(WHAT).map(Some)
@@ -77,8 +77,8 @@ impl Transaction<'_> {
         }
     }
 
-    /// Takes the result of a finished activity and frees its place; `None` while it is not
-    /// finished.
+    /// Returns the result of a finished task and frees its storage. Returns `None` if the task has
+    /// not finished.
     pub fn take_result<O: Plain>(&mut self, spawned: TaskHandle<O>) -> Result<Option<O>> {
         let result = self.result(spawned)?;
         if result.is_some() {
@@ -91,10 +91,11 @@ impl Transaction<'_> {
 
 impl<O: Plain> fmt::Debug for TaskHandle<O> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Spawned({:#x})", self.0)
+        write!(f, "TaskHandle({:#x})", self.0)
     }
 }
 
 impl<O: Plain> Plain for TaskHandle<O> {
+    // The name is part of fingerprints that are stored in existing heaps.
     const LAYOUT: Layout = Layout::of_primitive("Spawned", 8);
 }

@@ -1,4 +1,4 @@
-//! Which activities there are, for people.
+//! Lists tasks for inspection.
 
 use plurix_wire::Incarnation;
 use serde::Serialize;
@@ -11,50 +11,49 @@ use crate::ptr::Ptr;
 use crate::station::Station;
 use crate::transaction::Transaction;
 
-/// One activity that is not done, or has failed.
+/// A pending, claimed or failed task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[non_exhaustive]
 pub struct TaskInfo {
-    /// The name of its function.
+    /// Name of the task type.
     pub name: String,
-    /// Where it is in the heap, in bytes; of a failure, where the reason is.
+    /// Heap offset of the task in bytes, or of its failure record if it has failed.
     pub offset: u64,
-    /// How it stands.
+    /// The task's current state.
     #[serde(flatten)]
     pub state: TaskState,
 }
 
-/// How an activity stands.
+/// The state of a listed task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 #[serde(tag = "state", rename_all = "snake_case")]
 #[non_exhaustive]
 pub enum TaskState {
-    /// It waits for a station.
+    /// The task is waiting for a station.
     Pending {
-        /// How often a station had claimed it and died, or given it back.
+        /// Number of earlier claims that were released or ended in a station failure.
         claims: u64,
     },
-    /// A station runs it.
+    /// A station has claimed the task.
     Claimed {
-        /// Which life of a station.
+        /// The incarnation that holds the claim.
         incarnation: u64,
-        /// Whether that one lives.
+        /// Whether that incarnation is still a cluster member.
         is_alive: bool,
-        /// The commit at which it was claimed; 0 if that is not known.
+        /// Commit number at which the task was claimed, or 0 if unknown.
         since: u64,
-        /// How often it was claimed, this time among them.
+        /// Number of times the task has been claimed, including this claim.
         claims: u64,
     },
-    /// It ended with an error.
+    /// The task ended with an error.
     Failed {
-        /// Which.
+        /// The error message.
         reason: String,
     },
 }
 
 impl Station {
-    /// The activities that wait, that are being run, and that have failed, as of one snapshot: up to
-    /// `limit` of each of the three.
+    /// Lists the pending, claimed and failed tasks from one snapshot, up to `limit` for each state.
     pub fn list_tasks(&mut self, limit: usize) -> Result<Vec<TaskInfo>> {
         self.transaction(|tx| {
             let node = |node: &Node| {
@@ -89,7 +88,8 @@ impl Station {
     }
 }
 
-/// Lists up to `limit` of what is linked from `at` on: `describe` returns the next one, name and state.
+/// Appends the linked list that starts at `at` to `listed`, until `listed` has `limit` entries.
+/// `describe` returns a node's successor, name and state.
 fn collect_list<T: Plain>(
     tx: &Transaction<'_>,
     mut at: Ptr<T>,
@@ -124,7 +124,7 @@ mod tests {
         type Output = u64;
 
         fn run(context: TaskContext<'_, Self>, _: u64) -> Result<Done<Self>> {
-            context.complete(|tx| Err(tx.abort("as it should")))
+            context.complete(|tx| Err(tx.abort("intentional failure")))
         }
     }
 
@@ -178,6 +178,6 @@ mod tests {
         let [TaskState::Failed { reason }] = failed.as_slice() else {
             panic!("{failed:?}")
         };
-        assert!(reason.contains("as it should"), "{reason}");
+        assert!(reason.contains("intentional failure"), "{reason}");
     }
 }

@@ -1,21 +1,22 @@
-//! Activities: tasks in the heap, run exactly once whatever dies.
+//! A distributed task queue in the heap. Each task completes exactly once, even if stations fail.
 //!
 //! ```text
 //!   spawn            claim (short)          run              complete (one transaction)
-//!  ---------> pending ---------> claimed ---------> ... ---------> results there, claim gone
+//!  ---------> pending ---------> claimed ---------> ... ---------> results stored, claim removed
 //!                ^                  |
-//!                +------------------+   the claimer's incarnation is dead
+//!                +------------------+   the claiming incarnation has failed
 //! ```
 //!
-//! The claim records the incarnation that took it. The final transaction puts the results into the
-//! heap and removes the claim together, so the effects are there once or not yet. If the station
-//! dies in between, whoever finds a claim of a dead incarnation makes it pending again.
+//! A claim records the incarnation that is running the task. The final transaction stores the
+//! results and removes the claim atomically, so the task's effects are never applied twice. If the
+//! station fails before that, any station that finds the orphaned claim makes the task pending
+//! again.
 //!
-//! The queue is striped: activities are spread over the stripes, and each station looks for work
-//! from a place of its own on, so that claims seldom conflict.
+//! The queue is striped. Tasks are spread over the stripes, and each station starts its search at a
+//! different stripe, so claims rarely conflict.
 //!
 //! ```
-//! use plurix::task::{Task, Done, Work};
+//! use plurix::task::{Done, Task, TaskContext};
 //! use plurix::{Cluster, Result};
 //!
 //! struct Square;
@@ -25,17 +26,21 @@
 //!     type Argument = u64;
 //!     type Output = u64;
 //!
-//!     fn run(work: Work<'_, Self>, number: u64) -> Result<Done<Self>> {
-//!         work.complete(|_| Ok(number * number))
+//!     fn run(context: TaskContext<'_, Self>, number: u64) -> Result<Done<Self>> {
+//!         context.complete(|_| Ok(number * number))
 //!     }
 //! }
 //!
 //! let mut cluster = Cluster::local(1)?;
 //! let station = &mut cluster.stations()[0];
 //! station.register::<Square>();
-//! let squares = station.transaction(|tx| [1, 2, 3].map(|n| tx.spawn::<Square>(n)).into_iter().collect::<Result<Vec<_>>>())?;
+//! let squares = station.transaction(|tx| {
+//!     (1..=3).map(|n| tx.spawn::<Square>(n)).collect::<Result<Vec<_>>>()
+//! })?;
 //! station.wait_all()?;
-//! let sum = station.transaction(|tx| squares.iter().map(|square| Ok(tx.result(*square)?.unwrap_or(0))).sum::<Result<u64>>())?;
+//! let sum = station.transaction(|tx| {
+//!     squares.iter().map(|square| Ok(tx.result(*square)?.unwrap_or(0))).sum::<Result<u64>>()
+//! })?;
 //! assert_eq!(sum, 14);
 //! # Ok::<_, plurix::Error>(())
 //! ```
@@ -53,30 +58,31 @@ use crate::station::{Claim, Station};
 pub use handle::TaskHandle;
 pub use list::{TaskInfo, TaskState};
 
-/// The longest name of an activity, in bytes.
+/// Maximum length of a task name, in bytes.
 pub const NAME_BYTES_MAX: usize = 40;
 
-/// A function that stations run for each other.
+/// A function that any station can run after another station has spawned it.
 pub trait Task: Sized + 'static {
-    /// Names the function in the heap; 1 to [`NAME_BYTES_MAX`] bytes.
+    /// The name that identifies this task type in the heap: 1 to [`NAME_BYTES_MAX`] bytes.
     const NAME: &'static str;
-    /// What it is told.
+    /// The task's input.
     type Argument: Plain;
-    /// What it returns.
+    /// The task's result.
     type Output: Plain;
-    /// So many stations may die one after the other while they run it; then it is given up, for it kills
-    /// them. Say more for what takes hours, or where machines are often taken away; 0 for never.
+    /// Number of consecutive stations that may fail while running this task before the task is
+    /// assumed to be the cause and is marked as failed. Raise it for tasks that take hours or run
+    /// on preemptible machines. Zero means no limit.
     const STATION_FAILURES_MAX: u16 = 8;
 
-    /// Does the work and ends with [`TaskContext::complete`]. If the station dies, another one runs it
-    /// again: what it does before `complete` must bear repetition.
+    /// Runs the task, finishing with [`TaskContext::complete`]. If the station fails, another
+    /// station runs the task again, so everything before `complete` must be idempotent.
     ///
     /// # Errors
-    /// If this is an error, the activity has failed and is not run again.
+    /// Returning an error marks the task as failed, and it is not retried.
     fn run(context: TaskContext<'_, Self>, argument: Self::Argument) -> Result<Done<Self>>;
 }
 
-/// What a running activity can do.
+/// The operations available to a running task.
 #[derive(Debug)]
 pub struct TaskContext<'s, A> {
     station: &'s mut Station,
@@ -84,33 +90,34 @@ pub struct TaskContext<'s, A> {
     task: PhantomData<fn() -> A>,
 }
 
-/// Proves that an activity was completed.
+/// Proof that a task has called [`TaskContext::complete`].
 #[derive(Debug)]
 pub struct Done<A>(PhantomData<fn() -> A>);
 
-/// How many activities there are.
+/// Number of tasks in each state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct TaskCounts {
-    /// They wait to be claimed.
+    /// Tasks waiting to be claimed.
     pub pending: u64,
-    /// Somebody runs them.
+    /// Tasks claimed by a station.
     pub claimed: u64,
-    /// They are done.
+    /// Tasks that completed successfully.
     pub completed: u64,
-    /// They ended with an error.
+    /// Tasks that ended with an error.
     pub failed: u64,
 }
 
 impl TaskCounts {
-    /// Those that are not finished.
+    /// Number of pending and claimed tasks.
     #[must_use]
     pub fn outstanding(&self) -> u64 {
         self.pending + self.claimed
     }
 }
 
-/// Tells this activity, with its argument and output, from others.
+/// Identifies a task type by its name and the layouts of its argument and output. The value is
+/// stored in the heap, so the strings hashed here must not change.
 fn fingerprint<A: Task>() -> u64 {
     Layout::of_primitive("activity", 0)
         .field(A::NAME, 0, <A::Argument as Plain>::LAYOUT)

@@ -1,10 +1,10 @@
-//! The queue of activities in the heap: stripes of linked lists.
+//! The task queue in the heap: linked lists, divided into stripes.
 //!
 //! ```text
 //!  stripe (512 bytes):
-//!   line 0: pending   head, tail, count     spawners append, claimers take from the head
-//!   line 1: claimed   head, count           by whom is in each node
-//!   line 2: finished  completed, failed, first failure
+//!   cache line 0: pending   head, tail, count    spawn appends, claim removes the head
+//!   cache line 1: claimed   head, count          each node records the claiming incarnation
+//!   cache line 2: finished  completed, failed, latest failure
 //! ```
 
 use plurix_wire::Incarnation;
@@ -17,10 +17,11 @@ use crate::ptr::Ptr;
 use crate::station::Claim;
 use crate::transaction::Transaction;
 
-/// Bytes kept of the reason of a failure.
+/// Maximum stored length of a failure reason, in bytes.
 const REASON_BYTES: usize = 160;
 const CACHE_LINE: u64 = 64;
-/// Stripes are a power of two, so that what lies above them in a number does not name another one.
+/// Position of the claim's commit number in `Node::stripe`. The number of stripes is a power of
+/// two, so these high bits do not affect the stripe index.
 pub(super) const SINCE_SHIFT: u32 = 16;
 
 const _: () = assert!(STRIPES.is_power_of_two() && STRIPES <= 1 << SINCE_SHIFT);
@@ -42,11 +43,11 @@ pub(super) struct Claimed {
 pub(super) struct Finished {
     completed: u64,
     failed: u64,
-    /// The failures, newest first.
+    /// List of failure records, newest first.
     pub(super) failure: Ptr<Failure>,
 }
 
-/// Why an activity failed.
+/// The record of a failed task.
 #[plain]
 pub(super) struct Failure {
     pub(super) next: Ptr<Failure>,
@@ -54,19 +55,20 @@ pub(super) struct Failure {
     pub(super) reason: [u8; REASON_BYTES],
 }
 
-/// One activity.
+/// A task in a pending or claimed list.
 #[plain]
 pub(super) struct Node {
     pub(super) next: Ptr<Node>,
     previous: Ptr<Node>,
-    /// Who runs it; zero while it is pending.
+    /// The incarnation that holds the claim, or zero while the task is pending.
     pub(super) incarnation: u64,
-    /// In whose stripe it is claimed, and from bit [`SINCE_SHIFT`] on at which commit it was.
+    /// Low bits: the stripe whose claimed list contains this node. From bit [`SINCE_SHIFT`]: the
+    /// commit number at which it was claimed.
     pub(super) stripe: u64,
     pub(super) claims: u32,
-    /// Stations that died while they ran it, since one last gave it back.
+    /// Number of stations that failed while running this task since it was last released.
     station_failures: u16,
-    /// When it is given up; zero for never.
+    /// Value of `station_failures` at which the task is marked as failed. Zero means no limit.
     station_failures_max: u16,
     pub(super) fingerprint: u64,
     pub(super) argument: Ptr<[u8]>,
@@ -90,7 +92,7 @@ pub(super) fn finished(index: usize) -> Ptr<Finished> {
     Ptr::at(stripe(index) + 2 * CACHE_LINE)
 }
 
-/// Text in a fixed number of bytes, padded with zeros.
+/// Truncates or zero-pads `text` to `N` bytes.
 fn pack_text<const N: usize>(text: &str) -> [u8; N] {
     let mut bytes = [0; N];
     let length = text.floor_char_boundary(N);
@@ -98,14 +100,14 @@ fn pack_text<const N: usize>(text: &str) -> [u8; N] {
     bytes
 }
 
-/// The text that [`pack_text`] packed.
+/// Inverse of [`pack_text`].
 pub(super) fn unpack_text(bytes: &[u8]) -> String {
     let text = bytes.split(|byte| *byte == 0).next();
     String::from_utf8_lossy(text.unwrap_or_default()).into_owned()
 }
 
 impl Transaction<'_> {
-    /// Makes an activity pending once this transaction commits.
+    /// Spawns a task, which becomes pending when this transaction commits.
     pub fn spawn<A: Task>(
         &mut self,
         argument: A::Argument,
@@ -113,7 +115,7 @@ impl Transaction<'_> {
         const {
             assert!(
                 !A::NAME.is_empty() && A::NAME.len() <= NAME_BYTES_MAX,
-                "name of an activity"
+                "Task::NAME must be 1 to 40 bytes long"
             );
         }
         let result = handle::alloc_result_cell::<A::Output>(self)?;
@@ -136,7 +138,7 @@ impl Transaction<'_> {
     }
 }
 
-/// Puts a node at the end of a stripe's pending list.
+/// Appends a node to a stripe's pending list.
 fn append(tx: &mut Transaction<'_>, index: usize, node: Ptr<Node>) -> Result<()> {
     let list = tx.get_mut(pending(index))?;
     let last = std::mem::replace(&mut list.tail, node);
@@ -149,26 +151,26 @@ fn append(tx: &mut Transaction<'_>, index: usize, node: Ptr<Node>) -> Result<()>
     Ok(())
 }
 
-/// A stripe for a new activity. One station may spawn all that the others run, so its own stripe
-/// would be everybody's.
+/// Chooses the stripe for a new task by its address. One station may spawn all tasks, so using that
+/// station's stripe would make every other station contend for it.
 fn stripe_for(node: Ptr<Node>) -> usize {
     (node.offset() / CACHE_LINE) as usize % STRIPES
 }
 
-/// The stripes in the order in which station `own` looks for work: neighbours begin far apart, so
-/// that they meet late.
+/// The order in which station `own` searches the stripes. Consecutive stations start far apart to
+/// delay contention.
 fn search_order(own: usize) -> impl Iterator<Item = usize> {
     const STRIDE: usize = 23;
     (0..STRIPES).map(move |step| (own * STRIDE + step) % STRIPES)
 }
 
-/// Where there is something to claim, by a look that changes nothing.
+/// The result of a read-only search for a task to claim.
 pub(super) enum SearchResult {
-    /// This stripe has pending activities.
+    /// This stripe has pending tasks.
     Pending(usize),
-    /// This stripe has an activity that is claimed by an incarnation that is dead.
+    /// This stripe has a task that is claimed by a failed incarnation.
     Orphan(usize),
-    /// There is nothing to claim now; so many activities are being run.
+    /// No task can be claimed now, and `claimed` tasks are running.
     Nothing { claimed: u64 },
 }
 
@@ -188,7 +190,7 @@ pub(super) fn find_work(tx: &Transaction<'_>) -> Result<SearchResult> {
     Ok(SearchResult::Nothing { claimed: running })
 }
 
-/// The first activity on a stripe's claimed list whose claimer is dead.
+/// Returns the first task on a stripe's claimed list whose incarnation has failed.
 fn find_orphan(tx: &Transaction<'_>, index: usize) -> Result<Option<Ptr<Node>>> {
     let list = *tx.get(claimed(index))?;
     let mut node = list.head;
@@ -202,7 +204,7 @@ fn find_orphan(tx: &Transaction<'_>, index: usize) -> Result<Option<Ptr<Node>>> 
     Ok(None)
 }
 
-/// Takes the first pending activity of a stripe, if there still is one.
+/// Claims the first pending task of a stripe, if there still is one.
 pub(super) fn claim(tx: &mut Transaction<'_>, index: usize) -> Result<Option<(Claim, Node)>> {
     let head = tx.get(pending(index))?.head;
     if head.is_null() {
@@ -234,7 +236,7 @@ pub(super) fn claim(tx: &mut Transaction<'_>, index: usize) -> Result<Option<(Cl
     Ok(Some((claim, *node)))
 }
 
-/// Removes a node from the claimed list that it is on.
+/// Removes a node from its claimed list.
 fn unlink(tx: &mut Transaction<'_>, node: Ptr<Node>) -> Result<Node> {
     let found = *tx.get(node)?;
     let list = claimed(found.stripe as usize);
@@ -251,9 +253,9 @@ fn unlink(tx: &mut Transaction<'_>, node: Ptr<Node>) -> Result<Node> {
     Ok(found)
 }
 
-/// Makes an activity of a stripe whose claimer is dead pending again, or gives it up if too many died
-/// of it. It is looked for anew: one that an earlier transaction has found may since have been freed
-/// by others, completed, and its memory be something else.
+/// Requeues an orphaned task of a stripe, or marks it as failed if too many stations have failed
+/// while running it. This searches for the orphan again: since an earlier transaction found it,
+/// another station may have recovered and completed it, and its memory may have been reused.
 pub(super) fn recover_orphan(tx: &mut Transaction<'_>, index: usize) -> Result<()> {
     let Some(node) = find_orphan(tx, index)? else {
         return Ok(());
@@ -261,13 +263,16 @@ pub(super) fn recover_orphan(tx: &mut Transaction<'_>, index: usize) -> Result<(
     let found = tx.get_mut(node)?;
     found.station_failures = found.station_failures.saturating_add(1);
     if found.station_failures_max > 0 && found.station_failures >= found.station_failures_max {
-        let reason = format!("{} stations died while they ran it", found.station_failures);
+        let reason = format!(
+            "{} stations failed while running this task",
+            found.station_failures
+        );
         return mark_failed(tx, node, &reason);
     }
     requeue(tx, node)
 }
 
-/// Makes an activity that this station has claimed pending again.
+/// Releases this station's claim, which makes the task pending again.
 pub(super) fn release(tx: &mut Transaction<'_>, claim: Claim) -> Result<()> {
     if holds_claim(tx, claim)? {
         let node = node_of(claim);
@@ -285,18 +290,17 @@ fn requeue(tx: &mut Transaction<'_>, node: Ptr<Node>) -> Result<()> {
     append(tx, tx.start.arena, node)
 }
 
-/// The activity that was claimed.
 pub(super) fn node_of(claim: Claim) -> Ptr<Node> {
     Ptr::at(claim.node)
 }
 
-/// Whether the claim is still this life's.
+/// Whether the current incarnation still holds `claim`.
 pub(super) fn holds_claim(tx: &Transaction<'_>, claim: Claim) -> Result<bool> {
     Ok(tx.incarnation() == claim.incarnation
         && tx.get(node_of(claim))?.incarnation == claim.incarnation.0)
 }
 
-/// Ends a claimed activity with its result.
+/// Stores the result of a claimed task and removes the task.
 pub(super) fn complete<A: Task>(
     tx: &mut Transaction<'_>,
     claim: Claim,
@@ -309,7 +313,7 @@ pub(super) fn complete<A: Task>(
     tx.free(node_of(claim))
 }
 
-/// Ends a claimed activity without a result.
+/// Removes a claimed task and records its failure.
 pub(super) fn mark_failed(tx: &mut Transaction<'_>, node: Ptr<Node>, reason: &str) -> Result<()> {
     let found = unlink(tx, node)?;
     handle::fail(tx, found.result)?;
@@ -326,7 +330,7 @@ pub(super) fn mark_failed(tx: &mut Transaction<'_>, node: Ptr<Node>, reason: &st
     tx.free(node)
 }
 
-/// The newest failure of any stripe.
+/// Returns the latest failure of the first stripe that has one.
 pub(super) fn find_failure(tx: &Transaction<'_>) -> Result<Option<ErrorKind>> {
     for index in 0..STRIPES {
         let failure = tx.get(finished(index))?.failure;
@@ -339,7 +343,7 @@ pub(super) fn find_failure(tx: &Transaction<'_>) -> Result<Option<ErrorKind>> {
     Ok(None)
 }
 
-/// Frees what is kept of failures; the counts stay.
+/// Frees all failure records and returns their number. The failure counts are unchanged.
 pub(super) fn clear_failures(tx: &mut Transaction<'_>) -> Result<u64> {
     let mut cleared = 0;
     for index in 0..STRIPES {

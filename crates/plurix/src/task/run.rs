@@ -1,4 +1,4 @@
-//! Claiming and running activities, and waiting until all are done.
+//! Claiming and running tasks, and waiting for them to finish.
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -14,12 +14,12 @@ use crate::station::{Claim, RegisteredTask, Station};
 use crate::team::{Program, Report, TeamError, TeamOptions};
 use crate::transaction::Transaction;
 
-/// A station without work looks again after this long even if it heard nothing.
+/// Maximum time that an idle station waits for an update before it checks the queue again.
 const IDLE_MAX: Duration = Duration::from_millis(100);
 
 impl<A: Task> TaskContext<'_, A> {
-    /// Runs a transaction of its own, before the final one. What it changes is in the heap even if
-    /// the station dies before the activity is completed.
+    /// Runs an intermediate transaction. Its changes remain in the heap even if the station fails
+    /// before the task completes.
     pub fn transaction<R>(
         &mut self,
         body: impl FnMut(&mut Transaction<'_>) -> Result<R>,
@@ -27,7 +27,8 @@ impl<A: Task> TaskContext<'_, A> {
         self.station.transaction(body)
     }
 
-    /// Runs a program as one station of a team, each of whose stations runs such an activity.
+    /// Runs `program` as one station of a team. Every station of the team must run a task that
+    /// makes this call.
     pub fn run_team<P: Program>(
         &mut self,
         team: &TeamOptions,
@@ -36,7 +37,7 @@ impl<A: Task> TaskContext<'_, A> {
         self.station.run_team(team, program)
     }
 
-    /// As [`run_team`](Self::run_team), and leaves in the heap what `finish` writes there.
+    /// Like [`run_team`](Self::run_team), but also commits what `finish` writes to the heap.
     pub fn run_team_to<P: Program>(
         &mut self,
         team: &TeamOptions,
@@ -46,21 +47,21 @@ impl<A: Task> TaskContext<'_, A> {
         self.station.run_team_and_finish(team, program, finish)
     }
 
-    /// The number of the station that runs it.
+    /// The number of the station that is running this task.
     #[must_use]
     pub fn station(&self) -> u32 {
         self.station.number()
     }
 
-    /// The final transaction: what `body` changes and the end of the activity are in the heap
-    /// together, or neither is.
+    /// Runs the task's final transaction. The changes that `body` makes and the completion of the
+    /// task commit atomically.
     pub fn complete(
         self,
         mut body: impl FnMut(&mut Transaction<'_>) -> Result<A::Output>,
     ) -> Result<Done<A>> {
         let claim = self.claim;
         self.station.transaction(|tx| {
-            // After a new life began, the claim belongs to whoever freed it.
+            // If the station has rejoined as a new incarnation, it no longer holds the claim.
             let is_claimed = queue::holds_claim(tx, claim)?;
             if is_claimed || mutant::triggers(Mutant::RunTwice) {
                 let output = body(tx)?;
@@ -74,24 +75,24 @@ impl<A: Task> TaskContext<'_, A> {
 }
 
 impl Station {
-    /// Enables this station to run activities of this kind.
+    /// Registers a task type so that this station can run it.
     pub fn register<A: Task>(&mut self) {
         let (name, run) = (A::NAME, run::<A>);
         let registered = &mut self.tasks.registered;
         registered.insert(fingerprint::<A>(), RegisteredTask { name, run });
     }
 
-    /// Claims and runs one activity; returns whether there was one.
+    /// Claims and runs one task. Returns whether there was one.
     ///
     /// # Errors
-    /// [`ErrorKind::NotRegistered`] or [`ErrorKind::LayoutMismatch`] if this program cannot run what
-    /// is pending; as [`transaction`](Self::transaction). The failure of the activity itself is no
-    /// error here: [`wait_all`](Self::wait_all) tells it.
+    /// [`ErrorKind::NotRegistered`] or [`ErrorKind::LayoutMismatch`] if this program cannot run the
+    /// pending task, and the errors of [`transaction`](Self::transaction). A failure of the task
+    /// itself is reported by [`wait_all`](Self::wait_all) instead.
     pub fn run_next_task(&mut self) -> Result<bool> {
         Ok(matches!(self.run_once()?, RunOutcome::Ran))
     }
 
-    /// Runs activities until none is pending and none is running anywhere.
+    /// Runs tasks until none is pending or running on any station.
     pub fn wait_all(&mut self) -> Result<()> {
         loop {
             match self.run_once()? {
@@ -106,11 +107,11 @@ impl Station {
         }
     }
 
-    /// Runs activities until `spawned` is finished, and returns its result. For several, wait for one after
-    /// the other.
+    /// Runs tasks until `spawned` has finished, and returns its result. To wait for several tasks,
+    /// call this for each one.
     ///
     /// # Errors
-    /// [`ErrorKind::TaskFailed`] if there will be no result.
+    /// [`ErrorKind::TaskFailed`] if the task has failed.
     pub fn wait_for<O: Plain>(&mut self, spawned: TaskHandle<O>) -> Result<O> {
         loop {
             if let Some(result) = self.transaction(|tx| tx.result(spawned))? {
@@ -122,13 +123,13 @@ impl Station {
         }
     }
 
-    /// Forgets the failures that [`wait_all`](Self::wait_all) tells, so that other activities of
-    /// this heap can be waited for; returns how many there were.
+    /// Clears the recorded task failures, so that [`wait_all`](Self::wait_all) no longer reports
+    /// them. Returns the number of failures cleared.
     pub fn clear_failures(&mut self) -> Result<u64> {
         self.transaction(queue::clear_failures)
     }
 
-    /// Runs activities as they come, until `done` returns true; it is asked between activities.
+    /// Runs tasks as they arrive until `done` returns true. `done` is called between tasks.
     pub fn serve(&mut self, mut done: impl FnMut(&mut Self) -> Result<bool>) -> Result<()> {
         while !done(self)? {
             if !self.run_next_task()? {
@@ -138,15 +139,16 @@ impl Station {
         Ok(())
     }
 
-    /// How many activities there are, and how many are done.
+    /// Returns the number of tasks in each state.
     pub fn task_counts(&mut self) -> Result<TaskCounts> {
         self.transaction(|tx| queue::task_counts(tx))
     }
 
-    /// Looks for work and does one thing.
+    /// Runs one pending task or recovers one orphaned task, if there is any.
     fn run_once(&mut self) -> Result<RunOutcome> {
         match self.try_run_once() {
-            // A new life has begun. If the old one had claimed something, that is an orphan now.
+            // The station has rejoined as a new incarnation. Any claim of the old one is now an
+            // orphan.
             Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => self
                 .shared
                 .driver()
@@ -157,8 +159,8 @@ impl Station {
     }
 
     fn try_run_once(&mut self) -> Result<RunOutcome> {
-        // An error may have kept it from being given back, such as a full log; nobody else would
-        // ever run it while this station lives.
+        // An error such as a full log may have prevented the previous claim from being released. No
+        // other station would run that task while this station is alive.
         if let Some(claim) = self.tasks.claim {
             self.transaction(|tx| queue::release(tx, claim))?;
             self.tasks.claim = None;
@@ -190,7 +192,7 @@ impl Station {
         }
     }
 
-    /// Why an activity of this name cannot be run here.
+    /// The error for a task called `name` whose fingerprint is not registered.
     fn unknown_task_error(&self, name: String) -> ErrorKind {
         let mut registered = self.tasks.registered.values();
         match registered.any(|registered| registered.name == name) {
@@ -205,17 +207,17 @@ enum RunOutcome {
     Idle { claimed: u64 },
 }
 
-/// Runs a claimed activity to its end.
+/// Runs a claimed task and records its failure, if any.
 fn run<A: Task>(station: &mut Station, claim: Claim) -> Result<()> {
     let argument = station.transaction(|tx| {
-        // If a new life has begun since the claim, the node may be anything by now.
+        // If the station has rejoined since the claim, the node may have been freed and reused.
         if !queue::holds_claim(tx, claim)? {
             return Ok(None);
         }
         let node = *tx.get(queue::node_of(claim))?;
         let bytes = tx.get(node.argument)?;
         let argument = A::Argument::read_from_bytes(bytes).ok();
-        argument.or_corrupt("argument of an activity").map(Some)
+        argument.or_corrupt("task argument").map(Some)
     })?;
     let Some(argument) = argument else {
         return Ok(());
@@ -229,10 +231,10 @@ fn run<A: Task>(station: &mut Station, claim: Claim) -> Result<()> {
         return Ok(());
     };
     if is_station_error(error.kind()) {
-        // Not the activity's fault: somebody else, or this station later, runs it again.
+        // The error is not caused by the task, so release the task to be run again.
         let released = station.transaction(|tx| queue::release(tx, claim));
         return match (error.kind(), released) {
-            // A new life has begun; the claim is an orphan now and freed like any other.
+            // The station has rejoined, so the claim is an orphan and is recovered as usual.
             (ErrorKind::OutcomeUnknown, Ok(())) => Ok(()),
             (ErrorKind::Team(reason), released) if matches!(**reason, TeamError::Fenced) => {
                 released

@@ -1,22 +1,23 @@
-//! Transactional regions of a team that has others as well, whose pages its stations pass to each other.
+//! Transactional regions in a team that also has page-based (weak or sequential) regions.
 //!
-//! Such a region is in the heap, and workers use it in [steps](super::Worker::atomically) alone. Each step is a
-//! transaction, which runs again if another one was faster. A whole phase could not: others may have seen what it wrote
-//! to other regions.
+//! Workers access these regions only in [atomic sections](super::Worker::atomically). Each section
+//! is a heap transaction that is retried on conflict. A whole phase cannot be retried, because
+//! other workers may have seen its writes to page-based regions.
 //!
-//! A team that loses a station goes back to a recovery line, and these regions go with it. For that, the first step that
-//! changes a page behind a cut keeps an image of the page beside it, in the same transaction:
+//! When the team rolls back to a checkpoint, the transactional regions must roll back too. The
+//! first section that modifies a page after a checkpoint barrier therefore saves a before-image of
+//! the page, in the same transaction:
 //!
 //! ```text
-//!   cut 3 ── a step changes page 7 ──► image (3, 7) ── more changes of it ── cut 5 ── … ──► image (5, 7)
-//!                                                                                  │ the line of cut 5 is taken
-//!   image (3, 7) goes ◄────────────────────────────────────────────────────────────┘
+//!   barrier 3 ── page 7 written ──► image (3, 7) ── more writes ── barrier 5 ──► image (5, 7)
+//!                                                                      │ checkpoint 5 commits
+//!   image (3, 7) is freed ◄────────────────────────────────────────────┘
 //! ```
 //!
 //! **Invariants**
-//! 1. At a cut to which the team may go back, a page was as in its image of that cut; if it has none, as in the one of
-//!    the next cut that has one; if there is none either, as it is now.
-//! 2. Once a team has formed anew, no worker of the formation before changes anything.
+//! 1. For every barrier that the team may roll back to, a page's contents at that barrier are in
+//!    its earliest image from that barrier onward. If it has no such image, the page is unchanged.
+//! 2. Once a new membership epoch has started, workers of earlier epochs cannot modify the regions.
 
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -35,20 +36,21 @@ use crate::ptr::Ptr;
 use crate::station::{Station, Statistics};
 use crate::transaction::{Slices, Transaction};
 
-/// So many pages are put back by one transaction.
+/// Number of pages that one rollback transaction restores.
 const ROLLBACK_BATCH_PAGES: usize = 2048;
 
-/// What the heap has of it.
+/// The rollback state of a team's transactional regions, stored in the heap.
 #[plain]
 struct Record {
-    /// The team as it is now.
+    /// The id of the current membership epoch.
     epoch: u64,
-    /// The cut of the newest line that anybody has heard of: there are no images of earlier ones.
+    /// The phase of the latest checkpoint known to be committed. Earlier images have been freed.
     committed: u64,
     before_images: HeapMap<ImageKey, Ptr<PageBytes>>,
 }
 
-/// Of which page an image is, and of which cut: both are numbers, a cut's is that of the phase behind it.
+/// Identifies a before-image by page number and checkpoint barrier. A barrier is numbered by the
+/// phase that follows it.
 #[plain]
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct ImageKey {
@@ -58,16 +60,16 @@ struct ImageKey {
 
 impl PlainKey for ImageKey {}
 
-/// What a worker's station knows of cuts when a step begins.
+/// The checkpoint progress of a station, as phase numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct CheckpointPhases {
-    /// The last cut,
+    /// The phase that follows the last checkpoint barrier.
     pub(super) barrier: u64,
-    /// and the last one whose line is in the heap.
+    /// The phase that follows the last committed checkpoint.
     pub(super) committed: u64,
 }
 
-/// The transactional regions of a team, for the workers of one station.
+/// A station's access to the transactional regions of its team.
 pub(super) struct TransactionalRegions {
     pub(super) sessions: Arc<WorkerSessions>,
     record: Ptr<Record>,
@@ -79,8 +81,8 @@ fn root(name: &str) -> String {
     format!("steps/{name}")
 }
 
-/// Puts the transactional regions of a team back as they were when it came to a phase, with which it goes on.
-/// Nobody of an earlier formation changes them any more.
+/// Restores the transactional regions to their state at the start of `phase`, and fences the
+/// workers of earlier epochs.
 pub(super) fn roll_back(
     station: &mut Station,
     team: &TeamOptions,
@@ -148,7 +150,7 @@ pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
 }
 
 impl TransactionalRegions {
-    /// Those of a team that has gone back.
+    /// Opens the regions. [`roll_back`] must have run for this epoch.
     pub(super) fn new(
         station: &mut Station,
         team: &TeamOptions,
@@ -165,14 +167,15 @@ impl TransactionalRegions {
         })
     }
 
-    /// Begins a step's transaction: nobody has formed the team anew.
+    /// Fails if a newer membership epoch has started. Called at the start of each transaction.
     fn check_epoch(&self, tx: &mut Transaction<'_>) -> Result<()> {
-        // Also what others did before a barrier, and wrote down nowhere else.
+        // Barriers carry no commit numbers, so only the latest snapshot is sure to include what
+        // other workers committed before a barrier.
         tx.latest()?;
         if tx.get(self.record)?.epoch == self.epoch {
             return Ok(());
         }
-        let why = "the others have formed the team anew".into();
+        let why = "the other stations have re-formed the team".into();
         Err(TeamError::PeerFailed {
             rank: self.rank,
             reason: why,
@@ -180,7 +183,7 @@ impl TransactionalRegions {
         .into())
     }
 
-    /// Keeps images of the pages that the transaction has changed, and nobody has since this cut.
+    /// Saves a before-image of each page that `tx` is the first to modify since `barrier`.
     fn save_before_images(&self, tx: &mut Transaction<'_>, barrier: u64) -> Result<()> {
         let images = tx.get(self.record)?.before_images;
         let mut fresh = Vec::new();
@@ -196,7 +199,8 @@ impl TransactionalRegions {
         Ok(())
     }
 
-    /// Frees the images that no line needs any more, unless somebody has.
+    /// Frees the images that predate the checkpoint of phase `committed`, unless another worker
+    /// has.
     fn free_images_before(&self, station: &mut Station, committed: u64) -> Result<()> {
         station.transaction(|tx| {
             self.check_epoch(tx)?;
@@ -221,19 +225,19 @@ fn image_key(page: PageNumber, barrier: u64) -> ImageKey {
     ImageKey { page, barrier }
 }
 
-/// A worker's way to transactional regions.
+/// Runs the atomic sections of one worker.
 pub(super) struct SectionRunner<'t> {
     regions: &'t TransactionalRegions,
-    /// Once it was needed.
+    /// Opened on first use.
     session: Mutex<Option<Box<RunnerSession>>>,
 }
 
-/// The station by which a worker takes steps.
+/// The session in which a worker runs its atomic sections.
 struct RunnerSession {
     station: Station,
-    /// What it has done of which the team knows.
+    /// The session's statistics when they were last added to the team's counters.
     reported: Statistics,
-    /// The images before this line are gone.
+    /// Images from before this phase are known to have been freed.
     committed: u64,
 }
 
@@ -243,8 +247,8 @@ impl<'t> SectionRunner<'t> {
         Self { regions, session }
     }
 
-    /// Takes a step: a transaction in which `body` works on slices that it gives back, and on `place`, which outlives
-    /// them.
+    /// Runs `body` as a transaction. `body` must return the slices that it is given. `context` is
+    /// passed through, so that it can be borrowed for the lifetime of the slices.
     pub(super) fn run<R, P>(
         &self,
         phases: CheckpointPhases,
@@ -266,7 +270,7 @@ impl<'t> SectionRunner<'t> {
             station,
             reported,
             committed,
-        } = &mut **session.as_mut().expect("it has joined");
+        } = &mut **session.as_mut().expect("the session was opened above");
         if phases.committed > *committed {
             self.regions.free_images_before(station, phases.committed)?;
             *committed = phases.committed;
@@ -286,20 +290,20 @@ impl<'t> SectionRunner<'t> {
     }
 }
 
-/// The regions that a step changes: it may run again if these are transactional, and others could have seen what it
-/// did to others. So it does one or the other.
+/// A running atomic section. It may either access transactional regions or modify other regions,
+/// but not both: a transaction can be retried, whereas other writes cannot be undone.
 pub(super) struct AtomicSection<'t> {
     pub(super) slices: Slices<'t>,
     kind: AtomicU8,
 }
 
-/// What a step is on.
+/// The kind of memory that an atomic section uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub(super) enum SectionKind {
-    /// Transactional regions.
+    /// The section accesses transactional regions.
     Heap = 1,
-    /// Others, which it changes.
+    /// The section modifies page-based regions.
     Pages = 2,
 }
 
@@ -309,7 +313,7 @@ impl<'t> AtomicSection<'t> {
         Self { slices, kind }
     }
 
-    /// The step does something of this kind.
+    /// Records that the section uses memory of this kind. Fails if it has used the other kind.
     pub(super) fn restrict_to(&self, kind: SectionKind) -> Result<()> {
         let (kind, relaxed) = (kind as u8, Ordering::Relaxed);
         match self.kind.compare_exchange(0, kind, relaxed, relaxed) {

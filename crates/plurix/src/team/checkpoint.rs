@@ -1,4 +1,4 @@
-//! When a team's memory becomes a recovery line, and what the engine knows of the one under way.
+//! Team checkpoints: the policy that schedules them, and the engine's state of those in progress.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -12,18 +12,19 @@ use tracing::debug;
 use super::atomic_section::CheckpointPhases;
 use super::checkpoint_client::Mailbox;
 
-/// When recovery lines are taken, and whether workers wait for them.
+/// How often a team takes checkpoints, and whether its workers wait for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CheckpointPolicy {
-    /// From one line to the next, at least: a line is taken at the end of a phase.
+    /// Minimum time between two checkpoints. Checkpoints are taken only at the end of a phase.
     pub interval: Duration,
-    /// With [`CheckpointStrategy::Blocking`] workers wait until a line is on disk. Else they compute on.
+    /// With [`CheckpointStrategy::Blocking`], workers wait until the checkpoint is on disk. With
+    /// any other strategy they continue to compute.
     pub strategy: CheckpointStrategy,
 }
 
 impl CheckpointPolicy {
-    /// Lines so often, for which nobody waits.
+    /// Creates a policy that takes non-blocking checkpoints at the given interval.
     #[must_use]
     pub fn every(every: Duration) -> Self {
         Self {
@@ -32,13 +33,13 @@ impl CheckpointPolicy {
         }
     }
 
-    /// Whether workers wait for lines.
+    /// Returns whether workers wait for checkpoints to complete.
     #[must_use]
     pub fn is_blocking(self) -> bool {
         self.strategy == CheckpointStrategy::Blocking
     }
 
-    /// By another strategy.
+    /// Sets the checkpoint strategy.
     #[must_use]
     pub fn strategy(mut self, strategy: CheckpointStrategy) -> Self {
         self.strategy = strategy;
@@ -46,28 +47,29 @@ impl CheckpointPolicy {
     }
 }
 
-/// Recovery lines, as the engine sees them.
+/// The engine's checkpoint state.
 #[derive(Debug)]
 pub(super) struct Checkpoints {
     policy: Option<CheckpointPolicy>,
     mailbox: Mailbox,
-    /// Since when workers compute without one: since the last cut, or the end of a line that they waited for.
+    /// Start of the current interval: the last checkpoint barrier, or the end of the last blocking
+    /// checkpoint.
     interval_start: Instant,
-    /// The next one shall not wait for its time.
+    /// Set if the next checkpoint should not wait for the interval to expire.
     is_urgent: bool,
     /// The most recent checkpoint was abandoned.
     has_failed: bool,
     chain: CheckpointChain,
-    /// Lines that were taken.
+    /// Number of committed checkpoints.
     pub(super) taken: u64,
-    /// Pages of this station in them,
+    /// Pages that this station contributed to committed checkpoints.
     pub(super) pages: u64,
-    /// and those of these that the page server had heard pass.
+    /// Number of contributed pages that the page server had already snooped.
     pub(super) snooped: u64,
-    /// The last cut, and the last one that became a line.
+    /// The phases of the last checkpoint barrier and of the last committed checkpoint.
     pub(super) phases: CheckpointPhases,
-    /// Pages and phases of the lines that have not ended here, by their cuts. There are several if others have
-    /// heard sooner that one ended.
+    /// Page count and phase of each unfinished checkpoint, by barrier ordinal. Several can be
+    /// pending if rank 0 learned of a result before this station did.
     pending: BTreeMap<u32, (u64, u64)>,
 }
 
@@ -88,17 +90,17 @@ impl Checkpoints {
         }
     }
 
-    /// Counts on where those of the formation before have ended.
+    /// Takes over the counters of the previous epoch.
     pub(super) fn inherit_counts(&mut self, previous: &Self) {
         (self.taken, self.pages, self.snooped) = (previous.taken, previous.pages, previous.snooped);
     }
 
-    /// The page server has named the team, which begins.
+    /// Starts an epoch, with the number that the page server assigned to it.
     pub(super) fn begin_epoch(&mut self, epoch: u64) {
         self.chain.begin_epoch(epoch);
     }
 
-    /// The team goes on from a line, with this phase.
+    /// Resumes at `phase` from the checkpoint that was committed as `start`.
     pub(super) fn resume_from(&mut self, start: CommitNumber, phase: u64) {
         let (barrier, committed) = (phase, phase);
         self.phases = CheckpointPhases { barrier, committed };
@@ -110,14 +112,14 @@ impl Checkpoints {
         &self.mailbox
     }
 
-    /// What the barrier is behind which this phase begins, as far as this station has a say. The first one
-    /// decides; the others do not ask the clock at each barrier.
+    /// Returns the kind of barrier that this station proposes before `phase`. Only the coordinator
+    /// (rank 0) initiates checkpoints, so the other stations do not read the clock.
     pub(super) fn barrier_kind(&mut self, phase: u64, is_coordinator: bool) -> BarrierKind {
         let wants_checkpoint = is_coordinator && self.is_due();
         self.chain.barrier_kind(phase, wants_checkpoint)
     }
 
-    /// Whether the next phase would begin with a line, if it began now and this station decided.
+    /// Returns whether a checkpoint is due and none is in progress.
     pub(super) fn is_due(&self) -> bool {
         let is_due = |policy: CheckpointPolicy| {
             self.is_urgent || self.interval_start.elapsed() >= policy.interval
@@ -125,7 +127,8 @@ impl Checkpoints {
         !self.chain.is_in_progress() && self.policy.is_some_and(is_due)
     }
 
-    /// The next line shall not wait for its time, unless one is under way: a log is nearly full.
+    /// Requests a checkpoint before the interval expires, unless one is in progress. Used when a
+    /// message log is nearly full.
     pub(super) fn request_early(&mut self) {
         self.is_urgent |= !self.chain.is_in_progress();
     }
@@ -135,7 +138,7 @@ impl Checkpoints {
         self.policy.map(|policy| policy.interval)
     }
 
-    /// Why an overdue checkpoint is not complete.
+    /// Describes why an overdue checkpoint has not completed.
     pub(super) fn overdue_reason(&self) -> &'static str {
         if self.has_failed {
             "the last attempt was abandoned; check the page server's disk space and its connections"
@@ -146,17 +149,17 @@ impl Checkpoints {
         }
     }
 
-    /// Whether workers are to wait for the line under way.
+    /// Returns whether a blocking checkpoint is in progress.
     pub(super) fn blocks_workers(&self) -> bool {
         self.chain.is_in_progress() && self.policy.is_some_and(CheckpointPolicy::is_blocking)
     }
 
-    /// Pages are wanted that the team's line has.
+    /// Requests pages from the checkpoint that the team resumed from.
     pub(super) fn load(&self, range: PageRange) {
         self.mailbox.post(self.chain.load(range));
     }
 
-    /// A barrier that is a cut has opened.
+    /// Starts a checkpoint after its barrier has been released.
     pub(super) fn begin(
         &mut self,
         barrier: CheckpointBarrier,
@@ -171,7 +174,7 @@ impl Checkpoints {
         self.mailbox.post(self.chain.begin(barrier, sync_state));
     }
 
-    /// The line of this cut is in the heap as this commit; or nowhere.
+    /// Records the result of a checkpoint: its commit number, or `None` if it was aborted.
     pub(super) fn end(
         &mut self,
         barrier: CheckpointBarrier,
@@ -184,10 +187,11 @@ impl Checkpoints {
             target: "plurix::team",
             ordinal = barrier.ordinal,
             commit = number.map(|number| number.0),
-            "a recovery line has ended"
+            "checkpoint ended"
         );
         if self.policy.is_some_and(CheckpointPolicy::is_blocking) {
-            // Workers have waited for it. However long that took, they compute before the next one.
+            // Restart the interval, so that workers compute between blocking checkpoints however
+            // long those take.
             self.interval_start = Instant::now();
         }
         let pending = self.pending.remove(&barrier.ordinal);

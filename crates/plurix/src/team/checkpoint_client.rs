@@ -1,13 +1,13 @@
-//! Keeps a station's recovery lines: a thread with a connection of its own to the page server, which
-//! drives the protocol's [`CheckpointClient`].
+//! The checkpoint thread of a station. It has its own connection to the page server, and drives the
+//! protocol's [`CheckpointClient`].
 //!
 //! ```text
-//!   engine ── jobs, bell ──────────────────► Keeper ── Offer, Pages …, Complete ──► page server
-//!          ◄── collects, a few pages at a time ──┘ ◄── Taken, Refused, Pages ─────┘
+//!   engine ── jobs ───────────────────► client ── BeginShard, Pages …, EndShard ──► page server
+//!          ◄── collects pages in batches ──┘   ◄── Committed, Rejected, Pages ──────┘
 //! ```
 //!
 //! This driver adds what the protocol leaves open: retries with a back-off, a [`ConnectionMonitor`]
-//! for connections that fail silently, and the number of pages that are collected at a time.
+//! for connections that fail silently, and the batch size.
 
 use std::collections::VecDeque;
 use std::os::fd::{AsFd, OwnedFd};
@@ -35,9 +35,11 @@ use super::wait_time::ns;
 use crate::admin::wait_until;
 use crate::session::{HANDSHAKE_TIMEOUT, SessionWatch};
 
-/// Pages that are collected at a time: some 20 µs, for which a worker may have to wait.
+/// Number of pages to collect per batch. A batch holds the driver lock for about 20 µs, which may
+/// delay a worker.
 const COLLECT_BATCH_PAGES: usize = 64;
-/// Where stations have the same memory, a part may have to wait until others have copied theirs.
+/// Retry interval while a shard waits for other stations to copy theirs. This occurs only with
+/// host-shared memory.
 const COLLECT_RETRY_PERIOD: Duration = Duration::from_millis(1);
 /// Minimum and maximum pause between two attempts to reach the page server.
 const RETRY_MIN: Duration = Duration::from_millis(5);
@@ -45,7 +47,7 @@ const RETRY_MAX: Duration = Duration::from_millis(100);
 /// Interval between two checks of a connection's liveness.
 const CHECK_PERIOD: Duration = Duration::from_millis(50);
 
-/// Where the engine leaves jobs.
+/// The queue of jobs from the engine to the checkpoint thread.
 #[derive(Debug, Clone)]
 pub(super) struct Mailbox(Arc<Shared>);
 
@@ -72,20 +74,20 @@ impl Mailbox {
         self.wake();
     }
 
-    /// Nothing will be left any more.
+    /// Closes the mailbox, which stops the checkpoint thread.
     pub(super) fn close(&self) {
         self.0.is_closed.store(true, Ordering::Release);
         self.wake();
     }
 
     fn wake(&self) {
-        // Only a full counter is refused, which wakes as well.
+        // The write fails only if the counter is full, in which case a wake-up is already pending.
         let _ = rustix::io::write(&self.0.waker, &1_u64.to_ne_bytes());
     }
 
     fn take(&self) -> VecDeque<CheckpointRequest> {
         let mut count = [0; 8];
-        // Nothing is there to be read if nobody has rung.
+        // The read fails if no wake-up is pending.
         let _ = rustix::io::read(&self.0.waker, &mut count);
         std::mem::take(&mut self.0.jobs.lock().unwrap_or_else(PoisonError::into_inner))
     }
@@ -95,19 +97,20 @@ impl Mailbox {
     }
 }
 
-/// How a station reaches the page server about its recovery lines.
+/// Opens the connections over which a station stores and loads checkpoints.
 #[derive(Debug, Clone)]
 pub(super) struct CheckpointConnector {
     pub(super) route: LeaderLocator,
     pub(super) cluster: ClusterId,
     pub(super) credentials: Credentials,
-    /// How long the page server may be away.
+    /// Maximum time for which the page server may be unreachable.
     pub(super) timeout: Duration,
     pub(super) session: SessionWatch,
     pub(super) incarnation: Incarnation,
     pub(super) generation: Generation,
     pub(super) settings: CheckpointClientSettings,
-    /// From a cut until its pages are collected: meanwhile the page server may hear them pass.
+    /// Delay between a checkpoint barrier and the collection of its pages, during which the page
+    /// server may snoop them.
     pub(super) delay: Duration,
 }
 
@@ -140,7 +143,8 @@ impl CheckpointConnector {
         )
     }
 
-    /// What the page server calls the team that begins, and its newest line.
+    /// Asks the page server for the number of the new membership epoch and the team's latest
+    /// checkpoint.
     pub(super) fn get_latest(&self) -> Result<(u64, Option<TeamCheckpoint>), TeamError> {
         let start = Instant::now();
         let deadline = start + self.timeout.min(MAX_TIMEOUT);
@@ -172,7 +176,8 @@ impl CheckpointConnector {
         }
     }
 
-    /// Sends the question of [`get_latest`](Self::get_latest). Returns `None` if `deadline` passes without an answer.
+    /// Sends the request of [`get_latest`](Self::get_latest). Returns `None` if `deadline` passes
+    /// without a response.
     fn get_latest_on(
         &self,
         mut connection: Connection,
@@ -240,7 +245,7 @@ impl Liveness {
     }
 }
 
-/// The thread's own.
+/// The state of the checkpoint thread.
 pub(super) struct CheckpointDriver<'e> {
     engine: &'e Engine,
     mailbox: Mailbox,
@@ -251,7 +256,7 @@ pub(super) struct CheckpointDriver<'e> {
     liveness: Option<Liveness>,
     /// When the first of the current series of attempts to connect failed.
     failing_since: Option<Instant>,
-    /// When the pages of the last cut may be collected.
+    /// The earliest time at which pages of the current checkpoint may be collected.
     collect_at: Instant,
 }
 
@@ -273,7 +278,7 @@ impl<'e> CheckpointDriver<'e> {
         }
     }
 
-    /// Does what the engine wants until that has ended.
+    /// Processes jobs from the engine until the mailbox is closed.
     pub(super) fn run(mut self) {
         while !self.mailbox.is_closed() {
             for job in self.mailbox.take() {
@@ -303,7 +308,8 @@ impl<'e> CheckpointDriver<'e> {
         }
     }
 
-    /// Sends, collects and takes what has come; returns whether there may be more to do at once.
+    /// Handles responses, flushes the connection and collects one batch of pages. Returns whether
+    /// more work may be ready.
     fn exchange(&mut self) -> Result<bool, NetError> {
         let Some(connection) = &mut self.connection else {
             return Ok(false);
@@ -328,19 +334,19 @@ impl<'e> CheckpointDriver<'e> {
         Ok(received || (is_sent && self.collect()))
     }
 
-    /// How long no pages are collected.
+    /// Returns the time until pages may be collected, if it is not zero.
     fn remaining_delay(&self) -> Option<Duration> {
         let remaining = self.collect_at.saturating_duration_since(Instant::now());
         Some(remaining).filter(|remaining| !remaining.is_zero())
     }
 
-    /// When to look again for pages, if there may be some by then.
+    /// Returns the time until the next attempt to collect pages, or `None` if none are needed.
     fn next_collect_in(&self) -> Option<Duration> {
         let wanted = self.machine.wants_pages();
         wanted.map(|_| self.remaining_delay().unwrap_or(COLLECT_RETRY_PERIOD))
     }
 
-    /// Takes some more pages of the part; returns whether any were wanted.
+    /// Collects the next batch of pages of this station's shard. Returns whether it made progress.
     fn collect(&mut self) -> bool {
         let wanted = self.machine.wants_pages();
         let Some(barrier) = wanted.filter(|_| self.remaining_delay().is_none()) else {
@@ -349,7 +355,7 @@ impl<'e> CheckpointDriver<'e> {
         let collected = self
             .engine
             .with_peer(|peer| Ok(peer.collect(barrier, COLLECT_BATCH_PAGES)));
-        // If the team has ended, there is no part either.
+        // A failed team has no shard to upload.
         let collected = collected.unwrap_or_default();
         let is_waiting = matches!(&collected, Some((pages, false)) if pages.is_empty());
         self.machine.on_collected(collected);
@@ -363,7 +369,7 @@ impl<'e> CheckpointDriver<'e> {
                 CheckpointCommand::Send(request) => self.send(&self.connector.request(request)),
                 CheckpointCommand::RequestHeapCheckpoint => self.send(&ToLeader::Checkpoint),
                 CheckpointCommand::Loaded(pages) => {
-                    // If the team cannot go on, its workers know.
+                    // Ignore a failure of the team, which the workers report.
                     let _ = self.engine.with_peer(|peer| peer.on_pages_loaded(&pages));
                 }
                 CheckpointCommand::Finished {
@@ -378,7 +384,7 @@ impl<'e> CheckpointDriver<'e> {
         }
     }
 
-    /// Sends pages without copying them, as far as the socket takes them; queues what is short.
+    /// Sends page data directly, without a copy while the socket has space. Queues other messages.
     fn send(&mut self, message: &ToLeader) {
         let has_pages = matches!(
             message,
@@ -406,7 +412,7 @@ impl<'e> CheckpointDriver<'e> {
         self.machine.on_disconnected();
     }
 
-    /// Tries to reach the page server.
+    /// Tries to connect to the page server, and returns whether it succeeded.
     fn reconnect(&mut self) -> bool {
         match self.connector.connect() {
             Ok((connection, liveness)) => {
@@ -426,7 +432,7 @@ impl<'e> CheckpointDriver<'e> {
         }
     }
 
-    /// Sleeps until there is a job, the connection has something, or `timeout` is over.
+    /// Sleeps until a job arrives, the connection is ready, or `timeout` expires.
     fn sleep(&self, timeout: Option<Duration>) {
         let waker = PollFd::new(&self.mailbox.0.waker, PollFlags::IN);
         let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
@@ -443,7 +449,7 @@ impl<'e> CheckpointDriver<'e> {
             .as_ref()
             .is_none_or(Connection::prepare_sleep)
         {
-            // Whatever comes of it, everything is looked at again.
+            // The result is irrelevant, because the caller checks all conditions again.
             let _ = poll(&mut fds, timeout.as_ref());
         }
         self.connection.iter().for_each(Connection::mark_awake);

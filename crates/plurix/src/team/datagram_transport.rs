@@ -1,8 +1,9 @@
-//! How pages get to other stations if the page server listens: as datagrams, which the protocol's [`SnoopFraming`] take out of
-//! messages and put in again. All else goes on the connections, as it always does.
+//! Sends pages between stations as UDP datagrams, so that the page server can snoop them. The
+//! protocol's [`SnoopFraming`] strips the page data from outgoing messages and restores it in
+//! incoming ones. Everything else uses the peer connections.
 //!
-//! Datagrams leave before the message that they belong to, and are read when it comes. So on one host they are there by
-//! then, and between hosts nearly always.
+//! Datagrams are sent before their message and read when the message arrives. By then they have
+//! always arrived on one host, and nearly always between hosts.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
@@ -21,23 +22,24 @@ use super::TeamError;
 use super::mesh::Links;
 use super::record::Epoch;
 
-/// Pages that are kept for messages that have not come: 16 MiB.
+/// Maximum number of buffered pages whose messages have not arrived yet (16 MiB).
 const BUFFERED_PAGES_MAX: usize = 1 << 12;
-/// A page that is so late is asked for.
+/// Time to wait for a missing datagram before requesting the page over the connection.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_micros(300);
 
-/// See the module's text.
+/// A station's datagram sockets and per-peer framing state.
 pub(super) struct DatagramTransport {
     own: Recipient,
     sender: PageSender,
     received: ReceiveBuffer,
-    /// Where other stations hear datagrams, once they have said so, and what is between them and this one.
+    /// By rank: the peer's datagram address, once it is known, and the framing state of the
+    /// connection.
     peers: Vec<(Option<UdpAddress>, SnoopFraming)>,
 }
 
 impl DatagramTransport {
-    /// One for a station of this formation, which says to all others where it hears; `None` if the page server does not listen, or
-    /// there can be no datagrams.
+    /// Opens the datagram sockets and announces their address to all peers. Returns `None` if
+    /// snooping is off or datagrams are unavailable.
     pub(super) fn open(
         snooping: Snooping,
         cluster: ClusterId,
@@ -61,7 +63,7 @@ impl DatagramTransport {
         let (address, sender, receiver) = match opened {
             Ok(opened) => opened,
             Err(error) => {
-                warn!(target: "plurix::team", %error, "no datagrams: pages go on the connections");
+                warn!(target: "plurix::team", %error, "cannot open datagram sockets; sending pages over the peer connections");
                 return Ok(None);
             }
         };
@@ -84,7 +86,8 @@ impl DatagramTransport {
         }))
     }
 
-    /// Sends the pages of a message that is about to be sent to another station, if that hears datagrams.
+    /// Removes the pages from an outgoing message and sends them as datagrams, if the peer accepts
+    /// datagrams.
     pub(super) fn send_pages(
         &mut self,
         rank: Rank,
@@ -103,13 +106,13 @@ impl DatagramTransport {
                 self.sender.send(*address, to, page, bytes);
             }
         }
-        // Nobody can do anything with them before the message comes.
+        // The digests are useless without the message, so they need not wake the peer.
         let sent = link.send_deferrable(&digests);
         sent.map_err(|source| TeamError::peer_failed(rank, &source))?;
         Ok(())
     }
 
-    /// The next message of another station that is whole.
+    /// Returns the next message from `rank`, once all of its pages have arrived.
     pub(super) fn receive(
         &mut self,
         rank: Rank,
@@ -129,7 +132,8 @@ impl DatagramTransport {
                 complete = framing.next_message(&mut find);
             }
             if let Some(ack) = framing.poll_ack() {
-                // Who needs nothing any more may have gone. A failure shows itself in the next read.
+                // A peer that has finished may have closed the connection. The next read reports
+                // any error.
                 let _ = link.send(&ack);
             }
             if complete.is_some() {
@@ -149,7 +153,7 @@ impl DatagramTransport {
     }
 }
 
-/// The address of a station's machine, if datagrams can be sent there.
+/// Returns the IPv4 address of a station's host, or `None` if it cannot receive datagrams.
 fn host(station: &Address) -> Option<Ipv4Addr> {
     if station.is_local() {
         return Some(Ipv4Addr::LOCALHOST);
@@ -160,12 +164,12 @@ fn host(station: &Address) -> Option<Ipv4Addr> {
     }
 }
 
-/// Datagrams for this station.
+/// Page datagrams that this station has received.
 struct ReceiveBuffer {
     receiver: PageReceiver,
-    /// Those whose messages have not come, in the order in which they came themselves.
+    /// For each page, the versions that no message has claimed yet, in order of arrival.
     pages: BTreeMap<PageNumber, Vec<Bytes>>,
-    /// Which pages came; some have found their messages since.
+    /// Arrival order, for eviction. It includes pages that have been claimed since.
     order: VecDeque<PageNumber>,
 }
 
@@ -178,7 +182,7 @@ impl ReceiveBuffer {
         }
     }
 
-    /// The bytes of a page that have this digest, if they have come.
+    /// Removes and returns the version of `page` with the given digest, if it has arrived.
     fn find(&mut self, own: Recipient, page: PageNumber, digest: &Digest) -> Option<Bytes> {
         self.take(page, digest).or_else(|| {
             self.drain_socket(own);
@@ -193,9 +197,9 @@ impl ReceiveBuffer {
         Some(versions.remove(found))
     }
 
-    /// Takes what has come.
+    /// Buffers all datagrams that are pending on the socket.
     fn drain_socket(&mut self, own: Recipient) {
-        // What cannot be heard is asked for on the connection.
+        // Errors can be ignored, because missing pages are requested over the connection.
         while let Ok(datagram) = self.receiver.receive() {
             let Some(datagram) = datagram.filter(|datagram| datagram.to == own) else {
                 continue;

@@ -35,8 +35,9 @@ impl Station {
     /// until one call has returned `true`. Returns `false` as soon as `is_owned` does.
     ///
     /// # Errors
-    /// [`ErrorKind::DiscardFailed`] after [`Options::patience`](crate::Options::patience) without
-    /// progress; otherwise as [`transaction`](Self::transaction).
+    /// [`ErrorKind::DiscardFailed`] after
+    /// [`Options::connect_timeout`](crate::Options::connect_timeout) without progress; otherwise as
+    /// [`transaction`](Self::transaction).
     pub fn discard(
         &mut self,
         memory: Ptr<[u8]>,
@@ -75,7 +76,8 @@ impl Station {
         let (mut connection, mut done, mut progressed) = (None, 0, Instant::now());
         loop {
             self.latest()?;
-            // In invalidate mode, the commit that gave up the block could die with this station.
+            // In invalidate mode, the commit that released the block could be lost if this station
+            // fails.
             let has_dirty_pages = self.shared.driver().machine.needs_write_back();
             let owned = self.transaction(|tx| {
                 if has_dirty_pages {

@@ -13,7 +13,7 @@ use crate::error::{ErrorKind, Result};
 use crate::plain::{FNV_OFFSET, fnv};
 use crate::station::Station;
 
-/// What a station presents when it enters a team.
+/// Identifies the program and input with which a station joins a team.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Fingerprint {
     /// Covers the team's options. It must be the same on all stations.

@@ -1,8 +1,8 @@
-//! How stations that are all on one host come to have the same memory for their team.
+//! Sets up host-shared memory for a team whose stations are all on one host.
 //!
 //! ```text
-//!   first station   makes the memory ──► says what it is called ──► all map it, if all can
-//!   others                               look whether they can ──┘
+//!   rank 0        creates the memory ──► broadcasts its name ──► all map it, if all could open it
+//!   other ranks                          try to open it ─────────┘
 //! ```
 
 use std::sync::Arc;
@@ -17,8 +17,8 @@ use super::region::RegionRecord;
 use super::{TeamError, TeamOptions};
 use crate::error::Result;
 
-/// Gives the stations of a team the same memory, if they want it and are all on one host; before their regions are added.
-/// All come here at the same time.
+/// Maps the same memory into all stations, if that is enabled and they are on one host. This is a
+/// collective operation, and must precede adding the regions.
 pub(super) fn negotiate(
     engine: &Engine,
     epoch: &Epoch,
@@ -27,7 +27,7 @@ pub(super) fn negotiate(
 ) -> Result<()> {
     let models = regions.iter().map(RegionRecord::consistency);
     let mut models = models.filter(|model| *model != Consistency::Transactional);
-    // A log needs all to happen by the protocol.
+    // Message logging requires every page transfer to go through the protocol.
     let is_wanted = team.share_host_memory && team.message_logging.is_none();
     if !is_wanted || models.any(|model| model == Consistency::Sequential) {
         return Ok(());
@@ -57,7 +57,7 @@ pub(super) fn negotiate(
 
 fn ok_or_log(memory: std::io::Result<HostMemory>) -> Option<HostMemory> {
     let log = |error: &std::io::Error| {
-        debug!(target: "plurix::team", %error, "stations of this host do without common memory");
+        debug!(target: "plurix::team", %error, "host-shared memory is unavailable; falling back to page transfers");
     };
     memory.inspect_err(log).ok()
 }

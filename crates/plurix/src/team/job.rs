@@ -1,5 +1,5 @@
-//! The contract between a Rust program that calls [`launch`](super::launch()) and the station that
-//! runs it as a job. It is public for `plurix-programs`, and is not a stable API.
+//! The interface between a Rust program that calls [`launch`](super::launch()) and the station that
+//! runs it as a job. It is public for `plurix-jobs`, and is not a stable API.
 //!
 //! ```text
 //!   station ── environment: address, keys, Settings ──► worker process
@@ -41,7 +41,7 @@ pub mod environment {
     pub const SECRET: &str = "PLURIX_SECRET_FILE";
     /// The directory with the machine's keys.
     pub const KEYS: &str = "PLURIX_KEYS";
-    /// Set if connections to other machines need no keys.
+    /// Set to allow unencrypted connections to other hosts.
     pub const PLAIN: &str = "PLURIX_INSECURE_PLAIN";
     /// Rust jobs only: the team's [`Settings`](super::Settings).
     pub const TEAM: &str = "PLURIX_TEAM";
@@ -69,7 +69,7 @@ pub(super) static MARKER: [u8; 25] = {
     mark
 };
 
-/// How the processes of a job form their team.
+/// The team configuration that is passed to each process of a job.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// The team's name, which contains no spaces.
@@ -147,7 +147,7 @@ impl FromStr for Settings {
 pub struct Session {
     /// Its process id on its host; zero for none.
     pub pid: u64,
-    /// Its membership in the cluster.
+    /// The incarnation of the process's session with the cluster.
     pub incarnation: u64,
 }
 
@@ -168,12 +168,12 @@ pub struct Chunk {
     pub bytes: Ptr<[u8]>,
 }
 
-/// What the heap holds for a Rust job.
+/// The heap state of a Rust job.
 #[plurix::plain]
 pub struct State {
-    /// By worker slot.
+    /// The session of each worker slot.
     pub sessions: [Session; TEAM_SIZE_MAX as usize],
-    /// The published output, in order. Chunks are only appended.
+    /// The published output, oldest first. Chunks are only appended.
     pub chunks: HeapVec<Chunk>,
     /// Total size of the chunks, in bytes.
     pub(super) bytes: u64,

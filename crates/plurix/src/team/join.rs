@@ -1,5 +1,5 @@
-//! How a team comes together: each station enters itself in the heap, waits until all have, and connects
-//! to them.
+//! Joining a team: each station registers in the heap, waits until all stations have registered,
+//! and connects to them.
 
 use std::io::ErrorKind as ErrorKindOfSystem;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -24,24 +24,26 @@ use super::{TeamError, TeamOptions};
 use crate::error::{ErrorKind, Result};
 use crate::station::Station;
 
-/// While stations meet, it is looked this often whether the team is still the same.
+/// Interval at which a joining station checks for membership changes.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// What is written before a cut is mostly read behind it: so for one part in so many of the time from one line to the next, the page
-/// server may hear it pass before it is named.
+/// The upload of a checkpoint is delayed by the checkpoint interval divided by this number. Pages
+/// written before a checkpoint barrier are mostly read by other stations soon after it, so the
+/// delay lets the page server snoop them.
 const SNOOP_DELAY_DIVISOR: u32 = 10;
 
-/// Where a station waits for the others of its team.
+/// The endpoint on which a station accepts connections from its peers.
 pub(super) struct Endpoint {
     listener: Listener,
-    /// What the others are told.
+    /// The address that is advertised to the peers.
     address: Address,
-    /// The incarnation in which the station takes part. A later one is fenced.
+    /// The incarnation that joined the team. Later incarnations of this station are fenced.
     pub(super) incarnation: Incarnation,
 }
 
 impl Endpoint {
-    /// Opens one for stations that are where the page server is: on this machine, if it was found here.
+    /// Opens an endpoint on the interface that reaches the page server, or a Unix socket if the
+    /// page server is local.
     pub(super) fn open(station: &Station, team: &TeamOptions) -> Result<Self> {
         let host = match &station.route {
             Some(route) => route.address().local_ip().map_err(TeamError::from)?,
@@ -50,7 +52,7 @@ impl Endpoint {
         let address = match &team.listen {
             Some(address) => address.clone(),
             None if host.is_loopback() => {
-                // No other station has both.
+                // The pair of cluster id and incarnation is unique.
                 let (cluster, incarnation_id) = (station.cluster(), station.incarnation());
                 Address::Unix(format!("@plurix-team-{cluster}-{incarnation_id}").into())
             }
@@ -83,7 +85,7 @@ impl Endpoint {
         })
     }
 
-    /// Makes it one that `other` can reach, a station of another machine.
+    /// Makes the endpoint reachable from `other`, a station on another host.
     fn expose_to(&mut self, station: &Station, team: &TeamOptions, other: &Address) -> Result<()> {
         let host = other.local_ip().map_err(TeamError::from)?;
         match &team.listen {
@@ -110,8 +112,8 @@ impl Endpoint {
     }
 }
 
-/// Memory for the team's regions. That of the formation before may be in its way, which a thread is giving
-/// back.
+/// Reserves address space for the team's regions. If that fails, waits for `unmap_thread` to
+/// release the previous epoch's mapping, and retries.
 fn reserve_view(
     station: &Station,
     team: &TeamOptions,
@@ -123,7 +125,7 @@ fn reserve_view(
     if view.is_err()
         && let Some(thread) = unmap_thread
     {
-        // A panic there has been printed; there is nothing to add.
+        // If the thread panicked, the panic has already been printed.
         let _ = thread.join();
         view = View::reserve_at(bytes, team.mechanism, addresses);
     }
@@ -135,14 +137,14 @@ fn reserve_view(
     })
 }
 
-/// Waits until the team is complete, and connects to all of it.
+/// Waits until the team is complete, connects to all peers, and creates the engine.
 pub(super) fn create_engine(
     station: &mut Station,
     team: &TeamOptions,
     endpoint: &mut Endpoint,
     unmap_thread: Option<JoinHandle<()>>,
 ) -> Result<(Engine, Epoch)> {
-    // First: others need not wait for a member that cannot be one.
+    // Reserve memory first, so that peers do not wait for a station that is going to fail.
     let view = reserve_view(station, team, unmap_thread)?;
     let (resources, epoch) = connect(station, team, endpoint)?;
     let settings = Settings {
@@ -155,7 +157,7 @@ pub(super) fn create_engine(
     Ok((engine, epoch))
 }
 
-/// The same for a station that has an engine already.
+/// Waits until the team is complete, and connects to all peers.
 pub(super) fn connect(
     station: &mut Station,
     team: &TeamOptions,
@@ -195,7 +197,7 @@ pub(super) fn connect(
         }
     };
     let mailbox = Mailbox::new().map_err(ErrorKind::system)?;
-    // Without a page server that can be reached there is nowhere to keep them.
+    // Checkpoints require a reachable page server.
     let options = team.checkpoints.filter(|_| station.route.is_some());
     let checkpoints = Checkpoints::new(options, mailbox);
     let (snooping, cluster) = (station.snooping(), station.cluster());
@@ -210,7 +212,8 @@ pub(super) fn connect(
     ))
 }
 
-/// What the station's recovery lines need, unless it has no page server that can be reached.
+/// Returns the connector for the station's checkpoints, or `None` if the page server has no
+/// address.
 pub(super) fn checkpoint_connector(
     station: &Station,
     epoch: &Epoch,
@@ -243,7 +246,8 @@ pub(super) fn checkpoint_connector(
     })
 }
 
-/// Enters the team and waits until all its stations are there, and can reach each other.
+/// Registers this station, and waits until all stations have registered mutually reachable
+/// addresses.
 fn await_epoch(
     station: &mut Station,
     team: &TeamOptions,
@@ -254,7 +258,7 @@ fn await_epoch(
     loop {
         let mut epoch = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
         if epoch.is_none() {
-            // It may have entered just now, and be the last one: nobody else would bring it any news.
+            // If this station just registered as the last one, no other commit would wake it.
             epoch = record::register(station, team, &endpoint.address, endpoint.incarnation)?;
         }
         if let Some(epoch) = epoch {
@@ -264,7 +268,7 @@ fn await_epoch(
                     endpoint.expose_to(station, team, other)?;
                     continue;
                 }
-                // Who is on one machine with the page server finds out just now that others are not.
+                // A station on the page server's host has yet to replace its local address.
                 Some(_) if epoch.addresses.iter().any(Address::is_local) => {}
                 _ => return Ok(epoch),
             }

@@ -36,7 +36,7 @@ use crate::transaction::Transaction;
 /// Interval at which a station that waits for admission checks the team again.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
 
-/// What the heap holds about a run, in addition to the team's record.
+/// The heap state of a run, in addition to the team's record.
 #[plurix::plain]
 struct Run {
     /// Identifies the run's checkpoints at the page server.
@@ -115,8 +115,8 @@ pub(super) fn set_up(
 /// Gives `station` a rank in the team, and starts a new run if there is no unfinished one.
 /// Returns the run's identifier.
 ///
-/// Waits for up to [`TeamOptions::join_timeout`] while all ranks are taken: the page server may not yet
-/// have noticed that the predecessor failed, or stations may still be leaving the previous run.
+/// Waits for up to [`TeamOptions::join_timeout`] while all ranks are taken: the page server may not
+/// yet have noticed that the predecessor failed, or stations may still be leaving the previous run.
 pub(super) fn enter(
     station: &mut Station,
     team: &TeamOptions,
@@ -237,14 +237,14 @@ fn check_empty(tx: &Transaction<'_>, name: &str) -> Result<()> {
     }
 }
 
-/// Takes `station` out of the team after it ran to `outcome`. The last station to leave a finished
-/// run removes it, unless the team is retained.
+/// Removes `station` from the team after it finished with `outcome`. The last station to leave a
+/// finished run removes the run, unless the team is retained.
 pub(super) fn leave<T>(station: &mut Station, team: &TeamOptions, outcome: &Result<T>) {
-    // Such a station cannot commit, and leaves the team by leaving the cluster.
+    // A station whose session has failed cannot commit. It leaves the team by leaving the cluster.
     if matches!(outcome, Err(error) if is_station_error(error.kind())) {
         return;
     }
-    // The outcome stands. The next run under this name removes what is left.
+    // The outcome stays valid. The next run under this name removes any remaining state.
     if let Err(error) = try_leave(station, team) {
         warn!(target: "plurix::team", team = team.name, %error, "cannot leave the team");
     }

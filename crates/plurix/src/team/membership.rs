@@ -1,10 +1,11 @@
-//! A station's part in its team, for as long as the same workers run there: it lays the program's data out, and has threads that
-//! serve the others and keep recovery lines. With a log that outlasts the loss of other stations.
+//! A station's membership in a team, which lasts as long as the station runs the same workers. It
+//! initializes the regions and owns the background threads. With message logging, it survives the
+//! failure of other stations.
 //!
 //! ```text
-//!   begin ──► lay_out ──► workers run ──────────────────────────────────────────────► end
-//!                           │ a station is lost, and they are suspended     ▲
-//!                           └─► form anew ──► lay_out ──► play the history ─┘
+//!   start ──► init_regions ──► workers run ─────────────────────────────────────────► finish
+//!                                │ a peer fails, and the workers are suspended   ▲
+//!                                └─► new epoch ──► init_regions ──► log replay ──┘
 //! ```
 
 use std::ops::Range;
@@ -31,21 +32,21 @@ use super::{TeamError, TeamOptions, host_memory, message_logging};
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::station::Station;
 
-/// See the module's text.
+/// The state and background threads of one station in a team.
 pub(super) struct Membership<'t> {
     pub(super) team: &'t TeamOptions,
     pub(super) program: &'t dyn ErasedProgram,
     pub(super) engine: &'t Arc<Engine>,
     pub(super) epoch: Epoch,
-    /// How often the team has formed anew.
+    /// Number of times that the team has re-formed.
     pub(super) restarts: &'t mut u32,
-    /// How workers use transactional regions, if there are some.
+    /// The team's transactional regions, if it has any.
     pub(super) tx_regions: Option<Arc<TransactionalRegions>>,
-    /// What they share if the station keeps a log.
+    /// State that the workers share if message logging is enabled.
     pub(super) parked: Option<Arc<ParkedWorkers>>,
     endpoint: &'t mut Endpoint,
     service: Option<JoinHandle<()>>,
-    /// Those that end with the formation.
+    /// Threads that stop at the end of the current epoch.
     threads: Vec<JoinHandle<()>>,
     /// Dropping it stops the watchdog.
     watchdog: Option<Sender<()>>,
@@ -74,17 +75,17 @@ impl<'t> Membership<'t> {
         }
     }
 
-    /// The incarnation in which this station takes part.
+    /// Returns the incarnation with which this station joined the team.
     pub(super) fn incarnation(&self) -> Incarnation {
         self.endpoint.incarnation
     }
 
-    /// The workers of this station.
+    /// Returns the indices of the workers that run on this station.
     pub(super) fn local_workers(&self) -> Range<usize> {
         self.epoch.workers(self.team.total_workers())
     }
 
-    /// Makes all ready for workers; returns the phase that the team goes on with.
+    /// Prepares the station for its workers. Returns the phase at which the team resumes.
     pub(super) fn start(&mut self, station: &mut Station) -> Result<u64> {
         self.service = Some(self.spawn("plurix-team", Engine::serve)?);
         let phase = self.start_epoch(station)?;
@@ -94,10 +95,10 @@ impl<'t> Membership<'t> {
         Ok(phase)
     }
 
-    /// The workers have ended, or never began; perhaps for an `error`.
+    /// Shuts down after the workers have stopped or failed to start. `error` is the cause, if any.
     pub(super) fn finish(mut self, error: Option<&Error>) {
         match error.map(|error| (error.kind(), is_recoverable(error))) {
-            // Others find this one lost, and form another team with it.
+            // The peers will treat this station as failed, and re-form the team with it.
             Some((kind, is_recoverable)) if is_recoverable || is_station_error(kind) => {
                 self.engine.abandon()
             }
@@ -125,16 +126,17 @@ impl<'t> Membership<'t> {
         self.watchdog = None;
         self.engine.with(|core| core.checkpoints.mailbox().close());
         for thread in self.threads.drain(..) {
-            // A panic there has been printed; there is nothing to add.
+            // If the thread panicked, the panic has already been printed.
             let _ = thread.join();
         }
     }
 
-    /// Takes this station's place in a formation; returns the phase that it goes on with.
+    /// Starts this station's participation in a membership epoch. Returns the phase at which the
+    /// team resumes.
     fn start_epoch(&mut self, station: &mut Station) -> Result<u64> {
         let (team, epoch) = (self.team, &self.epoch);
         let (rank, size) = (epoch.rank, epoch.size());
-        info!(target: "plurix::team", team = team.name, rank, size, "the team has formed");
+        info!(target: "plurix::team", team = team.name, rank, size, "team formed");
         let watchdog = Watchdog::new(station.watch_session(), &team.name, epoch);
         let (stop, stopped) = channel();
         self.watchdog = Some(stop);
@@ -146,14 +148,14 @@ impl<'t> Membership<'t> {
             let run_client = move |engine: &Engine| {
                 checkpoint_client::CheckpointDriver::new(engine, mailbox, &connector).run()
             };
-            self.threads.push(self.spawn("plurix-lines", run_client)?);
+            self.threads.push(self.spawn("plurix-ckpt", run_client)?);
         }
         let (phase, regions) = self.init_regions(station, connector.as_ref())?;
         let is_transactional =
             |region: &RegionRecord| region.consistency() == Consistency::Transactional;
         let is_transactional = regions.iter().any(is_transactional);
         if is_transactional {
-            // Transactions cannot be played again.
+            // Transactions cannot be replayed, so drop the message log.
             self.engine.with(|core| core.peer.take_message_log());
             if rank == 0 {
                 atomic_section::roll_back(station, team, &self.epoch, phase)?;
@@ -172,8 +174,8 @@ impl<'t> Membership<'t> {
         Ok(phase)
     }
 
-    /// Lays the program's data out, unless that was done, and tells the protocol of its regions, and of the
-    /// recovery line that they begin as. Returns the phase behind that, and the regions.
+    /// Runs the program's setup if necessary, and registers the regions and the checkpoint to
+    /// restore with the protocol. Returns the phase at which the team resumes, and the regions.
     fn init_regions(
         &self,
         station: &mut Station,
@@ -189,7 +191,8 @@ impl<'t> Membership<'t> {
         let name = &team.name;
         let mut checkpoint = None;
         if epoch.rank == 0 {
-            // All go on from the line that the first one is told of, whatever becomes of the page server.
+            // Only rank 0 asks, so that all stations use the same checkpoint even if the page
+            // server fails.
             if let Some((epoch, found)) = connector.map(latest_checkpoint).transpose()? {
                 let mut bytes = epoch.to_le_bytes().to_vec();
                 if let Some(found) = found {
@@ -223,13 +226,13 @@ impl<'t> Membership<'t> {
         Ok((phase, regions))
     }
 
-    /// Forms the team anew beneath suspended workers, and has their history played.
+    /// Re-forms the team while the local workers are suspended, and starts replaying their logs.
     fn rejoin(&mut self, station: &mut Station, reason: &TeamError) -> Result<()> {
-        warn!(target: "plurix::team", team = self.team.name, error = %reason, "the team forms anew; the workers here stay");
+        warn!(target: "plurix::team", team = self.team.name, error = %reason, "re-forming the team; local workers are suspended");
         *self.restarts += 1;
         self.stop_epoch_threads();
         let (resources, epoch) = join::connect(station, self.team, self.endpoint)?;
-        // Others have taken it for dead, and it has another place now.
+        // The station was declared failed and now has another rank, so its log does not apply.
         if epoch.rank != self.epoch.rank {
             return Err(TeamError::ReplayIncomplete.into());
         }
@@ -238,14 +241,14 @@ impl<'t> Membership<'t> {
         self.start_epoch(station)?;
         let local_workers = self.local_workers();
         let replay = move |engine: &Engine| message_logging::replay(engine, &local_workers);
-        self.threads.push(self.spawn("plurix-history", replay)?);
+        self.threads.push(self.spawn("plurix-replay", replay)?);
         Ok(())
     }
 }
 
 impl Supervisor for Membership<'_> {
     fn on_start(&mut self, waker: Weak<Sender<()>>) {
-        // Workers that spread go to other stations, which their threads cannot.
+        // Shrinking moves workers between stations, and a suspended thread cannot move.
         if let Some(parked) = self
             .parked
             .as_ref()
@@ -259,7 +262,7 @@ impl Supervisor for Membership<'_> {
         while let Some(reason) = self.engine.suspension_cause() {
             let rejoined = self.rejoin(station, &reason);
             match rejoined.as_ref().map_err(Error::kind) {
-                // One more was lost.
+                // Another station failed during recovery, so retry.
                 Err(ErrorKind::Team(reason))
                     if matches!(**reason, TeamError::PeerFailed { .. }) => {}
                 _ => rejoined?,
@@ -276,13 +279,13 @@ impl Supervisor for Membership<'_> {
     }
 }
 
-/// Whether a station was lost, or something else that the next formation can do without.
+/// Returns whether the team can recover from `error` by starting a new epoch.
 pub(super) fn is_recoverable(error: &Error) -> bool {
     matches!(error.kind(), ErrorKind::Team(reason) if reason.is_recoverable())
 }
 
-/// What the page server calls the team that begins, and the line that it goes on from. To meet again would
-/// not bring back one that was forgotten.
+/// Returns the number of the new epoch and the checkpoint to resume from. A checkpoint that the
+/// page server has forgotten is a fatal error, because re-forming the team would not restore it.
 fn latest_checkpoint(
     connector: &CheckpointConnector,
 ) -> std::result::Result<(u64, Option<TeamCheckpoint>), TeamError> {

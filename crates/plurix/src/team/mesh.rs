@@ -1,5 +1,5 @@
-//! How the stations of a team find each other: each listens, says where in the heap, and connects to
-//! those before it.
+//! Builds the full mesh of connections between the stations of a team. Each station connects to all
+//! lower ranks, and accepts connections from all higher ranks.
 
 use std::sync::Arc;
 use std::sync::mpsc::{RecvTimeoutError, channel};
@@ -16,29 +16,29 @@ use crate::admin::wait_until;
 use crate::error::{ErrorKind, Result};
 use crate::session::HANDSHAKE_TIMEOUT;
 
-/// A station on this machine that cannot be reached for so long, and lives, is on another one: it has found the
-/// page server through a tunnel.
+/// Maximum time to retry a live peer's local address. If it stays unreachable, the peer is on
+/// another host and reaches the page server through a tunnel.
 const LOCAL_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_PERIOD: Duration = Duration::from_millis(1);
 /// Maximum pause between two attempts to connect to a station.
 const RETRY_MAX: Duration = Duration::from_millis(100);
 
-/// Connections to the stations of a team, by rank; there is none to oneself.
+/// The connections to the peers, indexed by rank. The station's own entry is `None`.
 pub(super) type Links = Vec<Option<Connection>>;
 
-/// What a station must know to meet the others.
+/// The parameters that a station needs to connect to its peers.
 pub(super) struct MeshBuilder<'a> {
     pub(super) listener: &'a Listener,
     pub(super) cluster: ClusterId,
     pub(super) credentials: &'a Credentials,
-    /// On one host, stations speak through memory that both map.
+    /// Use the shm transport for peers on the same host.
     pub(super) shm_transport: bool,
-    /// Names the team: the same at all its stations, and at nobody else.
+    /// The unique id of the membership epoch.
     pub(super) team: u64,
     pub(super) rank: Rank,
-    /// Where each station listens, by rank.
+    /// The listening address of each station, by rank.
     pub(super) addresses: &'a [Address],
-    /// Until then all must have come.
+    /// The time by which all peers must be connected.
     pub(super) deadline: Instant,
 }
 
@@ -70,13 +70,14 @@ impl MeshBuilder<'_> {
                 return Err(TeamError::JoinTimeout(rank).into());
             }
             match self.listener.accept(HANDSHAKE_BYTES_MAX) {
-                // Whoever fails to say who it is, is none of the team.
+                // A client that fails to identify itself is not a member, and is ignored.
                 Ok(Some(connection)) => match self.accept_peer(connection) {
                     Ok(Some((rank, link))) => {
                         links[rank] = Some(link);
                         connected.push(Rank(rank as u16));
                     }
-                    // Those of a newer team ask again at once, so there may never be a pause in which to learn of it.
+                    // Stations of a newer epoch retry immediately, so the listener may never be
+                    // idle. Check for a new epoch here too.
                     _ if !is_current(&connected)? => return Ok(None),
                     _ => {}
                 },
@@ -88,7 +89,7 @@ impl MeshBuilder<'_> {
         Ok(Some(links))
     }
 
-    /// Connects to a station before this one.
+    /// Connects to a station of lower rank.
     fn connect_to(
         &self,
         address: &Address,
@@ -149,7 +150,8 @@ impl MeshBuilder<'_> {
         Ok(None)
     }
 
-    /// Shakes hands with who has connected; `None` if it belongs to another team.
+    /// Performs the handshake on an accepted connection. Returns `None` if the client is not a peer
+    /// in this epoch.
     fn accept_peer(&self, mut link: Connection) -> Result<Option<(usize, Connection)>, NetError> {
         let deadline = (Instant::now() + HANDSHAKE_TIMEOUT).min(self.deadline);
         let mut handshake = ServerHandshake::new(self.cluster, self.credentials.clone());
@@ -207,6 +209,9 @@ mod tests {
         };
         assert!(mesh.connect_all(|_| Ok(false)).unwrap().is_none());
         let waiting = listener.accept(HANDSHAKE_BYTES_MAX).unwrap();
-        assert!(waiting.is_some(), "it has not waited until nobody came");
+        assert!(
+            waiting.is_some(),
+            "connect_all should return before the accept queue is empty"
+        );
     }
 }

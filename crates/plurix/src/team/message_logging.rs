@@ -1,5 +1,6 @@
-//! Drives the log of a station: see [`plurix_protocol::team::message_log`]. Stations agree on the order to follow, workers have their wishes
-//! done, and a thread plays the history of those that are suspended.
+//! Drives a station's [message log](plurix_protocol::team::message_log). Stations exchange their
+//! determinants at the start of an epoch, workers route their synchronization operations through
+//! the log, and a replay thread acts for suspended workers.
 
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,13 +13,15 @@ use super::TeamError;
 use super::engine::{Core, Engine, ParkedWorkers};
 use crate::error::Result;
 
-/// What all stations together bring of their logs to a team that begins; one message has it.
+/// Maximum total size of the determinants that all stations exchange, which must fit in one
+/// message.
 const DETERMINANT_BYTES_MAX: u64 = 16 << 20;
 
-/// The last barrier before workers begin, with or without logs. The team has so many `stations`, and goes on with phase `checkpoint_phase`.
+/// Exchanges determinant logs in the last barrier before the workers start. Every station calls
+/// this, with or without a log. The team resumes at `checkpoint_phase`.
 ///
 /// # Errors
-/// [`TeamError::ReplayIncomplete`] if workers that are suspended cannot stay.
+/// [`TeamError::ReplayIncomplete`] if the logs are insufficient for the suspended workers to resume.
 pub(super) fn exchange_determinants(
     engine: &Engine,
     checkpoint_phase: u64,
@@ -29,7 +32,7 @@ pub(super) fn exchange_determinants(
     let contribution = engine.with(|core| {
         core.peer.message_log()?;
         let determinants = core.peer.determinant_log(checkpoint_phase, max_bytes);
-        // No bytes are no orders.
+        // An empty contribution means that this station has no determinant log.
         Some(
             determinants
                 .as_ref()
@@ -50,7 +53,7 @@ pub(super) fn exchange_determinants(
         .ok_or(TeamError::ReplayIncomplete)?)
 }
 
-/// Takes the steps of suspended workers until they can go on.
+/// Replays the logs of the suspended workers until they can resume.
 pub(super) fn replay(engine: &Engine, local_workers: &Range<usize>) {
     let mut advance = |core: &mut Core| {
         let mut progressed = false;
@@ -63,11 +66,11 @@ pub(super) fn replay(engine: &Engine, local_workers: &Range<usize>) {
         }
         Ok((progressed || is_done).then_some(is_done))
     };
-    // If the team cannot go on, the engine has told those who care.
+    // An error ends the replay. The engine has already reported it.
     while let Ok(false) = engine.wait(&mut advance) {}
 }
 
-/// Has a worker take a step; returns whether it could.
+/// Performs the next logged action of `worker`. Returns whether it made progress.
 fn replay_next(
     core: &mut Core,
     local_workers: &Range<usize>,
@@ -87,14 +90,14 @@ fn replay_next(
     }
 }
 
-/// What a worker has of its station's log.
+/// A worker's handle to its station's message log.
 pub(super) struct Recorder<'t> {
     engine: &'t Engine,
     parked: &'t ParkedWorkers,
     worker: usize,
-    /// The log knows that it has raced in this phase.
+    /// Set once a racy access has been logged in the current phase.
     has_raced: AtomicBool,
-    /// A worker has one wish at a time, also if it is shared by threads.
+    /// Limits the worker to one outstanding request, even if several threads share it.
     request_lock: Mutex<()>,
 }
 
@@ -110,7 +113,7 @@ impl<'t> Recorder<'t> {
         }
     }
 
-    /// Plays the history of a worker that begins; returns the phase behind that.
+    /// Replays the log of a worker that is starting. Returns the first phase that it must compute.
     pub(super) fn catch_up(&self) -> Result<u64> {
         let mut advance = |core: &mut Core| {
             if !core.peer.is_replaying(self.worker) {
@@ -125,12 +128,12 @@ impl<'t> Recorder<'t> {
         }
     }
 
-    /// These bytes are lent to be changed.
+    /// Records that the worker has mutably borrowed this byte range.
     pub(super) fn record_borrow(&self, range: Range<u64>) {
         self.parked.borrows(self.worker).add(range);
     }
 
-    /// The worker does something with others.
+    /// Performs and logs a synchronization operation, and waits for its result.
     pub(super) fn perform(&self, event: Event) -> Result<EventResult> {
         if matches!(event, Event::Barrier { ends_phase, .. } if ends_phase) {
             self.has_raced.store(false, Ordering::Relaxed);
@@ -140,7 +143,8 @@ impl<'t> Recorder<'t> {
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
         let (worker, mut request) = (self.worker, Some(event));
-        // Kept here, for the team may fail while what has led to it is sent.
+        // Stored outside the closure, because the team may fail while the resulting messages are
+        // sent.
         let mut response = None;
         self.engine.wait_for_worker(|core| {
             if let Some(event) = request.take() {
@@ -153,10 +157,10 @@ impl<'t> Recorder<'t> {
             }
             Ok(response.as_ref().map(drop))
         })?;
-        Ok(response.expect("it was waited for"))
+        Ok(response.expect("the wait ends only with a response"))
     }
 
-    /// It is about to see what others do at the same time.
+    /// Records that the worker is about to make a racy access, which cannot be replayed.
     pub(super) fn record_race(&self) -> Result<()> {
         match self.has_raced.swap(true, Ordering::Relaxed) {
             true => Ok(()),
@@ -164,7 +168,7 @@ impl<'t> Recorder<'t> {
         }
     }
 
-    /// Whether there should be a recovery line soon.
+    /// Returns whether the log is nearly full, and so needs a checkpoint soon.
     pub(super) fn is_nearly_full(&self) -> bool {
         self.engine.with(|core| {
             core.peer

@@ -1,16 +1,17 @@
-//! Teams: one program on all stations at once, which computes on weakly consistent memory by plain
-//! loads and stores, from barrier to barrier.
+//! Teams: SPMD programs that run on several stations and access distributed shared memory with
+//! ordinary loads and stores.
 //!
-//! A [`Program`] leaves its data in the heap: [`Setup`] allocates [`Region`]s, once, by a transaction. Then
-//! all workers of all stations run phase after phase; what one writes in a phase, all others see in the
-//! next. The memory is that of each worker's own process: a page is fetched when it is first touched, and
-//! what no other station has a copy of is read and written at the machine's own speed.
+//! A [`Program`] keeps its data in the heap. [`Setup`] allocates its [`Region`]s once, in a
+//! transaction. All workers then run a sequence of phases separated by barriers, and writes made in
+//! one phase are visible to every worker in the next. Regions are mapped into each station's
+//! process: a page is fetched on first access, and pages that no other station has cached are
+//! accessed at native speed.
 //!
 //! Most programs call [`launch()`] from `main` and are started with `plurix run`. [`run()`] is for
 //! programs that manage their own stations:
 //!
 //! ```
-//! use plurix::team::{Program, Region, Setup, TeamOptions, Phase, Worker};
+//! use plurix::team::{Phase, Program, Region, Setup, TeamOptions, Worker};
 //! use plurix::{Cluster, Result};
 //!
 //! /// Sums the numbers below `len`.
@@ -26,29 +27,30 @@
 //!         setup.region(self.len)
 //!     }
 //!
-//!     fn phase(&self, worker: &mut Worker<'_>, numbers: &Region<u64>, phase: u64) -> Result<Phase<u64>> {
-//!         let part = worker.part(self.len);
-//!         if phase == 0 {
-//!             let mut mine = worker.write(*numbers, part.clone())?;
-//!             mine.iter_mut().zip(part).for_each(|(number, at)| *number = at as u64);
+//!     fn phase(&self, worker: &mut Worker<'_>, data: &Region<u64>, n: u64) -> Result<Phase<u64>> {
+//!         let range = worker.chunk(self.len);
+//!         if n == 0 {
+//!             let mut numbers = worker.write(*data, range.clone())?;
+//!             numbers.iter_mut().zip(range).for_each(|(number, i)| *number = i as u64);
 //!             return Ok(Phase::Continue);
 //!         }
-//!         // Periodic looks at what its neighbour has written.
-//!         let other = worker.part(self.len);
-//!         let sum = worker.read(*numbers, other)?.iter().sum();
+//!         // Periodic worker sums its own chunk, and `reduce` combines the partial sums.
+//!         let sum = worker.read(*data, range)?.iter().sum();
 //!         Ok(Phase::Done(worker.reduce(sum, |a: u64, b| a + b)?))
 //!     }
 //! }
 //!
 //! let cluster = Cluster::local(0)?;
 //! let options = TeamOptions::new("sum").workers(2);
-//! let done = plurix::team::run(cluster.address(), Default::default(), &options, &Totals { len: 10_000 })?;
+//! let program = Totals { len: 10_000 };
+//! let done = plurix::team::run(cluster.address(), Default::default(), &options, &program)?;
 //! assert_eq!(done.outputs, [49_995_000, 49_995_000]);
 //! # Ok::<_, plurix::Error>(())
 //! ```
 //!
-//! Between two barriers, two workers must not touch the same byte if one of them writes it, unless a lock
-//! orders them: then it is not defined what is read. Within one station that is checked.
+//! Programs must be free of data races. If two workers access the same byte between two barriers,
+//! one of them writes it, and no lock orders the accesses, the value read is unspecified. Races
+//! between workers of the same station are detected.
 
 mod atomic_section;
 mod checkpoint;
@@ -113,19 +115,20 @@ pub use threads::run_on_threads;
 pub use trace::{Event, TraceSink, run_traced};
 pub use worker::{LockGuard, Worker};
 
-/// An SPMD program: all of its state that outlives a phase is in the heap.
+/// An SPMD program. All state that outlives a phase must be in the heap.
 pub trait Program: Sync {
-    /// What setup leaves in the heap for the workers: regions, pointers, sizes.
+    /// The data that [`setup`](Self::setup) stores in the heap for the workers, such as regions,
+    /// pointers and sizes.
     type Data: Plain;
-    /// What each worker returns at the end.
+    /// The result of each worker.
     type Output: Send;
 
-    /// Allocates what the program needs; runs once for a team, and maybe several times before it
-    /// happens, as any transaction.
+    /// Allocates the program's data. Setup takes effect once per team, but it runs in a transaction
+    /// and may be retried.
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Self::Data>;
 
-    /// What one worker does between two barriers. All workers must come to the same barriers, and to
-    /// the end in the same phase.
+    /// Runs one phase of one worker. All workers must reach the same barriers and return
+    /// [`Phase::Done`] in the same phase.
     fn phase(
         &self,
         worker: &mut Worker<'_>,
@@ -134,26 +137,26 @@ pub trait Program: Sync {
     ) -> Result<Phase<Self::Output>>;
 }
 
-/// What follows a phase.
+/// The result of a phase: whether the program continues or has finished.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Phase<T> {
-    /// The next one.
+    /// Run the next phase.
     Continue,
-    /// Nothing: this is the result.
+    /// The program has finished, and this is the worker's output.
     Done(T),
 }
 
-/// How a program lays out its data: by a transaction, or in memory of this process alone.
+/// Allocates a program's data, either in the heap or, without a cluster, in process-local memory.
 pub struct Setup<'a, 's> {
     heap: Option<&'a mut Transaction<'s>>,
-    /// How many workers the team has.
+    /// Total number of workers in the team.
     workers: usize,
-    /// That of all regions, whatever the program says.
+    /// Overrides the consistency model of every region.
     consistency: Option<Consistency>,
-    /// Their unit, likewise.
+    /// Overrides the block size of every region.
     block_size: Option<usize>,
     regions: Vec<RegionRecord>,
-    /// Pages that regions take without a heap; the first one is nobody's.
+    /// Number of pages allocated so far when there is no heap. Page 0 is reserved.
     pages: u64,
     /// Bit `n` is set if region `n` was adopted.
     adopted: u64,
@@ -171,7 +174,7 @@ impl<'a, 's> Setup<'a, 's> {
         }
     }
 
-    /// That of threads of one process.
+    /// Creates the setup for a program that runs on local threads.
     fn without_heap(workers: usize) -> Self {
         Self {
             heap: None,
@@ -185,26 +188,26 @@ impl<'a, 's> Setup<'a, 's> {
         }
     }
 
-    /// Memory that the regions take without a heap.
+    /// Returns the bytes of memory that the regions need when there is no heap.
     fn bytes(&self) -> u64 {
         self.pages * PAGE_BYTES as u64
     }
 
-    /// How many workers the team has.
+    /// Returns the total number of workers in the team.
     #[must_use]
     pub fn workers(&self) -> usize {
         self.workers
     }
 
-    /// A region of `len` zeros.
+    /// Allocates a zero-initialized region of `len` elements.
     pub fn region<T: Plain>(&mut self, len: usize) -> Result<Region<T>> {
         self.region_with(len, &RegionOptions::default())
     }
 
-    /// A region of `len` zeros that behaves as the options say.
+    /// Allocates a zero-initialized region of `len` elements with the given options.
     ///
     /// # Errors
-    /// As [`region`](Self::region); [`TeamError::InvalidRegion`] for options that make no sense.
+    /// [`TeamError::InvalidRegion`] if the options are invalid; otherwise as [`region`](Self::region).
     pub fn region_with<T: Plain>(
         &mut self,
         len: usize,
@@ -214,7 +217,7 @@ impl<'a, 's> Setup<'a, 's> {
         let bytes = (len as u64).checked_mul(size_of::<T>() as u64);
         let bytes = bytes.filter(|bytes| *bytes < HEAP_BYTES_MAX);
         let bytes = bytes.ok_or(ErrorKind::OutOfMemory { bytes: u64::MAX })?;
-        // Two pages at least, so that it is a run of pages and no part of one.
+        // Allocate at least two pages, so that the allocator returns whole pages.
         let pages = bytes.div_ceil(PAGE_BYTES as u64).max(2);
         let offset = match &mut self.heap {
             Some(tx) => tx.alloc_slice::<[u8; PAGE_BYTES]>(pages as usize)?.offset(),
@@ -226,7 +229,8 @@ impl<'a, 's> Setup<'a, 's> {
         Ok(Region::at(offset, len, options.consistency))
     }
 
-    /// The options that one more region gets, if there may be one.
+    /// Applies the team's overrides to `options`. Fails if the result is invalid or the region
+    /// limit has been reached.
     fn effective_options(&self, options: &RegionOptions) -> Result<RegionOptions> {
         let options = options
             .consistency(self.consistency.unwrap_or(options.consistency))
@@ -240,8 +244,9 @@ impl<'a, 's> Setup<'a, 's> {
         Ok(options)
     }
 
-    /// A region of memory that was allocated before, all of it zeros, and that no transaction changes any more. So a
-    /// program can know where its regions are before its team has come together.
+    /// Registers previously allocated memory as a region, so that a program can know its region
+    /// addresses before the team forms. The memory must be all zeros, and no transaction may modify
+    /// it afterwards.
     ///
     /// # Errors
     /// As [`region_with`](Self::region_with).
@@ -260,71 +265,80 @@ impl<'a, 's> Setup<'a, 's> {
         Ok(())
     }
 
-    /// The transaction, for whatever else shall lie in the heap.
+    /// Returns the setup transaction, for allocating heap data other than regions.
     ///
     /// # Errors
-    /// [`TeamError::NoHeap`] if there is none, as the program [runs by threads](run_on_threads) alone.
+    /// [`TeamError::NoHeap`] if the program [runs on local threads](run_on_threads).
     pub fn transaction(&mut self) -> Result<&mut Transaction<'s>> {
         let tx = self.heap.as_deref_mut();
         tx.ok_or_else(|| TeamError::NoHeap.into())
     }
 }
 
-/// Who makes up a team, and how its stations work.
+/// Configuration of a team and its stations.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct TeamOptions {
-    /// Its name in the heap.
+    /// The name that identifies the team in the heap.
     pub name: String,
-    /// How many stations it has.
+    /// Number of stations.
     pub stations: u16,
-    /// Workers at each station.
+    /// Number of workers per station.
     pub workers: u16,
-    /// Where this station listens for the others; if `None`, where all of them can reach it.
+    /// The address on which this station accepts connections from its peers. If `None`, an address
+    /// that all peers can reach is chosen.
     pub listen: Option<Address>,
-    /// How page faults are noticed; the best way that works here if `None`.
+    /// The mechanism that intercepts page faults. If `None`, the best available one is used.
     pub mechanism: Option<Mechanism>,
-    /// Whoever waits asks its connections for so long before it sleeps.
+    /// How long a waiting worker busy-polls the connections before it sleeps. Default: 2 ms.
     pub spin: Duration,
-    /// The team must be complete after so long.
+    /// Maximum time to wait for all stations to join the team. Default: 30 s.
     pub join_timeout: Duration,
-    /// On one host, stations speak through memory that both map, rather than over sockets.
+    /// Connect stations on the same host through shared-memory rings instead of sockets. Default:
+    /// on.
     pub shm_transport: bool,
-    /// Stations that are all on one host have the same memory: what one stores, the others find at once, and no page is sent.
-    /// Where a region is [sequential](Consistency::Sequential), or stations [log](Self::message_logging), they do not.
+    /// If all stations are on one host, map the same physical memory into all of them, so that
+    /// stores are visible immediately and no pages are sent. Ignored if a region is
+    /// [sequential](Consistency::Sequential) or [`message_logging`](Self::message_logging) is set.
+    /// Default: off.
     pub share_host_memory: bool,
-    /// Most pages that are asked for ahead when they are touched one after the other.
+    /// Maximum number of pages to prefetch when a worker accesses pages sequentially.
     pub read_ahead: u32,
-    /// What workers see of each other's stores to all regions, whatever the program says of each.
+    /// Overrides the consistency model of every region.
     pub consistency: Option<Consistency>,
-    /// The [unit](RegionOptions::block_size) of all regions, likewise.
+    /// Overrides the [block size](RegionOptions::block_size) of every region, in bytes.
     pub block_size: Option<usize>,
-    /// When recovery lines are taken, from which the team goes on if it loses a station; with none it
-    /// begins again.
+    /// When to take checkpoints. After a station failure the team resumes from its latest
+    /// checkpoint, or from the beginning if it has none. Default: no checkpoints.
     pub checkpoints: Option<CheckpointPolicy>,
-    /// Stations keep what their workers have stored since the newest line, and in which order all have had locks and counters: so
-    /// many bytes at most. When another one is lost, their workers wait where they are, and only its successor computes again.
+    /// Enables message logging, with this maximum log size per station in bytes. Each station logs
+    /// its workers' stores and the order of lock and counter operations since the last checkpoint.
+    /// When a station fails, the surviving workers pause and only the replacement station
+    /// recomputes.
     ///
-    /// For weak and sequential regions, and programs whose phases do the same when they receive the same. All of a slice that is
-    /// lent to be changed counts as stored, so no other worker may write there meanwhile. Workers go back after all to a phase in
-    /// which they have raced, by cells or by publishing and refreshing, or for which the log had no room. Where they
-    /// [spread](Self::shrink_on_failure), those that remain at their station begin their present phase anew.
+    /// Logging supports weak and sequential regions, and requires phases that are deterministic
+    /// given the same inputs. A mutably borrowed slice is logged as written in its entirety, so no
+    /// other worker may write to it during the borrow. Surviving workers still roll back to a phase
+    /// in which they made a racy access (cells, `publish` or `refresh`) or in which the log
+    /// overflowed. With [`shrink_on_failure`](Self::shrink_on_failure), workers that stay on their
+    /// station restart their current phase.
     pub message_logging: Option<u64>,
-    /// When a station is lost, workers of the others run on with whatever is in memory until their phase ends, which
-    /// that may keep from ending. After so long this process ends, so that whoever watches it starts another one; by
-    /// default it waits. For processes that are a station and nothing else.
+    /// Exit the process if its workers have not stopped this long after a station failure, so that
+    /// a supervisor can restart it. After a failure, workers continue on invalid memory until the
+    /// end of their phase, which they may never reach. Use this only if the process does nothing
+    /// but run the station. Default: wait indefinitely.
     pub exit_after_failure: Option<Duration>,
-    /// When a station is lost, the others take its workers over and go on at once. Else they wait until
-    /// another one has taken its place.
+    /// If set, the surviving stations take over the workers of a failed station and continue
+    /// immediately. By default they wait for a replacement station.
     pub shrink_on_failure: bool,
-    /// The addresses at which this process finds regions, for programs that touch them by themselves; if `None`, the
-    /// kernel chooses.
+    /// Fixed virtual addresses for the regions, for programs that access them through raw pointers.
+    /// If `None`, the kernel chooses.
     pub addresses: Option<FixedAddresses>,
-    /// Is told why the team cannot go on, by whichever thread notices it, before workers run on with whatever is in
-    /// memory. For processes that rather end than do that.
+    /// Called with the cause when the team fails, before workers continue on invalid memory. It
+    /// runs on the thread that detects the failure, and may exit the process.
     pub on_failure: Option<fn(&TeamError)>,
-    /// Where the heap shall say, now and then, how many phases the team has run, for whoever watches it.
-    /// A team that goes back to a recovery line counts from there again.
+    /// A heap location to which the team periodically writes its number of completed phases, for
+    /// monitoring. The number decreases when the team rolls back to a checkpoint.
     pub progress: Option<Ptr<u64>>,
     /// Identifies the program and its input, and must be the same on all stations. An unfinished
     /// run with another fingerprint is not resumed: see [`TeamError::FingerprintMismatch`].
@@ -342,7 +356,7 @@ pub struct TeamOptions {
 }
 
 impl TeamOptions {
-    /// A team of one station with one worker.
+    /// Creates the options for a team with one station and one worker.
     #[must_use]
     pub fn new(name: &str) -> Self {
         Self {
@@ -371,7 +385,6 @@ impl TeamOptions {
         }
     }
 
-    /// How many workers all stations have together.
     fn total_workers(&self) -> usize {
         usize::from(self.stations) * usize::from(self.workers)
     }
@@ -384,14 +397,14 @@ impl TeamOptions {
         self
     }
 
-    /// With so many stations.
+    /// Sets the number of stations.
     #[must_use]
     pub fn stations(mut self, stations: u16) -> Self {
         self.stations = stations;
         self
     }
 
-    /// With so many workers at each of them.
+    /// Sets the number of workers per station.
     #[must_use]
     pub fn workers(mut self, workers: u16) -> Self {
         self.workers = workers;

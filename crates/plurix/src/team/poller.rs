@@ -1,13 +1,13 @@
-//! Where the service of a team's station sleeps: on all its connections at once, behind a gate.
+//! The epoll-based poller on which a station's service thread sleeps.
 //!
 //! ```text
-//!   connections ──► sockets ──► gate ──► service
-//!                     (once, if armed)    ▲
-//!   bell, alarm ──────────────────────────┘
+//!   connections ──► sockets ──► outer ──► service thread
+//!                (one-shot, if armed) ▲
+//!   waker, timer ─────────────────────┘
 //! ```
 //!
-//! Both are epoll instances, one in the other: so one system call opens and shuts the gate, however many
-//! connections there are, and the gate shuts itself when it has woken the service.
+//! `sockets` and `outer` are nested epoll instances. One system call therefore arms or disarms any
+//! number of connections, and the poller disarms itself when it wakes the service thread.
 
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -23,22 +23,22 @@ use rustix::time::{
 use super::mesh::Links;
 use super::monitor::Poller;
 
-/// What an armed gate waits for, once.
+/// The epoll flags of an armed poller.
 const ARMED: EventFlags = EventFlags::IN.union(EventFlags::ONESHOT);
 
-/// The gate before the connections of a station.
+/// Waits for events on all peer connections of a station.
 pub(super) struct EpollPoller {
-    /// What is ready of the connections, by rank.
+    /// The inner epoll instance, which watches the connections. Event data is the rank.
     sockets: OwnedFd,
-    /// Whether any of them is, if it is armed, or the bell.
+    /// The outer epoll instance, which watches `waker`, `timer` and, while armed, `sockets`.
     outer: OwnedFd,
     waker: OwnedFd,
-    /// Rings by itself, once, at a given time.
+    /// A one-shot timerfd.
     timer: OwnedFd,
 }
 
 impl EpollPoller {
-    /// An armed gate before `links`.
+    /// Creates an armed poller for `links`.
     pub(super) fn new(links: &Links) -> std::io::Result<Self> {
         let sockets = epoll::create(CreateFlags::CLOEXEC)?;
         let outer = epoll::create(CreateFlags::CLOEXEC)?;
@@ -57,7 +57,7 @@ impl EpollPoller {
         poller.register(links).map(|()| poller)
     }
 
-    /// Is before these as well, until they are closed.
+    /// Adds `links` to the poller. They stay registered until they are closed.
     pub(super) fn register(&self, links: &Links) -> std::io::Result<()> {
         for (rank, link) in links.iter().enumerate() {
             if let Some(link) = link {
@@ -68,11 +68,12 @@ impl EpollPoller {
         Ok(())
     }
 
-    /// Wakes the service after so long, whatever comes; never if there is no `delay`.
+    /// Wakes the service thread after `delay`, even if the poller is disarmed. `None` cancels the
+    /// timer.
     pub(super) fn set_timer(&self, delay: Option<Duration>) {
         let never = Timespec::default();
         let value = match delay {
-            // None at all would be never.
+            // A zero value would cancel the timer.
             Some(delay) => delay
                 .max(Duration::from_nanos(1))
                 .try_into()
@@ -83,21 +84,21 @@ impl EpollPoller {
             it_interval: never,
             it_value: value,
         };
-        // All of this is as it should be.
+        // Cannot fail, because all arguments are valid.
         let _ = timerfd_settime(&self.timer, TimerfdTimerFlags::empty(), &spec);
     }
 
-    /// Waits for room in the connection to `rank` as well, or no longer.
+    /// Sets whether the poller also wakes when the connection to `rank` becomes writable.
     pub(super) fn set_write_interest(&self, rank: Rank, link: &Connection, enabled: bool) {
         let mut flags = EventFlags::IN;
         flags.set(EventFlags::OUT, enabled);
         let data = EventData::new_u64(u64::from(rank.0));
-        // It was added when this was made, and is there as long as the link.
+        // Cannot fail, because a link stays registered for as long as it exists.
         let _ = epoll::modify(&self.sockets, link, data, flags);
     }
 
     fn set_interest(&self, flags: EventFlags) {
-        // It was added when this was made.
+        // Cannot fail, because `new` registered the inner instance.
         let _ = epoll::modify(&self.outer, &self.sockets, EventData::new_u64(1), flags);
     }
 }
@@ -118,7 +119,7 @@ impl Poller for EpollPoller {
     }
 
     fn wake(&self) {
-        // Only a full counter is refused, which wakes as well.
+        // The write fails only if the counter is full, in which case a wake-up is already pending.
         let _ = rustix::io::write(&self.waker, &1_u64.to_ne_bytes());
     }
 }

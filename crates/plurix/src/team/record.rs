@@ -1,4 +1,4 @@
-//! A team as the heap has it: who belongs to it and where they listen, and its regions.
+//! A team's record in the heap: its stations, their addresses, and its regions.
 
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use std::ops::Range;
@@ -14,71 +14,69 @@ use crate::ptr::Ptr;
 use crate::station::Station;
 use crate::transaction::Transaction;
 
-/// The longest address that a station can have, in bytes: a Unix socket's path has no more.
+/// Maximum length of a station's address in bytes, enough for any Unix socket path.
 const ADDRESS_BYTES_MAX: usize = 112;
-/// Most regions of a team.
+/// Maximum number of regions per team.
 pub(super) const REGIONS_MAX: usize = 64;
-/// The names of teams begin so among the roots of a heap.
+/// Prefix of the heap root names of team records.
 pub(super) const PREFIX: &str = "team/";
 
-/// One station.
+/// The entry of one rank.
 #[plurix::plain]
 struct Slot {
-    /// Which life; zero for none.
+    /// The incarnation that holds the rank, or zero.
     incarnation: u64,
     address_bytes: u64,
     address: [u8; ADDRESS_BYTES_MAX],
 }
 
-/// A team.
 #[plurix::plain]
 struct Record {
     size: u64,
-    /// How many regions it has; none before setup.
+    /// Number of regions. Zero before setup.
     regions: u64,
-    /// Setup has been done.
+    /// Nonzero once setup has committed.
     is_set_up: u64,
-    /// Some station has come to the end, and written down what it shall leave in the heap.
+    /// Nonzero once a station has finished the program and committed its results.
     is_over: u64,
     slots: [Slot; TEAM_SIZE_MAX as usize],
     region: [RegionRecord; REGIONS_MAX],
 }
 
-/// A team all of whose stations live.
+/// A membership epoch: the set of live stations that form a team until one of them fails.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Epoch {
-    /// This station's place among those that make it up: fewer than the team had at first, if the others
-    /// have taken over the workers of those that were lost.
+    /// This station's rank in the epoch. Ranks are renumbered when the team shrinks.
     pub(super) rank: u16,
-    /// Names this formation: it follows from the lives of its stations.
+    /// Identifies the epoch. It is a hash of the stations' incarnations.
     pub(super) id: u64,
     pub(super) addresses: Vec<Address>,
     /// The incarnation of each station, by rank.
     pub(super) incarnations: Vec<Incarnation>,
-    /// Names the team.
     pub(super) team: TeamId,
 }
 
 impl Epoch {
-    /// How many stations make it up.
+    /// Returns the number of stations.
     pub(super) fn size(&self) -> u16 {
         self.addresses.len() as u16
     }
 
-    /// The workers that run on this station, of so many in all.
+    /// Returns the workers that run on this station, out of `count` in total.
     pub(super) fn workers(&self, count: usize) -> Range<usize> {
         let begin = |rank: u16| count * usize::from(rank) / self.addresses.len();
         begin(self.rank)..begin(self.rank + 1)
     }
 }
 
-/// Gives this station a place in a team whose stations do not speak with each other.
+/// Acquires a rank in a team whose stations do not connect to each other.
 pub(super) fn acquire_rank(station: &mut Station, team: &TeamOptions) -> Result<u16> {
     station.latest()?;
     station.transaction(|tx| claim_rank(tx, team))
 }
 
-/// Gives this station a rank, unless it has one. Its address is published later, by [`register`].
+/// Assigns a rank to this station, unless it has one. Its address is published later, by
+/// [`register`].
 pub(super) fn claim_rank(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result<u16> {
     let (record, _, rank, has_rank) = find_rank(tx, team)?;
     if !has_rank {
@@ -89,7 +87,7 @@ pub(super) fn claim_rank(tx: &mut Transaction<'_>, team: &TeamOptions) -> Result
     Ok(rank as u16)
 }
 
-/// Whether a station of a team that was complete has died.
+/// Returns whether the team is unfinished, has had all its ranks filled, and has a failed station.
 pub(super) fn has_failed_station(tx: &Transaction<'_>, name: &str) -> Result<bool> {
     let team = stations(tx, name)?;
     let incarnations = team
@@ -103,13 +101,13 @@ pub(super) fn has_failed_station(tx: &Transaction<'_>, name: &str) -> Result<boo
     }))
 }
 
-/// The team's record, the lives that have its places, the place that this station has or can take, and whether it
-/// has it.
+/// Returns the team's record, the incarnation of each rank, the rank that this station holds or can
+/// take, and whether it already holds that rank.
 fn find_rank(
     tx: &mut Transaction<'_>,
     team: &TeamOptions,
 ) -> Result<(Ptr<Record>, Vec<u64>, usize, bool)> {
-    // Only a finished team is removed.
+    // A missing record means that the team has finished and was removed.
     let record = tx.find_root::<Record>(&format!("{PREFIX}{}", team.name))?;
     let record = record.ok_or(TeamError::Finished)?;
     let own = tx.incarnation().0;
@@ -166,8 +164,8 @@ fn is_alive(tx: &Transaction<'_>, incarnation: u64) -> bool {
     incarnation != 0 && tx.is_alive(Incarnation(incarnation))
 }
 
-/// Enters this station into the team, in the place of one that is dead or missing, or changes its address
-/// there, and returns who is in it once it is complete.
+/// Registers this station under a vacant rank, or updates its address. Returns the membership epoch
+/// once the team is complete.
 pub(super) fn register(
     station: &mut Station,
     team: &TeamOptions,
@@ -188,10 +186,11 @@ pub(super) fn register(
             slot.address_bytes = text.len() as u64;
             slot.address[..text.len()].copy_from_slice(text.as_bytes());
             tx.get_mut(record)?.slots[rank] = slot;
-            // Others may see it when this has happened.
+            // The peers see the entry only after this transaction commits.
             return Ok(None);
         }
-        // Before setup all must have come; after that, whoever is left can go on.
+        // All stations must join before setup. Afterwards a shrinking team continues with the
+        // survivors.
         let may_shrink = team.shrink_on_failure && tx.get(record)?.is_set_up == 1;
         let ranks = 0..incarnations.len();
         let live: Vec<usize> = ranks.filter(|at| is_alive(tx, incarnations[*at])).collect();
@@ -254,7 +253,7 @@ fn address_of(slot: &Slot) -> Result<Address> {
     address.or_corrupt("team")
 }
 
-/// The regions of a team, if it is set up.
+/// Returns the regions of a team, or `None` before setup.
 pub(super) fn regions(tx: &Transaction<'_>, name: &str) -> Result<Option<Vec<RegionRecord>>> {
     let record = tx.root::<Record>(&format!("{PREFIX}{name}"))?;
     let record = tx.get(record)?;
@@ -263,7 +262,7 @@ pub(super) fn regions(tx: &Transaction<'_>, name: &str) -> Result<Option<Vec<Reg
     Ok((record.is_set_up == 1).then(|| regions.to_vec()))
 }
 
-/// Writes down the regions of a team, which is set up by that.
+/// Stores the regions of a team, and marks its setup as complete.
 pub(super) fn set_up(tx: &mut Transaction<'_>, name: &str, regions: &[RegionRecord]) -> Result<()> {
     let record = tx.root::<Record>(&format!("{PREFIX}{name}"))?;
     let record = tx.get_mut(record)?;
@@ -273,7 +272,7 @@ pub(super) fn set_up(tx: &mut Transaction<'_>, name: &str, regions: &[RegionReco
     Ok(())
 }
 
-/// Writes down that the team has come to its end: nobody can enter it any more.
+/// Marks the team as finished, so that no further station can join.
 pub(super) fn mark_finished(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     let record = tx.root::<Record>(&format!("{PREFIX}{name}"))?;
     if tx.get(record)?.is_over == 0 {
@@ -282,15 +281,15 @@ pub(super) fn mark_finished(tx: &mut Transaction<'_>, name: &str) -> Result<()> 
     Ok(())
 }
 
-/// Who is in a team.
+/// The stations that are registered in a team.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Roster {
     pub(super) is_over: bool,
-    /// The life that has each place, if any has.
+    /// The incarnation that holds each rank, if any.
     pub(super) incarnations: Vec<Option<Incarnation>>,
 }
 
-/// Who is in a team, if there is one of this name.
+/// Returns the roster of team `name`, if the team exists.
 pub(super) fn stations(tx: &Transaction<'_>, name: &str) -> Result<Option<Roster>> {
     let Some(record) = tx.find_root::<Record>(&format!("{PREFIX}{name}"))? else {
         return Ok(None);

@@ -1,5 +1,5 @@
-//! Regions as programs name them: typed runs of pages in the heap, which stand apart from what
-//! transactions read and write.
+//! Regions: typed page ranges in the heap that the workers of a team share, separate from the data
+//! that ordinary transactions access.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -12,14 +12,16 @@ use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use crate::plain::{Layout, Plain};
 
-/// `len` values of memory that all workers of a team share. It is plain data
-/// itself: setup leaves it in the heap, and other structures may hold it. A transaction cannot read
-/// what it stands for; a [`Worker`](super::Worker) lends parts of it as slices.
+/// A handle to an array that all workers of a team share.
+///
+/// The handle is plain data, so setup can store it in the heap, also inside other structures.
+/// Transactions cannot read the array through it. Use a [`Worker`](super::Worker) to borrow parts
+/// of the array as slices.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(transparent)]
 pub struct Region<T: Plain>([u64; 2], PhantomData<fn() -> T>);
 
-/// A region begins with a page, so that its consistency has room in the low bits of the offset.
+/// Regions are page-aligned, so these low bits of the offset can store the consistency model.
 const PAGE_OFFSET_MASK: u64 = PAGE_BYTES as u64 - 1;
 
 impl<T: Plain> Region<T> {
@@ -27,39 +29,39 @@ impl<T: Plain> Region<T> {
         Self([offset | consistency as u64, len as u64], PhantomData)
     }
 
-    /// How many values it has.
+    /// Returns the number of elements.
     #[must_use]
     pub fn len(self) -> usize {
         self.0[1] as usize
     }
 
-    /// Whether it has none.
+    /// Returns whether the region has no elements.
     #[must_use]
     pub fn is_empty(self) -> bool {
         self.0[1] == 0
     }
 
-    /// Where it begins, in bytes from the start of the heap.
+    /// Returns the offset of the region from the start of the heap, in bytes.
     #[must_use]
     pub fn offset(self) -> u64 {
         self.0[0] & !PAGE_OFFSET_MASK
     }
 
-    /// What is seen of what others write.
+    /// Returns the region's consistency model.
     #[must_use]
     pub fn consistency(self) -> Consistency {
         let consistency = Consistency::ALL.get((self.0[0] & PAGE_OFFSET_MASK) as usize);
         consistency.copied().unwrap_or_default()
     }
 
-    /// Offset and number of the values of a range; `None` if it leaves the region.
+    /// Returns the heap offset and element count of `range`, or `None` if it is out of bounds.
     pub(super) fn locate(self, range: &Range<usize>) -> Option<(u64, usize)> {
         let inside = range.start <= range.end && range.end <= self.len();
         let begin = (range.start as u64).checked_mul(size_of::<T>() as u64)?;
         inside.then_some((self.offset().checked_add(begin)?, range.len()))
     }
 
-    /// The pages that hold the values of a range.
+    /// Returns the pages that hold `range`, or `None` if it is empty or out of bounds.
     pub(super) fn pages(self, range: &Range<usize>) -> Option<PageRange> {
         let (offset, count) = self.locate(range)?;
         let bytes = (count as u64).checked_mul(size_of::<T>() as u64)?;
@@ -85,15 +87,16 @@ impl<T: Plain> Plain for Region<T> {
     const LAYOUT: Layout = <T as Plain>::LAYOUT.hash_str("region");
 }
 
-/// How a region behaves. The defaults suit arrays that each worker has its part of.
+/// Options for a region. The defaults suit arrays that are partitioned among the workers.
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub struct RegionOptions {
-    /// What is seen of what others write.
+    /// The consistency model.
     pub consistency: Consistency,
-    /// Where its pages are kept at first.
+    /// How pages are initially assigned to stations.
     pub placement: Placement,
-    /// What one fault fetches, in bytes: 4 KiB to 64 KiB, a power of two.
+    /// Number of bytes that one page fault fetches: a power of two from 4 KiB (the default) to 64
+    /// KiB.
     pub block_size: usize,
 }
 
@@ -108,21 +111,21 @@ impl Default for RegionOptions {
 }
 
 impl RegionOptions {
-    /// With this consistency.
+    /// Sets the consistency model.
     #[must_use]
     pub fn consistency(mut self, consistency: Consistency) -> Self {
         self.consistency = consistency;
         self
     }
 
-    /// Kept there at first.
+    /// Sets how pages are initially assigned to stations.
     #[must_use]
     pub fn placement(mut self, placement: Placement) -> Self {
         self.placement = placement;
         self
     }
 
-    /// With one fault for so many bytes.
+    /// Sets the number of bytes that one page fault fetches.
     #[must_use]
     pub fn block_size(mut self, bytes: usize) -> Self {
         self.block_size = bytes;
@@ -136,17 +139,17 @@ impl RegionOptions {
     }
 }
 
-/// A region as the heap has it.
+/// The description of a region as it is stored in the heap.
 #[plurix::plain]
 pub(super) struct RegionRecord {
     first: u32,
     pages: u32,
     block_pages: u32,
-    /// 0 for first touch, 1 for blocks, 2 for cyclic.
+    /// 0 for first touch, 1 for block, 2 for cyclic.
     placement: u32,
-    /// Pages in turn, if cyclic.
+    /// Consecutive pages per station, for cyclic placement.
     stripe_pages: u32,
-    /// 0 for weak, 1 for sequential, 2 for transactional.
+    /// 0 for weak, 1 for sequential, 2 for transactional, 3 for total store order.
     consistency: u32,
 }
 
@@ -172,23 +175,20 @@ impl RegionRecord {
         }
     }
 
-    /// What is seen of what others write.
     pub(super) fn consistency(&self) -> Consistency {
         let consistency = Consistency::ALL.get(self.consistency as usize);
         consistency.copied().unwrap_or_default()
     }
 
-    /// Its pages.
     pub(super) fn range(&self) -> PageRange {
         PageRange::new(PageNumber(self.first), self.pages)
     }
 
-    /// Its size.
     pub(super) fn bytes(&self) -> u64 {
         u64::from(self.pages) * PAGE_BYTES as u64
     }
 
-    /// As the protocol of shared pages knows it; `None` if it knows no such consistency.
+    /// Returns the region as the page protocols describe it, or `None` if it is transactional.
     pub(super) fn to_protocol(&self) -> Option<protocol::Region> {
         let consistency = match self.consistency {
             0 => Consistency::Weak,

@@ -1,4 +1,4 @@
-//! What a station has done for each region of its team.
+//! Per-region protocol counters of a station.
 
 use std::time::Duration;
 
@@ -9,31 +9,32 @@ use plurix_wire::{PageNumber, Section, WriteSet};
 
 use crate::plain;
 
-/// What a station has done for a region since its workers began, in a line of its own.
+/// Protocol counters of one station for one region, since the station's workers started. The type
+/// occupies one cache line.
 #[plain]
 #[derive(Debug, Default, PartialEq, Eq)]
 #[repr(C, align(64))]
 #[non_exhaustive]
 pub struct RegionCounts {
-    /// Loads that had to wait for a page, or for leave to load.
+    /// Read faults: loads that waited for a page or for read access.
     pub loads: u64,
-    /// Stores that had to wait.
+    /// Write faults: stores that waited for a page or for write access.
     pub stores: u64,
-    /// How long workers waited for these, in nanoseconds.
+    /// Time that workers waited in faults, in nanoseconds.
     pub waited_ns: u64,
-    /// Requests for pages that were sent.
+    /// Page requests sent.
     pub fetches: u64,
-    /// Pages that others had written, or wanted to write, so that copies here were out of date.
+    /// Pages invalidated because another station wrote them or requested write access.
     pub invalidations: u64,
-    /// Messages with changed bytes that were sent, such as commits.
+    /// Diff messages and commits sent.
     pub diffs: u64,
-    /// Bytes of pages and of changes that were sent.
+    /// Bytes of pages and diffs sent.
     pub bytes: u64,
     unused: u64,
 }
 
 impl RegionCounts {
-    /// Those of two stations.
+    /// Returns the field-wise sum.
     pub(super) fn merge(self, other: &Self) -> Self {
         Self {
             loads: self.loads + other.loads,
@@ -48,7 +49,7 @@ impl RegionCounts {
     }
 }
 
-/// Those of all regions, as the program has made them.
+/// The counters of all regions, in order of allocation.
 #[derive(Debug, Default)]
 pub(super) struct RegionTable(Vec<(PageRange, RegionCounts)>);
 
@@ -68,27 +69,27 @@ impl FromIterator<PageRange> for RegionTable {
 }
 
 impl RegionTable {
-    /// Adds a region, unless it is there.
+    /// Adds a region, unless it is already present.
     pub(super) fn add(&mut self, range: PageRange) {
         if self.counts_for(range.first).is_none() {
             self.0.push((range, RegionCounts::default()));
         }
     }
 
-    /// Keeps of how many pages the station was told, for that is counted anew.
+    /// Adds the protocol's write notice counts to the totals, before the protocol resets them.
     pub(super) fn carry_over(&mut self, write_notices: &[(PageRange, u64)]) {
         for (index, counts) in self.counts(write_notices).into_iter().enumerate() {
             self.0[index].1 = counts;
         }
     }
 
-    /// The region of a page. There are few.
+    /// Returns the counters of the region that contains `page`. A linear search suffices, because
+    /// regions are few.
     fn counts_for(&mut self, page: PageNumber) -> Option<&mut RegionCounts> {
         let region = self.0.iter_mut().find(|(range, _)| contains(*range, page));
         region.map(|(_, counts)| counts)
     }
 
-    /// A worker waits for a page.
     pub(super) fn record_fault(&mut self, page: PageNumber, access: Access) {
         if let Some(counts) = self.counts_for(page) {
             match access {
@@ -98,14 +99,13 @@ impl RegionTable {
         }
     }
 
-    /// It has waited so long.
     pub(super) fn record_wait(&mut self, page: PageNumber, ns: u64) {
         if let Some(counts) = self.counts_for(page) {
             counts.waited_ns += ns;
         }
     }
 
-    /// A transaction has waited so long for a page, which it had to load.
+    /// Records a transaction's cache miss on `page`, which took `time`.
     pub(super) fn record_load(&mut self, page: PageNumber, time: Duration) {
         self.record_fault(page, Access::Read);
         self.record_wait(page, time.as_nanos() as u64);
@@ -114,7 +114,7 @@ impl RegionTable {
         }
     }
 
-    /// A transaction is to commit this.
+    /// Records the write set of a transaction that is about to commit.
     pub(super) fn record_commit(&mut self, writes: &WriteSet) {
         for (range, counts) in &mut self.0 {
             let is_here = |section: &Section<'_>| contains(*range, section.page());
@@ -128,7 +128,6 @@ impl RegionTable {
         }
     }
 
-    /// A message is sent.
     pub(super) fn record_send(&mut self, message: &ToPeer) {
         let (page, fetches, diffs, bytes) = match message {
             ToPeer::Weak(WeakMessage::Fetch { range, .. }) => (range.first, 1, 0, 0),
@@ -157,7 +156,8 @@ impl RegionTable {
         }
     }
 
-    /// All counts, given of how many pages of each region the station was told.
+    /// Returns the counters of all regions, including the protocol's current `write_notices`
+    /// counts.
     pub(super) fn counts(&self, write_notices: &[(PageRange, u64)]) -> Vec<RegionCounts> {
         let write_notices =
             |range: &PageRange| write_notices.iter().find(|(region, _)| region == range);

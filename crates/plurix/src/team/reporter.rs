@@ -1,5 +1,4 @@
-//! What a station writes into the heap while its workers run: how far they are, where the program wants
-//! that, and what they have done, for whoever watches.
+//! Periodically writes a station's progress and statistics to the heap while its workers run.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
@@ -19,28 +18,28 @@ use crate::error::{ErrorKind, Result, is_station_error};
 use crate::ptr::Ptr;
 use crate::station::Station;
 
-/// How a process ends whose workers do not.
+/// Exit code of a process whose workers do not stop after a team failure.
 const EXIT_STUCK: i32 = 75;
-/// How often the heap hears how far a team is, if it shall be.
+/// Interval between two updates of [`TeamOptions::progress`].
 const PROGRESS_PERIOD: Duration = Duration::from_millis(100);
-/// How often the heap hears what a station does.
+/// Interval between two updates of the station's statistics.
 const STATISTICS_PERIOD: Duration = Duration::from_millis(250);
 
-/// What a station has done for its team so far.
+/// A station's cumulative counters for its team.
 pub(super) struct Totals {
     pub(super) counts: Counts,
-    /// Recovery lines that were taken,
+    /// Number of committed checkpoints.
     pub(super) checkpoints: u64,
-    /// its pages in them,
+    /// Pages that this station contributed to checkpoints.
     pub(super) checkpoint_pages: u64,
-    /// and those of these that the page server had heard pass.
+    /// Number of checkpoint pages that the page server had already snooped.
     pub(super) snooped_pages: u64,
-    /// By region, as far as that is known.
+    /// Counters of each region that is known so far.
     pub(super) regions: Vec<RegionCounts>,
 }
 
 impl Totals {
-    /// With what stations beside this one have done, by which its workers took steps.
+    /// Adds the counters of the sessions in which this station's workers run atomic sections.
     pub(super) fn merge(mut self, sessions: &SessionCounters) -> Self {
         self.counts = self.counts.merge(&sessions.counts());
         let regions = self.regions.iter_mut().zip(sessions.regions());
@@ -49,18 +48,19 @@ impl Totals {
     }
 }
 
-/// Reports what a station's workers do.
+/// Publishes the progress and statistics of a station's workers.
 pub(super) struct Reporter<'t> {
-    /// Nothing is reported of a team that has failed: it begins again, or has ended, which is soon known.
+    /// Reads the counters. Returns `None` after a team failure, when nothing is reported because
+    /// the team is about to restart or exit.
     pub(super) totals: &'t dyn Fn() -> Option<Totals>,
     pub(super) waits: &'t WaitTimes,
-    /// How many phases they have run,
+    /// Number of completed phases.
     pub(super) phases: &'t AtomicU64,
-    /// and with which they began.
+    /// The phase at which the workers started.
     pub(super) first_phase: u64,
 }
 
-/// Where to, and what was reported last.
+/// The heap locations of the reports, and the values that were last reported.
 struct ReportState {
     /// The incarnation that looked up the pointers below.
     incarnation: Incarnation,
@@ -76,7 +76,7 @@ struct ReportState {
 }
 
 impl Reporter<'_> {
-    /// Reports now and then, until the workers have ended, and the bell with them.
+    /// Reports periodically until `wakeups` is closed, which happens when the last worker exits.
     pub(super) fn report(
         &self,
         station: &mut Station,
@@ -120,7 +120,7 @@ impl Reporter<'_> {
                     .exit_after_failure
                     .is_some_and(|limit| now - since > limit)
                 {
-                    error!(target: "plurix::team", team = team.name, "a worker does not end");
+                    error!(target: "plurix::team", team = team.name, "a worker did not stop after the team failed; exiting");
                     std::process::exit(EXIT_STUCK);
                 }
             }
@@ -178,7 +178,7 @@ impl Reporter<'_> {
         })
     }
 
-    /// What the workers do; what the protocol does is left out.
+    /// Samples the workers' timing and progress. The protocol counters are left at zero.
     fn sample(&self, last: &mut ReportState) -> Slot {
         let elapsed = self.waits.elapsed();
         let waited: Vec<Duration> = self.waits.at(elapsed).collect();
@@ -207,7 +207,7 @@ impl Reporter<'_> {
 }
 
 impl ReportState {
-    /// Until something is due.
+    /// Returns the time until the next report is due.
     fn time_until_due(&self) -> Duration {
         let due = match self.progress {
             Some(_) => self.progress_due.min(self.statistics_due),
@@ -217,7 +217,8 @@ impl ReportState {
     }
 }
 
-/// Statistics are not worth a team that could go on: without room for them it does.
+/// Ignores a reporting error unless the station's session has failed. A lack of space for
+/// statistics must not stop the team.
 fn ignore_unless_fatal<T>(reported: Result<T>) -> Result<Option<T>> {
     match reported {
         Err(error)

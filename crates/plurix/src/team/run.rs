@@ -1,5 +1,6 @@
-//! A station's life in a team: it meets the others, lets its workers run phase after phase, and begins anew with a new team when a
-//! station is lost, unless its workers can [stay](super::membership).
+//! Runs a station in a team: joins its peers, and runs its workers phase by phase. When a station
+//! fails, the team re-forms and the workers restart, unless message logging lets them be
+//! [suspended](super::membership).
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
@@ -44,40 +45,42 @@ const BACK_OFF_STEP: Duration = Duration::from_millis(50);
 /// Number of consecutive restarts without progress after which the team gives up.
 const QUICK_RESTARTS_MAX: u32 = 60;
 
-/// What became of a team, as one station sees it.
+/// The results and statistics of one station's run in a team.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct Report<T> {
-    /// What each worker of this station returned.
+    /// The output of each worker of this station.
     pub outputs: Vec<T>,
-    /// This station's place.
+    /// The rank of this station.
     pub rank: u16,
-    /// Phases of the program, those included that an earlier formation of the team has run.
+    /// Number of completed phases, including those of earlier membership epochs.
     pub phases: u64,
-    /// The phase that the team went on with when this station's workers last began; zero if it began with them.
+    /// The phase at which this station's workers last started. Zero unless they resumed an earlier
+    /// run.
     pub first_phase: u64,
-    /// From the first phase to the last barrier.
+    /// Time from the first phase to the last barrier.
     pub elapsed: Duration,
-    /// What each worker waited at barriers and for locks.
+    /// Time that each worker waited at barriers and for locks.
     pub waited: Vec<Duration>,
-    /// What the station did for that.
+    /// The protocol counters of this station.
     pub counts: Counts,
-    /// How page faults were noticed, if the team's pages have some.
+    /// The mechanism that intercepted page faults, or `None` for a transactional team.
     pub mechanism: Option<Mechanism>,
-    /// How often the team has formed anew, because a station was lost.
+    /// Number of times that the team re-formed after a station failure.
     pub restarts: u32,
-    /// Recovery lines that were taken since then.
+    /// Number of checkpoints committed since this station's workers last started.
     pub checkpoints: u64,
-    /// Pages of this station in them,
+    /// Pages that this station contributed to checkpoints.
     pub checkpoint_pages: u64,
-    /// and those of these that the page server had heard pass between stations, so that they were not sent to it.
+    /// Number of checkpoint pages that were not uploaded, because the page server had snooped them.
     pub snooped_pages: u64,
-    /// Phases of its workers that were over when another station was lost, and did not run again; see [`TeamOptions::message_logging`].
+    /// Completed phases that this station's workers did not have to repeat after a failure, because
+    /// of [`TeamOptions::message_logging`].
     pub preserved_phases: u64,
 }
 
 impl<T> Report<T> {
-    /// The same with other outputs.
+    /// Returns a copy of the report with different outputs.
     pub(super) fn with_outputs<U>(&self, outputs: Vec<U>) -> Report<U> {
         Report {
             outputs,
@@ -97,11 +100,12 @@ impl<T> Report<T> {
     }
 }
 
-/// What writes a team's results into the heap, with the end of the team.
+/// A callback that stores a team's results, in the transaction that marks the team as finished.
 pub(super) type Finish<'f> =
     dyn FnMut(&mut Transaction<'_>, &Report<OutputHandle>) -> Result<()> + 'f;
 
-/// Joins the cluster at `address` and runs the program as one station of a team, until all are done.
+/// Joins the cluster at `address`, and runs `program` as one station of a team until all workers
+/// have finished.
 pub fn run<P: Program>(
     address: &Address,
     options: Options,
@@ -112,17 +116,19 @@ pub fn run<P: Program>(
 }
 
 impl Station {
-    /// Runs the program as one station of a team, until all are done. If another station of the team is
-    /// lost, all go back to the newest recovery line, or begin again if there is none, as soon as another
-    /// one has taken its place; at once, if they are to [spread](TeamOptions::shrink_on_failure).
+    /// Runs `program` as one station of a team until all workers have finished.
+    ///
+    /// If another station fails, the team rolls back to its latest checkpoint, or to the beginning
+    /// if it has none. It resumes when a replacement station has joined, or immediately with
+    /// [`TeamOptions::shrink_on_failure`].
     ///
     /// If the heap holds an unfinished run of the team with the same
     /// [fingerprint](TeamOptions::fingerprint), the station resumes it and prints a notice. If all
     /// ranks are taken, it waits for up to [`TeamOptions::join_timeout`] for one to become free.
     ///
     /// # Errors
-    /// [`ErrorKind::Team`] if the team cannot begin or go on; the first error that a worker of this
-    /// station answers; as [`transaction`](Self::transaction).
+    /// [`ErrorKind::Team`] if the team cannot start or continue; the first error that a local
+    /// worker returns; otherwise as [`transaction`](Self::transaction).
     pub fn run_team<P: Program>(
         &mut self,
         team: &TeamOptions,
@@ -131,11 +137,13 @@ impl Station {
         self.run_team_and_finish(team, program, |_, _| Ok(()))
     }
 
-    /// As [`run_team`](Self::run_team), and leaves in the heap what `finish` writes there: in one
-    /// transaction with the end of the team, before any station goes away. So whoever takes the place
-    /// of a station that died behind the last barrier, and is told [`TeamError::Finished`], knows that
-    /// some station has left its results; and if none has, all run the program again. That needs
-    /// [`TeamOptions::retain`]: otherwise a station that arrives after the end starts a new run.
+    /// Like [`run_team`](Self::run_team), but also calls `finish` to store results in the heap.
+    ///
+    /// `finish` runs in the transaction that marks the team as finished, before any station leaves.
+    /// If a station fails after the last barrier and its replacement gets [`TeamError::Finished`], some
+    /// station has therefore stored its results. If none has, the team runs the program again. This
+    /// requires [`TeamOptions::retain`]: otherwise a station that arrives after the end starts a
+    /// new run.
     pub fn run_team_and_finish<P: Program>(
         &mut self,
         team: &TeamOptions,
@@ -170,7 +178,8 @@ impl Station {
         loop {
             let result = self.run_incarnation(team, program, finish);
             match result.as_ref().map_err(Error::kind) {
-                // A task's claim ended with the incarnation. Otherwise the new one may take a free rank.
+                // A task's claim ends with its incarnation. Outside a task, the new incarnation may
+                // take a free rank.
                 Err(ErrorKind::Team(reason))
                     if matches!(**reason, TeamError::Fenced) && self.tasks.claim.is_none() =>
                 {
@@ -181,7 +190,7 @@ impl Station {
                         return Err(TeamError::Finished.into());
                     }
                 }
-                // The end of the membership is what tells the other stations to continue.
+                // Leaving the cluster signals the other stations to continue.
                 Err(ErrorKind::Team(reason)) if matches!(**reason, TeamError::Excluded { .. }) => {
                     self.leave_handle().leave();
                     return result;
@@ -221,7 +230,7 @@ impl Station {
                 Err(error) if is_recoverable(&error) => error,
                 result => return result,
             };
-            warn!(target: "plurix::team", team = team.name, %error, "the team forms anew");
+            warn!(target: "plurix::team", team = team.name, %error, "re-forming the team");
             restarts += 1;
             let has_checkpoint = engine.with(|core| core.checkpoints.taken > 0);
             let has_progressed = has_checkpoint || formed.elapsed() > QUICK_RESTART;
@@ -251,15 +260,15 @@ impl Station {
     }
 }
 
-/// Has a thread give the memory of a formation back, for which the kernel takes as long as for hundreds of
-/// messages: meanwhile the next one is formed.
+/// Unmaps the memory of a finished epoch in a background thread while the next epoch forms.
+/// Unmapping takes as long as hundreds of messages.
 fn unmap_in_background(engine: Arc<Engine>) -> Result<JoinHandle<()>> {
     let thread = std::thread::Builder::new().name("plurix-memory".to_owned());
     let spawned = thread.spawn(move || drop(engine));
     spawned.map_err(|error| ErrorKind::system(error).into())
 }
 
-/// Sets the team up, if nobody has, runs the workers of this station, and leaves their results.
+/// Runs setup if necessary, runs this station's workers, and commits their results.
 fn run_member(
     station: &mut Station,
     member: &mut Membership<'_>,
@@ -307,12 +316,12 @@ fn run_member(
         finish(tx, &report)?;
         record::mark_finished(tx, &team.name)
     })?;
-    // Nothing of this station's is missing if others are lost now.
+    // This station's results are committed, so a peer failure no longer matters.
     let _ = leave(engine, member.epoch.size());
     Ok(report)
 }
 
-/// Runs the workers of this station to their ends. Meanwhile the station tells how far they are.
+/// Runs this station's workers to completion, and reports their progress meanwhile.
 fn run_workers(
     station: &mut Station,
     member: &mut Membership<'_>,
@@ -378,7 +387,8 @@ fn run_workers(
     )
 }
 
-/// Why workers failed, if some did: all that follows from the end of the team has that for its cause.
+/// Returns the root cause of the workers' errors, if any. A team failure takes precedence over the
+/// errors that it caused.
 fn root_cause<T>(failed: Vec<Result<T>>, engine: &Engine) -> Option<Error> {
     let is_consequence = |error: &Error| matches!(error.kind(), ErrorKind::Team(reason) if matches!(**reason, TeamError::WorkerFailed));
     let mut errors: Vec<_> = failed.into_iter().filter_map(Result::err).collect();
@@ -391,7 +401,7 @@ fn root_cause<T>(failed: Vec<Result<T>>, engine: &Engine) -> Option<Error> {
     }
 }
 
-/// Waits until nobody needs anything of this station any more.
+/// Announces that this station has finished, and keeps serving its peers until they have too.
 fn leave(engine: &Engine, size: u16) -> Result<()> {
     let mut has_left = false;
     engine.wait(|core| {
@@ -405,7 +415,7 @@ fn leave(engine: &Engine, size: u16) -> Result<()> {
     Ok(())
 }
 
-/// One worker's life.
+/// Runs the phases of one worker.
 fn run_phases(
     program: &dyn ErasedProgram,
     mut worker: Worker<'_>,
@@ -420,19 +430,19 @@ fn run_phases(
                 if !worker.end_phase(phase, is_done)? {
                     return Err(TeamError::CollectiveMismatch.into());
                 }
-                // All workers have run as many.
+                // After the barrier, all workers store the same value.
                 phases.store(phase + 1, Ordering::Relaxed);
                 if let Phase::Done(output) = outcome {
                     return Ok((output, worker.waited()));
                 }
             }
-            unreachable!("there is always a next phase")
+            unreachable!("the phase counter cannot overflow")
         })
     }));
     let result = match caught {
         Ok(Ok(result)) => result,
         Ok(Err(error)) => Err(ErrorKind::system(error).into()),
-        // Who runs on with rubbish after a station was lost may come to anything.
+        // After a team failure the worker computes on invalid memory, so a panic is expected.
         Err(_) if engine.with(|core| core.failure().is_some()) => {
             Err(TeamError::WorkerFailed.into())
         }
@@ -442,13 +452,14 @@ fn run_phases(
         }
     };
     if result.is_err() {
-        // The others wait for this worker.
+        // Release the workers that are waiting for this one.
         engine.abort(TeamError::WorkerFailed);
     }
     result
 }
 
-/// Lays the program's data out, and `extra_setup`, unless somebody has.
+/// Runs the program's setup and `extra_setup` in one transaction, unless the team is already set
+/// up.
 pub(super) fn set_up(
     station: &mut Station,
     team: &TeamOptions,
@@ -470,19 +481,20 @@ pub(super) fn set_up(
     })
 }
 
-/// Where the program's data is in the heap.
+/// Returns the heap root name of the program's data.
 pub(super) fn data_name(name: &str) -> String {
     format!("data/{name}")
 }
 
-/// Brings page faults of workers to the engine.
+/// Forwards the workers' page faults to the engine.
 struct EngineFaultHandler(Weak<Engine>);
 
 impl FaultHandler for EngineFaultHandler {
     fn fault(&self, page: PageNumber, access: Access) {
         if let Some(engine) = self.0.upgrade() {
             let (start, mut is_new) = (Instant::now(), true);
-            // If the team cannot go on, the memory is open, and the worker finds out later.
+            // If the team has failed, all pages are accessible, and the worker gets the error
+            // later.
             let _ = engine.wait_for_worker(|core| {
                 let is_first = std::mem::take(&mut is_new);
                 if is_first {

@@ -1,5 +1,5 @@
-//! What the stations of a team tell of themselves while they run, so that others can watch: a slot for
-//! each station in the heap, each in lines of its own, so that none conflicts with another's.
+//! Live statistics of a team, stored in the heap for monitoring. Each station writes its own
+//! cache-line-aligned slot, so that updates never conflict.
 
 use std::time::Duration;
 
@@ -13,13 +13,13 @@ use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// What one station has told last.
+/// The latest statistics of one station.
 #[plain]
 #[repr(C, align(64))]
 pub(super) struct Slot {
-    /// Whose it is; zero if nothing was told.
+    /// The incarnation that wrote the slot, or zero if it has not been written.
     pub(super) incarnation: u64,
-    /// The newest commit that the station knew of when its workers began.
+    /// The station's snapshot when its workers started.
     pub(super) start_commit: u64,
     pub(super) elapsed_ns: u64,
     pub(super) phases: u64,
@@ -29,90 +29,93 @@ pub(super) struct Slot {
     pub(super) waited_min_ns: u64,
     pub(super) waited_max_ns: u64,
     pub(super) busiest_ns: u64,
-    /// The one that its workers began with.
+    /// The phase at which the workers started.
     pub(super) first_phase: u64,
     pub(super) checkpoints: u64,
     pub(super) checkpoint_pages: u64,
     pub(super) snooped_pages: u64,
-    /// The size is a multiple of a line.
+    /// Pads the slot to a multiple of the cache line size.
     pub(super) reserved: [u64; 3],
 }
 
-/// A team, and what its stations have told.
+/// The statistics of a team.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TeamStatistics {
-    /// Its name.
+    /// The name of the team.
     pub name: String,
-    /// Some station has come to the end of the program.
+    /// Whether a station has finished the program.
     pub is_over: bool,
-    /// By rank.
+    /// The statistics of each station, by rank.
     pub stations: Vec<StationStatistics>,
-    /// In the order in which the program has made them.
+    /// The statistics of each region, in order of allocation.
     pub regions: Vec<RegionStatistics>,
 }
 
-/// A station of a team.
+/// The statistics of one station of a team.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StationStatistics {
-    /// Its place in the team.
+    /// The rank of the station.
     pub rank: u16,
-    /// Which life it is, if any has taken the place.
+    /// The incarnation that holds the rank, if any.
     pub incarnation: Option<u64>,
-    /// Whether that one lives.
+    /// Whether the incarnation is still a member of the cluster.
     pub is_alive: bool,
-    /// What it has told, if it has told anything yet.
+    /// The latest sample that the station has published, if any.
     pub sample: Option<StationSample>,
 }
 
-/// A region of a team, and what its stations have done for it, all together.
+/// The statistics of one region, summed over all stations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RegionStatistics {
-    /// What is seen of what others store there.
+    /// The consistency model of the region.
     pub consistency: Consistency,
-    /// Its size.
+    /// The size of the region in bytes.
     pub bytes: u64,
-    /// What the stations have done since their workers began.
+    /// The protocol counters since the workers started.
     pub counts: RegionCounts,
 }
 
-/// What a station tells four times a second, and when its workers have come to the end. All of it, but
-/// for the phases, counts from when they began, and they begin again when a station of the team was lost.
+/// The statistics that a station publishes four times per second, and when its workers finish.
+///
+/// All values except the phase numbers count from the start of the station's workers, and are reset
+/// when the workers restart after a failure.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct StationSample {
-    /// A number that is another one when the team has begun again.
+    /// The commit number at which the workers started. It changes when they restart.
     pub start_commit: u64,
-    /// Since its workers began.
+    /// Time since the workers started.
     pub elapsed: Duration,
-    /// Phases run, those before the recovery line that it went on from among them.
+    /// Number of completed phases, including those before the checkpoint that the team resumed
+    /// from.
     pub phases: u64,
-    /// The phase that its workers began with.
+    /// The phase at which the workers started.
     pub first_phase: u64,
-    /// How many workers it has.
+    /// Number of workers on the station.
     pub workers: u16,
-    /// What it did.
+    /// The protocol counters of the station.
     pub counts: Counts,
-    /// What its workers waited at barriers, for locks and for flags, all together,
+    /// Time spent waiting for barriers, locks and flags, summed over the station's workers.
     pub waited: Duration,
-    /// the one that waited least,
+    /// The shortest total wait time of any of the station's workers.
     pub waited_min: Duration,
-    /// and the one that waited most.
+    /// The longest total wait time of any of the station's workers.
     pub waited_max: Duration,
-    /// How long the worker has computed that has computed most in each quarter of a second: the same
-    /// one or now this, now that.
+    /// The compute time of the busiest worker in each 250 ms sampling period, summed over all
+    /// periods.
     pub busiest: Duration,
-    /// Recovery lines that were taken.
+    /// Number of committed checkpoints.
     pub checkpoints: u64,
-    /// Pages of this station in them,
+    /// Pages that this station contributed to checkpoints.
     pub checkpoint_pages: u64,
-    /// and those of these that the page server had heard pass between stations, so that they were not sent to it.
+    /// Number of checkpoint pages that were not uploaded, because the page server had snooped them.
     pub snooped_pages: u64,
 }
 
-/// What the stations of the team `name` have told, if there is such a team.
+/// Returns the statistics of team `name`, if the team exists.
 pub fn statistics(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamStatistics>> {
     let Some(stations) = record::stations(tx, name)? else {
         return Ok(None);
@@ -147,7 +150,7 @@ pub fn statistics(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamStatist
     }))
 }
 
-/// What all stations that have told something have done for each region.
+/// Sums each region's counters over the stations that have published a sample.
 fn sum_regions(
     tx: &Transaction<'_>,
     name: &str,
@@ -172,7 +175,7 @@ fn sum_regions(
     Ok(regions.iter().enumerate().map(sum).collect())
 }
 
-/// The names of all teams of a heap.
+/// Returns the names of all teams in the heap.
 pub fn names(tx: &Transaction<'_>) -> Result<Vec<String>> {
     let roots = heap::roots(tx)?;
     let names = roots
@@ -181,7 +184,7 @@ pub fn names(tx: &Transaction<'_>) -> Result<Vec<String>> {
     Ok(names.map(str::to_owned).collect())
 }
 
-/// Makes room for what the stations of a team will tell.
+/// Allocates the statistics slots of a team.
 pub(super) fn set_up(
     tx: &mut Transaction<'_>,
     name: &str,
@@ -203,7 +206,7 @@ pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     free_root::<[RegionCounts]>(tx, &regions_root(name))
 }
 
-/// Where a station tells of the regions, if there is room for that.
+/// Returns the per-region slots of `rank`, if they have been allocated.
 pub(super) fn region_slots(
     tx: &Transaction<'_>,
     name: &str,
@@ -219,13 +222,13 @@ pub(super) fn region_slots(
     Ok(slots.range(first..first + regions.len()))
 }
 
-/// Where a station tells, if there is room for that.
+/// Returns the slot of `rank`, if it has been allocated.
 pub(super) fn slot(tx: &Transaction<'_>, name: &str, rank: u16) -> Result<Option<Ptr<Slot>>> {
     let slots = tx.find_root::<[Slot]>(&root_name(name))?;
     Ok(slots.and_then(|slots| slots.get(rank.into())))
 }
 
-/// As long as that of the team's data, so that no name is too long for this alone.
+/// The prefix is as long as that of the team's data root, so it does not further limit team names.
 fn root_name(name: &str) -> String {
     format!("stat/{name}")
 }

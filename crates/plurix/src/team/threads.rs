@@ -1,5 +1,5 @@
-//! A program for teams by threads of this process alone, on ordinary memory: what a team is compared with, and an
-//! easy way to try a program.
+//! Runs a team program on local threads with ordinary memory. This is the baseline for benchmarks,
+//! and an easy way to test a program.
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
@@ -13,11 +13,12 @@ use super::worker::{Memory, ThreadBackend, ThreadSync};
 use super::{Consistency, Phase, Program, Setup, TeamError, Worker};
 use crate::error::{ErrorKind, Result};
 
-/// Runs the program by so many threads of this process, with no cluster; returns what each worker returns.
+/// Runs `program` on `workers` threads of this process, without a cluster. Returns the output of
+/// each worker.
 ///
 /// ```
 /// use plurix::Result;
-/// use plurix::team::{Program, Region, Setup, Phase, Worker};
+/// use plurix::team::{Phase, Program, Region, Setup, Worker};
 ///
 /// /// Counts its workers.
 /// struct Count;
@@ -30,12 +31,12 @@ use crate::error::{ErrorKind, Result};
 ///         setup.region(1)
 ///     }
 ///
-///     fn phase(&self, worker: &mut Worker<'_>, count: &Region<u64>, phase: u64) -> Result<Phase<u64>> {
-///         if phase == 0 {
-///             worker.atomically(0, |worker| Ok(worker.write(*count, 0..1)?[0] += 1))?;
+///     fn phase(&self, worker: &mut Worker<'_>, sum: &Region<u64>, n: u64) -> Result<Phase<u64>> {
+///         if n == 0 {
+///             worker.atomically(0, |worker| Ok(worker.write(*sum, 0..1)?[0] += 1))?;
 ///             return Ok(Phase::Continue);
 ///         }
-///         Ok(Phase::Done(worker.read(*count, 0..1)?[0]))
+///         Ok(Phase::Done(worker.read(*sum, 0..1)?[0]))
 ///     }
 /// }
 ///
@@ -44,7 +45,8 @@ use crate::error::{ErrorKind, Result};
 /// ```
 ///
 /// # Errors
-/// The first error that a worker returns; [`TeamError::NoHeap`] if the program's setup asks for the heap.
+/// The first error that a worker returns; [`TeamError::NoHeap`] if the program's setup uses the
+/// heap.
 pub fn run_on_threads<P: Program>(workers: u16, program: &P) -> Result<Vec<P::Output>> {
     if workers == 0 {
         return Err(TeamError::InvalidSize.into());
@@ -52,7 +54,8 @@ pub fn run_on_threads<P: Program>(workers: u16, program: &P) -> Result<Vec<P::Ou
     run_with_sink(workers, program, None).map(|(_, outputs)| outputs)
 }
 
-/// Runs the program, and tells what each worker does, if anybody wants to hear it; returns how long its memory is, too.
+/// Runs `program`, and passes each worker's events to `sink` if there is one. Returns the memory
+/// size in bytes and the workers' outputs.
 pub(super) fn run_with_sink<P: Program>(
     workers: u16,
     program: &P,
@@ -73,7 +76,7 @@ fn run_erased(
 ) -> Result<Vec<OutputHandle>> {
     let workers = setup.workers;
     let view = View::reserve(setup.bytes(), Some(Mechanism::Emulated));
-    // All of it is open without its protocol.
+    // An emulated view is fully accessible without a protocol.
     let handle = view.map_err(ErrorKind::system)?.handle();
     let (sync, waits) = (ThreadSync::new(workers), WaitTimes::new(workers));
     let mut models = setup.regions.iter().map(RegionRecord::consistency);
@@ -130,5 +133,5 @@ fn run_phases(program: &dyn ErasedProgram, worker: &mut Worker<'_>) -> Result<Ou
             return Ok(output);
         }
     }
-    unreachable!("there is always a next phase")
+    unreachable!("the phase counter cannot overflow")
 }

@@ -1,5 +1,5 @@
-//! What the workers of a team do to memory and to each other: for whoever wants to have the same done again, without the
-//! program.
+//! Records the memory accesses and synchronization operations of a program's workers, so that they
+//! can be replayed without the program.
 
 use std::cell::Cell;
 
@@ -9,39 +9,40 @@ use super::threads::run_with_sink;
 use super::{Program, TeamError};
 use crate::error::Result;
 
-/// One thing that a worker does.
+/// A traced operation of a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Event {
-    /// It is lent memory to be read: so many bytes from this one on.
+    /// A shared borrow of memory: offset and length in bytes.
     Read(u64, u64),
-    /// It is lent memory to be changed.
+    /// A mutable borrow of memory: offset and length in bytes.
     Write(u64, u64),
-    /// It loads or stores a word in which workers may race.
+    /// A load or store of the cell at this offset, which may race with other workers.
     RacyAccess(u64),
-    /// It meets all others at a barrier within a phase.
+    /// A barrier within a phase.
     Barrier,
-    /// It meets them behind a phase.
+    /// The barrier at the end of a phase.
     EndPhase,
-    /// It takes a lock,
+    /// Acquisition of the lock with this number.
     Lock(u32),
-    /// and gives it back.
+    /// Release of the lock with this number.
     Unlock(u32),
-    /// It raises a flag to a value,
+    /// An update of a flag: flag number and new value.
     SetFlag(u32, u64),
-    /// or waits until one is as high.
+    /// A wait for a flag: flag number and minimum value.
     WaitFlag(u32, u64),
-    /// It adds to a counter.
+    /// An addition to a counter: counter number and increment.
     FetchAdd(u32, u64),
-    /// It has had a processor for so many microseconds since it last met others, had to do with a lock or a flag, or began.
+    /// CPU time in microseconds since the worker's last barrier, lock or flag operation, or since
+    /// it started.
     Compute(u64),
 }
 
-/// Who is told what each worker does.
+/// A callback that receives each traced event with the index of its worker.
 pub type TraceSink<'t> = &'t (dyn Fn(usize, Event) + Sync);
 
-/// Runs the program by so many threads of this process, as [`run_on_threads`](super::run_on_threads), and tells what each of
-/// them does. All regions lie in one piece of memory, of which the length in bytes is returned, with what each worker
-/// returns.
+/// Like [`run_on_threads`](super::run_on_threads), but passes every worker's operations to `sink`.
+/// All regions are in one contiguous block of memory. Returns the size of that block in bytes and
+/// the output of each worker.
 ///
 /// # Errors
 /// As [`run_on_threads`](super::run_on_threads).
@@ -69,13 +70,13 @@ pub fn run_traced<P: Program>(
     run_with_sink(workers, program, Some(&timed_sink))
 }
 
-/// What this thread has done since its last event was to wait for others, or to wake them. With a thousand threads on a few
-/// processors that is more than their work.
+/// Discards the CPU time that this thread has spent on synchronization since its last event. With a
+/// thousand threads on a few CPUs, that time exceeds the program's own.
 pub(super) fn discard_cpu_time() {
     take_cpu_time();
 }
 
-/// Microseconds that this thread has had a processor for since it asked last.
+/// Returns this thread's CPU time since the previous call, in microseconds.
 fn take_cpu_time() -> u64 {
     thread_local! {
         static REPORTED_MICROS: Cell<u64> = const { Cell::new(0) };

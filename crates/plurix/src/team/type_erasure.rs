@@ -1,8 +1,8 @@
-//! A program without its types. All that runs a team sees no more of it, and so is compiled once, and not for each
+//! Type erasure for [`Program`], so that the team runtime is compiled once instead of once per
 //! program.
 //!
 //! ```text
-//!   all that runs a team ──► Untyped ──► Typed, which keeps data and outputs ──► Program
+//!   team runtime ──► ErasedProgram ──► TypedProgram (stores data and outputs) ──► Program
 //! ```
 
 use std::collections::BTreeMap;
@@ -13,25 +13,26 @@ use super::{Phase, Program, Report, Setup, Worker};
 use crate::error::{OrCorrupt as _, Result};
 use crate::transaction::Transaction;
 
-/// What is left of a [`Program`].
+/// The object-safe interface of a [`Program`].
 pub(super) trait ErasedProgram: Sync {
-    /// Lays its data out, and leaves it in the heap under this name, if there is a heap.
+    /// Runs the program's setup. If there is a heap, stores the resulting data under the root
+    /// `name`.
     fn set_up(&self, setup: &mut Setup<'_, '_>, name: &str) -> Result<()>;
 
-    /// Finds the data that a team has in the heap.
+    /// Loads the program's data from the heap root `name`.
     fn load_data(&self, tx: &Transaction<'_>, name: &str) -> Result<()>;
 
-    /// Runs a phase of a worker.
+    /// Runs one phase of a worker.
     fn phase(&self, worker: &mut Worker<'_>, phase: u64) -> Result<Phase<OutputHandle>>;
 }
 
-/// What a worker has returned, which [`TypedProgram`] keeps.
+/// Refers to a worker's output, which is stored in [`TypedProgram`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OutputHandle {
     worker: usize,
 }
 
-/// A program, and what has types of its own.
+/// A program together with its typed data and outputs.
 pub(super) struct TypedProgram<'p, P: Program> {
     program: &'p P,
     data: RwLock<Option<P::Data>>,
@@ -51,14 +52,14 @@ impl<'p, P: Program> TypedProgram<'p, P> {
         *self.data.write().unwrap_or_else(PoisonError::into_inner) = Some(data);
     }
 
-    /// Gives out what these workers have returned.
+    /// Removes and returns the outputs that `handles` refer to.
     pub(super) fn take(&self, handles: &[OutputHandle]) -> Vec<P::Output> {
         let mut outputs = self.outputs.lock().unwrap_or_else(PoisonError::into_inner);
         let take = |handle: &OutputHandle| outputs.remove(&handle.worker);
         handles.iter().filter_map(take).collect()
     }
 
-    /// Calls `inspect` with the report as the program's user knows it.
+    /// Calls `inspect` with a version of `report` that contains the typed outputs.
     pub(super) fn with_typed_report<T>(
         &self,
         report: &Report<OutputHandle>,

@@ -1,28 +1,29 @@
-//! How long workers have waited, for whoever looks from outside while they wait or compute.
+//! Per-worker wait times that other threads can read at any moment.
 //!
-//! What a worker shows is one number, so that it is never seen half changed: while it computes, how long
-//! it has waited; while it waits, how long it has computed, which stands still then. Either gives the
-//! other one at any moment, and a wait is seen as it grows, not only when it is over.
+//! Each worker publishes a single atomic value, so reads are never torn. The value is the total
+//! wait time while the worker computes, and the total compute time while it waits. Either one is
+//! constant in that state and yields the other from the elapsed time, so a wait is visible while it
+//! is still in progress.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Set in what a worker shows while it waits.
+/// Bit that is set in a worker's published value while the worker waits.
 const WAITING: u64 = 1 << 63;
 
-/// What the workers of a station show.
+/// The wait times of a station's workers.
 #[derive(Debug)]
 pub(super) struct WaitTimes {
     origin: Instant,
     cells: Vec<ClockCell>,
 }
 
-/// In a line of its own, as its worker writes it at each barrier.
+/// One worker's published value. It has its own cache line, because it is written at every barrier.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 struct ClockCell(AtomicU64);
 
-/// One worker's side. The worker alone has it, or copies of it.
+/// The handle with which one worker records its waits.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct WaitClock<'t> {
     origin: Instant,
@@ -30,7 +31,7 @@ pub(super) struct WaitClock<'t> {
 }
 
 impl WaitTimes {
-    /// Of so many workers, who begin now.
+    /// Creates the clocks for `workers` workers that start now.
     pub(super) fn new(workers: usize) -> Self {
         Self {
             origin: Instant::now(),
@@ -38,17 +39,17 @@ impl WaitTimes {
         }
     }
 
-    /// How many workers there are.
+    /// Returns the number of workers.
     pub(super) fn count(&self) -> usize {
         self.cells.len()
     }
 
-    /// Time since the workers began.
+    /// Returns the time since the workers started.
     pub(super) fn elapsed(&self) -> Duration {
         self.origin.elapsed()
     }
 
-    /// The clocks, by worker.
+    /// Returns the clock of each worker.
     pub(super) fn clocks(&self) -> impl Iterator<Item = WaitClock<'_>> {
         self.cells.iter().map(|cell| WaitClock {
             origin: self.origin,
@@ -56,14 +57,14 @@ impl WaitTimes {
         })
     }
 
-    /// How long each worker has waited, when `elapsed` have passed since they began.
+    /// Returns each worker's total wait time at `elapsed` after the start.
     pub(super) fn at(&self, elapsed: Duration) -> impl Iterator<Item = Duration> {
         self.cells.iter().map(move |cell| {
             let value = cell.0.load(Ordering::Relaxed);
             let time = Duration::from_nanos(value & !WAITING);
             let waited = match value & WAITING {
                 0 => time,
-                // It may have begun to wait after `elapsed` was read.
+                // The wait may have started after `elapsed` was read.
                 _ => elapsed.saturating_sub(time),
             };
             waited.min(elapsed)
@@ -72,18 +73,18 @@ impl WaitTimes {
 }
 
 impl WaitClock<'_> {
-    /// The worker waits from now on.
+    /// Marks the start of a wait.
     pub(super) fn start(&self) {
         let computed = self.origin.elapsed().saturating_sub(self.waited());
         self.cell.store(WAITING | ns(computed), Ordering::Relaxed);
     }
 
-    /// The worker waits no more.
+    /// Marks the end of a wait.
     pub(super) fn stop(&self) {
         self.cell.store(ns(self.waited()), Ordering::Relaxed);
     }
 
-    /// How long it has waited so far.
+    /// Returns the worker's total wait time so far.
     pub(super) fn waited(&self) -> Duration {
         let value = self.cell.load(Ordering::Relaxed);
         let time = Duration::from_nanos(value & !WAITING);
@@ -94,7 +95,7 @@ impl WaitClock<'_> {
     }
 }
 
-/// A time as the heap has it, which 292 years fit in.
+/// Converts `time` to 63-bit nanoseconds, which cover 292 years.
 pub(super) fn ns(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX) & !WAITING
 }
@@ -115,7 +116,7 @@ mod tests {
         first.start();
         second.start();
         let [early, late] = [at(hour), at(2 * hour)];
-        // They computed for moments, and have waited since.
+        // Both workers computed briefly and have been waiting since.
         assert!(early.iter().all(|waited| *waited > hour / 2), "{early:?}");
         let grown = late.iter().zip(&early).map(|(late, early)| *late - *early);
         assert_eq!(grown.collect::<Vec<_>>(), [hour; 2]);

@@ -23,9 +23,9 @@ use crate::station::Station;
 
 /// Interval between two checks of the membership. It adds to the recovery time.
 const PERIOD: Duration = Duration::from_millis(20);
-/// Interval between two looks at the engine, whose lock the workers need.
+/// Interval between two checks of the engine, whose lock the workers need.
 const ENGINE_PERIOD: Duration = Duration::from_millis(100);
-/// An incomplete team reports that after this time.
+/// Time after which an incomplete team is reported.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 /// A checkpoint is overdue after two checkpoint intervals plus this time.
 const OVERDUE_GRACE: Duration = Duration::from_secs(5);
@@ -171,7 +171,8 @@ impl Watchdog {
         }
     }
 
-    /// Sends the heartbeats that are due, and tells the detector which links have received bytes.
+    /// Sends the heartbeats that are due, and reports to the detector which links have received
+    /// bytes.
     fn exchange_heartbeats(&mut self, engine: &Engine, received: &mut [u64]) {
         if self.heartbeats.is_empty() {
             return;

@@ -1,4 +1,5 @@
-//! More stations of a process, by which the workers of a team run transactions, and what these have done.
+//! Additional cluster sessions in which a team's workers run transactions, and their counters. Each
+//! session is a separate [`Station`] in the same process.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,14 +15,14 @@ use crate::error::Result;
 use crate::session::{Interrupt, Options};
 use crate::station::{Station, Statistics, WriteHook};
 
-/// How more stations of this process join.
+/// The address and options with which worker sessions join the cluster.
 pub(super) struct JoinConfig {
     address: Address,
     options: Options,
 }
 
 impl JoinConfig {
-    /// As `station` has.
+    /// Derives the configuration from that of `station`.
     pub(super) fn for_station(station: &Station, team: &TeamOptions) -> Result<Self> {
         let address = station
             .route
@@ -29,7 +30,7 @@ impl JoinConfig {
             .ok_or(TeamError::NoServerAddress)?
             .address();
         let mut options = station.shared.driver().options().clone();
-        // None has its number, and the cluster has no more workers by that.
+        // Worker sessions have no station number, and do not count as workers of the cluster.
         options.station = None;
         options.observer = true;
         options.spin = team.spin;
@@ -43,7 +44,7 @@ impl JoinConfig {
     }
 }
 
-/// The stations that workers have joined with, which end together.
+/// The sessions of a station's workers, which can be interrupted together.
 pub(super) struct WorkerSessions {
     config: JoinConfig,
     joined: Mutex<OpenSessions>,
@@ -56,7 +57,7 @@ struct OpenSessions {
     is_interrupted: bool,
 }
 
-/// What the workers' stations have done.
+/// Counters summed over all worker sessions.
 #[derive(Default)]
 pub(super) struct SessionCounters {
     restarts: AtomicU64,
@@ -67,7 +68,7 @@ pub(super) struct SessionCounters {
 }
 
 impl WorkerSessions {
-    /// Those of the workers at `station`, whose team has these regions.
+    /// Creates an empty set of sessions for the workers of `station`.
     pub(super) fn for_station(
         station: &Station,
         team: &TeamOptions,
@@ -83,7 +84,7 @@ impl WorkerSessions {
         })
     }
 
-    /// Joins with one more.
+    /// Opens a new session.
     pub(super) fn join(self: &Arc<Self>) -> Result<Station> {
         let mut station = self.config.join()?;
         let all = Arc::clone(self);
@@ -98,7 +99,7 @@ impl WorkerSessions {
         Ok(station)
     }
 
-    /// Ends all that the workers do or wait for.
+    /// Interrupts all current and future sessions.
     pub(super) fn interrupt_all(&self) {
         let mut joined = self.joined();
         joined.is_interrupted = true;
@@ -117,7 +118,7 @@ impl Supervisor for &WorkerSessions {
 }
 
 impl SessionCounters {
-    /// Adds what a station has done since it had done what is in `before`.
+    /// Adds the difference between two readings of a session's statistics, and updates `before`.
     pub(super) fn add(&self, before: &mut Statistics, now: Statistics) {
         let add = |sum: &AtomicU64, before: u64, now: u64| {
             sum.fetch_add(now - before, Ordering::Relaxed);
@@ -129,7 +130,7 @@ impl SessionCounters {
         *before = now;
     }
 
-    /// A transaction has waited for these pages.
+    /// Records a transaction's cache misses and their durations.
     pub(super) fn record_misses(&self, pages: &[(PageNumber, Duration)]) {
         if !pages.is_empty() {
             let mut regions = self.table();
@@ -139,12 +140,12 @@ impl SessionCounters {
         }
     }
 
-    /// A transaction is about to commit this.
+    /// Records the write set of a transaction that is about to commit.
     pub(super) fn record_writes(&self, writes: &WriteSet) {
         self.table().record_commit(writes);
     }
 
-    /// What was done for each region.
+    /// Returns the counters of each region.
     pub(super) fn regions(&self) -> Vec<RegionCounts> {
         self.table().counts(&[])
     }
@@ -153,7 +154,7 @@ impl SessionCounters {
         self.regions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The same in a team's words.
+    /// Returns the counters in the form of team protocol counters.
     pub(super) fn counts(&self) -> Counts {
         let [restarts, commits, misses, bytes] =
             [&self.restarts, &self.commits, &self.misses, &self.bytes]

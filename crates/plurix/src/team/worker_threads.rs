@@ -1,4 +1,4 @@
-//! The threads of a station's workers, and what the station says of them meanwhile.
+//! Spawns a station's worker threads, and supervises them from the station's own thread.
 
 use std::ops::Range;
 use std::sync::mpsc::{self, Sender};
@@ -12,24 +12,25 @@ use super::wait_time::WaitClock;
 use crate::error::Result;
 use crate::station::Station;
 
-/// What a worker comes to, and how long it has waited.
+/// A worker's output and its total wait time.
 pub(super) type WorkerResult = (OutputHandle, Duration);
 
-/// What the thread of a station does for its workers, beside reports.
+/// Hooks that run on the station's own thread while its workers run.
 pub(super) trait Supervisor {
-    /// They are about to begin. Whoever sends something here has [`on_wakeup`](Self::on_wakeup) called.
+    /// Called before the workers start. A message sent through the waker triggers
+    /// [`on_wakeup`](Self::on_wakeup).
     fn on_start(&mut self, _waker: Weak<Sender<()>>) {}
 
-    /// The bell has rung.
+    /// Called for each message sent through the waker.
     fn on_wakeup(&mut self, _station: &mut Station) -> Result<()> {
         Ok(())
     }
 
-    /// The station can do no more: ends them.
+    /// Stops the workers after the station has failed.
     fn abort(&mut self);
 }
 
-/// Lets each worker of a crew `work` in a thread of its own, until all have ended.
+/// Runs `work` in a separate thread for each local worker, and waits for all of them to exit.
 pub(super) fn run(
     (station, rank): (&mut Station, u16),
     team: &TeamOptions,
@@ -39,7 +40,7 @@ pub(super) fn run(
     work: &(dyn Fn(usize, WaitClock<'_>) -> Result<WorkerResult> + Sync),
 ) -> Result<Vec<Result<WorkerResult>>> {
     std::thread::scope(|scope| {
-        // It is closed when the last worker ends.
+        // The channel closes when the last worker exits.
         let (running, wakeups) = mpsc::channel();
         let running = Arc::new(running);
         supervisor.on_start(Arc::downgrade(&running));

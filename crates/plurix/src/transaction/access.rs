@@ -12,7 +12,7 @@ use crate::plain::Plain;
 use crate::ptr::{Pointee, Ptr};
 use crate::session::Shared;
 
-/// Where a value or slice begins in the heap, and its bytes; none of those if it cannot be one.
+/// Heap offset and size in bytes of a value or slice. The size is zero if it overflows.
 type Extent = (u64, u64);
 
 fn extent<T: Pointee + ?Sized>(ptr: Ptr<T>) -> Extent {
@@ -20,12 +20,12 @@ fn extent<T: Pointee + ?Sized>(ptr: Ptr<T>) -> Extent {
 }
 
 impl Transaction<'_> {
-    /// The value or slice that `ptr` points to, as of the transaction's snapshot with its own
-    /// changes. A page that is not here is fetched.
+    /// Borrows the value or slice that `ptr` points to, as of the transaction's snapshot plus its
+    /// own writes. Pages that are not cached are fetched.
     ///
     /// # Errors
-    /// [`ErrorKind::Null`], [`ErrorKind::OutOfBounds`], [`ErrorKind::Misaligned`] for a pointer
-    /// that cannot be one; [`ErrorKind::Restart`] if the transaction must run again.
+    /// [`ErrorKind::Null`], [`ErrorKind::OutOfBounds`] or [`ErrorKind::Misaligned`] for an invalid
+    /// pointer, and [`ErrorKind::Restart`] if the transaction must restart.
     #[inline]
     pub fn get<T: Pointee + ?Sized>(&self, ptr: Ptr<T>) -> Result<&T> {
         match T::read(self.pages, ptr.repr()) {
@@ -51,11 +51,11 @@ impl Transaction<'_> {
         }
     }
 
-    /// The value or slice that `ptr` points to, to be changed in place. It counts as read: if
-    /// anybody else changes a line of it, this transaction does not commit.
+    /// Mutably borrows the value or slice that `ptr` points to. This also counts as a read, so the
+    /// transaction restarts if another station concurrently writes any of its cache lines.
     #[inline]
     pub fn get_mut<T: Pointee + ?Sized>(&mut self, ptr: Ptr<T>) -> Result<&mut T> {
-        // Opened twice because of the borrow checker: the second time is a test of two bits.
+        // The borrow checker forces a second call, which only tests two bits.
         if let Err(error) = T::read_mut(self.pages, ptr.repr()) {
             self.open_missing(ptr, error)?;
         }
@@ -78,7 +78,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Several values to be changed together; they must be disjoint.
+    /// Mutably borrows several values at the same time. They must not overlap.
     pub fn get_many_mut<T: Plain, const N: usize>(
         &mut self,
         ptrs: [Ptr<T>; N],
@@ -89,12 +89,13 @@ impl Transaction<'_> {
         Ok(self.pages.open_many(ptrs.map(Ptr::offset))?)
     }
 
-    /// Replaces a value without reading it: the transaction commits whatever others wrote there.
+    /// Replaces a value without reading it. Such a blind write does not conflict with concurrent
+    /// writes.
     pub fn set<T: Plain>(&mut self, ptr: Ptr<T>, value: T) -> Result<()> {
         self.overwrite(extent(ptr), value.as_bytes())
     }
 
-    /// Replaces a whole slice without reading it.
+    /// Replaces an entire slice without reading it.
     pub fn set_slice<T: Plain>(&mut self, ptr: Ptr<[T]>, values: &[T]) -> Result<()> {
         if ptr.len() != values.len() {
             let (expected, found) = (ptr.len(), values.len());
@@ -117,8 +118,8 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Asks for the pages of a value or slice that will be needed, without waiting for them. Of very
-    /// many it asks for the first ones: what is read from there on is fetched ahead without being told.
+    /// Requests the pages of a value or slice without waiting for them. For a very large slice,
+    /// only the first pages are requested, and read-ahead fetches the rest as it is read.
     pub fn prefetch<T: Pointee + ?Sized>(&self, ptr: Ptr<T>) {
         if let Some((first, last)) = self.pages_of(extent(ptr)) {
             let absent = (first.0..=last.0).find(|page| !self.pages.is_present(PageNumber(*page)));
@@ -144,9 +145,9 @@ impl Transaction<'_> {
         })
     }
 
-    /// Fetches the page that an access misses, and all others of the value or slice, or says what is
-    /// wrong with the access. To look for the next one that is missing costs an access, so a long slice
-    /// would be looked through as often as it has pages.
+    /// Handles a failed access. For a page miss, fetches all missing pages of the extent; any other
+    /// error is returned. Retrying the access after each single page would rescan a long slice once
+    /// per page.
     fn fetch_extent(&self, error: AccessError, extent: Extent) -> Result<()> {
         self.handle_access_error(error)?;
         let Some((first, last)) = self.pages_of(extent) else {
@@ -160,7 +161,7 @@ impl Transaction<'_> {
         Ok(())
     }
 
-    /// Fetches the page that an access misses, or says what is wrong with the access.
+    /// Fetches the page if `error` is a page miss, and otherwise returns the error.
     fn handle_access_error(&self, error: AccessError) -> Result<()> {
         let AccessError::Missing { page } = error else {
             return Err(error.into());
@@ -173,7 +174,7 @@ impl Transaction<'_> {
     }
 }
 
-/// Waits until a page that the running transaction misses is in `memory`.
+/// Fetches a page for the running transaction and waits until it is installed in `memory`.
 pub(super) fn fetch(
     shared: &Shared,
     memory: &impl InstallPages,
@@ -184,13 +185,14 @@ pub(super) fn fetch(
     loop {
         let miss = driver.machine.miss(page, memory);
         match miss {
-            // No history has bytes that were with a station: it was too slow for others.
+            // In invalidate mode, the version store lacks data that only a station held, so this
+            // counts as a conflict.
             Miss::SnapshotTooOld if driver.machine.retains_writes() => return Err(Retry::Conflict),
             Miss::SnapshotTooOld => return Err(Retry::SnapshotTooOld),
             Miss::SessionLost => return Err(Retry::SessionLost),
             Miss::Installed | Miss::Pending => {}
         }
-        // Sends what the miss has asked for. While that travels there is time to have memory for it.
+        // Send the request first, and prepare memory for the pages while it is in flight.
         driver.send_pending();
         if let Some(requested) = driver.machine.take_new_window() {
             memory.prepare(requested);

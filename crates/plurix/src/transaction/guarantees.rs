@@ -1,26 +1,24 @@
-//! What a single transaction can promise beyond the rule: that it sees the newest commits, and that it
-//! is on disk when it is answered.
+//! Optional per-transaction guarantees: reading the latest commits, and a durable commit.
 
 use super::{AttemptStart, Retry, Transaction};
 use crate::error::{ErrorKind, Result};
 
-/// What the program asked of a transaction.
+/// The optional guarantees that the program has requested for a transaction.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Guarantees {
-    /// The snapshot has everything that was committed before the program asked.
+    /// The snapshot includes every commit that preceded the program's request.
     pub(crate) is_latest: bool,
-    /// The answer waits for the page server's disk.
+    /// The transaction returns only once its commit is durable.
     pub(crate) is_durable: bool,
 }
 
 impl Transaction<'_> {
-    /// Sees to it that the snapshot has everything that anybody had committed before this call. A
-    /// transaction that changes nothing is strictly serializable with it, as one that changes
-    /// something always is.
+    /// Ensures that the snapshot includes every commit that preceded this call. This makes a
+    /// read-only transaction strictly serializable; transactions that write always are.
     ///
-    /// It costs a round trip to the page server, once for all attempts of a transaction. As the first
-    /// thing in the closure it moves the snapshot. After something was read or written it returns if
-    /// nothing was committed since, and else lets the closure run again, at once and once.
+    /// It costs one round trip to the page server, shared by all attempts of the transaction. If it
+    /// is called before any access, it advances the snapshot. If it is called later and the
+    /// snapshot is stale, the closure restarts immediately, once.
     ///
     /// ```
     /// # let mut cluster = plurix::Cluster::local(2)?;
@@ -42,18 +40,18 @@ impl Transaction<'_> {
             return Ok(());
         }
         if self.is_pipelined {
-            // What is in flight before it has no place in the order yet.
+            // The earlier in-flight commits have no position in the commit order yet.
             return Err(self.poisoned(Retry::Stale));
         }
         let mut driver = self.shared.driver();
         if driver.catch_up().is_err() {
-            // The next attempt to wait says why.
+            // The next wait reports the error.
             return Err(self.poisoned(Retry::SessionLost));
         }
         self.guarantees.is_latest = true;
         if !self.pages.has_writes() && self.pages.read_set().is_empty() {
             driver.machine.abort(self.pages);
-            // What it waits for is there: an active station has a session.
+            // This does not block, because an active station has a session.
             self.start = AttemptStart::begin(&mut driver, self.pages)?;
             return Ok(());
         }
@@ -65,14 +63,14 @@ impl Transaction<'_> {
         }
     }
 
-    /// Lets the answer of this transaction wait until the page server's disk has what it changed, and
-    /// everything before it: also where commits are otherwise answered from memory, no loss of power
-    /// can take it back then. If it changes nothing, the answer waits until all that it can have seen
-    /// is on disk.
+    /// Makes this transaction return only after its changes and all earlier commits are on the page
+    /// server's disk. They then survive a power loss, even in `memory` durability mode. A read-only
+    /// transaction waits until everything that it could have read is on disk.
     ///
-    /// It costs an fsync of the page server's log and a round trip to ask for it. Everybody else is
-    /// served meanwhile, and who asks while one fsync is under way shares the next. Where the page
-    /// server answers durably anyway, it costs nothing. [`on_commit`](Self::on_commit) runs after it.
+    /// It costs one round trip and one fsync of the write-ahead log. The page server keeps serving
+    /// other stations meanwhile, and requests that arrive during an fsync share the next one (group
+    /// commit). In `durable` mode it costs nothing. [`on_commit`](Self::on_commit) callbacks run
+    /// after the wait.
     ///
     /// ```
     /// # let mut cluster = plurix::Cluster::local(1)?;
@@ -85,9 +83,9 @@ impl Transaction<'_> {
     /// # Ok::<_, plurix::Error>(())
     /// ```
     ///
-    /// If the wait fails (the station is interrupted, or the page server is gone), the transaction
-    /// has happened, as with any other answer from memory, and its error says why nobody knows that
-    /// it is durable; after a loss of power that took it back it is [`ErrorKind::RolledBack`].
+    /// If the wait fails, because the station is interrupted or the page server is unreachable, the
+    /// transaction returns that error. It has then committed in memory, but may not be durable. If
+    /// a power loss has undone it, the error is [`ErrorKind::RolledBack`].
     pub fn durable(&mut self) {
         self.guarantees.is_durable = true;
     }

@@ -8,10 +8,10 @@
 //!     +------ roll back <-------------+
 //! ```
 //!
-//! The closure may run any number of times and must have no effects of its own; what shall happen
-//! once goes into [`Transaction::on_commit`]. If an access finds that the transaction cannot
-//! succeed, it returns an error and poisons the transaction: whatever the closure then returns is
-//! ignored, and it runs again.
+//! The closure may run any number of times, so it must not have side effects. Use
+//! [`Transaction::on_commit`] for effects that must happen only once. If an access detects that the
+//! attempt cannot succeed, it returns an error and poisons the transaction. The closure's result is
+//! then ignored, and the closure runs again.
 
 mod access;
 mod guarantees;
@@ -31,30 +31,30 @@ use crate::session::{Driver, Shared};
 pub(crate) use guarantees::Guarantees;
 pub(crate) use slices::Slices;
 
-/// A running transaction. `&T` and `&mut T` lent by it are plain memory: the heap does not change
-/// beneath them.
+/// A running transaction. The `&T` and `&mut T` that it returns are ordinary references: commits of
+/// other stations never modify the memory that they point to.
 pub struct Transaction<'s> {
     pub(crate) pages: &'s mut HeapMemory,
     pub(crate) shared: &'s Shared,
-    /// Why it cannot succeed any more.
+    /// The reason why this attempt must restart, once it can no longer succeed.
     pub(crate) poison: Cell<Option<Retry>>,
     pub(crate) misses: Cell<u64>,
     pub(crate) on_commit: CommitCallbacks,
     pub(crate) start: AttemptStart,
-    /// How many bytes of large blocks it may zero itself; for more it is given up, so that they are
-    /// zeroed before it.
+    /// Number of bytes of large blocks that this attempt may still zero itself. If it needs more,
+    /// it restarts after the pages have been zeroed separately.
     pub(crate) zeroing_budget: u64,
-    /// The limit of a wait is over.
+    /// Whether the timeout of a wait expired before this attempt.
     pub(crate) has_timed_out: bool,
     pub(crate) guarantees: Guarantees,
-    /// Others are in flight before it.
+    /// Whether earlier commits of this station are still in flight.
     pub(crate) is_pipelined: bool,
 }
 
-/// What happens once a transaction has.
+/// Callbacks that run after a transaction has committed.
 pub(crate) type CommitCallbacks = Vec<Box<dyn FnOnce() + Send>>;
 
-/// What is settled when an attempt begins.
+/// The values that are fixed at the start of an attempt.
 pub(crate) struct AttemptStart {
     /// The arena that allocations come from.
     pub(crate) arena: usize,
@@ -63,7 +63,7 @@ pub(crate) struct AttemptStart {
 }
 
 impl AttemptStart {
-    /// Begins at the newest snapshot that has arrived; waits for a session if there is none.
+    /// Begins an attempt at the latest received snapshot, first waiting for a session if necessary.
     pub(crate) fn begin(driver: &mut Driver, pages: &mut HeapMemory) -> Result<Self> {
         if driver.machine.begin(pages).is_none() {
             driver.wait(None, |machine| matches!(machine.state(), State::Active))?;
@@ -73,7 +73,7 @@ impl AttemptStart {
         Ok(Self::current(driver))
     }
 
-    /// A transaction has just begun.
+    /// Describes the attempt that the state machine has just begun.
     pub(crate) fn current(driver: &Driver) -> Self {
         let machine = &driver.machine;
         let station = machine.station();
@@ -81,31 +81,32 @@ impl AttemptStart {
         Self {
             arena: station.expect("an active station has a number").0 as usize,
             snapshot: machine.snapshot(),
-            id: id.expect("an active station lives"),
+            id: id.expect("an active station has an incarnation"),
         }
     }
 }
 
-/// Why a transaction must run again.
+/// The reason why a transaction must restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Retry {
-    /// Others were faster.
+    /// Another transaction committed a conflicting write first.
     Conflict,
     LogFull,
     SnapshotTooOld,
-    /// The snapshot must be the newest, and is not, or not known to be.
+    /// The transaction requires the latest snapshot, and its snapshot is or may be older.
     Stale,
-    /// The session ended under it, or waiting failed for good, of which the next attempt to wait says why.
+    /// The session ended during the attempt, or a wait failed permanently. In the latter case, the
+    /// next wait reports the error.
     SessionLost,
-    /// These pages, free before it, must be zeroed first.
+    /// These free pages must be zeroed before the next attempt.
     NeedsZeroing(PageRange),
-    /// The program waits for a change of what it has read; all waits of a transaction take no longer than
-    /// this.
+    /// The program is waiting for a change to its read set. The timeout covers all waits of the
+    /// transaction.
     WaitForChange(Option<Duration>),
 }
 
 impl Retry {
-    /// For those who trace.
+    /// The name used in tracing spans.
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Conflict => "conflict",
@@ -120,8 +121,8 @@ impl Retry {
 }
 
 impl Transaction<'_> {
-    /// Gives the transaction up: return what this returns from the closure. Nothing that it did
-    /// has happened.
+    /// Creates an error that aborts the transaction when the closure returns it. All of the
+    /// transaction's changes are discarded.
     ///
     /// ```
     /// # let mut cluster = plurix::Cluster::local(1)?;
@@ -140,49 +141,51 @@ impl Transaction<'_> {
         ErrorKind::Aborted(reason.into()).into()
     }
 
-    /// Runs `effect` once this transaction is in the heap, at most once: if the process dies in
-    /// between, it does not run.
+    /// Runs `effect` after this transaction has committed. It runs at most once, and not at all if
+    /// the process crashes in between.
     pub fn on_commit(&mut self, effect: impl FnOnce() + Send + 'static) {
         self.on_commit.push(Box::new(effect));
     }
 
-    /// The commit at which this attempt sees the heap.
+    /// The commit number of this attempt's snapshot.
     #[must_use]
     pub fn snapshot(&self) -> CommitNumber {
         self.start.snapshot
     }
 
-    /// The generation of the heap that commit numbers belong to.
+    /// The heap generation to which commit numbers refer.
     #[must_use]
     pub fn generation(&self) -> Generation {
         self.shared.driver().generation()
     }
 
-    /// The id under which this attempt commits, if it changes something: the page server's log
-    /// names it. An attempt that does not get so far leaves the id to the next one.
+    /// The id under which this attempt commits if it writes anything, as recorded in the page
+    /// server's write-ahead log. If the attempt sends no commit request, the next attempt reuses
+    /// the id.
     #[must_use]
     pub fn id(&self) -> CommitId {
         self.start.id
     }
 
-    /// This life of the station: what a program writes beside something that it takes, so that others
-    /// can ask whether it still [is alive](Self::is_alive). No other life of any station is the same.
+    /// The station's current incarnation, which is unique in the cluster. A program can store it
+    /// with a resource that it claims, so that other stations can check whether the owner [is
+    /// alive](Self::is_alive).
     #[must_use]
     pub fn incarnation(&self) -> Incarnation {
         self.start.id.incarnation
     }
 
-    /// Whether this life of a station is among the living, as of the snapshot. One that is not has no
-    /// commit after the snapshot, and never comes back: what it had taken can be taken from it.
+    /// Whether `incarnation` is a cluster member as of the snapshot. If it is not, it has no commit
+    /// after the snapshot and never returns, so its resources can safely be taken over.
     ///
-    /// A death changes no memory, so it ends no [`wait_for_change`](Self::wait_for_change). Who waits
-    /// for one looks again from time to time, by
+    /// A station failure does not modify memory, so it does not wake
+    /// [`wait_for_change`](Self::wait_for_change). To wait for a failure, poll with
     /// [`wait_for_change_for`](Self::wait_for_change_for).
     ///
     /// ```
     /// use plurix::{Cluster, Incarnation, Ptr, Result, Station};
     ///
-    /// /// Takes what is free, or was taken by a station that is dead.
+    /// /// Takes a resource that is free or whose owner has failed.
     /// fn take(station: &mut Station, owner: Ptr<u64>) -> Result<bool> {
     ///     station.transaction(|tx| {
     ///         let is_free = !tx.is_alive(Incarnation(*tx.get(owner)?));
@@ -196,7 +199,7 @@ impl Transaction<'_> {
     /// let mut cluster = Cluster::local(1)?;
     /// let mut other = cluster.join()?;
     /// let station = &mut cluster.stations()[0];
-    /// let owner = station.transaction(|tx| tx.alloc(0u64))?; // no life has the number 0
+    /// let owner = station.transaction(|tx| tx.alloc(0u64))?; // 0 is never an incarnation
     /// other.latest()?;
     /// assert!(take(&mut other, owner)?);
     /// station.latest()?;
@@ -212,7 +215,7 @@ impl Transaction<'_> {
         incarnation == self.incarnation() || self.shared.driver().machine.is_alive(incarnation)
     }
 
-    /// Gives the attempt up: it needs zeros where `dirty` may have been written.
+    /// Poisons the attempt so that it restarts after the pages in `dirty` have been zeroed.
     pub(crate) fn restart_for_zeroing(&self, dirty: PageRange) -> Error {
         self.poisoned(Retry::NeedsZeroing(dirty))
     }

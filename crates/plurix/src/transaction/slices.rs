@@ -1,5 +1,5 @@
-//! A transaction that computes on arrays: it borrows several slices of the heap at a time, some of them to be
-//! changed, of which it is checked at run time that they are apart.
+//! Simultaneous borrows of several heap slices in one transaction, for array computations. Overlaps
+//! with mutable borrows are checked at run time.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -13,23 +13,24 @@ use crate::error::{ErrorKind, Result};
 use crate::plain::Plain;
 use crate::session::Shared;
 
-/// What lends the slices of a transaction, which does nothing else meanwhile. Any thread may ask for some.
+/// Grants run-time-checked borrows of heap slices to any thread. The transaction is suspended while
+/// this value exists.
 pub(crate) struct Slices<'t> {
     borrows: HeapSlices<'t>,
     shared: &'t Shared,
     fetch_state: Mutex<FetchState>,
 }
 
-/// What the transaction must know when it [resumes](Transaction::resume).
+/// The outcome of page fetches, which the transaction needs when it [resumes](Transaction::resume).
 #[derive(Default)]
 pub(crate) struct FetchState {
     poison: Option<Retry>,
-    /// Pages that were waited for, and for how long.
+    /// The pages that missed, each with its wait time.
     pub(crate) misses: Vec<(PageNumber, Duration)>,
 }
 
 impl Transaction<'_> {
-    /// Works on slices for a while.
+    /// Suspends the transaction in favor of run-time-checked slice borrows.
     pub(crate) fn slices(&mut self) -> Slices<'_> {
         let poison = self.poison.get();
         Slices {
@@ -42,7 +43,7 @@ impl Transaction<'_> {
         }
     }
 
-    /// Goes on after its slices have [ended](Slices::end).
+    /// Resumes the transaction after [`Slices::end`].
     pub(crate) fn resume(&mut self, fetch_state: &FetchState) {
         self.poison.set(fetch_state.poison);
         self.misses
@@ -51,31 +52,31 @@ impl Transaction<'_> {
 }
 
 impl Slices<'_> {
-    /// Lends `count` values from `offset`, to be read.
+    /// Borrows `count` values at `offset` for reading.
     pub(crate) fn read<T: Plain>(&self, offset: u64, count: usize) -> Result<Lent<'_, T>> {
         let bytes = count * size_of::<T>();
         self.with_pages(offset, bytes, || self.borrows.slice(offset, count))
     }
 
-    /// Lends `count` values from `offset`, to be changed.
+    /// Borrows `count` values at `offset` for writing.
     pub(crate) fn write<T: Plain>(&self, offset: u64, count: usize) -> Result<Exclusive<'_, T>> {
         let bytes = count * size_of::<T>();
         self.with_pages(offset, bytes, || self.borrows.slice_mut(offset, count))
     }
 
-    /// Replaces bytes without reading them: others may change those beside them.
+    /// Replaces bytes without reading them, so concurrent writes to adjacent bytes do not conflict.
     pub(crate) fn overwrite(&self, offset: u64, bytes: &[u8]) -> Result<()> {
         self.with_pages(offset, bytes.len(), || {
             self.borrows.overwrite(offset, bytes)
         })
     }
 
-    /// Whether the transaction has changed anything, or borrowed it to be changed.
+    /// Whether the transaction has written or mutably borrowed anything.
     pub(crate) fn has_writes(&self) -> bool {
         self.borrows.has_writes()
     }
 
-    /// Asks for the pages of some bytes that will be needed, without waiting for them.
+    /// Requests the pages of a byte range without waiting for them.
     pub(crate) fn prefetch(&self, offset: u64, bytes: usize) {
         let absent = pages(offset, bytes).find(|page| !self.borrows.is_present(*page));
         if let (Some(first), Some(last)) = (absent, pages(offset, bytes).last()) {
@@ -85,13 +86,13 @@ impl Slices<'_> {
         }
     }
 
-    /// The transaction can go on.
+    /// Ends the borrowing and returns the state to pass to [`Transaction::resume`].
     pub(crate) fn end(self) -> FetchState {
         let fetch_state = self.fetch_state.into_inner();
         fetch_state.unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Tries an access again once the pages of these bytes are here, if one was missing.
+    /// Runs `access`. On a page miss, fetches the pages of the byte range and retries.
     fn with_pages<R>(
         &self,
         offset: u64,
@@ -130,7 +131,7 @@ impl Slices<'_> {
     }
 }
 
-/// The pages of some bytes in the heap.
+/// The pages that a byte range overlaps.
 fn pages(offset: u64, bytes: usize) -> impl Iterator<Item = PageNumber> {
     let end = (offset + bytes as u64).div_ceil(PAGE_BYTES as u64);
     (offset / PAGE_BYTES as u64..end).map(|page| PageNumber(page as u32))

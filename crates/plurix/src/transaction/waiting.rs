@@ -1,12 +1,13 @@
-//! Waiting for a change: a transaction that found nothing to do sleeps until it may find something.
-//! This is `retry` of Harris, Marlow, Peyton Jones and Herlihy, "Composable Memory Transactions"
-//! (PPoPP 2005): the lines read say what a change must touch, so nobody has to signal anything, and
-//! no wake-up can be forgotten.
+//! Blocking transactions: an attempt that cannot proceed sleeps until its read set changes.
+//!
+//! This is the `retry` operation of Harris, Marlow, Peyton Jones and Herlihy, "Composable Memory
+//! Transactions" (PPoPP 2005). The read set defines the wake-up condition, so no explicit signal is
+//! needed and no wake-up can be lost.
 //!
 //! ```text
 //!   begin --> closure --Err(tx.wait_for_change())--> undone --> sleeps in the driver
-//!     ^                                                            | a commit of another station
-//!     +------------------------------------------------------------+ touches a line that was read
+//!     ^                                                            | another station commits a write
+//!     +------------------------------------------------------------+ to a cache line that was read
 //! ```
 
 use std::time::Duration;
@@ -15,10 +16,12 @@ use super::{Retry, Transaction};
 use crate::error::{Error, ErrorKind};
 
 impl Transaction<'_> {
-    /// Waits until something that this attempt has read is changed by anybody else: return what this
-    /// returns from the closure. The attempt ends without effects, the station sleeps, and the
-    /// closure runs again at a snapshot that has the change. It may find the same again, for what
-    /// counts is the line of 64 bytes and not the value; so it decides anew.
+    /// Creates an error that, when the closure returns it, blocks the transaction until another
+    /// station changes something that this attempt has read.
+    ///
+    /// The attempt is rolled back, the station sleeps, and the closure runs again at a snapshot
+    /// that includes the change. Changes are tracked per 64-byte cache line, so wake-ups can be
+    /// spurious and the closure must check its condition again.
     ///
     /// ```
     /// # use plurix::{Cluster, Result};
@@ -40,23 +43,24 @@ impl Transaction<'_> {
     /// # }
     /// ```
     ///
-    /// Read as little as the decision needs: each line that was read can end the wait. What
-    /// `set` and `set_slice` overwrite does not count. Memory that was allocated in the attempt is
-    /// given back, and the allocator's lines count as read, so decide before you allocate.
+    /// Read only what the condition needs, because every cache line in the read set can end the
+    /// wait. Data written by `set` and `set_slice` is not in the read set. Allocations are rolled
+    /// back, but they add the allocator's metadata to the read set, so check the condition before
+    /// allocating.
     ///
-    /// Within an activity this is allowed. The station then runs no other activity while it waits;
-    /// if all stations wait for what only an activity that nobody runs would bring, they wait for
-    /// ever.
+    /// A task may wait, but its station runs no other task meanwhile. If all stations wait for the
+    /// effect of a task that none of them is running, they deadlock.
     ///
-    /// [`Station::interrupt_handle`](crate::Station::interrupt_handle) ends the wait with [`ErrorKind::Interrupted`].
+    /// [`Station::interrupt_handle`](crate::Station::interrupt_handle) ends the wait with
+    /// [`ErrorKind::Interrupted`].
     pub fn wait_for_change(&self) -> Error {
         self.wait(None)
     }
 
-    /// As [`wait_for_change`](Self::wait_for_change), for no longer than `timeout`, which counts from
-    /// the first wait of this transaction. Then the closure runs once more, and
-    /// [`has_timed_out`](Self::has_timed_out) tells it so; if it asks to wait again, the transaction
-    /// returns [`ErrorKind::TimedOut`].
+    /// Like [`wait_for_change`](Self::wait_for_change), but with a `timeout` that is measured from
+    /// the first wait of this transaction. When it expires, the closure runs once more and
+    /// [`has_timed_out`](Self::has_timed_out) returns true. If the closure waits again, the
+    /// transaction fails with [`ErrorKind::TimedOut`].
     ///
     /// ```
     /// # use std::time::Duration;
@@ -75,15 +79,15 @@ impl Transaction<'_> {
         self.wait(Some(timeout))
     }
 
-    /// Whether the limit of [`wait_for_change_for`](Self::wait_for_change_for) was over before this
-    /// attempt began.
+    /// Whether the timeout of [`wait_for_change_for`](Self::wait_for_change_for) expired before
+    /// this attempt began.
     #[must_use]
     pub fn has_timed_out(&self) -> bool {
         self.has_timed_out
     }
 
     fn wait(&self, timeout: Option<Duration>) -> Error {
-        // An attempt that cannot succeed has nothing to wait for: what it read may be out of date.
+        // A poisoned attempt restarts instead of waiting, because its reads may be stale.
         match self.poison.get() {
             None => self.poisoned(Retry::WaitForChange(timeout)),
             Some(_) => ErrorKind::Restart.into(),

@@ -1,4 +1,4 @@
-//! `HeapBTreeMap` against `BTreeMap`.
+//! Model-based tests of `HeapBTreeMap` against `BTreeMap`.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -9,7 +9,7 @@ use proptest::prelude::*;
 
 use super::{Op, Program, Value, compare_with_model, programs, run, stations};
 
-/// Mostly one of a few.
+/// Maps a random number to a key. Half of the keys come from a small hot set.
 fn key(number: u64) -> u16 {
     let modulus = if number.is_multiple_of(2) { 64 } else { 3000 };
     (number / 2 % modulus) as u16
@@ -32,7 +32,7 @@ fn is_empty_or_inverted(from: Bound<u16>, to: Bound<u16>) -> bool {
     a > b || a == b && (matches!(from, Bound::Excluded(_)) || matches!(to, Bound::Excluded(_)))
 }
 
-/// Takes entries from both ends as the bits of `sides` say.
+/// Compares a range with the model. The bits of `sides` choose between `next` and `next_back`.
 fn check_range<V: Value>(
     tx: &Transaction<'_>,
     map: HeapBTreeMap<u16, V>,

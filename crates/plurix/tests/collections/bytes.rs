@@ -1,4 +1,4 @@
-//! Bytes, strings and registers against the standard library's.
+//! Tests of `HeapBytes`, `HeapString` and `HeapCell`.
 
 use plurix::collections::{HeapBytes, HeapCell, HeapString};
 use plurix::{Ptr, Result, Transaction};

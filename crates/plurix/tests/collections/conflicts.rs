@@ -1,12 +1,12 @@
-//! Who is in whose way: a transaction that began before another one committed runs again only if they
-//! meet in a line, which the number of runs shows.
+//! Tests which collection operations conflict. A transaction restarts only if a concurrent commit
+//! wrote a cache line that it read, so the tests count attempts.
 
 use plurix::collections::{HeapBTreeMap, HeapQueue, HeapVec};
 use plurix::{Result, Station, Transaction};
 
 use super::{run, stations};
 
-/// How often `one` runs if `other` commits in the middle of its first run.
+/// Returns the number of attempts that `one` needs if `other` commits during its first attempt.
 fn count_attempts(
     [first, second]: &mut [Station; 2],
     one: impl Fn(&mut Transaction<'_>) -> Result<()>,
@@ -48,7 +48,7 @@ fn push_and_pop_conflict_only_on_a_nearly_empty_queue() {
     assert_eq!(
         count_attempts(pair, try_pop, push),
         2,
-        "it was empty and is not"
+        "the queue is no longer empty"
     );
 }
 
@@ -58,7 +58,7 @@ fn element_pointer_does_not_conflict_with_push() {
     let (vec, third) = run(&mut pair[0], |tx| {
         let vec = HeapVec::<u64>::create(tx)?;
         vec.extend(tx, 0..100)?;
-        Ok((vec, vec.ptr(tx, 3)?.expect("there are a hundred")))
+        Ok((vec, vec.ptr(tx, 3)?.expect("the index is in bounds")))
     });
     let push = |tx: &mut Transaction<'_>| vec.push(tx, 1).map(drop);
     let by_ptr = |tx: &mut Transaction<'_>| {
@@ -66,7 +66,7 @@ fn element_pointer_does_not_conflict_with_push() {
         Ok(())
     };
     let slot = |tx: &mut Transaction<'_>| {
-        let fourth = vec.slot(tx, 4)?.expect("there are a hundred");
+        let fourth = vec.slot(tx, 4)?.expect("the index is in bounds");
         tx.set(fourth, 1)
     };
     let index = |tx: &mut Transaction<'_>| vec.set(tx, 5, 1).map(drop);
@@ -85,7 +85,7 @@ fn value_update_conflicts_only_with_its_readers() {
     });
     let add = |key: u64| {
         move |tx: &mut Transaction<'_>| {
-            *map.get_mut(tx, key)?.expect("even keys are there") += 1;
+            *map.get_mut(tx, key)?.expect("even keys exist") += 1;
             Ok(())
         }
     };
@@ -95,7 +95,7 @@ fn value_update_conflicts_only_with_its_readers() {
         let found = map.contains(tx, 10)?;
         tx.alloc(u64::from(found)).map(drop)
     };
-    // A line has eight values, a leaf fifty.
+    // A cache line holds 8 values, and a leaf holds 50.
     assert_eq!(count_attempts(pair, add(10), add(40)), 1);
     assert_eq!(count_attempts(pair, add(10), add(10)), 2);
     assert_eq!(count_attempts(pair, set, set), 1);

@@ -1,4 +1,5 @@
-//! Garbage in headers, directories, nodes and segments: a typed error, no panic, no endless loop.
+//! Corrupted headers, directories, nodes and segments must produce a typed error, never a panic or
+//! an infinite loop.
 
 use plurix::collections::{HeapBTreeMap, HeapBytes, HeapMap, HeapQueue, HeapVec};
 use plurix::{ErrorKind, Ptr, Result, Station, Transaction};
@@ -6,10 +7,10 @@ use proptest::prelude::*;
 
 use super::{cluster, is_corrupt, is_layout_mismatch, run, stations};
 
-/// Keys of the hash map: enough for a root of all its slots.
+/// Number of keys in the hash map, enough to grow its root directory to the maximum size.
 const KEYS: u32 = 20_000;
 
-/// One of each, with some contents.
+/// One populated collection of each type.
 #[derive(Debug, Clone, Copy)]
 struct Fixture {
     vec: HeapVec<u64>,
@@ -38,7 +39,7 @@ fn create_fixture(tx: &mut Transaction<'_>) -> Result<Fixture> {
 
 type Operation = fn(&mut Transaction<'_>, Fixture) -> Result<()>;
 
-/// Some use of everything; each must end whatever the heap holds.
+/// Operations on the collections. Each must terminate regardless of the heap's contents.
 const OPERATIONS: [Operation; 20] = [
     |tx, fixture| fixture.vec.push(tx, 1).map(drop),
     |tx, fixture| fixture.vec.swap_remove(tx, 17).map(drop),
@@ -96,12 +97,14 @@ const OPERATIONS: [Operation; 20] = [
 
 fn run_operations(station: &mut Station, fixture: Fixture) -> Vec<ErrorKind> {
     let results = OPERATIONS.iter().map(|operation| {
-        // Taken back, so that each meets the damage as it was made.
+        // Abort, so that every operation sees the same corrupted state.
         let result = station.transaction(|tx| {
             operation(tx, fixture)?;
-            Err::<(), _>(tx.abort("as told"))
+            Err::<(), _>(tx.abort("intentional abort"))
         });
-        result.expect_err("it is taken back").into_kind()
+        result
+            .expect_err("the transaction always aborts")
+            .into_kind()
     });
     results.collect()
 }
@@ -110,7 +113,7 @@ fn is_success(kind: &ErrorKind) -> bool {
     matches!(kind, ErrorKind::Aborted(_))
 }
 
-/// Where the parts begin: headers, a segment, nodes of each level, leaves.
+/// Returns the heap offsets of the headers, a queue segment, a node of each level, and leaves.
 fn structure_offsets(tx: &Transaction<'_>, fixture: Fixture) -> Result<[u64; 12]> {
     let word = |at: u64| tx.get(Ptr::<u64>::at(at)).copied();
     let (queue, tree) = (
@@ -181,7 +184,7 @@ fn cyclic_directory_is_reported_as_corrupt() {
             let last = map.iter(tx)?.last();
             assert!(last.is_some_and(|last| is_corrupt(&last.unwrap_err())));
         }
-        // Nodes of nothing but nodes of nothing.
+        // Nested directory nodes without any leaves.
         let mut below = 0;
         for _ in 0..9 {
             let node = tx.alloc([below; 64])?;
@@ -190,7 +193,7 @@ fn cyclic_directory_is_reported_as_corrupt() {
         tx.get_mut(slots)?.fill(below);
         assert!(is_corrupt(&map.iter(tx)?.next().unwrap().unwrap_err()));
         assert!(is_corrupt(&map.clear(tx).unwrap_err()));
-        Err::<(), _>(tx.abort("seen"))
+        Err::<(), _>(tx.abort("intentional abort"))
     });
     assert!(is_success(result.unwrap_err().kind()));
 }
@@ -208,7 +211,7 @@ proptest! {
         let offsets = run(station, |tx| structure_offsets(tx, fixture));
         run(station, |tx| {
             for &(target, at, value, mode) in &corruptions {
-                // Mostly in the first lines, where the links are.
+                // Favor the first cache line, which holds the links.
                 let at = if at % 4 == 0 { at } else { at % 16 };
                 let word = tx.get_mut(Ptr::<u32>::at(offsets[target] + at * 4))?;
                 let other = offsets[value as usize % offsets.len()] as u32;
@@ -216,7 +219,7 @@ proptest! {
                     0 => value,
                     1 => value % 512,
                     2 => *word ^ (1 << (value % 32)),
-                    // Links to other parts, and circles; as a directory has them, too.
+                    // Links to other structures and cycles, both plain and in directory encoding.
                     3 => other,
                     4 => other + value / 16 % 58,
                     _ => other + 60 + value / 16 % 4,

@@ -1,4 +1,4 @@
-//! Counters: that stations add to one without conflicts, and that the sum is right.
+//! Tests that concurrent additions to a `Counter` do not conflict and sum correctly.
 
 use plurix::Transaction;
 use plurix::collections::Counter;

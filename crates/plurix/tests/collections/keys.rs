@@ -1,4 +1,4 @@
-//! Keys: what their hashes are, for ever, and that each kind finds what it has put.
+//! Tests of map keys: hash stability, hash quality, and lookup with each key type.
 
 use std::cmp::Ordering;
 
@@ -44,8 +44,7 @@ const EXPECTED_HASHES: [u64; 9] = [
 
 #[test]
 fn hash_bits_are_evenly_distributed() {
-    // Of 2^16 keys that differ in few bits, each 8 bits of the hash, wherever, take all values about as
-    // often.
+    // For 2^16 keys that differ in few bits, any 8 bits of the hash must be roughly uniform.
     for stride in [1u64, 8, 1 << 20, 1 << 48] {
         for shift in [0, 8, 28, 44, 56] {
             let mut histogram = [0u32; 256];

@@ -1,5 +1,5 @@
-//! Collections in the heap: random programs on several stations against the standard library's
-//! collections, who is in whose way, and headers and nodes full of garbage.
+//! Tests of the heap collections: model-based tests against the standard library's collections,
+//! conflict behavior, and robustness against corrupted headers and nodes.
 
 #![allow(clippy::unwrap_used)]
 
@@ -20,7 +20,7 @@ use plurix::collections::Collection;
 use plurix::{Cluster, ClusterOptions, Error, ErrorKind, Plain, Result, Station, Transaction};
 use proptest::prelude::*;
 
-/// A cluster with a heap of 16 MiB on emulated memory.
+/// Starts a cluster with a 16 MiB heap on emulated memory.
 fn cluster(stations: usize) -> Cluster {
     let mut options = ClusterOptions::new(stations);
     options.server.heap_bytes = Some(16 << 20);
@@ -29,32 +29,32 @@ fn cluster(stations: usize) -> Cluster {
     Cluster::start(options).unwrap()
 }
 
-/// The stations of a cluster, which leave before it ends.
+/// Starts a cluster with `N` stations. The tuple order drops the stations before the cluster.
 fn stations<const N: usize>() -> ([Station; N], Cluster) {
     let cluster = cluster(0);
     ([(); N].map(|()| cluster.join().unwrap()), cluster)
 }
 
-/// Runs a transaction that succeeds.
+/// Runs a transaction and panics if it fails.
 fn run<R>(station: &mut Station, body: impl FnMut(&mut Transaction<'_>) -> Result<R>) -> R {
     station.transaction(body).unwrap()
 }
 
-/// Runs `body` as the one transaction of a new heap, which must leave nothing behind.
+/// Runs `body` as the only transaction on a new heap, and asserts that it leaks no memory.
 fn in_new_heap(body: impl FnMut(&mut Transaction<'_>) -> Result<()>) {
     let ([station], _) = &mut stations();
     run(station, body);
     assert_no_leak(station);
 }
 
-/// Asserts that nothing is allocated any more.
+/// Asserts that the heap has no live allocations.
 fn assert_no_leak(station: &mut Station) {
     station.latest().unwrap();
     let usage = station.check_heap().unwrap().usage;
     assert_eq!((usage.blocks, usage.allocated_bytes), (0, 0));
 }
 
-/// A value of some size, made of a number.
+/// A test value that is derived from a number. The implementations differ in size and alignment.
 trait Value: Plain + PartialEq + Debug {
     fn of(number: u64) -> Self;
 }
@@ -77,10 +77,10 @@ impl Value for [u64; 40] {
     }
 }
 
-/// Chance, which a test makes a step of: the first number says what is done, the others with what.
+/// A random operation: the first number selects the operation, and the others are its arguments.
 type Op = [u64; 4];
 
-/// What one station does in one transaction, and whether that commits.
+/// One transaction: the index of its station, its operations, and whether it commits.
 type Program<S> = (usize, Vec<S>, bool);
 
 fn programs<S: Debug>(
@@ -91,9 +91,11 @@ fn programs<S: Debug>(
     prop::collection::vec((0usize..3, ops, prop::bool::weighted(0.8)), 1..30)
 }
 
-/// Runs `programs`, each on its station, on a new collection and on a model: `step` does one step of
-/// both and compares what they return, `check` compares the whole. Nothing is left when the collection
-/// is destroyed.
+/// Runs `programs` against both a new collection and a model, then destroys the collection and
+/// checks for leaks.
+///
+/// `apply` performs one operation on both and compares the results. `check` compares their entire
+/// contents.
 fn compare_with_model<C: Collection, S, M: Clone + Default>(
     programs: &[Program<S>],
     apply: impl Fn(&mut Transaction<'_>, C, &mut M, &S) -> Result<()>,
@@ -104,7 +106,7 @@ fn compare_with_model<C: Collection, S, M: Clone + Default>(
     let mut model = M::default();
     for (station, ops, commits) in programs {
         let station = &mut cluster.stations()[*station];
-        // The model knows what the other stations did, so this one must.
+        // The model includes the commits of the other stations, so this station must catch up.
         station.latest().unwrap();
         let result = station.transaction(|tx| {
             let mut after = model.clone();
@@ -115,7 +117,7 @@ fn compare_with_model<C: Collection, S, M: Clone + Default>(
             if *commits {
                 Ok(after)
             } else {
-                Err(tx.abort("as told"))
+                Err(tx.abort("intentional abort"))
             }
         });
         match result {

@@ -1,4 +1,4 @@
-//! Maps against the standard library's, and how rarely stations conflict.
+//! Model-based and conflict-rate tests of `HeapMap`.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,7 +12,7 @@ use super::{
     stations,
 };
 
-/// A key made of a number.
+/// A key type that converts to and from a number.
 trait TestKey: Key {
     fn with<R>(number: u16, then: impl FnOnce(Self::Query<'_>) -> R) -> R;
     fn number(&self, tx: &Transaction<'_>) -> Result<u16>;
@@ -46,7 +46,7 @@ fn apply<K: TestKey, V: Value>(
     &[kind, key, count, value]: &Op,
 ) -> Result<()> {
     let key = (key % 4000) as u16;
-    // Now and then many keys from one on.
+    // Occasionally operate on a range of consecutive keys.
     let count = if count % 5 == 0 { count / 5 % 600 } else { 1 };
     let keys = key..key + count as u16;
     match kind % 24 {
@@ -144,7 +144,7 @@ fn removing_all_keys_frees_the_leaves() {
             })
         });
     }
-    // The header, the length, and the root.
+    // Only the header, the length counter and the root directory remain.
     let usage = station.check_heap().unwrap().usage;
     assert_eq!(
         (usage.blocks, usage.allocated_bytes),
@@ -198,7 +198,7 @@ fn stations_that_insert_and_update_different_keys_rarely_conflict() {
         HeapMap::<u64, u64>::from_entries(tx, (0..100_000).map(|key| (key, 0)))
     });
     for station in all.iter_mut() {
-        // The first of a station takes pages for its arena from all.
+        // A station's first allocation takes pages for its arena from the shared pool.
         station.latest().unwrap();
         run(station, |tx| tx.alloc([0u64; 56]));
     }
@@ -225,7 +225,7 @@ fn stations_that_insert_and_update_different_keys_rarely_conflict() {
         restarts.load(Ordering::Relaxed),
     );
     println!("{restarts} restarts in {commits} commits of {STATIONS} stations");
-    // Each commit writes a leaf of some 6,000; that another station just read it is as rare.
+    // Each commit writes one of about 6,000 leaves, so conflicts should be similarly rare.
     assert!(restarts * 50 < commits, "{restarts} of {commits}");
     all[0].latest().unwrap();
     let length = run(&mut all[0], |tx| map.len(tx));

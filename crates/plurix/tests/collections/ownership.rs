@@ -1,5 +1,6 @@
-//! What maps own: keys with memory of their own, which is freed exactly once, whether a leaf of an
-//! ordered map has the key, an inner node, or both; and values that are collections.
+//! Tests of maps that own memory. A heap-allocated key must be freed exactly once, whether it is
+//! stored in a B-tree leaf, an inner node or both. `OwningMap` must free the collections that it
+//! holds as values.
 
 use std::cmp::Ordering;
 use std::collections::BTreeMap;
@@ -10,7 +11,7 @@ use proptest::prelude::*;
 
 use super::{compare_with_model, in_new_heap, is_layout_mismatch, programs};
 
-/// A number in a block of its own.
+/// A key that owns a separate allocation.
 #[plurix::plain]
 struct Boxed(Ptr<u64>);
 
@@ -35,7 +36,7 @@ impl Key for Boxed {
     }
 
     fn release(self, tx: &mut Transaction<'_>) -> Result<()> {
-        // Whoever still reads it is found out.
+        // Poison the value to detect use after free.
         tx.set(self.0, u64::MAX)?;
         tx.free(self.0)
     }
@@ -59,7 +60,7 @@ fn contents(tx: &Transaction<'_>, map: HeapBTreeMap<Boxed, u64>) -> Result<BTree
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(32))]
 
-    /// A step inserts or removes as many keys from one on.
+    /// Each operation inserts or removes a range of consecutive keys.
     #[test]
     fn no_key_is_lost_or_freed_twice(
         programs in programs((any::<bool>(), 0u64..2000, 1u64..400), 40),
@@ -100,7 +101,7 @@ fn an_owning_map_frees_its_values() {
         assert!(seventh.remove(tx, "the second")? && !seventh.remove(tx, "the second")?);
         assert!(
             is_layout_mismatch(&second.len(tx).unwrap_err()),
-            "it is freed"
+            "not freed"
         );
         let mut left = 0;
         for books in shelves.iter(tx)? {

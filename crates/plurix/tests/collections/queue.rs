@@ -1,4 +1,4 @@
-//! `HeapQueue` against `VecDeque`.
+//! Model-based tests of `HeapQueue` against `VecDeque`.
 
 use std::collections::VecDeque;
 
@@ -86,7 +86,7 @@ fn pop_wait_blocks_until_an_element_arrives() {
                 });
             }
         });
-        // One at a time, so that both queues are empty again and again.
+        // Send one job at a time, so that both queues repeatedly become empty.
         for job in 0..JOBS {
             run(producer, |tx| jobs.push(tx, job));
             let answer = producer.transaction(|tx| answers.pop_wait(tx));

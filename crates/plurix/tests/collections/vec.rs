@@ -1,4 +1,4 @@
-//! `HeapVec` against `Vec`.
+//! Model-based tests of `HeapVec` against `Vec`.
 
 use plurix::collections::HeapVec;
 use plurix::{Result, Transaction};
@@ -12,7 +12,7 @@ fn apply(
     model: &mut Vec<u32>,
     &[kind, at, value, _]: &Op,
 ) -> Result<()> {
-    // One beyond the end now and then.
+    // The index is occasionally one past the end.
     let (index, value) = (at as usize % (model.len() + 1), value as u32);
     match kind % 23 {
         0..6 => {
@@ -78,7 +78,7 @@ fn elements_never_move() {
         let mut pointers = Vec::new();
         for index in 0..2000 {
             vec.push(tx, [index; 3])?;
-            pointers.push(vec.ptr(tx, index)?.expect("it was pushed"));
+            pointers.push(vec.ptr(tx, index)?.expect("the element was just pushed"));
         }
         for (pointer, index) in pointers.into_iter().zip(0..) {
             assert_eq!(tx.get(pointer)?, &[index; 3]);

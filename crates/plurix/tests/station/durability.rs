@@ -1,4 +1,4 @@
-//! Who needs a commit to be durable waits for the page server's disk, and for that alone.
+//! Tests of `Station::wait_durable`, which blocks until a commit is on the page server's disk.
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ fn memory_mode_commit_is_durable_after_wait_durable() {
     let ([first, second], _) = &mut stations();
     for value in 0..20 {
         let number = commit(first, value);
-        // The one that waits need not be the one that has committed, nor have heard of it.
+        // The waiting station need not have made the commit, or even have received it.
         assert!(second.wait_durable(number, None).unwrap());
         assert!(second.durable() >= number);
     }
     let newest = commit(first, 0);
-    assert!(first.durable() < newest, "nobody has asked");
+    assert!(first.durable() < newest, "durability was not requested");
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! What one transaction can ask for beyond the rule: the newest snapshot, and an answer that is durable.
+//! Tests of the optional per-transaction guarantees `Transaction::latest` and
+//! `Transaction::durable`.
 
 use plurix::{Cluster, ClusterOptions, Durability};
 
@@ -19,7 +20,7 @@ fn latest_before_any_read_needs_no_restart() {
         assert_eq!(
             seen.unwrap(),
             (value, writer.statistics().last_commit),
-            "what was answered before"
+            "must see every acknowledged commit"
         );
     }
     assert_eq!(attempts, 199);
@@ -82,7 +83,7 @@ fn durable_transaction_returns_after_its_commit_is_on_disk() {
             Ok((*tx.get(word(0))?, tx.snapshot()))
         });
         assert_eq!(value, 77);
-        assert!(second.durable() >= snapshot, "what it read is on disk");
+        assert!(second.durable() >= snapshot, "the snapshot is not durable");
     }
 }
 

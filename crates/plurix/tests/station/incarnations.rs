@@ -1,4 +1,4 @@
-//! Who has taken something, and whether that life still lasts.
+//! Tests of station incarnations and of checking their liveness from a transaction.
 
 use std::thread;
 
@@ -95,7 +95,7 @@ fn leave_from_another_thread_writes_back_dirty_pages() {
     });
     leave_handle.leave();
     let (one, count, error) = working.join().unwrap();
-    // A process that ends now drops nothing.
+    // Simulate a process exit, which runs no destructors.
     std::mem::forget(one);
     assert!(matches!(error.kind(), ErrorKind::Interrupted), "{error}");
     other.latest().unwrap();

@@ -1,4 +1,5 @@
-//! Stations and their transactions over real sockets, pages and logs, in one process.
+//! In-process tests of stations and transactions, using real sockets, memory mappings and
+//! write-ahead logs.
 
 #![allow(clippy::unwrap_used)]
 
@@ -14,18 +15,19 @@ mod waiting;
 
 use plurix::{Cluster, Ptr, Result, Station, Transaction};
 
-/// A word on a line of its own, in pages that no structure of the heap uses in tests that do not allocate.
+/// Returns the first word of the given cache line, in a heap range that is unused unless the test
+/// allocates.
 const fn word(line: u64) -> Ptr<u64> {
     Ptr::at((1 << 34) + line * 64)
 }
 
-/// The stations of a cluster, which leave before it ends.
+/// Starts a cluster with `N` stations. The tuple order drops the stations before the cluster.
 fn stations<const N: usize>() -> ([Station; N], Cluster) {
     let cluster = Cluster::local(0).unwrap();
     ([(); N].map(|()| cluster.join().unwrap()), cluster)
 }
 
-/// Runs a transaction that succeeds.
+/// Runs a transaction and panics if it fails.
 fn run<R>(station: &mut Station, body: impl FnMut(&mut Transaction<'_>) -> Result<R>) -> R {
     station.transaction(body).unwrap()
 }

@@ -1,4 +1,4 @@
-//! Outboxes over real sockets, pages and logs, in one process: numbers, order, claims and sinks.
+//! Tests of the transactional outbox: numbering, ordering, delivery claims and sinks.
 
 use std::io;
 use std::thread;
@@ -23,7 +23,7 @@ fn push_bytes(station: &mut Station, values: std::ops::Range<u8>) {
     }
 }
 
-/// Delivers what is there, and returns it.
+/// Delivers all pending entries and returns them.
 fn deliver(station: &mut Station) -> Vec<(u64, Vec<u8>)> {
     station.latest().unwrap();
     let mut received = Vec::new();
@@ -65,10 +65,10 @@ fn concurrent_pushes_are_delivered_in_order_without_gaps() {
                 .iter()
                 .filter_map(|(_, content)| content.strip_prefix(&format!("{index} ")));
             let expected = (0..ENTRIES_PER_STATION).map(|sequence| sequence.to_string());
-            assert!(own.eq(expected), "in the order in which it was pushed");
+            assert!(own.eq(expected), "entries are not in push order");
         }
     });
-    // Some have taken memory while another gave it back.
+    // The pushers allocated concurrently with the deliverer's frees, so check the allocator.
     pushers[0].latest().unwrap();
     pushers[0].check_heap().unwrap();
 }
@@ -82,7 +82,8 @@ fn push_and_delivery_rarely_conflict() {
         push(pusher, b"before");
     }
     deliverer.latest().unwrap();
-    // For each entry that is taken another one is pushed, behind the batch.
+    // Push a new entry for each delivered one. The two stations should conflict only in the
+    // allocator, once per batch.
     let delivery = deliverer.deliver(NAME, |_| {
         if remaining > 0 {
             remaining -= 1;
@@ -101,7 +102,7 @@ fn aborted_push_consumes_no_number() {
     assert_eq!(push(station, b"one"), 1);
     let aborted = station.transaction(|tx| {
         assert_eq!(tx.outbox(NAME)?.push(b"never")?, 2);
-        Err::<(), _>(tx.abort("changed its mind"))
+        Err::<(), _>(tx.abort("intentional abort"))
     });
     assert!(aborted.is_err());
     let two = station.transaction(|tx| {
@@ -138,11 +139,11 @@ fn entries_rejected_by_the_sink_stay_queued() {
 fn entries_are_redelivered_after_a_crash_before_removal() {
     let ([station], cluster) = &mut stations();
     push_bytes(station, 0..3);
-    // A panic of the sink unwinds through the delivery, as if the process had ended there.
+    // The sink panics during delivery, which simulates a process crash.
     let mut first = Station::join(cluster.address(), Options::default()).unwrap();
     let handle = thread::spawn(move || {
         first.deliver(NAME, |entry| {
-            assert!(entry.number < 3, "dies with two taken");
+            assert!(entry.number < 3, "simulated crash after two entries");
             Ok(())
         })
     });
@@ -158,11 +159,11 @@ fn one_station_delivers_at_a_time() {
     assert_eq!(deliver(first).len(), 1);
     push(first, b"y");
     second.latest().unwrap();
-    let refused = second.deliver(NAME, |_| unreachable!("it is claimed"));
+    let refused = second.deliver(NAME, |_| unreachable!("the outbox is claimed"));
     assert_eq!(refused.unwrap(), Delivery::Claimed);
     first.release_outbox(NAME).unwrap();
     assert_eq!(deliver(second), [(2, b"y".to_vec())]);
-    // Nobody else's claim is given back.
+    // `release_outbox` does not release another station's claim.
     push(first, b"z");
     first.release_outbox(NAME).unwrap();
     let refused = first.deliver(NAME, |_| Ok(()));
@@ -223,7 +224,7 @@ fn delivered_entries_are_freed() {
     (0..3).for_each(|_| assert_eq!(round(), first));
 }
 
-/// Takes so many entries more, and remembers the last one if it is a good sink.
+/// A sink that accepts `remaining` more entries and optionally reports the last accepted number.
 #[derive(Default)]
 struct LimitedSink {
     remaining: usize,
@@ -306,7 +307,7 @@ proptest! {
                     let delivery = loop {
                         deliverer.latest().unwrap();
                         match deliverer.deliver_to(NAME, &mut sink) {
-                            // The one before has gone, but not for all.
+                            // The departure of the previous deliverer is not visible yet.
                             Ok(Delivery::Claimed) => {}
                             result => break result,
                         }

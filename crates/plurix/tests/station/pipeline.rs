@@ -1,4 +1,4 @@
-//! Many transactions in flight: order, conflicts, errors, and what nobody may see.
+//! Tests of pipelined transactions: ordering, conflicts, errors and opacity.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,7 +16,7 @@ fn balances(tx: &Transaction<'_>) -> Result<Vec<u64>> {
     accounts.map(|account| tx.get(account).copied()).collect()
 }
 
-/// One of the accounts.
+/// Returns a pseudo-random account index.
 fn random_account(state: &mut u64) -> u64 {
     *state = state
         .wrapping_mul(6364136223846793005)
@@ -40,7 +40,7 @@ fn each_transaction_sees_writes_of_its_predecessors() -> Result<()> {
     for (index, commit) in commits.into_iter().enumerate() {
         assert_eq!(commit.wait(station)?, index as u64 + 1);
     }
-    assert_eq!(station.statistics().restarts, 0, "nobody is in the way");
+    assert_eq!(station.statistics().restarts, 0, "unexpected conflict");
     assert_eq!(station.transaction(|tx| tx.get(counter).copied())?, 500);
     Ok(())
 }
@@ -84,8 +84,8 @@ fn increments_of_several_stations_all_count() -> Result<()> {
     Ok(())
 }
 
-/// Money moves between accounts, and every attempt, also one that comes to nothing, looks whether some
-/// is missing: it must see the heap as it was at one moment.
+/// Tests opacity with transfers between accounts: every attempt, even one that later restarts, must
+/// see the correct total.
 #[test]
 fn every_attempt_sees_a_consistent_snapshot() -> Result<()> {
     let mut cluster = Cluster::local(3)?;
@@ -167,7 +167,7 @@ fn latest_durable_and_waiting_transactions_can_be_submitted() -> Result<()> {
     durable.wait(station)?;
     assert!(station.durable() >= station.statistics().last_commit);
 
-    // One that waits for a change does not keep what was before it from being sent.
+    // A transaction that waits for a change must not delay sending the earlier ones.
     let _ = station.submit(move |tx| tx.set(first, 5));
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -191,7 +191,7 @@ fn panic_affects_only_its_own_transaction() -> Result<()> {
     let counter = station.transaction(|tx| tx.alloc(0u64))?;
     let before = station.submit(move |tx| tx.set(counter, 1));
     let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        let _ = station.submit::<()>(|_| panic!("as intended"));
+        let _ = station.submit::<()>(|_| panic!("intentional panic"));
     }));
     assert!(panicked.is_err());
     let after = station.submit(move |tx| {

@@ -1,4 +1,5 @@
-//! What a page server says to a peer of which the library knows nothing: one that is behind when it ends.
+//! Tests, with a raw protocol client, that the page server's shutdown message reaches a peer that
+//! is slow to read.
 
 use std::io::{ErrorKind, Write};
 use std::net::TcpStream;
@@ -18,7 +19,6 @@ use rustix::net::sockopt::set_socket_recv_buffer_size;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Pages of a fetch.
 const PAGES_PER_FETCH: u32 = 1024;
 const FETCHES: u32 = 4;
 
@@ -31,11 +31,11 @@ fn shutdown_message_reaches_a_slow_peer_that_keeps_sending() {
     let server = PageServer::open(options).unwrap();
     let (addresses, stop) = (server.addresses(), server.stop_handle());
     let [unix, Address::Tcp(tcp)] = &addresses[..] else {
-        panic!("no Unix socket beside the port: {addresses:?}")
+        panic!("expected a Unix and a TCP address, got {addresses:?}")
     };
     let server = std::thread::spawn(|| server.run());
     let written = write_pages(unix);
-    // Not the loopback address, for which the Unix socket would be chosen.
+    // Avoid the loopback address, for which the client would use the Unix socket.
     let tcp = tcp.replace("127.0.0.1", "0.0.0.0").parse().unwrap();
     let client = Client {
         credentials: &Credentials::default(),
@@ -45,11 +45,11 @@ fn shutdown_message_reaches_a_slow_peer_that_keeps_sending() {
         read_only: false,
     };
     let (mut slow_peer, _) = connect(&tcp, &client).unwrap();
-    // The kernel would grow it up to some megabytes.
+    // Otherwise the kernel grows the receive buffer to several megabytes.
     set_socket_recv_buffer_size(&slow_peer, 64 << 10).unwrap();
     slow_peer.queue(&ToLeader::Join(Join::default())).unwrap();
     let Some(ToStation::Welcome(welcome)) = next_message(&mut slow_peer) else {
-        panic!("it was not let in")
+        panic!("expected a Welcome message")
     };
     for range in written {
         let snapshot = welcome.through;
@@ -80,13 +80,13 @@ fn shutdown_message_reaches_a_slow_peer_that_keeps_sending() {
         last,
         Some(ToStation::Rejected(SessionRejection::ShuttingDown))
     );
-    // The server may have closed it altogether.
+    // The server may already have closed the connection.
     let _ = rustix::net::shutdown(&slow_peer, Shutdown::Both);
     sender.join().unwrap();
     server.join().unwrap().unwrap();
 }
 
-/// Fills pages, so that they cost something to send; returns which.
+/// Fills pages with nonzero data, so that fetch replies are large, and returns their ranges.
 fn write_pages(address: &Address) -> Vec<PageRange> {
     let mut station = Station::join(address, Options::default()).unwrap();
     let bytes = vec![7u8; (PAGES_PER_FETCH * 4096) as usize];
@@ -106,14 +106,15 @@ fn request(welcome: &Welcome, request: Request) -> ToLeader {
     )
 }
 
-/// Whether all fetches were heard, and the answers do not fit the socket.
+/// Returns whether the server has received all fetches and has replies that do not fit into the
+/// socket buffer.
 fn is_backlogged(address: &Address) -> bool {
     let status = plurix::status(address, None).unwrap();
     let all_received = status.fetches >= u64::from(FETCHES * PAGES_PER_FETCH);
     all_received && status.stations.iter().any(|s| s.backlog_bytes > 0)
 }
 
-/// Says the same for as long as the socket takes it.
+/// Sends `message` repeatedly until the socket fails.
 fn send_repeatedly(mut socket: TcpStream, message: &ToLeader) {
     let mut frame = Vec::new();
     frame::encode(message, &mut frame).unwrap();
@@ -128,7 +129,7 @@ fn send_repeatedly(mut socket: TcpStream, message: &ToLeader) {
     }
 }
 
-/// The next message; `None` when the connection has ended.
+/// Returns the next message, or `None` when the connection is closed.
 fn next_message(connection: &mut Connection) -> Option<ToStation> {
     let mut is_closed = connection.flush().is_err();
     loop {

@@ -1,4 +1,4 @@
-//! Activities: claimed, run and completed exactly once, also when stations end in the middle.
+//! Tests that tasks are claimed, run and completed exactly once, even if stations fail.
 
 use std::thread;
 
@@ -49,7 +49,7 @@ impl Task for Fail {
     type Output = u64;
 
     fn run(context: TaskContext<'_, Self>, _: u64) -> Result<Done<Self>> {
-        context.complete(|tx| Err(tx.abort("no such thing")))
+        context.complete(|tx| Err(tx.abort("intentional failure")))
     }
 }
 
@@ -142,7 +142,7 @@ fn unregistered_task_is_reported_and_stays_pending() {
     assert_eq!(station.task_counts().unwrap().pending, 1);
 }
 
-/// Dies with its first claim: panics in the middle of it.
+/// Registers under the name of `Add`, but panics while it holds the claim.
 struct CrashingAdd;
 
 impl Task for CrashingAdd {
@@ -151,11 +151,11 @@ impl Task for CrashingAdd {
     type Output = u64;
 
     fn run(_: TaskContext<'_, Self>, _: [u64; 2]) -> Result<Done<Self>> {
-        panic!("this station dies here");
+        panic!("simulated station crash");
     }
 }
 
-/// Ends every station that runs it.
+/// A task that crashes every station that runs it.
 struct Kill;
 
 impl Task for Kill {
@@ -165,7 +165,7 @@ impl Task for Kill {
     const STATION_FAILURES_MAX: u16 = 3;
 
     fn run(_: TaskContext<'_, Self>, _: u64) -> Result<Done<Self>> {
-        panic!("this station dies here");
+        panic!("simulated station crash");
     }
 }
 
@@ -179,7 +179,7 @@ fn task_that_crashes_stations_fails_while_others_run() {
         (0..10).try_for_each(|_| tx.spawn::<Add>([counter.offset(), 1]).map(drop))?;
         Ok(killer)
     });
-    // A watchdog that starts stations again as long as they die.
+    // Act as a supervisor that replaces each crashed station.
     let mut crashes = 0;
     let failure = loop {
         let mut successor = cluster.join().unwrap();

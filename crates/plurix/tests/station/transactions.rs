@@ -1,4 +1,4 @@
-//! Transactions over real sockets, pages and logs, in one process.
+//! Basic transaction tests.
 
 use std::thread;
 
@@ -27,7 +27,7 @@ fn shm_and_socket_transports_interoperate() {
     options.shm_transport = false;
     let mut remote = Station::join(cluster.address(), options).unwrap();
     let (mut writer, mut reader) = (&mut cluster.stations()[0], &mut remote);
-    // More than a ring or a socket takes at a time.
+    // Larger than a ring buffer or a socket buffer.
     let words: Vec<u64> = (0..100_000).collect();
     for _ in 0..2 {
         let written = run(writer, |tx| tx.alloc_slice_from(&words));
@@ -67,7 +67,7 @@ fn aborted_transaction_has_no_effect() {
     let error = station
         .transaction(|tx| {
             tx.set(word(0), 1)?;
-            Err::<(), _>(tx.abort("changed my mind"))
+            Err::<(), _>(tx.abort("intentional abort"))
         })
         .unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Aborted(_)));
@@ -105,6 +105,6 @@ fn attempt_exposes_its_snapshot_and_commit_id() {
         }
         seen.push(id.sequence);
     }
-    // One that changed nothing has used no id.
+    // A read-only transaction does not consume a commit id.
     assert!(seen[1] == seen[0].next() && seen[2] == seen[1]);
 }

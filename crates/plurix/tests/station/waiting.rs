@@ -1,4 +1,4 @@
-//! Transactions that wait for a change of what they have read.
+//! Tests of transactions that block until their read set changes.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -8,7 +8,7 @@ use plurix::{ErrorKind, Options, Station};
 
 use super::{run, stations, word};
 
-/// Takes a number out of a slot as soon as there is one.
+/// Waits until `slot` holds a number, then removes and returns it.
 fn take(station: &mut Station, slot: u64) -> u64 {
     let taken = station.transaction(|tx| match *tx.get(word(slot))? {
         0 => Err(tx.wait_for_change()),
@@ -17,7 +17,7 @@ fn take(station: &mut Station, slot: u64) -> u64 {
     taken.unwrap()
 }
 
-/// Puts a number into a slot as soon as that is empty.
+/// Waits until `slot` is empty, then stores `number` in it.
 fn put(station: &mut Station, slot: u64, number: u64) {
     run(station, |tx| match *tx.get(word(slot))? {
         0 => {
@@ -81,7 +81,7 @@ fn attempt_result_is_dropped_before_waiting() {
             let _guard = run(waiter, |tx| {
                 let guard = lock.lock().unwrap();
                 if *tx.get(word(0))? == 0 {
-                    // The attempt comes to nothing, whatever it returns.
+                    // This discards the attempt, even though the closure returns `Ok`.
                     let _ = tx.wait_for_change();
                 }
                 attempts.fetch_add(1, Ordering::Release);
@@ -108,7 +108,7 @@ fn writes_to_other_cache_lines_do_not_wake_a_waiter() {
             run(writer, |tx| tx.set(word(1), number));
         }
         run(writer, |tx| tx.set(word(0), 1));
-        // None if all was over before it began.
+        // The count is zero if the writer finished before the waiter started.
         assert!(waits.join().unwrap() <= 1);
     });
 }
@@ -129,7 +129,7 @@ fn timed_wait_retries_once_with_timeout_flag_then_fails() {
     ));
     assert_eq!(timed_out, [false, true]);
     let next = station.transaction(|tx| Ok(tx.has_timed_out()));
-    assert!(!next.unwrap(), "it was another transaction's limit");
+    assert!(!next.unwrap(), "timeout leaked into the next transaction");
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn a_wait_has_no_effects() {
     let ([station], _) = &mut stations();
     let result = station.transaction(|tx| {
         *tx.get_mut(word(0))? = 9;
-        tx.on_commit(|| panic!("it has not committed"));
+        tx.on_commit(|| panic!("the transaction must not commit"));
         Err::<(), _>(tx.wait_for_change_for(Duration::ZERO))
     });
     assert!(result.is_err());

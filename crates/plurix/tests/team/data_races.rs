@@ -1,18 +1,18 @@
-//! Programs that race, on sequential regions: what they see has one order.
+//! Tests that programs with data races observe a single global order on sequential regions.
 
 use plurix::Cluster;
 use plurix::team::{Consistency, Phase, Program, Region, RegionOptions, Setup, TeamError, Worker};
 
 use super::{outputs, team, variants};
 
-/// Numbers in a page.
+/// Number of `u64` values per page.
 const WORDS_PER_PAGE: usize = 512;
 const SUM: usize = 0;
-/// What two workers tell each other, in pages of their own.
+/// Indexes of the variables of workers 0 and 1, on separate pages.
 const DEKKER_FLAGS: [usize; 2] = [WORDS_PER_PAGE, 2 * WORDS_PER_PAGE];
 const START_FLAG: usize = 3 * WORDS_PER_PAGE;
 
-/// Workers that meet at no barrier while they race.
+/// Workers access cells without locks or barriers.
 struct Racing {
     additions: u64,
     rounds: u64,
@@ -42,7 +42,7 @@ impl Program for Racing {
             error.kind(),
             plurix::ErrorKind::Team(cause) if matches!(**cause, TeamError::CellsUnsupported(_))
         ));
-        // All add to one number, and the last worker waits until it has seen all of that.
+        // All workers increment one cell, and the last worker spins until it sees every increment.
         let sum = worker.cell(*region, SUM)?;
         for _ in 0..self.additions {
             sum.fetch_add(1);
@@ -58,7 +58,7 @@ impl Program for Racing {
         }
         drop(sum);
         for round in 1..=self.rounds {
-            // Whoever comes second sees what the first has stored (Dekker's algorithm rests on that).
+            // At least one worker must see the other's store, as Dekker's algorithm requires.
             let mut observed = 0;
             if let Some(mine) = DEKKER_FLAGS.get(worker.index()) {
                 worker.cell(*region, *mine)?.store(round);

@@ -1,5 +1,5 @@
-//! What programs of other languages need: memory that was there before the team, locks without guards, and to know when a
-//! recovery line is due.
+//! Tests the API that language bindings need: adopting existing memory, locks without guards, and
+//! `checkpoint_due`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use plurix::{Cluster, Ptr, Result};
 
 use super::outputs;
 
-/// Counts how often a worker has had a lock, in phases that end only for recovery lines.
+/// Increments a counter under a lock in a loop, and ends a phase only when a checkpoint is due.
 struct AdoptMemory(Ptr<[[u8; 4096]]>);
 
 impl Program for AdoptMemory {
@@ -31,7 +31,7 @@ impl Program for AdoptMemory {
             worker.acquire(7)?;
             tickets += worker.fetch_add(1, 1)?;
             worker.release(7);
-            // All do what the first station wants.
+            // Worker 0 decides for all workers.
             let is_due = worker.broadcast(0, u64::from(worker.checkpoint_due()))?;
             if phase == 2 {
                 return Ok(Phase::Done(tickets));
@@ -51,6 +51,6 @@ fn team_adopts_previously_allocated_memory() {
     let mut options = TeamOptions::new("adopts").stations(2);
     options.checkpoints = Some(CheckpointPolicy::every(Duration::from_millis(5)));
     let found = outputs(cluster.address(), &options, &program);
-    // Both have had the lock in the last phase, one after the other.
+    // In the last phase, the two workers acquired the lock consecutively.
     assert_eq!(found[0].abs_diff(found[1]), 1);
 }

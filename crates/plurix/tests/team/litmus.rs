@@ -1,8 +1,8 @@
-//! Litmus tests: short races of loads and stores, each with an outcome that no one order of all of them gives. On
-//! sequential regions it never shows, and in total store order only where a store is followed by a load (Lamport 1979; the names are those of Alglave, Maranget and Tautschnig, *Herding
-//! cats*, 2014).
+//! Litmus tests for the consistency models. Each test has an outcome that sequential consistency
+//! forbids (Lamport 1979). Total store order (TSO) allows only the one caused by reordering a store
+//! with a later load. Test names follow Alglave, Maranget and Tautschnig, *Herding cats*, 2014.
 //!
-//! In round r all stores store r, so that a load finds either that or less.
+//! In round `r` every store writes `r`, so a load returns either `r` or an older, smaller value.
 
 use plurix::team::{
     Consistency, Phase, Program, Region, RegionOptions, Setup, TeamOptions, Worker,
@@ -11,10 +11,10 @@ use plurix::{Cluster, Result};
 
 use super::outputs;
 
-/// Numbers in a page: each variable has one of its own.
+/// Number of `u64` values per page. Each variable is on a separate page.
 const WORDS_PER_PAGE: usize = 512;
 
-/// What a worker does in a round.
+/// A memory access to the variable with the given index.
 #[derive(Debug, Clone, Copy)]
 enum Op {
     Store(usize),
@@ -23,12 +23,11 @@ enum Op {
 
 use Op::{Load, Store};
 
-/// A race: what each worker does, and which loads of all of them, in the workers' order, cannot be new and old at a
-/// time.
+/// A litmus test: the accesses of each worker, and the forbidden outcome.
 struct Litmus {
     name: &'static str,
     workers: &'static [&'static [Op]],
-    /// Whether a load finds what this round has stored.
+    /// For each load, in worker order, whether it sees the current round's store.
     forbidden: &'static [bool],
 }
 
@@ -63,13 +62,13 @@ const LITMUS_TESTS: [Litmus; 4] = [
 struct LitmusRun {
     litmus: &'static Litmus,
     rounds: u64,
-    /// Whether workers store and load by copies, and not by cells.
+    /// Whether to access variables with `write_from` and `read_into` instead of cells.
     use_slice_copies: bool,
     consistency: Consistency,
 }
 
 impl LitmusRun {
-    /// In total store order, a load need not wait for the store before it.
+    /// Returns whether the outcome is allowed after all: TSO permits store buffering.
     fn may_be_reordered(&self) -> bool {
         let is_tso = self.consistency == Consistency::TotalStoreOrder;
         is_tso && self.litmus.name == LITMUS_TESTS[0].name
@@ -101,7 +100,7 @@ impl LitmusRun {
 
 impl Program for LitmusRun {
     type Data = Region<u64>;
-    /// In how many rounds each load has found what was new.
+    /// For each load, the number of rounds in which it saw the new value.
     type Output = [u64; 4];
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<u64>> {
@@ -123,7 +122,7 @@ impl Program for LitmusRun {
                 match *op {
                     Store(variable) => self.store(worker, *region, variable, round)?,
                     Load(variable) => {
-                        let slot = slots.next().expect("nobody loads more");
+                        let slot = slots.next().expect("at most two loads per worker");
                         *slot = self.load(worker, *region, variable)?;
                     }
                 }

@@ -1,4 +1,5 @@
-//! Teams whose stations are threads of this process, on real memory, page faults and connections.
+//! Team tests. The stations are threads of this process and use real memory mappings, page faults
+//! and connections.
 
 #![allow(clippy::unwrap_used)]
 
@@ -24,7 +25,7 @@ use plurix::team::{
 };
 use plurix::{Cluster, ClusterOptions, ErrorKind, Options, Ptr, Result, Station};
 
-/// What each station of a team comes to, which are threads that `body`.
+/// Runs `body` on one thread per station and returns the results.
 fn on_each_station<T: Send>(options: &TeamOptions, body: impl Fn() -> T + Sync) -> Vec<T> {
     std::thread::scope(|scope| {
         let stations: Vec<_> = (0..options.stations).map(|_| scope.spawn(&body)).collect();
@@ -44,7 +45,7 @@ fn run_all<P: Program>(
     })
 }
 
-/// Runs all stations of a team, which comes to its end; returns the outputs by rank.
+/// Runs all stations of a team to completion and returns the outputs in rank order.
 fn outputs<P: Program>(address: &Address, options: &TeamOptions, program: &P) -> Vec<P::Output> {
     let reports = run_all(address, options, program).into_iter();
     let mut reports: Vec<_> = reports.map(Result::unwrap).collect();
@@ -53,7 +54,8 @@ fn outputs<P: Program>(address: &Address, options: &TeamOptions, program: &P) ->
     outputs.flatten().collect()
 }
 
-/// Every way in which stations can be connected and faults be noticed.
+/// Returns the test matrix: station count, workers per station, shm transport, and page fault
+/// mechanism.
 fn variants() -> Vec<(u16, u16, bool, Mechanism)> {
     let mut variants = Vec::new();
     for (stations, workers) in [(1, 1), (1, 3), (2, 1), (3, 2)] {
@@ -75,7 +77,7 @@ fn team(name: &str, variant: (u16, u16, bool, Mechanism)) -> TeamOptions {
     options
 }
 
-/// Workers that add to the same numbers under a lock, and to a counter without one.
+/// Workers increment shared values under locks, and a team counter without a lock.
 struct Counting {
     rounds: u64,
 }
@@ -97,7 +99,7 @@ impl Program for Counting {
         let mut tickets = Vec::new();
         for round in 0..self.rounds {
             let locked = worker.lock((round % 3) as u32)?;
-            // One page for all three locks.
+            // The values of all three locks share one page.
             let at = round as usize % 3;
             locked.write(*numbers, at..at + 1)?[0] += 1;
             drop(locked);
@@ -109,7 +111,8 @@ impl Program for Counting {
     }
 }
 
-/// Each worker brings to a file what others have written, and fills its part of another region from there.
+/// Each worker writes a region that other workers filled to a file, then reads its chunk of a
+/// second region from that file.
 struct FileRoundTrip {
     len: usize,
 }
@@ -140,12 +143,13 @@ impl Program for FileRoundTrip {
             return Ok(Phase::Continue);
         }
         if phase == 1 {
-            let mut file = tempfile::tempfile().expect("there is a place for files");
+            let mut file = tempfile::tempfile().expect("failed to create a temporary file");
             let all = worker.read(*from, 0..self.len)?;
-            file.write_all(&all).expect("whatever lies elsewhere");
+            file.write_all(&all)
+                .expect("write from remote pages failed");
             let mut local = worker.write(*to, chunk.clone())?;
             let read = file.read_exact_at(&mut local, chunk.start as u64);
-            read.expect("whatever lies elsewhere");
+            read.expect("read into remote pages failed");
             return Ok(Phase::Continue);
         }
         let all = worker.read(*to, 0..self.len)?;
@@ -188,10 +192,11 @@ fn locks_are_exclusive_and_counters_are_atomic() {
     }
 }
 
-/// Workers that hand a page on by flags, and look at another one without any order.
+/// Workers pass a page around using a flag, and poll a second region without synchronization.
 struct FlagRelay {
     rounds: u64,
-    /// Not among workers of one station, who must not look while one of them writes.
+    /// Must be false with several workers per station, because they cannot read a range while
+    /// another local worker writes it.
     has_unsynchronized_region: bool,
 }
 
@@ -229,13 +234,13 @@ impl Program for FlagRelay {
                 let mut word = worker.write(*token, 0..1)?;
                 assert_eq!(
                     word[0], ticket,
-                    "what was written before the flag was raised"
+                    "missed a write made before the flag was set"
                 );
                 word[0] += 1;
             }
             worker.set_flag(5, ticket + 1)?;
         }
-        // The last one writes the board, and all look until they see that.
+        // The last worker publishes the second region, and all workers poll until they see it.
         if self.has_unsynchronized_region && index == count - 1 {
             let values = vec![self.rounds; 3000];
             worker.write_from(*unsynchronized, 0, &values)?;
@@ -265,7 +270,7 @@ fn flags_make_earlier_writes_visible() {
     }
 }
 
-/// Folds a float in the workers' order.
+/// Reduces floats with a non-associative operation, so the result depends on the order.
 struct FloatReduction;
 
 impl Program for FloatReduction {
@@ -298,7 +303,7 @@ fn reduction_is_bitwise_reproducible() {
     );
 }
 
-/// Touches what another worker of the station has, or fails.
+/// Borrows overlapping slices, and either records or propagates the error.
 struct OverlappingBorrows {
     fails: bool,
     errors: Mutex<Vec<String>>,
@@ -360,7 +365,7 @@ fn invalid_or_incomplete_team_is_rejected() {
             options,
             &FloatReduction,
         );
-        match results.expect_err("it is refused").into_kind() {
+        match results.expect_err("the team must be rejected").into_kind() {
             ErrorKind::Team(error) => *error,
             other => panic!("{other}"),
         }

@@ -1,4 +1,5 @@
-//! Stations that keep a log: their workers stay where they are when another one is lost, and only its successor computes again.
+//! Tests of message logging: when a station fails, only its replacement re-executes, and the
+//! surviving workers do not roll back.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -18,10 +19,11 @@ const MODELS: [Consistency; 3] = [
     Consistency::Sequential,
     Consistency::TotalStoreOrder,
 ];
-/// Nobody raises it.
+/// A flag that is never set.
 const UNSET_FLAG: u32 = 1;
 
-/// Runs all stations of a team. Another one takes the place of one that its program interrupts, unless workers spread.
+/// Runs all stations of a team. A station that its program interrupts is replaced, unless
+/// `shrink_on_failure` is set.
 fn run_with_replacement<P: Program>(
     options: &TeamOptions,
     program: impl Fn(Interrupt) -> P + Sync,
@@ -48,7 +50,7 @@ fn run_with_replacement<P: Program>(
         .collect()
 }
 
-/// The station of this worker is lost.
+/// Simulates a failure of this worker's station.
 fn fail_station(worker: &mut Worker<'_>, interrupt: &Interrupt) -> Result<()> {
     interrupt.interrupt();
     worker.wait_flag(UNSET_FLAG, 1)
@@ -60,7 +62,7 @@ fn logging_team(name: &str, stations: u16, model: Consistency) -> TeamOptions {
     options
 }
 
-/// What the stations of a [`ArrayHalves`] tell each other, and the test.
+/// Out-of-band state that the stations of [`ArrayHalves`] share with each other and with the test.
 #[derive(Default)]
 struct Signals {
     is_half_done: AtomicBool,
@@ -69,8 +71,9 @@ struct Signals {
     phases_executed: [AtomicU64; 2],
 }
 
-/// Two workers add to their halves of an array in each phase, which meet in a page. One is lost while the other is half way through
-/// its own, with a lock and a slice in its hands.
+/// In each phase, two workers add to their halves of an array, which share a page at the boundary.
+/// One worker fails while the other is halfway through its half and holds a lock and a borrowed
+/// slice.
 struct ArrayHalves<'a> {
     signals: &'a Signals,
     interrupt: Interrupt,
@@ -158,29 +161,31 @@ fn survivor_continues_mid_phase() {
     }
 }
 
-/// What happens to a [`HashChain`].
+/// The faults and behavior of one [`HashChain`] run.
 #[derive(Clone, Copy, Default)]
 struct Scenario {
-    /// Workers whose stations are lost, each when it has drawn so many tickets in all its lives.
+    /// Pairs of worker index and ticket count. The worker's station fails when the worker has drawn
+    /// that many tickets, counted across incarnations.
     failures: &'static [(usize, u64)],
-    /// Behind a loss they take other locks.
+    /// Whether workers acquire different locks after a failure, which makes the replay diverge.
     diverges_on_replay: bool,
-    /// They race in this phase.
+    /// The phase in which workers perform an unsynchronized access.
     racy_phase: Option<u64>,
 }
 
-/// What the stations of a [`HashChain`] tell the test.
+/// What the test records about a [`HashChain`] run, across all incarnations.
 #[derive(Default)]
 struct Observer {
     has_failed: AtomicBool,
     tickets_drawn: [AtomicU64; HashChain::WORKERS],
-    /// How often each worker has begun each phase.
+    /// Number of times that each `(phase, worker)` was started.
     phase_starts: Mutex<BTreeMap<(u64, usize), usize>>,
-    /// For each ticket, which lock its worker took and what it left there, the last time.
+    /// For each ticket, the chain index and the value written in its latest execution.
     writes: Mutex<BTreeMap<u64, (usize, u64)>>,
 }
 
-/// Workers draw tickets from a counter, and mix them into numbers under locks: each order gives other numbers.
+/// Workers draw tickets from a counter and hash them into lock-protected values, so the result
+/// depends on the order of lock acquisitions.
 struct HashChain<'a> {
     observer: &'a Observer,
     interrupt: Interrupt,
@@ -190,9 +195,9 @@ struct HashChain<'a> {
 impl HashChain<'_> {
     const WORKERS: usize = 6;
     const CHAINS: usize = 3;
-    /// Numbers lie in pages of their own.
+    /// Distance between the values, which puts each on a separate page.
     const STRIDE: usize = 512;
-    /// Tickets of a worker in each half of a phase.
+    /// Number of tickets that a worker draws in each half of a phase.
     const TICKETS: u64 = 10;
 
     fn mixed(number: u64, ticket: u64) -> u64 {
@@ -222,7 +227,7 @@ impl HashChain<'_> {
                 observer.has_failed.store(true, Ordering::Relaxed);
                 fail_station(&mut worker, &self.interrupt)?;
             }
-            // Fails if this worker has been sent away, and what it has found is rubbish.
+            // Fails if this worker is being rolled back, so that invalid values are not recorded.
             worker.wait_flag(UNSET_FLAG, 0)?;
             observer.writes.lock().unwrap().insert(ticket, write);
         }
@@ -270,8 +275,9 @@ impl Program for HashChain<'_> {
     }
 }
 
-/// Three stations with two workers each. Checks that what all have left under locks is one chain, which ends in what is in memory.
-/// Returns how often each worker has begun each phase.
+/// Runs [`HashChain`] on three stations with two workers each, and checks that the writes under
+/// each lock form a single chain that ends in the final value. Returns how often each
+/// `(phase, worker)` was started.
 fn run_hash_chain(options: TeamOptions, scenario: Scenario) -> BTreeMap<(u64, usize), usize> {
     let observer = Observer::default();
     let reports = run_with_replacement(&options.workers(2), |interrupt| HashChain {
@@ -295,16 +301,19 @@ fn run_hash_chain(options: TeamOptions, scenario: Scenario) -> BTreeMap<(u64, us
             }
         }
     });
-    assert!(writes.is_empty(), "{writes:?} follow nothing");
+    assert!(
+        writes.is_empty(),
+        "writes that belong to no chain: {writes:?}"
+    );
     let mut outputs = reports.iter().flat_map(|report| &report.outputs);
     assert!(outputs.all(|output| *output == numbers));
     observer.phase_starts.into_inner().unwrap()
 }
 
-/// In the second half of the fourth phase.
+/// A ticket count that a worker reaches in the second half of phase 3.
 const LATE_TICKET: u64 = 7 * HashChain::TICKETS + 3;
 
-/// A story in which nothing happens but deaths.
+/// Returns a scenario with only the given failures.
 fn failures(failures: &'static [(usize, u64)]) -> Scenario {
     Scenario {
         failures,
@@ -314,7 +323,7 @@ fn failures(failures: &'static [(usize, u64)]) -> Scenario {
 
 #[test]
 fn replacement_replays_lock_and_counter_order() {
-    // The first one is at the station that has coordinated all that.
+    // The first case fails the coordinator's station.
     for (model, scenario) in MODELS.into_iter().zip([
         &[(0, LATE_TICKET)],
         &[(5, LATE_TICKET)],

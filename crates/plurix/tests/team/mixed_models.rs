@@ -1,5 +1,5 @@
-//! Regions of all models in one team: steps on transactional ones happen once, wherever the team goes on from when a
-//! station is lost.
+//! Tests of teams that mix consistency models. Atomic sections on transactional regions must take
+//! effect exactly once, whichever checkpoint the team resumes from after a failure.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -14,25 +14,25 @@ use super::transactional::team_error;
 use super::{on_each_station, outputs};
 
 const PHASES: u64 = 16;
-/// The phase in which a station is lost, the first time.
+/// The phase in which one station fails, on the first execution only.
 const FAILURE_PHASE: u64 = 11;
-/// What each worker has of the accounts: more than a page.
+/// Chosen so that each worker's accounts span more than one page.
 const ACCOUNTS_PER_WORKER: usize = 600;
 
-/// Workers that pay into accounts by steps, and write down elsewhere what they found there.
+/// Workers deposit into accounts in atomic sections, and record the balances in a weak region.
 #[derive(Default)]
 struct Bank<'a> {
-    /// With what ends this station, unless one was lost.
+    /// Whether a station has already failed, and the handle that makes this station fail.
     failure: Option<(&'a AtomicBool, Interrupt)>,
 }
 
 #[plurix::plain]
 struct Regions {
-    /// Transactional. The first one is everybody's.
+    /// Transactional region. All workers share the first account.
     accounts: Region<u64>,
-    /// Weak.
+    /// Weakly consistent region.
     notes: Region<u64>,
-    /// Sequential.
+    /// Sequentially consistent region.
     counter: Region<u64>,
 }
 
@@ -80,7 +80,7 @@ impl Program for Bank<'_> {
                 Ok(account[0])
             })?;
         }
-        // Whatever of that was done by a life before has been taken back.
+        // Deposits that an earlier incarnation made in this phase must have been rolled back.
         assert_eq!(found, (phase + 1) * (phase + 2) / 2);
         worker.atomically(index as u32 % 2, |worker| {
             worker.write(regions.accounts, 0..1)?[0] += 1;
@@ -102,7 +102,7 @@ impl Program for Bank<'_> {
     }
 }
 
-/// What each of so many workers ends with.
+/// Returns the expected output of each worker in a team of `workers`.
 fn expected(workers: u64) -> [u64; 4] {
     let paid: u64 = (1..=PHASES).sum();
     let noted: u64 = (1..=PHASES).map(|phase| phase * (phase + 1) / 2).sum();
@@ -159,7 +159,7 @@ fn transactional_regions_roll_back_with_the_others() {
     }
 }
 
-/// What is refused.
+/// Checks the errors for invalid accesses inside and outside atomic sections.
 struct InvalidAccesses;
 
 impl Program for InvalidAccesses {

@@ -1,4 +1,4 @@
-//! What a team tells of itself while it works and at its end, as an observer reads it.
+//! Tests the statistics that a team publishes in the heap while it runs and when it finishes.
 
 use std::sync::Mutex;
 use std::time::Duration;
@@ -10,13 +10,13 @@ use plurix::{Cluster, ErrorKind, Options, Ptr, Result, Station, Transaction};
 
 use super::{FloatReduction, on_each_station};
 
-/// Where all have waited for the observer, and in which phase they end.
+/// The phase in which worker 0 waits until the published statistics have caught up.
 const OBSERVED_PHASE: u64 = 5;
 const LAST_PHASE: u64 = 7;
 const LEN: usize = 40_000;
 
-/// Each worker writes its part and reads its neighbour's, and the first waits in one phase until the
-/// heap says that all stations have come there.
+/// Workers alternately write their chunks and read the whole region. In `OBSERVED_PHASE`, worker 0
+/// waits until the statistics show that all stations have reached that phase.
 struct Observed {
     observer: Mutex<Station>,
     progress: Ptr<u64>,
@@ -120,7 +120,8 @@ fn team_publishes_progress_statistics_and_results() {
         assert_eq!(sample.waited, report.waited.iter().sum::<Duration>());
         assert_eq!(Some(sample.waited_min), report.waited.iter().min().copied());
         assert_eq!(Some(sample.waited_max), report.waited.iter().max().copied());
-        // In each part of the time somebody has computed at least as long as whoever has most in all.
+        // The sum of the per-interval maxima of compute time is at least the total of any one
+        // worker.
         assert!(
             sample.busiest + sample.waited_min >= sample.elapsed,
             "{sample:?}"
@@ -128,7 +129,7 @@ fn team_publishes_progress_statistics_and_results() {
         assert!(sample.busiest <= sample.elapsed, "{sample:?}");
     }
 
-    // Who comes too late learns that.
+    // A station that joins after the team has finished gets an error.
     let late = team::run(address, Options::default(), &options, &FloatReduction);
     let error = late.unwrap_err();
     let is_finished =

@@ -1,5 +1,5 @@
-//! A computation of which each phase needs what all have written in the one before: as far as a plain loop
-//! comes, whoever is lost meanwhile, and wherever a team goes on from.
+//! A stencil computation in which each phase reads what all workers wrote in the previous phase.
+//! The result must match a sequential loop, regardless of station failures and rollbacks.
 
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,29 +20,30 @@ use super::{on_each_station, outputs, team, variants};
 
 const LEN: usize = 6000;
 const PHASES: u64 = 24;
-/// The phase in which a station is lost, the first time.
+/// The phase in which one station fails, on the first execution only.
 const FAILURE_PHASE: u64 = 15;
 const COUNTER: u32 = 1;
 const FLAG: u32 = 2;
 
-/// What all stations of all lives share.
+/// Test state shared by all incarnations of all stations.
 #[derive(Default)]
 struct Observer {
     has_failed: AtomicBool,
-    /// The phases in which a life began.
+    /// The first phase that each incarnation of worker 0 executed.
     start_phases: Mutex<Vec<u64>>,
 }
 
-/// Computes numbers from their neighbours, from one region to the other, and counts.
+/// Computes each element from its neighbors, alternating between two regions, and adds to a team
+/// counter.
 #[derive(Default)]
 struct Stencil<'a> {
-    /// With what ends this station.
+    /// The shared test state, and the handle that makes this station fail.
     observer: Option<(&'a Observer, Interrupt)>,
     placement: Option<Placement>,
     has_started: AtomicBool,
 }
 
-/// What is at `at` after a phase.
+/// Returns the value of element `at` after `phase`.
 fn next_value(old: &[u64], at: usize, phase: u64) -> u64 {
     let (left, right) = (old[(at + LEN - 1) % LEN], old[(at + 1) % LEN]);
     (left.wrapping_mul(3) ^ right).wrapping_add(at as u64 + phase)
@@ -53,7 +54,7 @@ fn digest(numbers: &[u64]) -> u64 {
     numbers.fold(7, |sum: u64, number| sum.rotate_left(5) ^ number)
 }
 
-/// What each of so many workers ends with.
+/// Returns the expected output of each worker in a team of `workers`.
 fn expected(workers: usize) -> [u64; 2] {
     let advance = |old: Vec<u64>, phase| (0..LEN).map(|at| next_value(&old, at, phase)).collect();
     let numbers = (0..PHASES).fold(vec![0; LEN], advance);
@@ -114,7 +115,7 @@ impl Program for Stencil<'_> {
         if worker.index() == 0 {
             worker.set_flag(FLAG, phase + 1)?;
         }
-        // All have heard of the phases before, in whichever life.
+        // The flag value from earlier phases must survive a recovery.
         worker.wait_flag(FLAG, phase)?;
         if phase + 1 < PHASES {
             return Ok(Phase::Continue);
@@ -185,7 +186,7 @@ fn team_restarts_or_resumes_from_checkpoint_after_failure() {
         }
         let mut restarts: Vec<_> = reports.iter().map(|report| report.restarts).collect();
         restarts.sort_unstable();
-        assert_eq!(restarts.remove(0), 0, "{case}: the successor");
+        assert_eq!(restarts.remove(0), 0, "{case}: the replacement station");
         assert!(restarts.iter().all(|count| *count == 1), "{case}");
         let has_checkpoints = reports.iter().any(|report| report.checkpoints > 0);
         assert_eq!(has_checkpoints, strategy.is_some(), "{case}");
@@ -200,7 +201,7 @@ fn team_restarts_or_resumes_from_checkpoint_after_failure() {
             None => assert_eq!(start_phases[1], 0, "{case}"),
             Some(Blocking) => assert_eq!(
                 start_phases[1], FAILURE_PHASE,
-                "{case}: each phase ends with a line"
+                "{case}: checkpoint after every phase"
             ),
             Some(_) => assert!(start_phases[1] <= FAILURE_PHASE, "{case}"),
         }
@@ -211,7 +212,8 @@ fn team_restarts_or_resumes_from_checkpoint_after_failure() {
 fn team_runs_over_tls_and_rejects_unauthenticated_stations() {
     let dir = tempfile::tempdir().unwrap();
     let authority = Authority::init(&dir.path().join("authority"), 10, false).unwrap();
-    // Not the address of the loopback, beside which there is a Unix socket; it leads to this machine.
+    // 0.0.0.0 reaches this machine over TCP, whereas the loopback address would select the Unix
+    // socket.
     let machine = Machine {
         name: "here".to_owned(),
         hosts: vec!["0.0.0.0".to_owned(), "127.0.0.1".to_owned()],
@@ -228,7 +230,7 @@ fn team_runs_over_tls_and_rejects_unauthenticated_stations() {
     let address = addresses.last().unwrap().to_string();
     let address: Address = address.replace("127.0.0.1", "0.0.0.0").parse().unwrap();
     let mut team = TeamOptions::new("keys").stations(3);
-    // By themselves, they would meet at Unix sockets.
+    // By default, stations on one host connect to each other over Unix sockets.
     team.listen = Some("127.0.0.1:0".parse().unwrap());
     let run = |credentials: &Credentials| {
         let mut options = Options::default();

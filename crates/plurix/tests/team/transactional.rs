@@ -1,5 +1,5 @@
-//! Teams whose phases are transactions: what conflicts runs again, what a phase did with others happens once, and
-//! nobody goes back when a station dies.
+//! Tests of teams whose phases are transactions. A conflicting phase is retried, its
+//! synchronization operations take effect only once, and a station failure causes no rollback.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -25,14 +25,14 @@ pub(super) fn team_error(error: &plurix::Error) -> &TeamError {
     }
 }
 
-/// Workers that do everything with each other that they can, and die now and then.
+/// Workers use every supported synchronization primitive, and optionally crash.
 struct AllPrimitives {
     phases: u64,
-    /// How often a phase may still end by a panic, and its station with it.
+    /// Remaining number of panics, each of which simulates a station crash.
     crashes_left: AtomicU64,
 }
 
-/// Numbers of the workers, all in one line; and what they add to in steps.
+/// Per-worker values that share one cache line, and a sum that is updated in atomic sections.
 type Numbers = [Region<u64>; 2];
 
 impl Program for AllPrimitives {
@@ -72,7 +72,7 @@ impl Program for AllPrimitives {
         })?;
         assert!(
             seen > phase * count as u64,
-            "all had stepped in the phase before"
+            "missed an atomic section of the previous phase"
         );
         worker.set_flag(index as u32, phase + 1)?;
         worker.wait_flag(((index + 1) % count) as u32, phase + 1)?;
@@ -81,9 +81,9 @@ impl Program for AllPrimitives {
         if should_crash(self.crashes_left.load(Ordering::Relaxed) > 0) {
             let relaxed = Ordering::Relaxed;
             let _ = self.crashes_left.fetch_update(relaxed, relaxed, decrement);
-            panic!("this station dies in phase {phase}");
+            panic!("simulated station crash in phase {phase}");
         }
-        // They share a line, which only one of those who have read it can change.
+        // All workers write the same cache line, so concurrent phases conflict.
         worker.write(*numbers, index..index + 1)?[0] += phase;
         Ok(Phase::Continue)
     }
@@ -112,7 +112,7 @@ fn sync_operations_take_effect_once_despite_restarts() {
         let restarts: u64 = results.iter().map(|report| report.counts.restarts).sum();
         assert!(
             restarts > 0 || all == 1,
-            "those who share a line got in each other's way"
+            "expected conflicts on the shared cache line"
         );
     }
 }
@@ -133,7 +133,7 @@ fn per_region_statistics_are_reported() {
     assert_eq!(regions.len(), 2);
     for region in regions {
         assert_eq!(region.consistency, Consistency::Transactional);
-        // Each worker has changed it in each phase.
+        // Each worker modified the region in each phase.
         assert!(region.counts.diffs >= 2 * 6, "{:?}", region.counts);
         assert!(
             region.counts.bytes >= region.counts.diffs,
@@ -185,12 +185,12 @@ fn survivors_take_over_workers_of_a_failed_station() {
     let mut results = on_each_station(&options, || catch_unwind(AssertUnwindSafe(run_station)));
     results.sort_by_key(Result::is_err);
     let [Ok(Ok(survivor)), Err(_)] = &results[..] else {
-        panic!("one was to die: {results:?}");
+        panic!("expected exactly one crash: {results:?}");
     };
     assert_eq!(survivor.outputs, [[48, 264, 48, 12]; 4]);
 }
 
-/// What is refused, each in a phase of its own.
+/// Checks the errors for operations that a transactional phase does not allow.
 struct UnsupportedOperations;
 
 impl Program for UnsupportedOperations {
@@ -261,7 +261,7 @@ fn operations_that_cannot_be_undone_are_rejected() {
     );
 }
 
-/// Numbers of which each phase changes all bytes: more than a commit can hold.
+/// Rewrites a whole region that is larger than the maximum commit size in one phase.
 struct LargeWrite;
 
 impl LargeWrite {

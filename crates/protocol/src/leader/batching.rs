@@ -1,5 +1,5 @@
-//! Turns: which connection is sent a batch next, and what is in it. What somebody waits for leaves at once;
-//! the rest is held back a little, to leave together.
+//! Schedules batches to stations. Replies that a station is waiting for are sent immediately. Other
+//! updates are delayed briefly so that they can share a batch.
 
 use plurix_wire::message::ToStation;
 
@@ -10,8 +10,10 @@ use super::pages::{Slot, Waiter};
 use crate::{ConnectionId, Time};
 
 impl Leader {
-    /// A connection for which [`batch`](Self::batch) has something to say now. Each is named once
-    /// until it has been asked or [`writable`](Self::writable) names it again.
+    /// Returns a connection that has a [`batch`](Self::batch) ready to send.
+    ///
+    /// A connection is not returned again until the driver has pulled its batch or called
+    /// [`writable`](Self::writable).
     pub fn flushable(&mut self, now: Time) -> Option<ConnectionId> {
         if self.lazy_due.is_some_and(|due| *due <= now) {
             self.lazy_due = None;
@@ -26,7 +28,7 @@ impl Leader {
             let context = self.batch_context();
             let state = self.members.get_mut(slot);
             match state.connection() {
-                // It stays on its turn until it is asked.
+                // The priority stays urgent until the driver pulls the batch.
                 Some(connection) if state.stream.has_sendable(context) || state.force_batch => {
                     return Some(connection);
                 }
@@ -37,10 +39,10 @@ impl Leader {
         None
     }
 
-    /// The next batch for a connection, if there is one to send.
+    /// Returns the next batch for a connection, if there is one to send.
     pub fn batch(&mut self, now: Time, connection: ConnectionId) -> Option<ToStation> {
         let batch = self.next_batch(now, connection);
-        // It may need pages that are with other stations.
+        // Building the batch may have requested pages that other stations own.
         self.send_recalls();
         batch
     }
@@ -70,7 +72,8 @@ impl Leader {
         Some(ToStation::Batch(batch))
     }
 
-    /// A connection can take more than it could when its batch was refused by the driver.
+    /// Reschedules a connection that was too congested to take a batch and can now accept more
+    /// data.
     pub fn writable(&mut self, connection: ConnectionId) {
         if let Some(slot) = self.members.find_by_connection(connection) {
             self.members.get_mut(slot).priority = SendPriority::None;
@@ -78,7 +81,8 @@ impl Leader {
         }
     }
 
-    /// Sees to what a stream still holds: now if it may leave, else when the log has it.
+    /// Schedules the rest of a member's stream: immediately if it is sendable, otherwise once more
+    /// is logged.
     fn reschedule(&mut self, slot: Slot) {
         let context = self.batch_context();
         let stream = &self.members.get(slot).stream;
@@ -89,7 +93,7 @@ impl Leader {
         }
     }
 
-    /// What the stream holds may leave only once more is logged.
+    /// Suspends a member's stream until more commits are logged.
     fn await_log(&mut self, slot: Slot) {
         self.members.get_mut(slot).priority = SendPriority::None;
         if !self.awaiting_log.contains(&slot) {

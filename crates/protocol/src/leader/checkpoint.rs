@@ -1,20 +1,21 @@
-//! Checkpoints, as the leader sees them: the cut is a commit number, and nobody stops for it.
+//! Incremental heap checkpoints. A checkpoint captures the heap as of one commit number, the
+//! checkpoint position, while commits continue.
 //!
 //! ```text
-//!            due, or asked for                    all collected           on disk
-//!   waiting ──────────────────▶ collecting ──────────────────▶ writing ───────────▶ waiting
-//!      ▲     the cut: changed        │ a page about to change     │ failed
-//!      │     pages are frozen        │ is copied first            ▼
-//!      └──────────────────────────────────────────── all frozen pages count as changed again
+//!            due or requested                  all collected           on disk
+//!   idle ──────────────────────▶ collecting ──────────────────▶ writing ───────────▶ idle
+//!    ▲      dirty pages are          │ a page is copied           │ failed
+//!    │      frozen                   │ before it is modified      ▼
+//!    └─────────────────────────────────────────────── all frozen pages become dirty again
 //! ```
 //!
-//! The pages changed since the last cut are collected in ascending order, a few at a time, so that
-//! no turn of the loop takes long and the disk is not flooded. A page that a commit is about to change
-//! before its turn has come is set aside as it is: its bytes are shared with the image being
-//! written, so the commit changes a copy (copy on write, as the concurrent checkpoint of Li, Naughton
-//! and Plank 1990, but by software and without stopping anybody).
+//! Pages modified since the previous checkpoint are collected in ascending order and in small
+//! batches, which keeps event-loop iterations short and avoids flooding the disk. If a commit
+//! modifies a page that is not collected yet, the checkpoint keeps the old frame and the commit
+//! writes to a copy. This is the copy-on-write concurrent checkpoint of Li, Naughton and Plank
+//! (1990), implemented in software and without a pause.
 //!
-//! **Invariant**: what is collected for a page is its bytes at the cut.
+//! **Invariant**: each collected page has its contents as of the checkpoint position.
 
 use std::sync::Arc;
 
@@ -27,50 +28,52 @@ use super::{Command, Leader};
 use crate::state_hash::Unhashed;
 use crate::{ConnectionId, Span, Time};
 
-/// While pages are collected at a pace, the next ones are due after so long, or when there are so many:
-/// to hand one over costs its driver more than the page.
+/// Interval between two batches of a paced checkpoint, unless `COLLECT_BATCH_PAGES` pages are due
+/// sooner. Pages are batched because passing them to the driver one by one costs more than copying
+/// them.
 const COLLECT_INTERVAL: Span = Span::from_millis(2);
 const COLLECT_BATCH_PAGES: u64 = 128;
-/// How long a disk is left alone that had no room for a checkpoint.
+/// Delay before retrying a failed checkpoint, for example on a full disk.
 const RETRY_AFTER: Span = Span::from_millis(1_000);
-/// Pages set aside before their turn, beyond which the pace is given up: 64 MiB.
+/// Number of copy-on-write pages (64 MiB) above which collection runs ahead of its pace.
 const SAVED_PAGES_MAX: u64 = 16 << 10;
 
-/// When checkpoints are taken, and how.
+/// Schedule and strategy of periodic checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckpointSettings {
-    /// How.
+    /// How a checkpoint obtains its pages, and whether it blocks commits.
     pub strategy: CheckpointStrategy,
-    /// From one cut to the next.
+    /// Time between the starts of two checkpoints.
     pub interval: Span,
-    /// A checkpoint is also due when so many bytes of pages have changed.
+    /// Total size of modified pages, in bytes, that triggers a checkpoint before the interval has
+    /// elapsed.
     pub changed_bytes: u64,
 }
 
-/// A page as of the cut.
+/// A page and its contents as of the checkpoint position.
 pub type CollectedPage = (PageNumber, Arc<PageBytes>);
 
-/// How the last checkpoint began, and how far it is.
+/// Scheduling state and progress of heap checkpoints.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct CheckpointState {
     pub(super) stage: Stage,
-    /// The cut of the newest checkpoint on disk.
+    /// Position of the latest checkpoint on disk.
     pub(super) durable: Stamp,
-    /// When the last one began or failed.
+    /// When the last checkpoint started or failed.
     last_attempt: Unhashed<Time>,
-    /// When the next pages are due.
+    /// When the next batch of pages is due.
     next_collect: Unhashed<Time>,
-    /// One is to begin as soon as none runs.
+    /// Set if a checkpoint must start as soon as none is in progress.
     requested: bool,
-    /// Who waits for the next one to begin,
+    /// Clients that are waiting for the next checkpoint.
     next_waiters: Vec<ConnectionId>,
-    /// and who for the running one.
+    /// Clients that are waiting for the checkpoint in progress.
     current_waiters: Vec<ConnectionId>,
-    /// After a failure nobody but a person asks for another one before this.
+    /// After a failure, memory or disk pressure triggers no checkpoint before this time.
     retry_at: Unhashed<Time>,
-    /// So many other page servers take one before this one does,
+    /// Number of page servers ahead of this one in the checkpoint rotation.
     rotation_index: Unhashed<u64>,
-    /// and so many pages had changed when another one did.
+    /// Number of dirty pages at the time of another page server's latest checkpoint.
     dirty_baseline: Unhashed<u64>,
 }
 
@@ -89,27 +92,28 @@ pub(super) struct Collection {
     position: Stamp,
     strategy: CheckpointStrategy,
     started: Unhashed<Time>,
-    /// The pages are spread over this span; none for as fast as can be.
+    /// Period over which collection is spread. Zero means as fast as possible.
     pacing_window: Span,
-    /// Frozen pages in all.
+    /// Total number of pages to collect.
     pages: u64,
 }
 
 impl CheckpointState {
-    /// The newest checkpoint on disk was cut at `stamp`.
+    /// Records `stamp` as the position of the latest checkpoint on disk, and restarts the interval.
     pub(super) fn start(&mut self, now: Time, stamp: Stamp) {
         (self.durable, *self.last_attempt) = (stamp, now);
     }
 }
 
 impl Leader {
-    /// Takes a checkpoint now, or as soon as the running one is done.
+    /// Starts a checkpoint now, or as soon as the one in progress completes.
     pub(super) fn request_checkpoint(&mut self, now: Time) {
         self.checkpointing.requested = true;
         self.checkpoint_if_due(now);
     }
 
-    /// Somebody waits for a checkpoint of everything up to now: it may be there already, or run.
+    /// Handles a client's request for a checkpoint of all commits so far. The latest checkpoint or
+    /// the one in progress is reused if it covers them.
     pub(super) fn handle_checkpoint_request(&mut self, now: Time, connection: ConnectionId) {
         let checkpointing = &mut self.checkpointing;
         let running = match checkpointing.stage {
@@ -138,7 +142,7 @@ impl Leader {
         }
     }
 
-    /// Whoever waited on this connection does so no more.
+    /// Cancels the checkpoint requests of `connection`.
     pub(super) fn remove_checkpoint_waiter(&mut self, connection: ConnectionId) {
         let CheckpointState {
             next_waiters,
@@ -149,14 +153,15 @@ impl Leader {
         current_waiters.retain(|waiter| *waiter != connection);
     }
 
-    /// Nobody waits any more; returns who did.
+    /// Removes and returns all clients that are waiting for a checkpoint.
     pub(super) fn take_checkpoint_waiters(&mut self) -> Vec<ConnectionId> {
         let mut waiters = std::mem::take(&mut self.checkpointing.current_waiters);
         waiters.append(&mut self.checkpointing.next_waiters);
         waiters
     }
 
-    /// Drops pages from memory if there are too many. Those that changed can go after a checkpoint.
+    /// Evicts pages if memory use is over the limit. If that is not enough, requests a checkpoint
+    /// so that dirty pages become evictable.
     pub(super) fn relieve_memory_pressure(&mut self, now: Time) {
         if !self.pages.is_over_limit() {
             return;
@@ -168,15 +173,19 @@ impl Leader {
         }
     }
 
-    /// So many changed pages are in no checkpoint yet; `None` unless checkpoints are taken unasked.
+    /// Returns the number of modified pages that are not in a completed checkpoint, or `None` if
+    /// periodic checkpoints are disabled.
     #[must_use]
     pub fn uncheckpointed_pages(&self) -> Option<u64> {
         let pages = self.pages.checkpoint.uncheckpointed_count();
         self.settings.checkpoint.map(|_| pages)
     }
 
-    /// The disk is filling up, and checkpoints let the old log go: takes one at once. Also one that has nothing new,
-    /// as the log is kept from the second newest on.
+    /// Starts or expedites a checkpoint so that old log segments can be deleted. Call this when
+    /// disk space is low.
+    ///
+    /// A checkpoint is taken even if nothing has changed, because the log is retained back to the
+    /// second-latest checkpoint.
     pub fn checkpoint_to_free_log(&mut self, now: Time) {
         if self.is_checkpointing() {
             self.expedite_checkpoint();
@@ -185,7 +194,7 @@ impl Leader {
         }
     }
 
-    /// Begins a checkpoint if it is time.
+    /// Starts a checkpoint if one is requested or scheduled.
     pub(super) fn checkpoint_if_due(&mut self, now: Time) {
         let is_writing_team_checkpoint =
             self.is_writing_team_checkpoint() || self.team_wal.staged.is_in_progress();
@@ -210,9 +219,9 @@ impl Leader {
                 _ => CheckpointStrategy::Log,
             };
             let pacing_window = match scheduled {
-                // Done long before the next one is due, be it by time or because as much has changed
-                // again. At once if pages stay with stations: what no checkpoint holds may be lost
-                // with any of them.
+                // Finish well before the next checkpoint is triggered by time or by volume.
+                // Invalidate mode does not pace, because any station failure can lose the commits
+                // that are not checkpointed.
                 Some(settings) if !requested && !self.is_invalidate_mode() => {
                     let since_last = now.since(*self.checkpointing.last_attempt);
                     Span(since_last.min(settings.interval).0 / 2)
@@ -224,7 +233,7 @@ impl Leader {
     }
 
     fn begin_checkpoint(&mut self, now: Time, strategy: CheckpointStrategy, pacing_window: Span) {
-        // Who waits for a checkpoint says nothing meanwhile.
+        // A blocking checkpoint handles no messages, so owned pages must be recalled first.
         let is_blocking = strategy == CheckpointStrategy::Blocking;
         if is_blocking && !self.start_full_recall(RecallReason::BlockingCheckpoint) {
             *self.checkpointing.last_attempt = now;
@@ -238,7 +247,7 @@ impl Leader {
         *self.checkpointing.dirty_baseline = 0;
         debug_assert!(
             self.checkpointing.current_waiters.is_empty(),
-            "none is running"
+            "a checkpoint is already in progress"
         );
         self.checkpointing.current_waiters = std::mem::take(&mut self.checkpointing.next_waiters);
         self.checkpointing.stage = Stage::Collecting(Collection {
@@ -257,9 +266,12 @@ impl Leader {
         });
     }
 
-    /// At most `limit` pages of the running checkpoint, and whether these are the last ones; `None`
-    /// if no checkpoint is collecting, or none are due. To be asked for when
-    /// [`next_timeout`](Self::next_timeout) says, and whenever the store takes more.
+    /// Returns the next batch of pages for the checkpoint in progress, and whether it is the last
+    /// batch.
+    ///
+    /// `limit` is the number of pages that the store can accept. Returns `None` if no checkpoint is
+    /// collecting or no pages are due. Call this at [`next_timeout`](Self::next_timeout) and
+    /// whenever the store can accept more pages.
     pub fn collect(&mut self, now: Time, limit: usize) -> Option<(Vec<CollectedPage>, bool)> {
         let Stage::Collecting(collection) = self.checkpointing.stage else {
             return None;
@@ -286,10 +298,9 @@ impl Leader {
         Some((pages, is_last))
     }
 
-    /// The running checkpoint is on disk.
     pub(super) fn on_checkpointed(&mut self, now: Time) {
         let Stage::Writing { position } = self.checkpointing.stage else {
-            unreachable!("a checkpoint is on disk after its last page was collected");
+            unreachable!("checkpoint reported complete before its last page was collected");
         };
         self.checkpointing.stage = Stage::Idle;
         self.checkpointing.durable = position;
@@ -304,7 +315,6 @@ impl Leader {
         self.checkpoint_if_due(now);
     }
 
-    /// The running checkpoint could not be written.
     pub(super) fn on_checkpoint_failed(&mut self, now: Time, reason: &str) {
         for connection in std::mem::take(&mut self.checkpointing.current_waiters) {
             self.send(connection, ToStation::Checkpointed(Err(reason.to_owned())));
@@ -315,13 +325,13 @@ impl Leader {
         self.pages.checkpoint.abort();
     }
 
-    /// When [`follow`](Self::follow) is due.
+    /// Returns when a follower must next call [`follower_tick`](Self::follower_tick).
     #[must_use]
     pub fn next_checkpoint(&self) -> Time {
         self.checkpoint_due().unwrap_or(Time(u64::MAX))
     }
 
-    /// When [`collect`](Self::collect) or the next checkpoint is due.
+    /// Returns when the next call to [`collect`](Self::collect) or the next checkpoint is due.
     pub(super) fn checkpoint_due(&self) -> Option<Time> {
         match self.checkpointing.stage {
             Stage::Collecting(collection) if collection.pacing_window > Span(0) => {
@@ -330,19 +340,21 @@ impl Leader {
             Stage::Collecting(_) | Stage::Writing { .. } => None,
             Stage::Idle => {
                 let settings = self.settings.checkpoint?;
-                // While a line waits for room in the log, no checkpoint can begin, however late it is.
+                // Even an overdue checkpoint cannot start while a partly written team checkpoint
+                // waits for log space.
                 let can_begin = self.needs_checkpoint() && !self.is_writing_team_checkpoint();
                 can_begin.then(|| self.next_scheduled_checkpoint(settings))
             }
         }
     }
 
-    /// Whether the newest checkpoint is not all that there is to keep.
+    /// Returns whether there are commits after the latest checkpoint, or the initial checkpoint of
+    /// invalidate mode is missing.
     fn needs_checkpoint(&self) -> bool {
         self.stamp().number > self.checkpointing.durable.number || self.lacks_first_checkpoint()
     }
 
-    /// When this page server is to take its next checkpoint.
+    /// Returns when this page server's next periodic checkpoint is due.
     fn next_scheduled_checkpoint(&self, settings: CheckpointSettings) -> Time {
         let intervals = 1 + *self.checkpointing.rotation_index;
         *self.checkpointing.last_attempt + Span(settings.interval.0.saturating_mul(intervals))
@@ -353,14 +365,17 @@ impl Leader {
         settings.is_some_and(|it| it.strategy == CheckpointStrategy::Independent)
     }
 
-    /// If page servers take turns, so many come before this one.
+    /// Sets the number of page servers ahead of this one in the checkpoint rotation. Has no effect
+    /// unless the strategy is [`CheckpointStrategy::Independent`].
     pub fn set_rotation_index(&mut self, rotation_index: u64) {
         if self.rotates_checkpoints() {
             *self.checkpointing.rotation_index = rotation_index;
         }
     }
 
-    /// Another page server has a new checkpoint. If they take turns, so many come before this one now.
+    /// Records that another page server has completed a checkpoint, leaving `rotation_index`
+    /// servers ahead of this one. Has no effect unless the strategy is
+    /// [`CheckpointStrategy::Independent`].
     pub fn on_peer_checkpoint(&mut self, now: Time, rotation_index: u64) {
         if self.rotates_checkpoints() {
             *self.checkpointing.last_attempt = now;
@@ -369,8 +384,8 @@ impl Leader {
         }
     }
 
-    /// Takes a last checkpoint as fast as can be, if the heap changed since the newest one and
-    /// checkpoints are taken at all; returns whether one begins.
+    /// Starts an unpaced checkpoint before shutdown, if periodic checkpoints are enabled and the
+    /// heap has changed since the latest one. Returns whether a checkpoint was started.
     pub fn start_final_checkpoint(&mut self, now: Time) -> bool {
         let has_changed = self.last_commit > self.checkpointing.durable.number;
         let Some(settings) = self.settings.checkpoint.filter(|_| has_changed) else {
@@ -383,14 +398,15 @@ impl Leader {
         true
     }
 
-    /// Somebody waits for the running checkpoint: its pages are collected as fast as can be.
+    /// Disables pacing for the checkpoint in progress, so that it completes as soon as possible.
     pub fn expedite_checkpoint(&mut self) {
         if let Stage::Collecting(collection) = &mut self.checkpointing.stage {
             collection.pacing_window = Span(0);
         }
     }
 
-    /// Whether so many pages wait in memory for the running checkpoint that all else must wait.
+    /// Returns whether memory use is so far over the limit that the driver must block until the
+    /// checkpoint in progress completes.
     #[must_use]
     pub fn must_block_for_checkpoint(&self) -> bool {
         self.is_checkpointing()
@@ -398,12 +414,12 @@ impl Leader {
             && !self.pages.is_recall_pending()
     }
 
-    /// The stamp of the newest record.
+    /// Returns the stamp of the latest record.
     pub(super) fn stamp(&self) -> Stamp {
         Stamp::new(self.generation, self.term, self.last_commit)
     }
 
-    /// Whether a checkpoint is being taken.
+    /// Returns whether a checkpoint is in progress.
     #[must_use]
     pub fn is_checkpointing(&self) -> bool {
         self.checkpointing.stage != Stage::Idle
@@ -411,7 +427,7 @@ impl Leader {
 }
 
 impl Collection {
-    /// How many pages should be collected by now.
+    /// Returns the number of pages that should have been collected by `now`.
     fn pages_due(&self, now: Time) -> u64 {
         let elapsed = now.since(*self.started).0;
         if elapsed >= self.pacing_window.0 || self.strategy == CheckpointStrategy::Blocking {

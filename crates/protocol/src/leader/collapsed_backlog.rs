@@ -1,24 +1,26 @@
-//! The lines that a collapsed backlog must tell of, and how they are told: in passes.
+//! Catch-up for a station whose backlog of deltas has collapsed to a set of stale cache lines. The
+//! cache lines are sent in passes.
 //!
 //! ```text
-//!   mark --> later --(a pass begins)--> now --(told, as of logged)--> gone
-//!              ^                         |            |
-//!              +---- written above logged meanwhile --+
-//!                                        |
-//!                        few enough: frozen, as of logged --(told)--> gone, the group ends
+//!   mark --> next_pass --(pass starts)--> current --(sent as of `logged`)--> done
+//!               ^                          |            |
+//!               +--- written after `logged` in the meantime
+//!                                          |
+//!                    small enough: frozen as of `logged` --(sent)--> done, batch group ends
 //! ```
 //!
-//! Lines that are few enough are copied when the pass begins. However long they take to leave, and
-//! whatever is written meanwhile, they are of one commit, and the group ends with the last of them: a
-//! station whose link is slower than the others write still goes from snapshot to snapshot.
+//! A small pass is *frozen*: its cache lines are copied when it starts. They all belong to one
+//! commit, however long sending takes, and the batch group ends with the last of them. A station
+//! whose link is slower than the write rate therefore still advances from snapshot to snapshot.
 //!
-//! More lines than that are told in passes, each line as of what is logged when its turn comes: a
-//! pass that ends with what was logged when it began has told everything up to there. Else what
-//! changed under it takes another pass, of fewer lines if the link is faster than the writers, until
-//! they are few enough.
+//! A larger pass is *live*: each cache line is sent as of the latest logged commit at that moment.
+//! If no commit is logged during the pass, the station is up to date. Otherwise the cache lines
+//! that changed need another pass. If the link is faster than the writers, the passes shrink until
+//! one can be frozen.
 //!
-//! Pages that are on disk are loaded a few at a time: no pass begins before its first ones are there, and
-//! lines leave until the next page is on disk. Those that are frozen were all in memory.
+//! Pages on disk are loaded in small batches. A pass starts only when its first pages are in
+//! memory, and pauses at the next page that is not. A pass is frozen only if all of its pages are
+//! in memory.
 
 use std::collections::BTreeMap;
 
@@ -31,37 +33,37 @@ use plurix_wire::{
 use super::pages::PageTable;
 use super::version_store::VersionStore;
 
-/// Pages that are loaded at a time.
+/// Number of pages loaded from disk at a time.
 const READ_AHEAD_PAGES: usize = 64;
 
 type Masks = BTreeMap<PageNumber, CacheLineMask>;
 
-/// Lines that changed since the station was told.
+/// The cache lines that have changed since a station was last up to date.
 #[derive(Debug, Clone, Hash)]
 pub(crate) struct CollapsedBacklog {
-    /// To be told in this pass.
+    /// Cache lines to send in the current pass.
     current: Masks,
-    /// To be told in the next one.
+    /// Cache lines to send in the next pass.
     next_pass: Masks,
     pass: Option<Pass>,
-    /// The station knows everything before this commit.
+    /// The station has received all changes before this commit.
     since: CommitNumber,
-    /// No pass begins before more than this is logged.
+    /// No pass starts until a commit after this one is logged.
     blocked_at: CommitNumber,
 }
 
-/// How the lines of this pass are told.
+/// How the current pass obtains its data.
 #[derive(Debug, Clone, Hash)]
 enum Pass {
-    /// Those of `current`, as of what is logged when their turn comes.
+    /// Each cache line in `current` is read when it is sent, as of the latest logged commit.
     Live {
-        /// What was logged when the pass began.
+        /// The latest logged commit at the start of the pass.
         began: CommitNumber,
     },
     Frozen(Frozen),
 }
 
-/// Lines as of one commit, copied.
+/// A copy of a pass's cache lines as of one commit.
 #[derive(Debug, Clone, Hash)]
 struct Frozen {
     at: CommitNumber,
@@ -69,17 +71,18 @@ struct Frozen {
     bytes: usize,
 }
 
-/// The heap that lines are taken from.
+/// Read access to the current and recent versions of the heap.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct HeapView<'a> {
     pub(crate) pages: &'a PageTable,
     pub(crate) versions: &'a VersionStore,
-    /// The newest commit.
+    /// The latest commit.
     pub(crate) number: CommitNumber,
 }
 
 impl CollapsedBacklog {
-    /// The station knows everything before commit `since`; `lines` have changed from there on.
+    /// Creates a backlog for a station that has all changes before commit `since`. `lines` are the
+    /// cache lines that have changed from that commit onward.
     pub(crate) fn new(since: CommitNumber, lines: Masks) -> Self {
         Self {
             current: Masks::new(),
@@ -90,7 +93,7 @@ impl CollapsedBacklog {
         }
     }
 
-    /// A commit changed these lines.
+    /// Marks the cache lines that `delta` modifies as stale.
     pub(crate) fn mark(&mut self, delta: &Delta) {
         for section in delta.writes.sections() {
             let mut lines = section.cache_lines().0;
@@ -101,7 +104,7 @@ impl CollapsedBacklog {
         }
     }
 
-    /// Nothing need be said of `page`.
+    /// Removes `page` from the backlog.
     pub(crate) fn remove_page(&mut self, page: PageNumber) {
         self.current.remove(&page);
         self.next_pass.remove(&page);
@@ -110,36 +113,35 @@ impl CollapsedBacklog {
         }
     }
 
-    /// The station will drop `page` with the next group that tells of a later commit: it needs only what leads up to
-    /// the group under way.
+    /// Removes `page` from the backlog, except from a frozen pass. The invalidation reaches the
+    /// station only in a later batch group, so the current group still needs the frozen data.
     pub(crate) fn invalidate(&mut self, page: PageNumber) {
         self.current.remove(&page);
         self.next_pass.remove(&page);
     }
 
-    /// Whether nothing is to be told.
     pub(crate) fn is_empty(&self) -> bool {
         self.pages() == 0
     }
 
-    /// How many pages there is something to tell of; a page of several passes counts as several.
+    /// Returns the number of pages to send, counting a page once for each pass that contains it.
     fn pages(&self) -> usize {
         self.current.len()
             + self.next_pass.len()
             + self.frozen().map_or(0, |frozen| frozen.pages.len())
     }
 
-    /// What it takes, with `page_bytes` for each page.
+    /// Returns the backlog's size in bytes, assuming an overhead of `page_bytes` per page.
     pub(crate) fn bytes(&self, page_bytes: usize) -> usize {
         self.pages() * page_bytes + self.frozen().map_or(0, |frozen| frozen.bytes)
     }
 
-    /// The commit as of which everything is told until the group ends, once that is decided.
+    /// Returns the commit at which the current batch group will end, if the pass is frozen.
     pub(crate) fn frozen_at(&self) -> Option<CommitNumber> {
         self.frozen().map(|frozen| frozen.at)
     }
 
-    /// The pages that are needed next, if there is something to tell that is logged.
+    /// Returns the pages that must be in memory to send the next cache lines.
     pub(crate) fn next_pages(&self, logged: CommitNumber) -> impl Iterator<Item = PageNumber> {
         let needs_pages = self.has_sendable(logged) && self.frozen().is_none();
         let next = match self.pass {
@@ -157,13 +159,15 @@ impl CollapsedBacklog {
         }
     }
 
-    /// Whether there is something to tell that is logged.
+    /// Returns whether the backlog has changes that may be revealed at `logged`.
     pub(crate) fn has_sendable(&self, logged: CommitNumber) -> bool {
         self.pass.is_some() || (self.since <= logged && self.blocked_at < logged)
     }
 
-    /// Hands lines to `tell` as long as it says that there is `has_space`. Returns, if the station is
-    /// then told of everything up to a commit, which one that is: `logged`, or an earlier one.
+    /// Passes cache lines to `emit`, which returns whether the batch has space for more.
+    ///
+    /// Returns the commit through which the station is now up to date, which is `logged` or an
+    /// earlier one. Returns `None` if more must be sent first.
     pub(crate) fn drain(
         &mut self,
         logged: CommitNumber,
@@ -217,8 +221,8 @@ impl CollapsedBacklog {
         });
     }
 
-    /// Copies the lines of this pass as of `at`, if they take at most `bytes_max`, no page is on disk, and
-    /// the history reaches back to it.
+    /// Copies the cache lines of the current pass as of commit `at`. Returns `None` if they exceed
+    /// `bytes_max`, a page is not in memory, or the version store does not reach back to `at`.
     fn freeze(&mut self, at: CommitNumber, heap: HeapView<'_>, bytes_max: usize) -> Option<Frozen> {
         let mut bytes = 0;
         for (page, lines) in &self.current {
@@ -237,7 +241,7 @@ impl CollapsedBacklog {
         Some(Frozen { at, pages, bytes })
     }
 
-    /// Tells lines of a moving pass; returns whether it has told all.
+    /// Emits the cache lines of a live pass. Returns whether the pass is complete.
     fn drain_live_pass(
         &mut self,
         logged: CommitNumber,
@@ -261,7 +265,7 @@ impl CollapsedBacklog {
         true
     }
 
-    /// Of `lines`, which are told as of `told`, those written since are told once more.
+    /// Schedules those of `lines` that were written after commit `as_of` for the next pass.
     fn mark_newer(
         &mut self,
         page: PageNumber,
@@ -295,7 +299,8 @@ fn payload_bytes(lines: &CacheLineUpdate) -> usize {
     sections.map(|section| section.payload().len()).sum()
 }
 
-/// `lines` of `page` as of `logged`; `None` if the history no longer reaches back to it.
+/// Returns `lines` of `page` as of commit `logged`, or `None` if the version store no longer
+/// reaches back that far.
 fn lines_as_of(
     heap: HeapView<'_>,
     page: PageNumber,
@@ -315,7 +320,9 @@ fn lines_as_of(
         Some(served.content)
     };
     let page_bytes: &[u8] = match &content {
-        None => &newest.as_ref().expect("a stale page was written")[..],
+        None => &newest
+            .as_ref()
+            .expect("a page with stale cache lines has been written")[..],
         Some(content) => content.bytes().map_or(&[0; PAGE_BYTES], |bytes| bytes),
     };
     let mut builder = WriteSetBuilder::new();
@@ -333,7 +340,7 @@ fn lines_as_of(
 mod tests {
     use super::*;
 
-    /// A heap whose pages 1 to `pages` were all written by each commit.
+    /// A heap in which every commit writes all pages from 1 to `pages`.
     struct Fixture {
         table: PageTable,
         versions: VersionStore,
@@ -368,7 +375,8 @@ mod tests {
             self.backlog.mark(&delta);
         }
 
-        /// The pages and values told by one batch of at most `limit`, and whether that was all.
+        /// Drains at most `limit` pages. Returns their numbers and values, and the commit reached
+        /// if the batch group ended.
         fn drain(&mut self, logged: u64, limit: usize) -> (Vec<(u32, u8)>, Option<u64>) {
             let heap = HeapView {
                 pages: &self.table,

@@ -1,20 +1,21 @@
-//! The sequencer: admits, validates, numbers and applies one transaction.
+//! The sequencer, which admits, validates, numbers and applies transactions.
 //!
 //! ```text
-//!  commit --> admit --known--> answer again
+//!  commit --> admit --duplicate--> repeat the earlier reply
 //!               | new
 //!               v
-//!             reserve --no room--> Refused(LogFull)
+//!             pipeline check --predecessor was rejected--> rejected
 //!               |
-//!             follow --the one before it was refused--> Refused(Behind)
+//!             validate --cache line written after the snapshot--> rejected (conflict)
 //!               |
-//!             validate --line written after snapshot--> Refused(Conflict)
+//!             reserve log space --none left--> rejected (log full)
 //!               |
-//!             number = newest + 1 --> apply --> Append --> answer, deltas to the holders
+//!             number = latest + 1 --> apply --> Append --> reply, deltas to the holders
 //! ```
 //!
-//! Validation is backward-oriented (Härder 1984): every line that the transaction read must still
-//! be the one of its snapshot, so the transaction could as well have run at its number.
+//! Validation is backward-oriented (Härder 1984). Every cache line in the read set must be
+//! unchanged since the transaction's snapshot, so the transaction can be serialized at its commit
+//! number.
 
 use plurix_wire::message::{
     COMMIT_BYTES_MAX, Commit, CommitRejection, Delta, PageCacheLines, StreamItem, Violation,
@@ -29,7 +30,7 @@ use super::outcomes::{Admission, Outcome};
 use super::pages::Slot;
 
 impl Leader {
-    /// Takes the commit request of a member; the answer is an item of its stream.
+    /// Handles a member's commit request. The reply is queued on the member's update stream.
     pub(super) fn commit(&mut self, slot: Slot, commit: Commit) -> Result<(), Violation> {
         self.check_well_formed(&commit)?;
         match self.defer_commit(slot, commit)? {
@@ -38,7 +39,7 @@ impl Leader {
         }
     }
 
-    /// Decides on a commit request whose turn it is.
+    /// Commits or rejects a request that does not have to wait for the token, and queues the reply.
     pub(super) fn process_commit(&mut self, slot: Slot, commit: Commit) -> Result<(), Violation> {
         let limit = self.settings.outcomes_max;
         let outcomes = &mut self.members.get_mut(slot).outcomes;
@@ -50,7 +51,7 @@ impl Leader {
                 Outcome::Committed(self.last_commit)
             }
             Admission::Duplicate(outcome) => outcome,
-            // It read at the newest commit, or before.
+            // The read-only transaction was serialized at or before the latest commit.
             Admission::DuplicateReadOnly => Outcome::Committed(self.last_commit),
             Admission::New => {
                 let outcome = self.sequence_commit(slot, commit);
@@ -113,7 +114,8 @@ impl Leader {
         Ok(())
     }
 
-    /// Gives the transaction its place in the order, or says why it has none.
+    /// Validates a transaction and, if it passes, assigns its commit number, applies it and logs
+    /// it.
     fn sequence_commit(&mut self, slot: Slot, commit: Commit) -> Outcome {
         let id = CommitId::new(self.members.get(slot).member.incarnation, commit.sequence);
         if !self.check_predecessor(slot, &commit) {
@@ -178,9 +180,9 @@ impl Leader {
             .record_commit(number, state.member.station);
     }
 
-    /// Queues the change for everybody else who holds one of its pages.
+    /// Queues a delta for every other member that holds a page in `writes`.
     fn queue_deltas(&mut self, writer: Slot, number: CommitNumber, writes: &WriteSet) {
-        // A holder of the only page changed is told all of it.
+        // A single-page write set needs no filtering per holder.
         let is_one_page = writes.sections().nth(1).is_none();
         for section in writes.sections() {
             let holders = self.pages.holders(section.page()).iter();

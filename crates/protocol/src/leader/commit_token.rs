@@ -1,22 +1,25 @@
-//! Fairness among writers: the token. Optimistic transactions starve whoever takes long while others
-//! are quick. A station that was refused too often asks for the token; while it holds it, commits of
-//! others wait, so that its next attempt cannot be refused.
+//! The commit token, which prevents starvation. Under optimistic concurrency control, a stream of
+//! short transactions can abort a long one indefinitely. A station that has aborted too often
+//! requests the token. While it holds the token, other stations' commits wait, so its next attempt
+//! cannot conflict.
 //!
 //! ```text
-//!   Request::Token --> queue --first--> holder: Item::Token, lease = 2 x attempt, at most token_max
-//!                        ^                |  commits of others wait, in order
-//!                        | asks again     |
-//!                        |                v
-//!        its connection or life ends, it commits, returns the token, or its lease is over:
-//!        what waited is decided, then the next one holds it
+//!   Request::Token --> queue --head--> holder: lease = 2 x attempt, at most token_lease_max
+//!                        ^               |  other stations' commits wait in order
+//!                        | new request   |
+//!                        |               v
+//!        the holder commits, returns the token, disconnects or fails, or its lease expires:
+//!        the waiting commits are decided, then the next station gets the token
 //! ```
 //!
-//! Reads, misses and everything but commits go on. What waits is decided *between* two holders, so
-//! however many ask for the token, a commit waits for one of them.
+//! Only commits are delayed. Reads and page fetches continue. Waiting commits are decided *between*
+//! two holders, so a commit waits for at most one holder however long the queue is.
 //!
-//! **Invariants**: one holder at a time; a commit waits for `token_lease_max` at most, and commits are
-//! decided in the order in which they came; the token is granted in the order of asking; nothing of
-//! it outlives the connection on which it was asked for, nor the leadership.
+//! **Invariants**
+//! 1. There is at most one holder.
+//! 2. A commit waits for at most `token_lease_max`, and commits are decided in arrival order.
+//! 3. The token is granted in request order.
+//! 4. No token state outlives the requester's connection or the term.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -29,53 +32,52 @@ use super::Leader;
 use super::pages::{Slot, Waiter};
 use crate::{Span, Time};
 
-/// A lease is so many times the holder's last attempt: the next one may take somewhat longer, and
-/// grant and commit must travel.
+/// Lease length as a multiple of the holder's last attempt. It allows for a slower attempt and for
+/// the network latency of the grant and the commit.
 const LEASE_FACTOR: u64 = 2;
-/// A lease is no shorter than this: below, threads that have to be woken count for more than the
-/// attempt.
+/// Minimum lease. For shorter attempts, thread wake-up latency dominates.
 const LEASE_MIN: Span = Span::from_millis(2);
 
-/// Who holds the token, who wants it, and what waits for it.
+/// The token's holder, the stations that requested it, and the commits that it delays.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct CommitToken {
     holder: Option<Holder>,
-    /// Who asked for it, and for how long its attempts take.
+    /// The requesting members, each with the duration of its last attempt.
     queue: VecDeque<(Slot, Span)>,
-    /// Commits of others, in the order in which they came.
+    /// Deferred commits in arrival order.
     waiting: VecDeque<(Slot, Commit)>,
     waiting_bytes: usize,
-    /// Pages that have come from disk for the first of them, which may wait for more.
+    /// Pages loaded for the first deferred commit, pinned while it waits for further pages.
     pub(super) pinned_pages: Vec<Arc<PageBytes>>,
 }
 
 #[derive(Debug, Clone, Copy, Hash)]
 struct Holder {
     slot: Slot,
-    /// When the lease is over.
     expires: Time,
 }
 
 impl CommitToken {
-    /// When [`expire`](Self::expire) is due.
+    /// Returns when the current lease expires.
     pub(super) fn due(&self) -> Option<Time> {
         self.holder.map(|holder| holder.expires)
     }
 
-    /// Ends a lease that is over; returns whether there was one.
+    /// Revokes the lease if it has expired, and returns whether it did.
     pub(super) fn expire(&mut self, now: Time) -> bool {
         self.holder
             .take_if(|holder| now >= holder.expires)
             .is_some()
     }
 
-    /// The station needs it no more.
+    /// Releases the token if the member holds it, and cancels the member's request.
     pub(super) fn release(&mut self, slot: Slot) {
         self.holder = self.holder.filter(|holder| holder.slot != slot);
         self.queue.retain(|(requester, _)| *requester != slot);
     }
 
-    /// The station's connection or life has ended: what it asked for it asks for again, if it lives.
+    /// Drops the lease, request and deferred commits of a member that disconnected or was removed.
+    /// The station retransmits them if it resumes.
     pub(super) fn remove_member(&mut self, slot: Slot) {
         self.release(slot);
         self.waiting.retain(|(writer, _)| *writer != slot);
@@ -86,34 +88,35 @@ impl CommitToken {
             .sum();
     }
 
-    /// All connections end.
+    /// Resets all token state when all connections are closed.
     pub(super) fn clear(&mut self) {
         *self = Self::default();
     }
 }
 
 impl Leader {
-    /// A member wants the token for attempts as long as `attempt`. Whoever holds it and asks again
-    /// has lost it, and is the last in the queue.
+    /// Queues a token request for a transaction whose attempts take `attempt`. A holder that
+    /// requests the token again loses it and moves to the back of the queue.
     pub(super) fn request_token(&mut self, slot: Slot, attempt: Span) {
         self.token.release(slot);
         self.token.queue.push_back((slot, attempt));
     }
 
-    /// Puts a commit aside while another member holds the token; gives it back if it may be decided
-    /// now.
+    /// Defers a commit while another member holds the token or all pages are being recalled.
+    /// Returns the commit if it can be decided now.
     pub(super) fn defer_commit(
         &mut self,
         slot: Slot,
         commit: Commit,
     ) -> Result<Option<Commit>, Violation> {
         if self.members.get(slot).outcomes.is_decided(commit.sequence) {
-            // Others may wait for what it has changed, and its station has yet to learn that it has.
+            // Answer a retransmission immediately. Other stations may be waiting for its data, and
+            // the sender does not know yet that it committed.
             return Ok(Some(commit));
         }
         let (token, is_recalling) = (&mut self.token, self.invalidation.full_recall.is_some());
         match token.holder {
-            // All wait until no page is with a station.
+            // During a full recall, even the holder's commit waits.
             Some(holder) if is_recalling && holder.slot == slot => token.holder = None,
             _ if is_recalling => {}
             Some(holder) if holder.slot == slot => {
@@ -123,7 +126,7 @@ impl Leader {
             Some(_) if mutant::triggers(Mutant::SkipToken) => return Ok(Some(commit)),
             Some(_) => {}
             None if token.waiting.is_empty() => return Ok(Some(commit)),
-            // It may follow one of those that wait.
+            // Preserve the order, because this commit may be pipelined after a deferred one.
             None => {}
         }
         let own = token.waiting.iter().filter(|(writer, _)| *writer == slot);
@@ -140,7 +143,8 @@ impl Leader {
         Ok(None)
     }
 
-    /// If nobody holds the token: decides what has waited, then grants it to the next.
+    /// If the token is free, decides the deferred commits and then grants the token to the next
+    /// requester.
     pub(super) fn advance_token(&mut self, now: Time) {
         while self.token.holder.is_none()
             && self.invalidation.full_recall.is_none()
@@ -165,7 +169,8 @@ impl Leader {
         }
     }
 
-    /// Whether the commit that is next needs pages that have left memory while it waited.
+    /// Requests any pages of the first deferred commit that were evicted while it waited. Returns
+    /// whether there are any.
     fn first_waits_for_pages(&mut self) -> bool {
         let Some((slot, commit)) = self.token.waiting.front() else {
             return false;
@@ -181,14 +186,14 @@ impl Leader {
         !is_ready
     }
 
-    /// How many commits wait for the holder of the token, and their bytes. For oracles.
+    /// Returns the number and total size in bytes of the deferred commits. Used by test oracles.
     #[must_use]
     pub fn deferred_commits(&self) -> (usize, usize) {
         (self.token.waiting.len(), self.token.waiting_bytes)
     }
 }
 
-/// What a waiting commit counts for.
+/// Returns the number of bytes that a deferred commit counts toward the size limit.
 pub(super) fn commit_size(commit: &Commit) -> usize {
     size_of::<Commit>()
         + size_of_val(&commit.reads[..])

@@ -1,12 +1,13 @@
-//! Which lines transactions conflict about, and what stations do there: for people, nothing in the
-//! protocol depends on it.
+//! Conflict statistics per cache line. They are diagnostic only, and the protocol does not depend
+//! on them.
 //!
-//! Lines are counted by the Space-Saving algorithm (Metwally, Agrawal, El Abbadi 2005): of the most
-//! contended lines none is missed, whatever else happens, and a count is at most too high by what is told
-//! with it. Of a line that is counted, who was refused is known from the refusal, and who wrote it from
-//! the newest commits. The bytes that each of them writes tell a true conflict from false sharing.
+//! Cache lines are counted with the Space-Saving algorithm (Metwally, Agrawal, El Abbadi 2005),
+//! which never misses one of the most contended cache lines and reports an error bound with each
+//! count. For each tracked cache line, the statistics record the stations that lost a conflict and
+//! the stations whose recent commits caused it. The bytes that each station writes distinguish a
+//! true conflict from false sharing.
 //!
-//! It costs a commit one store, and work only where somebody is refused.
+//! A successful commit costs one extra store. All other work happens only on a conflict.
 
 use plurix_wire::message::PageCacheLines;
 use plurix_wire::message::introspection::{
@@ -21,14 +22,14 @@ use super::Leader;
 use super::pages::Slot;
 use crate::Time;
 
-/// Lines counted at a time.
+/// Maximum number of cache lines tracked at a time.
 const TRACKED_LINES_MAX: usize = 256;
-/// Lines counted for one refusal.
+/// Maximum number of cache lines counted for one rejected commit.
 const LINES_PER_CONFLICT_MAX: usize = 8;
-/// Commits whose stations are remembered; a power of two.
+/// Number of recent commits whose station is recorded. A power of two.
 const WRITER_RING_LEN: usize = 1024;
 
-/// The counts since somebody asked to begin anew.
+/// Conflict counts since the last reset.
 #[derive(Debug, Clone)]
 pub(super) struct ConflictCounts {
     lines: Vec<CacheLineConflicts>,
@@ -50,7 +51,7 @@ impl Default for ConflictCounts {
     }
 }
 
-/// A station's part in a conflict.
+/// A station's role in a conflict.
 #[derive(Debug, Clone, Copy)]
 enum ConflictRole {
     Loser,
@@ -58,7 +59,7 @@ enum ConflictRole {
 }
 
 impl ConflictCounts {
-    /// `station` made commit `number`.
+    /// Records that `station` made commit `number`.
     #[inline]
     pub(super) fn record_commit(&mut self, number: CommitNumber, station: StationId) {
         self.writers[number.0 as usize % WRITER_RING_LEN] = (number, station);
@@ -69,7 +70,8 @@ impl ConflictCounts {
         (known == number && number > CommitNumber(0)).then_some(station)
     }
 
-    /// Counts a refusal for a line; its place takes that of the line counted least if there is no other.
+    /// Counts a conflict on a cache line. If the table is full, the entry with the lowest count is
+    /// replaced.
     fn count(&mut self, page: PageNumber, line: usize) -> &mut CacheLineConflicts {
         let number = CacheLineNumber::new(page, line as u32);
         let at = match self.index.get(&number) {
@@ -96,7 +98,7 @@ impl ConflictCounts {
             return self.lines.len() - 1;
         }
         let least = (0..TRACKED_LINES_MAX).min_by_key(|&at| self.lines[at].count);
-        let at = least.expect("there are lines");
+        let at = least.expect("the table is full, so it is not empty");
         let count = self.lines[at].count;
         let evicted = std::mem::replace(
             &mut self.lines[at],
@@ -131,12 +133,12 @@ impl ConflictCounts {
 }
 
 impl Leader {
-    /// Counting begins `now`.
     pub(super) fn start_conflict_counting(&mut self, now: Time) {
         self.conflict_counts.since = now;
     }
 
-    /// The member's transaction, which wanted to write `attempted`, was refused for `lines`.
+    /// Records that a member's transaction with the write set `attempted` was rejected because of a
+    /// conflict on `lines`.
     pub(super) fn count_conflict(
         &mut self,
         slot: Slot,
@@ -164,7 +166,7 @@ impl Leader {
         }
     }
 
-    /// The lines that transactions conflict about most.
+    /// Returns up to `limit` of the most contended cache lines, and optionally resets the counts.
     pub(super) fn conflicts(&mut self, now: Time, limit: u32, reset: bool) -> Conflicts {
         let report = self.conflict_counts.report(now, limit as usize);
         if reset {
@@ -174,7 +176,8 @@ impl Leader {
     }
 }
 
-/// Adds what a station did with a line.
+/// Records a station's role in a conflict on a cache line, and the bytes that it wrote or tried to
+/// write.
 fn record_access(
     line: &mut CacheLineConflicts,
     station: StationId,
@@ -207,7 +210,7 @@ fn record_access(
     }
 }
 
-/// The bytes of a line that a section changes, bit `i` for byte `i`.
+/// Returns a mask of the bytes that `section` modifies in a cache line, with bit `i` for byte `i`.
 fn bytes_in(section: &Section<'_>, line: usize) -> u64 {
     let (begin, end) = (line * CACHE_LINE_BYTES, (line + 1) * CACHE_LINE_BYTES);
     section.extents().fold(0, |mask, run| {

@@ -2,11 +2,11 @@
 //! cost that depends on the pages in use and not on the size of the range.
 //!
 //! A discard is logged as a checkpoint of the reserved team [`DISCARDS`] whose pages are all zero,
-//! so replay, replication and backups need nothing new. Its state is the id of a team whose own
-//! checkpoint is forgotten with it, or empty.
+//! so replay, replication and backups need no special handling. The checkpoint's state is either
+//! empty or the id of a team whose own checkpoint is deleted by the discard.
 //!
-//! **Invariant**: a request never changes a page that was written after [`Discard::snapshot`].
-//! A delayed or repeated request therefore cannot damage the next owner of the memory.
+//! **Invariant**: a request never changes a page that was written after [`Discard::snapshot`]. A
+//! delayed or repeated request therefore cannot damage the next owner of the memory.
 
 use plurix_wire::message::team_checkpoint::{Discard, TeamCheckpointError, TeamCheckpointResponse};
 use plurix_wire::wal_record::{Body, HEADER_BYTES, Record};
@@ -42,7 +42,7 @@ impl Leader {
         };
         let is_newer = |page: &PageNumber| self.pages.version(*page) > request.snapshot;
         let has_work = team.is_some() || !pages.is_empty();
-        // The pieces of two checkpoints must not be interleaved in the log.
+        // The log records of two team checkpoints must not be interleaved.
         let must_retry = has_work
             && (pages.iter().any(is_newer)
                 || self.is_writing_team_checkpoint()
@@ -56,11 +56,11 @@ impl Leader {
         }
     }
 
-    /// Logs and applies a discard. Returns `false` if the log has no room for it.
+    /// Logs and applies a discard. Returns `false` if the log is full.
     fn commit_discard(&mut self, now: Time, team: Option<TeamId>, pages: &[PageNumber]) -> bool {
         let mut writes = WriteSetBuilder::new();
         for page in pages {
-            // A piece omits the trailing zeros of a page.
+            // The log record omits the trailing zeros of a page.
             writes.push(*page, 0, &[0]);
         }
         let writes = writes.finish();
@@ -99,7 +99,7 @@ impl Leader {
         true
     }
 
-    /// Forgets the checkpoint of the team that the `state` of a discard names, if any.
+    /// Deletes the checkpoint of the team that the `state` of a discard names, if any.
     pub(super) fn remove_discarded_team(&mut self, state: &[u8]) {
         if let Ok(team) = state.try_into() {
             self.team_checkpoints

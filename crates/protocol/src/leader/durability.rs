@@ -1,18 +1,20 @@
-//! Which commits a loss of power cannot take back, and how those who need to know are told.
+//! Tracks which commits survive a power failure, and notifies the stations that wait for
+//! durability.
 //!
 //! ```text
-//!  Request::Durable --of a later commit--> Command::Sync --> the driver's disk --> Event::Durable
-//!        |                                   ^ one at a time; who asks meanwhile      |
-//!        | known already                     +------- is served by the next one ------+
-//!        v                                                                            |
-//!   a batch at once, which says through which commit <------ each whose wish is met --+
+//!  Request::Durable --not durable yet--> Command::Sync --> driver flushes --> Event::Durable
+//!        |                                  ^ one at a time; later requests        |
+//!        | already durable                  +------- share the next sync ----------+
+//!        v                                                                         |
+//!   immediate batch with the durable commit number <---- each satisfied waiter ----+
 //! ```
 //!
-//! With [`Durability::Durable`] nothing is revealed before it is on disk, so that is known already.
-//! Every batch says how far it is; who has not asked learns it with the next one.
+//! With [`Durability::Durable`], every revealed commit is already on disk, so no request has to
+//! wait. Every batch carries the durable commit number, so the other stations learn it with their
+//! next batch.
 //!
-//! **Invariant**: `durable` never goes back, also not when the heap does, for that happens at a
-//! commit that the disk has.
+//! **Invariant**: the durable commit number never decreases. This holds across rollbacks, because a
+//! rollback point is always on disk.
 
 use plurix_wire::message::Violation;
 use plurix_wire::{CommitNumber, Durability};
@@ -22,7 +24,7 @@ use super::{Command, Leader};
 use crate::Time;
 
 impl Leader {
-    /// The newest commit that a loss of power cannot take back.
+    /// Returns the latest commit that will survive a power failure.
     #[must_use]
     pub fn durable(&self) -> CommitNumber {
         match self.settings.durability {
@@ -32,7 +34,7 @@ impl Leader {
         }
     }
 
-    /// A member wants to hear when everything through this commit is durable.
+    /// Handles a member's request to be notified once all commits up to `through` are durable.
     pub(super) fn handle_durable_request(
         &mut self,
         now: Time,
@@ -54,11 +56,11 @@ impl Leader {
         Ok(())
     }
 
-    /// The disk has everything through this commit.
+    /// Records that all commits up to `through` are on disk.
     pub(super) fn on_durable(&mut self, now: Time, through: CommitNumber) {
         assert!(
             through <= self.last_commit,
-            "the disk cannot hold a commit that was not made"
+            "Event::Durable names a commit that does not exist"
         );
         self.synced = self.synced.max(through);
         if self.syncing.is_some_and(|covered| covered <= self.synced) {
@@ -67,7 +69,8 @@ impl Leader {
         self.notify_durable_waiters(now);
     }
 
-    /// Tells those whose wish is met, and sees to the others.
+    /// Notifies the members whose awaited commit is durable, and starts another sync or checkpoint
+    /// if any are still waiting.
     pub(super) fn notify_durable_waiters(&mut self, now: Time) {
         let durable = self.durable();
         let mut has_waiters = false;

@@ -1,4 +1,5 @@
-//! Pages that this leader leaves to other page servers, and those that it has for stations while another one leads.
+//! Follower reads. The leader redirects some page fetches to followers, which serve them from their
+//! replica of the heap.
 
 use std::sync::Arc;
 
@@ -9,19 +10,21 @@ use plurix_wire::{CommitNumber, PageBytes, PageNumber};
 use super::Leader;
 use super::pages::Slot;
 
-/// Bytes that may wait for a station before others are to send it the rest: its network takes no more for now.
+/// Number of bytes queued for a station above which its link counts as saturated and fetches are
+/// redirected to followers.
 const REDIRECT_BACKLOG_BYTES: usize = 64 << 10;
-/// All page servers send the same share of such pages, and so many of them in a row.
+/// Stripe size in pages. Under saturation the leader still serves its own share of the stripes.
 const STRIPE_PAGES: u32 = 16;
 
 impl Leader {
-    /// Whether another page server has what a transaction at `snapshot` must see of `page`.
+    /// Returns whether `page` was last written at or before `snapshot`, so that a follower can
+    /// serve it. Returns `false` for a page that was never written.
     pub(super) fn is_unchanged_since(&self, page: PageNumber, snapshot: CommitNumber) -> bool {
         (CommitNumber(1)..=snapshot).contains(&self.pages.version(page))
     }
 
-    /// What is said of `page` to the member at `slot`, which can ask others for its bytes, if that spares this one a
-    /// read from disk, or a wait for the network.
+    /// Returns a reply that redirects the member at `slot` to a follower for `page`, if that avoids
+    /// a disk read or a saturated link.
     pub(super) fn try_redirect(
         &self,
         slot: Slot,
@@ -43,11 +46,11 @@ impl Leader {
         })
     }
 
-    /// What this heap, which follows another leader's, has of a page; `read` has what the checkpoint holds of it. `None`
-    /// if there is no such page.
+    /// Serves `page` from this follower's heap, or returns `None` if the page is out of bounds.
+    /// Calls `read` if the page must be loaded from the checkpoint.
     ///
     /// # Errors
-    /// What `read` returns.
+    /// Returns any error from `read`.
     pub fn serve_follower_read<E>(
         &mut self,
         page: PageNumber,
@@ -68,7 +71,7 @@ impl Leader {
     }
 }
 
-/// The bytes of a page, lent to an answer.
+/// Lets a reply share a page frame without copying it.
 pub(super) struct SharedPage(pub(super) Arc<PageBytes>);
 
 impl AsRef<[u8]> for SharedPage {

@@ -1,4 +1,5 @@
-//! Questions of people about the heap. They need no session, and change nothing that stations see.
+//! Introspection queries about the heap. They need no session and have no effect that is visible to
+//! stations.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,6 @@ use super::Leader;
 use crate::{ConnectionId, Time};
 
 impl Leader {
-    /// Answers a question.
     pub(super) fn handle_query(&mut self, now: Time, connection: ConnectionId, query: &Query) {
         let result = match query {
             Query::Conflicts { limit, reset } => {
@@ -42,7 +42,7 @@ impl Leader {
         let mut result = PageRangeInfo::default();
         let mut holders = BTreeSet::new();
         for page in range.pages() {
-            // What is not logged yet must not be told.
+            // Commits that are not logged yet must not be revealed.
             let version = self.pages.version(page).min(self.logged);
             result.version = result.version.max(version.0);
             let page_holders = self.pages.holders(page);
@@ -60,7 +60,8 @@ impl Leader {
         result
     }
 
-    /// The connection of a member, if it has one. For drivers, who know more of connections.
+    /// Returns a member's connection, if it has one, so that the driver can look up details of the
+    /// connection.
     #[must_use]
     pub fn connection_of(&self, incarnation: Incarnation) -> Option<ConnectionId> {
         let slot = self.members.find_by_incarnation(incarnation)?;

@@ -1,24 +1,25 @@
-//! Invalidate mode: a commit says which lines it has changed, and their bytes stay with its station until somebody needs
-//! them.
+//! Write-invalidate coherence. A commit lists only the cache lines that it modified. The data stays
+//! at the committing station, the page's owner, until it is needed elsewhere.
 //!
 //! ```text
-//!   writer                    leader                     others
-//!     | Commit(lines) ─────────►| validates, numbers       |
-//!     |◄─────────── Committed ──|── Invalidated ──────────►| drop their copies
-//!     |                         |◄───────────────── Fetch ─| miss the page
-//!     |◄────────────── Recall ──|                          |
-//!     | Changes ───────────────►|── Page ─────────────────►|
+//!   owner                      leader                     other stations
+//!     | commit (cache lines) ──►| validates, numbers       |
+//!     |◄─────────── committed ──|── invalidate ───────────►| drop their cached copies
+//!     |                         |◄───────────────── fetch ─| page miss
+//!     |◄────────────── recall ──|                          |
+//!     | write-back ────────────►|── page ─────────────────►|
 //! ```
 //!
-//! A page that is on its way from a station is waited for like one that comes from disk: see
-//! [`parked`](super::parked). A checkpoint recalls what is not here, and nobody stops for it but those who
-//! write a page that is recalled; where everybody is to wait, commits wait until no page is with a station.
+//! A request that needs a recalled page is [parked](super::parked), like one that needs a page from
+//! disk. A non-blocking checkpoint recalls all owned pages, and delays only the commits that write
+//! a page being recalled. A blocking checkpoint delays all commits until no page has an owner.
 //!
 //! **Invariants**
-//! 1. Nobody reads a page here whose newest bytes are with a station.
-//! 2. What a life had alone when it ended never happened, if nobody has seen any of its commits from the first on that is
-//!    lost; if somebody has, the heap goes back to the newest checkpoint.
-//! 3. A commit is durable once a checkpoint holds it.
+//! 1. The leader never serves a page whose current data is at its owner.
+//! 2. If an owner fails, its commits that were not written back are lost. They are undone if no
+//!    other station has seen any of the owner's commits from the first lost one onward. Otherwise
+//!    the heap rolls back to the latest checkpoint.
+//! 3. A commit is durable once it is in a checkpoint.
 
 use std::collections::BTreeMap;
 
@@ -34,38 +35,39 @@ use super::{Command, Leader};
 use crate::state_hash::Unhashed;
 use crate::{ConnectionId, Time};
 
-/// What is done once no page is with a station.
+/// The operation for which commits are paused and all owned pages are recalled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum RecallReason {
-    /// The first checkpoint: there is always one to go back to.
+    /// The initial checkpoint, which guarantees that a rollback point exists.
     FirstCheckpoint,
-    /// A checkpoint that everybody waits for.
+    /// A checkpoint with the blocking strategy.
     BlockingCheckpoint,
-    /// The end in order, which somebody has asked for.
+    /// A graceful shutdown that was requested on this connection.
     Shutdown(ConnectionId),
 }
 
-/// What is known of bytes that are with stations, beside [which pages lack them](super::pages).
+/// The leader's state for invalidate mode. Page ownership is tracked in the [page
+/// table](super::pages).
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct InvalidateState {
-    /// Commits wait until no page is with a station.
+    /// Set while commits are paused until all owned pages are written back.
     pub(super) full_recall: Option<RecallReason>,
-    /// Pages that stations were asked for since the last cut, because a checkpoint is to begin.
+    /// Number of pages recalled in preparation for the next checkpoint.
     recalled_pages: Unhashed<u64>,
-    /// Of each process, the newest commit of which others may have seen anything.
+    /// For each process, the latest of its commits that other stations may have seen in part.
     revealed: BTreeMap<ProcessKey, CommitNumber>,
-    /// Lives whose last commits were lost, and the first that was.
+    /// The first lost commit of each incarnation whose last commits were undone.
     first_lost_commit: BTreeMap<Incarnation, CommitNumber>,
-    /// Pages whose changes will never come, and who waits for them.
+    /// Pages whose owner has failed, with the waiters that must be resumed.
     abandoned_pages: Vec<(PageNumber, Vec<Waiter>)>,
-    /// Lives that have to end, for their process knows of commits that are lost.
+    /// Incarnations that must be removed because their process has seen lost commits.
     orphans: Vec<Incarnation>,
-    /// [`Command::RollBack`] was said.
+    /// Set once [`Command::RollBack`] has been issued.
     is_rolling_back: bool,
 }
 
-/// Stations that know without the heap what each other has done: by the number that they have told, or by a life if that
-/// is alone.
+/// Identifies a group of stations that run in one process, and can therefore communicate outside
+/// the heap. A station that reported no process id forms a group of its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum ProcessKey {
     Shared(u64),
@@ -73,12 +75,13 @@ enum ProcessKey {
 }
 
 impl Leader {
-    /// Whether commits may keep their bytes.
+    /// Returns whether stations may retain the data of their commits.
     pub(super) fn is_invalidate_mode(&self) -> bool {
         self.settings.coherence == Coherence::Invalidate
     }
 
-    /// Commit `number` of the member at `slot` has changed these lines.
+    /// Makes the member at `slot` the owner of the pages that its commit `number` modified, and
+    /// invalidates all other copies.
     pub(super) fn record_ownership(
         &mut self,
         slot: Slot,
@@ -91,7 +94,7 @@ impl Leader {
         self.invalidate(slot, number, dirty);
     }
 
-    /// Tells everybody else who holds one of these pages that it is out of date.
+    /// Sends invalidations to all holders of these pages except the writer.
     fn invalidate(&mut self, writer: Slot, number: CommitNumber, dirty: &[PageCacheLines]) {
         for PageCacheLines { page, .. } in dirty {
             let holders = self.pages.holders(*page).iter().copied();
@@ -112,7 +115,7 @@ impl Leader {
         }
     }
 
-    /// The member at `slot` has sent what it had kept.
+    /// Applies the dirty data that the member at `slot` has written back.
     pub(super) fn handle_write_back(
         &mut self,
         now: Time,
@@ -156,7 +159,7 @@ impl Leader {
         }
     }
 
-    /// Asks stations for the pages that are wanted.
+    /// Sends the pending recalls to the pages' owners.
     pub(super) fn send_recalls(&mut self) {
         while let Some((slot, page)) = self.pages.next_recall() {
             if !self.members.is_occupied(slot) {
@@ -164,7 +167,8 @@ impl Leader {
             }
             self.send_recall(slot, vec![PageRange::from(page)]);
             if self.settings.station_checkpoints == StationCheckpoints::Induced {
-                // Nobody shall see what it did after something that another one may lose.
+                // Recall everything from the owner's whole process, so that no station sees a
+                // commit that depends on data that a sibling could still lose.
                 for sibling in self.members.siblings(slot) {
                     self.send_recall(sibling, Vec::new());
                 }
@@ -178,7 +182,8 @@ impl Leader {
         self.make_urgent(slot);
     }
 
-    /// The life of the member at `slot` ends; what it alone had is lost.
+    /// Handles the loss of the dirty data of the member at `slot`, which is being removed. Either
+    /// undoes its lost commits or requests a rollback.
     pub(super) fn handle_owner_failure(&mut self, slot: Slot) {
         let (process, siblings) = (self.process_of(slot), self.members.siblings(slot));
         let revealed = match siblings.is_empty() {
@@ -216,7 +221,8 @@ impl Leader {
         }
     }
 
-    /// Does what follows from losses: who waits for pages that will not come goes on, and who knows of what is lost ends.
+    /// Removes the stations that depend on lost commits, and resumes the requests that were waiting
+    /// for a failed owner's pages.
     pub(super) fn finish_owner_failures(&mut self, now: Time) {
         while let Some(incarnation) = self.invalidation.orphans.pop() {
             let Some(slot) = self.members.find_by_incarnation(incarnation) else {
@@ -233,8 +239,9 @@ impl Leader {
         }
     }
 
-    /// What whoever lives on must hear whose life has ended: its last commits may never have been. Of lives that an earlier
-    /// leadership has ended that is not known.
+    /// Returns the error for a station whose incarnation was removed. It reports a rollback if the
+    /// incarnation's last commits were undone, or if that is unknown because the incarnation is
+    /// from an earlier term.
     pub(super) fn removal_reason(&self, incarnation: Incarnation) -> SessionRejection {
         let first_lost = self.invalidation.first_lost_commit.get(&incarnation);
         let rollback_point = first_lost.map(|first| CommitNumber(first.0 - 1));
@@ -249,7 +256,7 @@ impl Leader {
         }
     }
 
-    /// Has all pages brought here, while commits wait. Returns whether there is none to wait for.
+    /// Pauses commits and recalls all owned pages. Returns `true` if there is nothing to recall.
     pub(super) fn start_full_recall(&mut self, reason: RecallReason) -> bool {
         if !self.pages.has_owned_pages() {
             return true;
@@ -266,12 +273,13 @@ impl Leader {
         false
     }
 
-    /// Whether commits wait for the first checkpoint, which may have failed before.
+    /// Returns whether commits are waiting for the initial checkpoint of invalidate mode. An
+    /// earlier attempt may have failed.
     pub(super) fn lacks_first_checkpoint(&self) -> bool {
         self.is_invalidate_mode() && self.checkpointing.durable == Stamp::default()
     }
 
-    /// Before anything is kept there is a checkpoint.
+    /// In invalidate mode, pauses commits until the heap has a checkpoint to roll back to.
     pub(super) fn ensure_first_checkpoint(&mut self, now: Time) {
         if self.lacks_first_checkpoint() {
             self.invalidation.full_recall = Some(RecallReason::FirstCheckpoint);
@@ -279,8 +287,8 @@ impl Leader {
         }
     }
 
-    /// Of the `changed` pages that a checkpoint takes, how many per cent no station has to be asked for; of those in recovery
-    /// lines, if stations keep no others.
+    /// Returns the percentage of a checkpoint's `changed` pages that did not have to be recalled.
+    /// Outside invalidate mode, returns the snoop hit rate of team checkpoints instead.
     pub(super) fn snooped_percent(&mut self, changed: u64) -> Option<u8> {
         if !self.is_invalidate_mode() {
             return self.snoop_cache.take_hit_percent();
@@ -290,7 +298,7 @@ impl Leader {
         (changed > 0).then(|| (100 * changed.saturating_sub(recalled) / changed) as u8)
     }
 
-    /// Does what all pages were brought here for, once they are.
+    /// Once all owned pages are written back, runs the operation that recalled them.
     pub(super) fn poll_full_recall(&mut self, now: Time) {
         if self.pages.has_owned_pages() || self.lacks_first_checkpoint() {
             return;
@@ -302,7 +310,7 @@ impl Leader {
         }
     }
 
-    /// Pages whose newest bytes are with a station. For oracles.
+    /// Returns the pages whose current data is at a station. Used by test oracles.
     pub fn owned_pages(&self) -> impl Iterator<Item = PageNumber> {
         self.pages.owned_pages()
     }

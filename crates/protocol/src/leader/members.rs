@@ -1,13 +1,13 @@
-//! Who is a member: joins, lost connections, silence, and the end of an incarnation.
+//! The member table, which holds the session state of each station incarnation.
 //!
 //! ```text
-//!              join                     connection lost
-//!   (nobody) --------> connected ------------------------> lost
-//!                        |  ^            resume             |  |
-//!                        |  +-------------------------------+  | too long, or the
-//!          silent too long, leave, connection proves death     | process is known dead
-//!                        v                                     v
-//!                       gone: the incarnation never speaks again
+//!             join                     connection lost
+//!   (none) --------> connected ------------------------> disconnected
+//!                      |  ^            resume             |  |
+//!                      |  +-------------------------------+  | resume timeout, or the
+//!        failure timeout, leave, or process exit             | process has exited
+//!                      v                                     v
+//!                     removed: the incarnation can never reconnect
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,36 +26,38 @@ use super::update_stream::UpdateStream;
 use crate::state_hash::{Unhashed, Unordered};
 use crate::{ConnectionId, Time};
 
-/// One living incarnation.
+/// The leader's state for one live incarnation.
 #[derive(Debug, Clone, Hash)]
 pub(crate) struct MemberState {
     pub(crate) member: Member,
     pub(crate) link: Link,
     pub(crate) stream: UpdateStream,
-    /// Pages that have come from disk for `stream`, which may wait for more.
+    /// Pages loaded for `stream`, pinned in memory while it waits for further pages.
     pub(crate) pinned_pages: Unhashed<Vec<Arc<PageBytes>>>,
     pub(crate) outcomes: Outcomes,
     pub(crate) own_commits: OwnCommits,
-    /// See [`Join::process`](plurix_wire::message::Join::process). [`Members::set_process`] changes it.
+    /// The process id from the member's join request, or zero. Change it only with
+    /// [`Members::set_process`].
     pub(crate) process: u64,
     pub(crate) held: Unordered<FxHashSet<PageNumber>>,
-    /// When it was last sent a batch.
+    /// When the last batch was sent to this member.
     pub(crate) last_sent: Unhashed<Time>,
-    /// It is due a batch even if there is no news.
+    /// Set if the member must be sent a batch even if it is empty.
     pub(crate) force_batch: bool,
-    /// It wants to hear when everything through this commit is durable.
+    /// The commit for which the member has requested a durability notification.
     pub(crate) awaits_durable: Option<CommitNumber>,
-    /// It sleeps until one of its pages changes.
+    /// Set while the member is blocked until one of its pages changes.
     pub(crate) is_watching: bool,
     pub(crate) priority: SendPriority,
-    /// The newest commit whose changes are queued for it; compared with one while that is handed out.
+    /// The latest commit whose delta is queued for this member. Prevents a multi-page commit from
+    /// being queued twice.
     pub(crate) last_queued: Unhashed<CommitNumber>,
     pub(crate) counters: Unhashed<Counters>,
-    /// What it told of itself last.
+    /// The statistics that the member reported most recently.
     pub(crate) stats: Unhashed<Option<Box<StationStats>>>,
 }
 
-/// How a member can be reached.
+/// A member's connection state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Link {
     Connected {
@@ -67,20 +69,22 @@ pub(crate) enum Link {
     },
 }
 
-/// Which of the leader's lists a member is on; the highest that applies. It leaves its turn when it
-/// is asked for a batch, or has none to give; a turn that is never left would silence it for ever.
+/// How urgently a member needs a batch, and therefore which of the leader's send lists it is on.
+///
+/// The priority must be reset when the driver pulls the member's batch or there is nothing to send.
+/// Otherwise the member would never be scheduled again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub(crate) enum SendPriority {
     #[default]
     None,
-    /// There is news that nobody waits for.
+    /// Updates are queued, but the station is not waiting for them.
     Lazy,
-    /// There is something that the station waits for.
+    /// The station is waiting for a queued item.
     Urgent,
 }
 
 impl MemberState {
-    /// A member that has just come to life, or back to it from the log.
+    /// Creates the state of a member that has just joined or was recovered from the log.
     pub(crate) fn new(member: Member, link: Link, now: Time, through: CommitNumber) -> Self {
         Self {
             member,
@@ -126,13 +130,13 @@ impl MemberState {
     }
 }
 
-/// The table of members, found by slot, incarnation or connection.
+/// All members, indexed by slot, incarnation and connection.
 #[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct Members {
     slots: Vec<Option<MemberState>>,
     by_incarnation: Unhashed<BTreeMap<Incarnation, Slot>>,
     by_connection: Unhashed<FxHashMap<ConnectionId, Slot>>,
-    /// Those that have told of their process.
+    /// Index of the members that have reported a process id.
     by_process: Unhashed<BTreeSet<(u64, Slot)>>,
 }
 
@@ -141,7 +145,7 @@ impl Members {
         self.by_incarnation.len()
     }
 
-    /// The members, in the order of their incarnations.
+    /// Iterates over the members in incarnation order.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Slot, &MemberState)> {
         self.by_incarnation
             .values()
@@ -160,7 +164,7 @@ impl Members {
         self.by_incarnation.get(&incarnation).copied()
     }
 
-    /// The other stations of the same process.
+    /// Returns the other stations that run in the same process.
     pub(crate) fn siblings(&self, slot: Slot) -> Vec<Slot> {
         let process = self.get(slot).process;
         let same_process = self.by_process.range((process, 0)..=(process, Slot::MAX));
@@ -182,7 +186,7 @@ impl Members {
             .map(|(slot, _)| slot)
     }
 
-    /// The smallest station number, from `min`, that nobody has.
+    /// Returns the lowest unused station id that is at least `min`.
     pub(crate) fn free_station(&self, min: u32) -> StationId {
         let mut taken: Vec<u32> = self
             .iter()
@@ -205,13 +209,13 @@ impl Members {
     pub(crate) fn get(&self, slot: Slot) -> &MemberState {
         self.slots[usize::from(slot)]
             .as_ref()
-            .expect("slot of a living member")
+            .expect("member slot must be occupied")
     }
 
     pub(crate) fn get_mut(&mut self, slot: Slot) -> &mut MemberState {
         self.slots[usize::from(slot)]
             .as_mut()
-            .expect("slot of a living member")
+            .expect("member slot must be occupied")
     }
 
     pub(crate) fn insert(&mut self, state: MemberState) -> Slot {
@@ -222,7 +226,7 @@ impl Members {
         });
         let slot = Slot::try_from(index).expect("bounded by the limit on stations");
         let previous = self.by_incarnation.insert(state.member.incarnation, slot);
-        assert!(previous.is_none(), "an incarnation joins once");
+        assert!(previous.is_none(), "incarnation is already a member");
         if let Some(connection) = state.connection() {
             self.by_connection.insert(connection, slot);
         }
@@ -233,7 +237,7 @@ impl Members {
     pub(crate) fn remove(&mut self, slot: Slot) {
         let state = self.slots[usize::from(slot)]
             .take()
-            .expect("slot of a living member");
+            .expect("member slot must be occupied");
         self.by_incarnation.remove(&state.member.incarnation);
         self.by_process.remove(&(state.process, slot));
         if let Some(connection) = state.connection() {
@@ -241,7 +245,7 @@ impl Members {
         }
     }
 
-    /// Gives the member another link; returns the connection it had.
+    /// Sets a member's connection state and returns its previous connection.
     pub(crate) fn relink(&mut self, slot: Slot, link: Link) -> Option<ConnectionId> {
         let state = self.get_mut(slot);
         let before = state.connection();
@@ -256,7 +260,7 @@ impl Members {
         before
     }
 
-    /// Nobody's silence so far counts.
+    /// Restarts the failure and resume timeouts of all members at `now`.
     pub(crate) fn reset_timeouts(&mut self, now: Time) {
         for state in self.slots.iter_mut().flatten() {
             match &mut state.link {
@@ -269,7 +273,7 @@ impl Members {
         }
     }
 
-    /// The member on `connection` was heard.
+    /// Restarts the failure timeout of a connected member.
     pub(crate) fn record_contact(&mut self, slot: Slot, now: Time) {
         if let Link::Connected { last_received, .. } = &mut self.get_mut(slot).link {
             **last_received = now;

@@ -1,25 +1,28 @@
-//! The leader: orders commits, serves pages, and tells every station what changed.
+//! The leader's state machine. It orders commits, serves pages, and streams changes to the
+//! stations.
 //!
 //! ```text
-//!              Event                                       Command
-//!  Message --+                                        +--> Append(record)  in order, before any
-//!  Closed  --+--> session --> commit: admit, reserve, |                    later batch is taken
-//!  Logged  --+               validate, number, apply  +--> Send(welcome, refusal, ...)
-//!  Room    --+            \-> fetch, drop, heartbeat  +--> Close
-//!  Durable --+            \-> durable                 +--> Sync
-//!  Loaded  --+                                        +--> Load
-//!  Tick    --+
-//!                     flushable() --> batch(connection)    pulled by the driver as it can send
+//!              Event                                        Command
+//!  Message  --+                                        +--> Append(record)  in order, before any
+//!  Closed   --+--> session --> commit: admit, reserve, |                    later batch is pulled
+//!  Logged   --+               validate, number, apply  +--> Send(welcome, refusal, ...)
+//!  LogSpace --+            \-> fetch, drop, heartbeat  +--> Close
+//!  Durable  --+            \-> durable                 +--> Sync
+//!  Loaded   --+                                        +--> Load
+//!  Tick     --+
+//!                     flushable() --> batch(connection)    pulled when the driver can send
 //! ```
 //!
-//! The driver carries out all commands before it takes batches; an [`Command::Append`] has then
-//! reached the log's buffer, which survives a kill of the process. With [`Durability::Durable`] the
-//! driver also reports [`Event::Logged`] once the disk has it, and nothing that reveals a commit
-//! leaves before.
+//! The driver executes all commands before it pulls batches. By then each [`Command::Append`] has
+//! reached the log buffer, which survives a process crash. With [`Durability::Durable`], the driver
+//! also reports [`Event::Logged`] once the record is on disk, and the leader sends nothing that
+//! reveals the commit before that.
 //!
-//! **Invariants**: commit numbers are dense; a number is taken only after the log has room for its
-//! record; batches reveal nothing above `logged`; a member is told of joins and ends in the order
-//! of the log.
+//! **Invariants**
+//! 1. Commit numbers have no gaps.
+//! 2. A commit number is assigned only if the log has space for the commit's record.
+//! 3. Batches reveal no commit newer than `logged`.
+//! 4. Each member is notified of joins and departures in log order.
 
 mod batching;
 mod checkpoint;
@@ -80,7 +83,7 @@ use team_checkpoint_wal::TeamWalWriter;
 use update_stream::BatchContext;
 use version_store::VersionStore;
 
-/// What happens to a leader.
+/// An input to the [`Leader`].
 #[derive(Debug)]
 pub enum Event {
     /// A message arrived on this connection.
@@ -88,145 +91,150 @@ pub enum Event {
     /// A part of a message arrived on this connection. On a slow link, a large commit can delay
     /// the heartbeats after it for longer than the failure timeout.
     Receiving(ConnectionId),
-    /// A connection ended.
+    /// A connection was closed.
     Closed {
-        /// Which.
+        /// The closed connection.
         connection: ConnectionId,
-        /// Whether that proves the end of the process behind it.
+        /// Whether the way the connection closed proves that the peer's process has exited.
         process_exited: bool,
     },
-    /// The log is on disk through this commit, or on as many page servers as it must be.
+    /// The log is on disk, or replicated to a quorum, up to and including this commit.
     Logged(CommitNumber),
-    /// A loss of power cannot take back anything through this commit: a [`Command::Sync`] has
-    /// ended, or it was known otherwise. With [`Durability::Durable`] it is not needed.
+    /// All commits up to and including this one will survive a power failure, usually because a
+    /// [`Command::Sync`] has completed. Not required with [`Durability::Durable`].
     Durable(CommitNumber),
-    /// The log can surely take one record of this many bytes.
+    /// The log is guaranteed to have space for one record of this many bytes.
     LogSpace(u64),
-    /// Time has passed; due whenever [`Leader::next_timeout`] says.
+    /// The deadline returned by [`Leader::next_timeout`] has passed.
     Tick,
-    /// The running checkpoint is on disk.
+    /// The checkpoint in progress is now on disk.
     Checkpointed,
-    /// The running checkpoint could not be written.
+    /// The checkpoint in progress could not be written.
     CheckpointFailed {
-        /// Why, for whoever asked for it.
+        /// Error message for the clients that requested the checkpoint.
         reason: String,
     },
-    /// The disk has a page that was asked for by [`Command::Load`].
+    /// A [`Command::Load`] has completed.
     Loaded {
-        /// Which.
+        /// The page that was read.
         page: PageNumber,
-        /// What the newest checkpoint holds of it.
+        /// The page's contents in the latest checkpoint.
         bytes: Arc<PageBytes>,
     },
-    /// Pages have passed between stations.
+    /// The driver has snooped these pages from the traffic between stations.
     Snooped(Vec<SnoopedPage>),
 }
 
-/// What a leader wants done, in order.
+/// An action that the driver must perform for the [`Leader`]. The driver must preserve the order of
+/// commands.
 #[derive(Debug, Clone, PartialEq, Hash)]
 pub enum Command {
-    /// Append this to the log, then report the [`Event::LogSpace`] left.
+    /// Append this record to the log, then report the remaining [`Event::LogSpace`].
     Append(Record),
-    /// Begin to bring on disk what has been appended, while serving everybody; report
-    /// [`Event::Durable`] when it is there. Not said again before that.
+    /// Start flushing the log to disk in the background, and report [`Event::Durable`] on
+    /// completion. At most one sync is outstanding.
     Sync,
-    /// Begin a checkpoint of all that was appended before; its pages come from
-    /// [`Leader::collect`]. Then report [`Event::Checkpointed`] or [`Event::CheckpointFailed`].
+    /// Start a checkpoint of all records appended so far, fetch its pages with [`Leader::collect`],
+    /// and report [`Event::Checkpointed`] or [`Event::CheckpointFailed`].
     BeginCheckpoint {
-        /// The stamp of the last record before the cut.
+        /// The stamp of the last record that the checkpoint includes.
         position: Stamp,
-        /// What goes into the checkpoint beside the pages, for [`Leader::start_from`].
+        /// Leader state to store with the pages, for [`Leader::start_from`].
         state: Vec<u8>,
-        /// How the pages are to be had.
+        /// How the checkpoint obtains its pages.
         strategy: CheckpointStrategy,
-        /// So many per cent of them are here, and not with stations that have kept them; nothing if none can.
+        /// Percentage of the pages that did not have to be requested from stations, or `None` if
+        /// not applicable.
         snooped_percent: Option<u8>,
     },
-    /// Read what the newest checkpoint on disk holds of a page, and report [`Event::Loaded`]; others may be
-    /// served meanwhile. If it cannot be read, this leadership ends: what nobody has read yet has harmed
-    /// nobody, and the next leader starts from a checkpoint that is not made of the damaged image.
+    /// Read a page from the latest checkpoint on disk and report [`Event::Loaded`]. The driver may
+    /// handle other events in the meantime.
+    ///
+    /// If the read fails, the driver must end this term. No station has seen the corrupt data, and
+    /// the next leader starts from a checkpoint that does not use the damaged file.
     Load {
-        /// The page.
+        /// The page to read.
         page: PageNumber,
     },
-    /// Bytes of commits are lost with the station that had them, and others have seen a part of these: begin anew from the
-    /// newest checkpoint. Nothing else is wanted of this leader.
+    /// Roll the heap back to the latest checkpoint and discard this leader. A station has failed
+    /// with the only copy of some commits' data, and other stations have seen part of those
+    /// commits.
     RollBack,
-    /// The commits of a station from this one on are lost with it. Nobody else has seen them, and the heap is as if they had
-    /// never been.
+    /// Reports that a failed station took the only copy of its last commits with it. No other
+    /// station has seen those commits, so they are undone without a rollback of the heap.
     CommitsLost {
-        /// Its life, which has ended.
+        /// The failed incarnation.
         incarnation: Incarnation,
-        /// The first of them.
+        /// The first commit that was lost.
         first: CommitNumber,
     },
-    /// Send this on a connection.
+    /// Send this message on a connection.
     Send(ConnectionId, ToStation),
-    /// Answer with [`Leader::status`], completed by what only the driver knows.
+    /// Reply with [`Leader::status`], after filling in the fields that only the driver knows.
     SendStatus {
-        /// To whom.
+        /// The connection to reply on.
         connection: ConnectionId,
     },
-    /// Answer with the newest checkpoint, which the driver knows.
+    /// Reply with a description of the latest checkpoint.
     SendCheckpoint {
-        /// To whom.
+        /// The connection to reply on.
         connection: ConnectionId,
     },
-    /// Send what was queued, then close; no event of this connection is wanted any more.
+    /// Flush and close a connection, and report no further events for it.
     Close {
-        /// Which.
+        /// The connection to close.
         connection: ConnectionId,
     },
-    /// End in order: carry out what follows from [`Leader::log_shutdown`], answer on this connection, exit.
+    /// Shut down gracefully: call [`Leader::log_shutdown`], execute the resulting commands, reply
+    /// to the requester, and exit.
     Shutdown {
-        /// Who asked.
+        /// The connection that requested the shutdown.
         connection: ConnectionId,
     },
 }
 
-/// The state machine of one leadership.
+/// The leader's state machine for one term.
 #[derive(Debug, Clone, Hash)]
 pub struct Leader {
     settings: Unhashed<Settings>,
     term: Term,
     generation: Generation,
-    /// Where each generation after the first began.
+    /// The commit at which each generation after the first began.
     rollback_points: Vec<(Generation, CommitNumber)>,
-    /// The newest commit.
     last_commit: CommitNumber,
-    /// The newest commit that may be revealed.
+    /// The latest commit that may be revealed to stations.
     logged: CommitNumber,
-    /// The newest commit that was reported to be on disk by [`Event::Durable`].
+    /// The latest commit that [`Event::Durable`] has reported as on disk.
     synced: CommitNumber,
-    /// What the sync under way covers.
+    /// The latest commit covered by the sync in progress.
     syncing: Option<CommitNumber>,
-    /// Bytes of the record that the log can surely take.
+    /// Size in bytes of the largest record that is guaranteed to fit in the log.
     log_space: u64,
     join_count: u32,
-    /// Records of the log up to here, from the beginning of the cluster on.
+    /// Number of log records since the cluster was created.
     records: Unhashed<u64>,
-    /// All page servers, if there are several.
+    /// The page servers of the cluster. Empty if it is not replicated.
     servers: Unhashed<Servers>,
     pages: PageTable,
     versions: VersionStore,
-    /// What the commit being applied replaces; kept for its memory.
+    /// Reusable buffer for the before-image of the commit being applied.
     undo: Unhashed<Vec<u8>>,
     members: Members,
     parked: ParkedMessages,
     commands: VecDeque<Command>,
-    /// Members with something that they wait for.
+    /// Members that need a batch immediately.
     urgent: Unordered<Vec<Slot>>,
-    /// Members with something that may wait until `lazy_due`.
+    /// Members whose next batch can be delayed until `lazy_due`.
     lazy: Unordered<Vec<Slot>>,
     lazy_due: Option<Unhashed<Time>>,
-    /// Members that were dropped at a commit that is not logged yet: at any snapshot that may be
-    /// told they still live.
+    /// Members that were removed at a commit that is not logged yet. They are still members in
+    /// every snapshot that may be revealed.
     leaving: Vec<(CommitNumber, Member)>,
-    /// Members whose answers wait for the log.
+    /// Members whose queued replies cannot be sent until more of the log is confirmed.
     awaiting_log: Unordered<Vec<Slot>>,
     checkpointing: CheckpointState,
     team_checkpoints: TeamCheckpoints,
-    /// All bytes of commits up to this one were here when the leadership began.
+    /// At the start of the term, this server had the data of all commits up to this one.
     complete_through: CommitNumber,
     invalidation: InvalidateState,
     frame_pool: Unhashed<FramePool>,
@@ -237,29 +245,32 @@ pub struct Leader {
     started: Unhashed<Time>,
     counters: Unhashed<Counters>,
     conflict_counts: Unhashed<ConflictCounts>,
-    /// A term was begun here; until then records are replayed.
+    /// Set once this server has started its term. Until then it only replays records.
     is_leader: bool,
     stopping: bool,
 }
 
-/// Of the leader, or of one member.
+/// Statistics for the leader as a whole, or for one member.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Counters {
     commits: u64,
     conflicts: u64,
     log_full: u64,
     fetches: u64,
-    /// The most commits that a station had seen and the heap has not.
+    /// Largest number of rolled-back commits that any one station had seen.
     lost_commits: u64,
 }
 
 impl Leader {
-    /// A leader of an empty heap; [`start_from`](Self::start_from) a checkpoint, if there is one, [`replay`](Self::replay) the log, then [`start`](Self::start).
+    /// Creates a leader with an empty heap.
+    ///
+    /// To recover a heap, call [`start_from`](Self::start_from) if there is a checkpoint, then
+    /// [`replay`](Self::replay) the log, then call [`start`](Self::start).
     #[must_use]
     pub fn new(settings: Settings) -> Self {
         assert!(
             settings.stations_max <= u32::from(Slot::MAX),
-            "too many stations"
+            "stations_max exceeds the number of member slots"
         );
         Self {
             term: Term(0),
@@ -302,10 +313,10 @@ impl Leader {
         }
     }
 
-    /// Takes one event.
+    /// Handles one event.
     pub fn handle(&mut self, now: Time, event: Event) {
         if self.token.expire(now) {
-            // What waited came before this event.
+            // Commits that waited for the token arrived before this event, so they go first.
             self.advance_token(now);
         }
         match event {
@@ -341,21 +352,22 @@ impl Leader {
         self.send_recalls();
     }
 
-    /// The next thing to do.
+    /// Returns the next command for the driver to execute.
     pub fn poll(&mut self) -> Option<Command> {
         let load = |page| Command::Load { page };
         let command = self.commands.pop_front();
         command.or_else(|| self.pages.next_load().map(load))
     }
 
-    /// Whether [`poll`](Self::poll) has something to return: also batches and checkpoints may need pages
-    /// from disk.
+    /// Returns whether [`poll`](Self::poll) would return a command. Building a batch or collecting
+    /// a checkpoint can also queue commands, to load pages from disk.
     #[must_use]
     pub fn has_commands(&self) -> bool {
         !self.commands.is_empty() || self.pages.has_next_load()
     }
 
-    /// When [`Event::Tick`] is due, or [`flushable`](Self::flushable) should be asked again.
+    /// Returns when the driver must next deliver [`Event::Tick`] and call
+    /// [`flushable`](Self::flushable).
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         let due = [
@@ -367,68 +379,73 @@ impl Leader {
         due.into_iter().flatten().fold(*self.next_tick, Time::min)
     }
 
-    /// The newest commit.
+    /// Returns the number of the latest commit.
     #[must_use]
     pub fn last_commit(&self) -> CommitNumber {
         self.last_commit
     }
 
-    /// The generation of the heap.
+    /// Returns the heap's current generation.
     #[must_use]
     pub fn generation(&self) -> Generation {
         self.generation
     }
 
-    /// This leadership.
+    /// Returns the current term.
     #[must_use]
     pub fn term(&self) -> Term {
         self.term
     }
 
-    /// How many records the log has up to here, from the beginning of the cluster on; fewer if its first
-    /// checkpoint is from a time when nobody counted them.
+    /// Returns the number of log records since the cluster was created. The count is too low if the
+    /// heap has a checkpoint from a version that did not count records.
     #[must_use]
     pub fn records(&self) -> u64 {
         *self.records
     }
 
-    /// All page servers; none if there never were several.
+    /// Returns the page servers of the cluster. The list is empty if the cluster was never
+    /// replicated.
     #[must_use]
     pub fn servers(&self) -> &Servers {
         &self.servers
     }
 
-    /// From here on these are the page servers.
+    /// Adopts a new list of page servers and appends it to the log.
     pub fn log_servers(&mut self, servers: Servers) {
         *self.servers = servers.clone();
         self.append(Body::Servers(servers));
     }
 
-    /// Whether commits wait for [`Event::Logged`].
+    /// Returns whether any commit is waiting for [`Event::Logged`].
     #[must_use]
     pub fn awaits_log(&self) -> bool {
         self.logged < self.last_commit
     }
 
-    /// Loads up to `limit` of the pages that a checkpoint holds before they are needed, from page `first`
-    /// on; returns where to go on, unless all are in memory or as many as there should be.
+    /// Preloads up to `limit` pages from the checkpoint, starting at page `first`.
+    ///
+    /// Returns the page to continue from, or `None` if all pages are loaded or the memory limit is
+    /// reached.
     pub fn preload(&mut self, first: PageNumber, limit: usize) -> Option<PageNumber> {
         self.pages.preload(first, limit)
     }
 
-    /// How many pages are in memory.
+    /// Returns the number of pages in memory.
     #[must_use]
     pub fn pages_in_memory(&self) -> usize {
         self.pages.resident()
     }
 
-    /// The newest bytes of a page, which is not on disk, or `None` while it is all zero. For oracles.
+    /// Returns the current contents of `page`, or `None` if it was never written. The page must not
+    /// require a disk read. Used by test oracles.
     #[must_use]
     pub fn page(&self, page: PageNumber) -> Option<Arc<PageBytes>> {
         self.pages.contents(page)
     }
 
-    /// [`page`](Self::page) for any; `read` has what the newest checkpoint holds of one on disk.
+    /// Like [`page`](Self::page), but calls `read` to get the page from the latest checkpoint if it
+    /// is not in memory.
     #[must_use]
     pub fn page_with(
         &self,
@@ -438,33 +455,34 @@ impl Leader {
         self.pages.contents_with(page, read)
     }
 
-    /// Bytes that the history takes. For oracles.
+    /// Returns the size of the version store in bytes. Used by test oracles.
     #[must_use]
     pub fn version_store_bytes(&self) -> usize {
         self.versions.bytes()
     }
 
-    /// The most outcomes that are kept for one station. For oracles.
+    /// Returns the largest number of commit outcomes stored for any one station. Used by test
+    /// oracles.
     #[must_use]
     pub fn max_outcome_count(&self) -> usize {
         let counts = self.members.iter().map(|(_, state)| state.outcomes.count());
         counts.max().unwrap_or(0)
     }
 
-    /// Whether a commit was refused in this term because the log had no room.
+    /// Returns whether a commit was rejected in this term because the log was full.
     #[must_use]
     pub fn has_hit_log_full(&self) -> bool {
         self.counters.log_full > 0
     }
 
-    /// The most commits that any station is known to have seen and the heap, since it went back, has
-    /// not. Only what stations that come back say of it can be known.
+    /// Returns the largest number of rolled-back commits that any one station had seen. Only
+    /// stations that have reconnected since the rollback are counted.
     #[must_use]
     pub fn lost_commits(&self) -> u64 {
         self.counters.lost_commits
     }
 
-    /// Where the present generation began.
+    /// Returns the commit at which the current generation began.
     #[must_use]
     pub fn rollback_point(&self) -> CommitNumber {
         self.rollback_points
@@ -472,8 +490,8 @@ impl Leader {
             .map_or(CommitNumber(0), |(_, point)| *point)
     }
 
-    /// What this leader knows of itself and its members; the driver adds the cluster, the size
-    /// of the log and the newest checkpoint.
+    /// Returns the status of the leader and its members. The driver adds the cluster, the log size
+    /// and the latest checkpoint.
     #[must_use]
     pub fn status(&self, now: Time) -> Status {
         Status {
@@ -522,7 +540,7 @@ impl Leader {
     fn on_logged(&mut self, through: CommitNumber) {
         assert!(
             through <= self.last_commit,
-            "the log cannot hold a commit that was not made"
+            "Event::Logged names a commit that does not exist"
         );
         self.logged = self.logged.max(through);
         self.leaving.retain(|(number, _)| *number > through);
@@ -533,7 +551,7 @@ impl Leader {
 
     fn tick(&mut self, now: Time) {
         if now.since(*self.next_tick) > Span(self.settings.failure_timeout.0 / 2) {
-            // It is this leader that was stalled: what the members said has not been read yet.
+            // The leader itself was stalled, so the members' heartbeats may still be unread.
             self.members.reset_timeouts(now);
         }
         *self.next_tick = now + Span(self.settings.heartbeat_interval.0 / 2);
@@ -551,7 +569,7 @@ impl Leader {
         }
     }
 
-    /// Appends to the log what is not a commit.
+    /// Appends a record to the log, stamped with the current generation, term and commit number.
     fn append(&mut self, body: Body) {
         let stamp = self.stamp();
         *self.records += 1;
@@ -568,7 +586,7 @@ impl Leader {
         self.close(connection);
     }
 
-    /// Ends the session of a member that broke the protocol; it may not resume.
+    /// Ends the session of a member that violated the protocol. The member cannot resume it.
     fn violation(&mut self, slot: Slot, violation: Violation) {
         let connection = self.members.get(slot).connection();
         self.remove_member(slot);

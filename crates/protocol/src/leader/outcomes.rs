@@ -1,5 +1,6 @@
-//! What became of a station's newest commit requests, so that one sent again is answered again
-//! and never carried out twice. Bounded: a station acknowledges what it needs no more.
+//! Deduplication of commit requests. The leader stores the outcomes of each station's recent
+//! requests, so that a retransmitted request gets the same reply and is never executed twice. An
+//! outcome is dropped once the station acknowledges it.
 
 use std::collections::VecDeque;
 
@@ -7,46 +8,47 @@ use plurix_wire::message::{Commit, CommitRejection, PageCacheLines, Violation};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CommitNumber, CommitSequence};
 
-/// The fate of a request.
+/// The result of a commit request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Outcome {
     Committed(CommitNumber),
     Refused(CommitRejection),
 }
 
-/// What to do with a request that has arrived.
+/// Classification of an incoming commit request.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Admission {
-    /// It is new: carry it out.
+    /// The request is new and must be executed.
     New,
-    /// It was carried out before: answer this again.
+    /// The request was already executed with this outcome.
     Duplicate(Outcome),
-    /// It changed nothing, and one that follows it has committed.
+    /// The request is read-only and its outcome was lost in a restart. It succeeded, because a
+    /// later request has committed.
     DuplicateReadOnly,
 }
 
-/// The requests of one incarnation that it may still ask about.
+/// The outcomes that one incarnation has not acknowledged yet.
 #[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct Outcomes {
     window: VecDeque<(CommitSequence, Outcome)>,
     newest: CommitSequence,
-    /// The newest that was not refused.
+    /// The latest request that was not rejected.
     newest_committed: CommitSequence,
     acknowledged: CommitSequence,
 }
 
-/// What survives a restart of the leader.
+/// The part of [`Outcomes`] that survives a leader restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct SavedOutcomes {
     pub(crate) newest: CommitSequence,
     pub(crate) acknowledged: CommitSequence,
-    /// Ascending by sequence.
+    /// Committed requests in ascending sequence order.
     pub(crate) window: Vec<(CommitSequence, CommitNumber)>,
 }
 
 impl Outcomes {
-    /// Classifies the request and forgets what `acknowledged` covers. At most `limit` outcomes are
-    /// kept; a station with more in flight breaks the protocol.
+    /// Classifies a request and drops the outcomes that it acknowledges. More than `limit`
+    /// unacknowledged outcomes are a protocol violation.
     pub(crate) fn admit(&mut self, commit: &Commit, limit: usize) -> Result<Admission, Violation> {
         let Commit {
             sequence,
@@ -62,9 +64,10 @@ impl Outcomes {
                 Err(Violation::TooManyInFlight)
             };
         }
-        // Commits survive a restart of the leader, refusals do not: what is neither acknowledged
-        // nor remembered was refused. Nor do requests that changed nothing; but a newer one has
-        // committed, and a station that knew of a refusal would have acknowledged that with it.
+        // Only commits survive a leader restart, so an unacknowledged write request without a
+        // stored outcome was rejected. Read-only requests are not logged either. But a later
+        // request has committed, and a station that had received a rejection would have
+        // acknowledged it in that request.
         Ok(match self.outcome(sequence) {
             Some(outcome) => Admission::Duplicate(outcome),
             None if commit.is_read_only() => Admission::DuplicateReadOnly,
@@ -72,19 +75,19 @@ impl Outcomes {
         })
     }
 
-    /// What became of a request, if that is remembered.
+    /// Returns the outcome of a request, if it is stored.
     pub(crate) fn outcome(&self, sequence: CommitSequence) -> Option<Outcome> {
-        // Mostly it is asked for the newest.
+        // Most lookups are for the latest request.
         let mut known = self.window.iter().rev();
         known.find_map(|(known, outcome)| (*known == sequence).then_some(*outcome))
     }
 
-    /// Whether a request was decided before, and is asked for again.
+    /// Returns whether a request was already decided, which makes it a retransmission.
     pub(crate) fn is_decided(&self, sequence: CommitSequence) -> bool {
         sequence <= self.newest
     }
 
-    /// Whether a station may say this at all.
+    /// Checks that a request's sequence numbers are within the window.
     pub(crate) fn check(
         &self,
         sequence: CommitSequence,
@@ -96,21 +99,22 @@ impl Outcomes {
         Ok(())
     }
 
-    /// Whether a request may wait beside `waiting` others of its station.
+    /// Returns whether a request fits within `limit`, given that `waiting` other requests from the
+    /// station are queued.
     pub(crate) fn has_capacity(&self, commit: &Commit, waiting: usize, limit: usize) -> bool {
         let unacked = self.window.iter().map(|(sequence, _)| *sequence);
         let unacked = unacked.filter(|sequence| *sequence > commit.acknowledged);
         commit.sequence <= self.newest || unacked.count() + waiting < limit
     }
 
-    /// How many outcomes there are.
+    /// Returns the number of stored outcomes.
     pub(crate) fn count(&self) -> usize {
         self.window.len()
     }
 
-    /// Remembers the fate of a new request.
+    /// Records the outcome of a new request.
     pub(crate) fn record(&mut self, sequence: CommitSequence, outcome: Outcome) {
-        assert!(sequence > self.newest, "a request is settled once");
+        assert!(sequence > self.newest, "request already has an outcome");
         self.newest = sequence;
         if matches!(outcome, Outcome::Committed(_)) {
             self.newest_committed = sequence;
@@ -118,7 +122,7 @@ impl Outcomes {
         self.window.push_back((sequence, outcome));
     }
 
-    /// Restores what the log says of a commit.
+    /// Restores the outcome of a commit during log replay.
     pub(crate) fn replay(
         &mut self,
         sequence: CommitSequence,
@@ -134,7 +138,8 @@ impl Outcomes {
             .push_back((sequence, Outcome::Committed(number)));
     }
 
-    /// What a checkpoint keeps: refusals are forgotten, as they are by a replay.
+    /// Returns the outcomes to store in a checkpoint. Rejections are omitted, as they are from the
+    /// log.
     pub(crate) fn committed(&self) -> SavedOutcomes {
         let committed = self
             .window
@@ -150,7 +155,7 @@ impl Outcomes {
         }
     }
 
-    /// The outcomes that a checkpoint kept; `None` if they contradict each other.
+    /// Restores the outcomes from a checkpoint. Returns `None` if they are inconsistent.
     pub(crate) fn restore(committed: SavedOutcomes) -> Option<Self> {
         let SavedOutcomes {
             newest,

@@ -1,26 +1,27 @@
-//! What is said while its pages are on disk: it is set aside, with all that follows on the same connection,
-//! and handled when the pages are there.
+//! Parks a message whose pages are on disk until they are loaded. Later messages on the same
+//! connection are parked with it.
 //!
 //! ```text
-//!   message ──all its pages are in memory──────────────────────────▶ handled
-//!      └─ some are on disk ─▶ first in the queue ──they have come──▶ handled, then those behind it
-//!   later messages of the connection ─▶ behind it
-//!   the connection ends ─▶ the queue is dropped, as if the network had lost it
+//!   message ──all of its pages are in memory──────────────────▶ handled
+//!      └─ some are on disk ─▶ head of the queue ──loaded──────▶ handled, then the rest
+//!   later messages on the connection ─▶ appended to the queue
+//!   the connection closes ─▶ the queue is dropped, as if the network had lost it
 //! ```
 //!
 //! **Invariants**
-//! 1. The messages of a connection are handled in their order, each with its pages in memory. So a leader
-//!    with pages on disk does what one without does whose network is slower, and answers come in the same
-//!    order.
-//! 2. Nobody waits for the pages of another. One case is left: a commit that has waited for the token, and
-//!    whose pages left memory meanwhile, is still decided before later ones.
-//! 3. What has come for somebody who waits for more stays: whoever waits holds it, and pages that somebody
-//!    holds are not evicted. A page that was changed meanwhile, written and evicted is asked for again.
+//! 1. The messages of a connection are handled in order, each with its pages in memory. A leader
+//!    with pages on disk therefore behaves like an in-memory leader on a slower network, and
+//!    replies in the same order.
+//! 2. A connection never waits for another connection's pages. The one exception is a commit whose
+//!    pages were evicted while it waited for the token, which is still decided before later
+//!    commits.
+//! 3. Loaded pages stay pinned while their message waits for further pages. A page that is
+//!    modified, checkpointed and evicted in the meantime is requested again.
 //!
-//! One message of a connection waits for pages at a time, so that the disk serves all connections in turn.
-//! Lines of a collapsed backlog wait in [`stale`](super::stale), pages of a checkpoint in
-//! [`pages`](super::pages). The replay of a log has nobody to serve meanwhile, and reads what it needs at
-//! once.
+//! Only one message per connection loads pages at a time, so connections share the disk fairly.
+//! Collapsed backlogs wait for pages in [`collapsed_backlog`](super::collapsed_backlog), and
+//! checkpoints in [`pages`](super::pages). Log replay reads pages synchronously, because it serves
+//! no stations.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -34,22 +35,23 @@ use super::pages::Waiter;
 use super::{Command, Leader, commit_token};
 use crate::{ConnectionId, Time};
 
-/// What was said on connections whose next message waits for pages.
+/// The queue of each connection whose next message is waiting for pages.
 pub(super) type ParkedMessages = BTreeMap<ConnectionId, ParkedQueue>;
 
-/// What was said on one of them.
+/// The parked messages of one connection.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct ParkedQueue {
     messages: VecDeque<ToLeader>,
     bytes: usize,
-    /// How many pages the first one still waits for,
+    /// Number of pages that the first message is still waiting for.
     missing: usize,
-    /// and those that have come.
+    /// The pages loaded so far for the first message, pinned against eviction.
     pinned_pages: Vec<Arc<PageBytes>>,
 }
 
 impl ParkedQueue {
-    /// Whether the station is gone for good, if it has said so or the opposite.
+    /// Returns `Some(true)` if a parked message ends the session, `Some(false)` if one only closes
+    /// the connection, and `None` otherwise.
     pub(super) fn has_left(&self) -> Option<bool> {
         self.messages.iter().find_map(|message| match message {
             ToLeader::Request(_, Request::Leave) => Some(true),
@@ -60,7 +62,7 @@ impl ParkedQueue {
 }
 
 impl Leader {
-    /// Handles a message, or sets it aside.
+    /// Handles a message, or parks it if it has to wait for pages.
     pub(super) fn handle_or_park(
         &mut self,
         now: Time,
@@ -68,14 +70,15 @@ impl Leader {
         message: ToLeader,
     ) {
         if let ToLeader::Request(_, Request::WriteBack(_)) = message {
-            // Others may wait for it, and this station for others.
+            // Parking a write-back could deadlock, because two stations may be waiting for each
+            // other's pages.
             return self.message(now, connection, message);
         }
         if let Some(queue) = self.parked.get_mut(&connection) {
             queue.bytes += message_size(&message);
             queue.messages.push_back(message);
             if queue.bytes > self.settings.reply_bytes_max {
-                // A station says again what was not answered.
+                // The station retransmits its unanswered requests after it reconnects.
                 self.close(connection);
                 self.on_closed(now, connection, false);
             } else if let Some(slot) = self.members.find_by_connection(connection) {
@@ -97,7 +100,7 @@ impl Leader {
         }
     }
 
-    /// Asks for the pages that a message needs and that are on disk; returns how many that are.
+    /// Requests the pages that `message` needs and that are not in memory. Returns their number.
     fn load_pages_for(&mut self, connection: ConnectionId, message: &ToLeader) -> usize {
         let waiter = Waiter::Connection(connection);
         match message {
@@ -114,7 +117,8 @@ impl Leader {
                     return missing;
                 };
                 if self.members.get(slot).outcomes.is_decided(commit.sequence) {
-                    // What it has changed may be missing here until it is answered.
+                    // The station may be unable to write back this commit's data until it gets the
+                    // reply.
                     return missing;
                 }
                 let dirty = commit.dirty.iter().map(|changed| changed.page);
@@ -151,13 +155,13 @@ impl Leader {
         }
     }
 
-    /// A page has come from disk: whoever waits for it goes on.
+    /// Installs a page that was read from disk, and resumes its waiters.
     pub(super) fn on_loaded(&mut self, now: Time, page: PageNumber, bytes: Arc<PageBytes>) {
         let waiters = self.pages.on_loaded(page, bytes);
         self.resume_waiters(now, page, waiters);
     }
 
-    /// A page is here: those who wait for it go on.
+    /// Resumes `waiters` now that `page` is available.
     pub(super) fn resume_waiters(&mut self, now: Time, page: PageNumber, waiters: Vec<Waiter>) {
         let waiters = waiters.into_iter();
         for waiter in waiters.filter(|waiter| *waiter != Waiter::Checkpoint) {
@@ -184,7 +188,7 @@ impl Leader {
         }
     }
 
-    /// Handles what was set aside of a connection, up to the next message that has to wait.
+    /// Handles a connection's parked messages until one of them has to wait for pages.
     fn resume_parked(&mut self, now: Time, connection: ConnectionId) {
         while let Some(queue) = self.parked.get_mut(&connection) {
             let Some(message) = queue.messages.pop_front() else {
@@ -206,14 +210,14 @@ impl Leader {
         }
     }
 
-    /// Ends a connection; what was set aside of it is not handled any more.
+    /// Closes a connection and drops its parked messages.
     pub(super) fn close(&mut self, connection: ConnectionId) {
         self.parked.remove(&connection);
         self.commands.push_back(Command::Close { connection });
     }
 }
 
-/// What a message counts for while it waits.
+/// Returns the number of bytes that a parked message counts toward the queue limit.
 fn message_size(message: &ToLeader) -> usize {
     let payload = match message {
         ToLeader::Request(_, request) => match request {

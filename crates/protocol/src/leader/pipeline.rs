@@ -1,9 +1,10 @@
-//! What a station that keeps several requests in flight has seen although it was not answered yet: its
-//! own commits, whose lines it may read at a snapshot before them.
+//! Validation of pipelined commits. A station with several requests in flight reads its own
+//! unconfirmed writes, although its snapshot predates them.
 //!
-//! A request of a pipeline ran on the changes of those before it. That holds for a line if nobody
-//! else wrote it between the snapshot and the station's own commit; a commit of which that is true of
-//! all lines is *seen* by those that follow it.
+//! Each pipelined request ran on top of its predecessors' writes. That view of a cache line is
+//! correct if no other station wrote it between the snapshot and the station's own commit. If this
+//! holds for all cache lines of a commit, the commit is *visible* to its successors and does not
+//! conflict with them.
 
 use std::collections::VecDeque;
 
@@ -15,7 +16,8 @@ use super::Leader;
 use super::outcomes::Outcome;
 use super::pages::Slot;
 
-/// Own commits that the station's next request has seen, beyond its snapshot; ascending.
+/// A station's own commits after its snapshot that are visible to its next request, in ascending
+/// order.
 #[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct OwnCommits(VecDeque<CommitNumber>);
 
@@ -28,14 +30,15 @@ impl OwnCommits {
         self.0.binary_search(&number).is_ok()
     }
 
-    /// Snapshots have reached `through`.
+    /// Drops the commits up to `through`, which the station's snapshot now includes.
     fn drop_through(&mut self, through: CommitNumber) {
         while self.0.front().is_some_and(|number| *number <= through) {
             self.0.pop_front();
         }
     }
 
-    /// At most `limit` are kept: of older ones the station had better been answered.
+    /// Adds a commit, and drops the oldest one beyond `limit`. The station should have received the
+    /// reply for that commit by now.
     pub(super) fn push(&mut self, number: CommitNumber, limit: usize) {
         if self.0.len() >= limit {
             self.0.pop_front();
@@ -45,7 +48,7 @@ impl OwnCommits {
 }
 
 impl Leader {
-    /// Whether the request may be ordered as far as those before it in its pipeline go.
+    /// Returns whether the request's predecessor in the pipeline has committed, or there is none.
     pub(super) fn check_predecessor(&mut self, slot: Slot, commit: &Commit) -> bool {
         let member = self.members.get_mut(slot);
         match commit.follows {
@@ -63,8 +66,9 @@ impl Leader {
         }
     }
 
-    /// Whether those that follow this request see its changes as they are in the heap: nobody else
-    /// has written these lines since its snapshot. Known of those that it has read.
+    /// Returns whether the successors of this request see the same data as the heap, because no
+    /// other station has written the modified cache lines since its snapshot. Validation already
+    /// ensures this for the cache lines in the read set.
     pub(super) fn is_visible_to_successors(&self, slot: Slot, commit: &Commit) -> bool {
         commit.follows.is_some()
             && commit.written_cache_lines().all(
@@ -81,7 +85,7 @@ impl Leader {
             )
     }
 
-    /// Commit `number` will have been seen by the requests that follow it.
+    /// Records that commit `number` is visible to the member's later requests.
     pub(super) fn record_own_commit(&mut self, slot: Slot, number: CommitNumber) {
         let limit = self.settings.outcomes_max;
         self.members.get_mut(slot).own_commits.push(number, limit);

@@ -1,4 +1,5 @@
-//! From the log back to a leader: the heap, the outcomes and the members as of the last record.
+//! Recovery. Rebuilds the heap, the commit outcomes and the member table from a checkpoint and the
+//! log.
 
 use std::sync::Arc;
 
@@ -15,64 +16,70 @@ use super::{Leader, StateError};
 use crate::Time;
 use crate::state_hash::Unhashed;
 
-/// Why a log cannot be the history of a heap, although each record is whole.
+/// An error for a log whose records are intact but inconsistent with each other or with the heap.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReplayError {
-    /// A commit does not follow the one before it.
-    #[error("commit {found} follows {newest}; the log is not the one this heap was written with")]
+    /// The commit numbers are not consecutive.
+    #[error("commit {found} follows commit {newest}; the log does not belong to this heap")]
     Gap {
-        /// The newest commit replayed.
+        /// The last commit that was replayed.
         newest: CommitNumber,
-        /// The commit found after it.
+        /// The commit number of the next record.
         found: CommitNumber,
     },
-    /// A record is older than one before it.
-    #[error("term or generation goes back after {newest}; segments of two logs were mixed")]
+    /// A record has a lower term or generation than its predecessor.
+    #[error("term or generation decreases after commit {newest}; segments of two logs were mixed")]
     StampRegression {
-        /// The newest commit replayed.
+        /// The last commit that was replayed.
         newest: CommitNumber,
     },
-    /// The state in a checkpoint cannot be read.
+    /// The leader state in the checkpoint cannot be decoded.
     #[error(transparent)]
     State(#[from] StateError),
-    /// Pages of a recovery line are missing.
+    /// The commit record of a team checkpoint is not preceded by all of its page records.
     #[error(
-        "pages of recovery line {found} are missing before it; segments of two logs were mixed"
+        "pages of team checkpoint {found} are missing from the log; segments of two logs were mixed"
     )]
     MissingTeamPages {
-        /// The line's commit.
+        /// The commit number of the team checkpoint.
         found: CommitNumber,
     },
-    /// The bytes of a commit were never here.
-    #[error("the bytes of commit {found} stayed with the station that wrote them")]
+    /// A commit was made in invalidate mode, so the log does not contain its data.
+    #[error("cannot replay commit {found}: its data was not logged (invalidate mode)")]
     DataNotLogged {
-        /// The commit.
+        /// The commit that has no data.
         found: CommitNumber,
     },
-    /// A commit writes beyond the heap.
-    #[error("{found} writes beyond the heap; the heap was larger when the log was written")]
+    /// A commit writes past the end of the heap.
+    #[error("commit {found} writes past the end of the heap; the log is from a larger heap")]
     BeyondHeap {
-        /// The commit.
+        /// The offending commit.
         found: CommitNumber,
     },
 }
 
 impl Leader {
-    /// Takes the next record of the log of a heap that did not start from a checkpoint.
+    /// Replays the next log record on a heap that did not start from a checkpoint.
     ///
     /// # Errors
-    /// [`ReplayError`] if the record cannot follow those before it; the leader is then of no use.
+    /// Returns a [`ReplayError`] if the record is inconsistent with its predecessors. The leader
+    /// must then be discarded.
     pub fn replay(&mut self, record: &Record) -> Result<(), ReplayError> {
-        self.replay_with(record, |page| unreachable!("no checkpoint holds {page}"))
+        self.replay_with(record, |page| {
+            unreachable!("cannot load page {page} without a checkpoint")
+        })
     }
 
-    /// Takes the next record of the log; `read` has what the checkpoint holds of a page, for the few that
-    /// are written too much to be left for later. There is nobody to be served meanwhile.
+    /// Replays the next log record.
+    ///
+    /// Writes to pages that are on disk are normally deferred. If the redo buffer is full, `read`
+    /// is called to load the page from the checkpoint. It may block, because no stations are served
+    /// during replay.
     ///
     /// # Errors
-    /// [`ReplayError`] if the record cannot follow those before it, and what `read` returns; the leader is
-    /// then of no use.
+    /// Returns a [`ReplayError`] if the record is inconsistent with its predecessors, or any error
+    /// from `read`. The leader must then be discarded.
     pub fn replay_with<E: From<ReplayError>>(
         &mut self,
         record: &Record,
@@ -131,7 +138,7 @@ impl Leader {
                 self.generation = stamp.generation;
                 self.rollback_points.push((stamp.generation, stamp.number));
             }
-            // What a leadership has begun to write, no other one ends.
+            // A new term never completes a team checkpoint that the previous term started.
             Body::Term => *self.team_wal = TeamWalWriter::default(),
             Body::Servers(servers) => *self.servers = servers.clone(),
             Body::CleanShutdown => {}
@@ -139,7 +146,7 @@ impl Leader {
         Ok(())
     }
 
-    /// All pages of a recovery line were read before.
+    /// Replays the commit record of a team checkpoint, whose page records are already staged.
     fn replay_team_checkpoint(
         &mut self,
         stamp: Stamp,
@@ -188,18 +195,20 @@ impl Leader {
             .insert(MemberState::new(member, link, Time(0), CommitNumber(0)));
     }
 
-    /// What is due while another page server leads, whose log is [replayed](Self::replay_with) here record by
-    /// record: checkpoints. The log is folded for them, as pages are where replayed ones are.
+    /// Runs eviction and periodic checkpoints on a follower, which [replays](Self::replay_with) the
+    /// leader's log record by record. A follower builds its checkpoints from the log, because
+    /// replayed pages need not be in memory.
     pub fn follower_tick(&mut self, now: Time) {
         self.relieve_memory_pressure(now);
         self.checkpoint_if_due(now);
     }
 
-    /// Starts from a checkpoint: it was cut at `stamp`, holds `pages`, and came with `state`. The log
-    /// behind it is replayed next.
+    /// Initializes the leader from the checkpoint at position `stamp`, which contains `pages` and
+    /// the encoded `state`. Replay the rest of the log next.
     ///
     /// # Errors
-    /// [`ReplayError`] if this is no state of this heap; the leader is then of no use.
+    /// Returns a [`ReplayError`] if the checkpoint is not valid for this heap. The leader must then
+    /// be discarded.
     pub fn start_from(
         &mut self,
         stamp: Stamp,
@@ -218,19 +227,23 @@ impl Leader {
         Ok(())
     }
 
-    /// Begins the leadership of `term`, which is on disk; everything replayed may be revealed. If
-    /// answered commits may be missing, `new_generation` separates what follows from what was lost.
+    /// Starts to lead in `term`, which must already be on disk. All replayed commits may now be
+    /// revealed.
     ///
-    /// It need not be the one after the last in the log: a generation may have been begun, shown to
-    /// stations, and lost with its record.
+    /// Pass `new_generation` if acknowledged commits may have been lost, to distinguish new commits
+    /// from the lost ones. It need not be the successor of the last generation in the log, because
+    /// stations may have seen a generation whose record was lost.
     ///
     /// # Panics
-    /// If the term or the generation is not newer than those of the log.
+    /// Panics if the term or the generation is not newer than that of the log.
     pub fn start(&mut self, now: Time, term: Term, new_generation: Option<Generation>) {
-        assert!(term > self.term, "a term begins once");
+        assert!(
+            term > self.term,
+            "the new term must be greater than the last term in the log"
+        );
         assert!(
             new_generation.is_none_or(|generation| generation > self.generation),
-            "a generation begins once"
+            "the new generation must be greater than the last generation in the log"
         );
         self.term = term;
         self.is_leader = true;
@@ -264,11 +277,12 @@ impl Leader {
         self.ensure_first_checkpoint(now);
     }
 
-    /// Restarts the failure timeout of all members. Call it before each tick while a new leader does
-    /// not accept connections yet, because the members cannot resume their sessions until then.
+    /// Restarts the failure timeout of all members. Call it before each tick while a new leader
+    /// does not accept connections yet, because the members cannot resume their sessions until
+    /// then.
     ///
-    /// The election counts towards the timeout, so that a station that crashed together with the
-    /// old leader is removed as quickly as any other.
+    /// The election counts toward the timeout, so that a station that crashed together with the old
+    /// leader is removed as quickly as any other.
     pub fn restart_timeouts(&mut self, now: Time) {
         let election = self
             .settings

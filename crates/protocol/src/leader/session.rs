@@ -1,5 +1,5 @@
-//! Sessions: how a connection becomes a member's, what a member says outside of commits, and how
-//! members end.
+//! Session handling: joining, resuming, fetching pages, leaving, and removing members that time
+//! out.
 
 use std::collections::BTreeMap;
 
@@ -22,14 +22,14 @@ use crate::{ConnectionId, Span, Time};
 impl Leader {
     pub(super) fn message(&mut self, now: Time, connection: ConnectionId, message: ToLeader) {
         match message {
-            // Who the page servers are is decided among them.
+            // Changes to the set of page servers are decided by the replication layer.
             ToLeader::Status | ToLeader::ChangeServers { .. } => {
                 self.commands.push_back(Command::SendStatus { connection });
             }
             ToLeader::Shutdown => self.shutdown(connection),
             _ if self.stopping => self.refuse(connection, SessionRejection::ShuttingDown),
             ToLeader::Query(query) => self.handle_query(now, connection, &query),
-            // Those who want them are on a connection of their own, and heard by the driver.
+            // Follower reads use a dedicated connection that the driver handles.
             ToLeader::FollowerRead(_) => {
                 self.refuse(
                     connection,
@@ -60,7 +60,7 @@ impl Leader {
         };
         let member = self.members.get(slot).member;
         if sender != IncarnationTag::new(member.incarnation, self.generation) {
-            return; // A message from an earlier life changes nothing.
+            return; // Ignore messages from an earlier incarnation or generation.
         }
         self.members.record_contact(slot, now);
         let result = match request {
@@ -75,7 +75,7 @@ impl Leader {
                 self.make_urgent(slot);
             }),
             Request::Durable { through } => self.handle_durable_request(now, slot, through),
-            // Who asks again for what it holds is granted it again: each is an answer that waits.
+            // Each repeated request queues another grant, so the backlog limit applies.
             Request::Token { attempt_us } => self
                 .check_reply_backlog(slot)
                 .map(|()| self.request_token(slot, Span::from_micros(attempt_us.into()))),
@@ -114,8 +114,8 @@ impl Leader {
         self.schedule_lazy_flush(now);
     }
 
-    /// Whether one more answer may wait for the member: who asks without reading is not served for
-    /// ever.
+    /// Checks that the member's queued replies are within the limit. This stops a station that
+    /// sends requests without reading the replies.
     pub(super) fn check_reply_backlog(&self, slot: Slot) -> Result<(), Violation> {
         let waiting = self.members.get(slot).stream.reply_bytes();
         if waiting > self.settings.reply_bytes_max {
@@ -177,7 +177,8 @@ impl Leader {
         self.schedule_lazy_flush(now);
     }
 
-    /// Drops the member whose number a newcomer takes over, unless it is alive.
+    /// Removes the disconnected member whose station id a joining station claims. Fails if that
+    /// member is still connected.
     fn remove_predecessor(&mut self, station: StationId) -> Result<(), SessionRejection> {
         let Some(slot) = self.members.find_by_station(station) else {
             return Ok(());
@@ -194,8 +195,8 @@ impl Leader {
         if self.was_deposed(resume.generation, resume.through) {
             return self.close(connection);
         }
-        // Also if its joining was lost with the commits that it has seen: to begin a new life would
-        // hide that they are gone.
+        // Report the rollback even if the station's join record was lost too. Letting it rejoin as
+        // a new incarnation would hide the loss of commits that it has seen.
         if let Some(refusal) = self.check_rollback(resume.generation, resume.through) {
             if let Some(slot) = slot {
                 self.reject_resume(slot, connection);
@@ -236,14 +237,14 @@ impl Leader {
         *state.last_sent = now;
         state.awaits_durable = None;
         state.is_watching = false;
-        // The connection that was named before may be the lost one.
+        // The driver may have been notified for the old connection only.
         state.priority = SendPriority::None;
         self.send_welcome(slot, connection, resume.through);
         self.pages.resend_recalls(slot);
         self.make_urgent(slot);
     }
 
-    /// Drops the member that may not resume on `connection`, with the connection that it had.
+    /// Removes a member that may not resume on `connection`, and closes its previous connection.
     fn reject_resume(&mut self, slot: Slot, connection: ConnectionId) {
         let old = self.members.get(slot).connection();
         self.remove_member(slot);
@@ -252,18 +253,20 @@ impl Leader {
         }
     }
 
-    /// Whether a station has seen what this leader, one of several page servers, does not have: then another one leads
-    /// already, and the station will find it.
+    /// Returns whether a station has seen a newer state than this replicated leader has. In that
+    /// case another server already leads, and the station will find it.
     fn was_deposed(&self, generation: Generation, through: CommitNumber) -> bool {
         let is_newer =
             generation > self.generation || generation == self.generation && through > self.logged;
         self.settings.is_replicated && is_newer
     }
 
-    /// What a station of `generation` that has seen the heap up to `through` must hear if commits were lost since.
+    /// Returns a rollback error if commits were lost since a station saw the heap at `generation`
+    /// and `through`.
     ///
-    /// That is so even if it has seen none of these: a process may have several stations, and one must not go on with what
-    /// another one, which has, has told it. A station that has seen nothing at all knows nothing.
+    /// The error applies even if the station saw none of the lost commits, because it may depend on
+    /// another station in its process that did. Only a station that has seen no commit at all is
+    /// exempt.
     fn check_rollback(
         &mut self,
         generation: Generation,
@@ -277,7 +280,7 @@ impl Leader {
         if is_admitted && generation <= self.generation && through <= self.logged {
             return None;
         }
-        // What it lives on from is the oldest of the states that the heap went back to since.
+        // Report the earliest rollback point since the station's generation.
         let later = self
             .rollback_points
             .iter()
@@ -297,8 +300,9 @@ impl Leader {
         })
     }
 
-    /// Answered commits are missing: what follows must not be mistaken for them. Everybody who has
-    /// seen a commit learns that the heap was rolled back.
+    /// Starts a new generation because acknowledged commits are missing and their numbers will be
+    /// reused. Closes all connections, so that every station that has seen a commit learns of the
+    /// rollback.
     fn start_new_generation(&mut self) {
         self.generation = Generation(self.generation.0 + 1);
         self.rollback_points
@@ -312,7 +316,8 @@ impl Leader {
         }
     }
 
-    /// Makes the member a holder of exactly the pages it lists; returns what it missed of them.
+    /// Makes the member a holder of exactly the pages that it lists. Returns the cache lines of
+    /// those pages that changed while it was disconnected.
     fn restore_held_pages(
         &mut self,
         slot: Slot,
@@ -333,8 +338,8 @@ impl Leader {
     fn send_welcome(&mut self, slot: Slot, connection: ConnectionId, through: CommitNumber) {
         let member = self.members.get(slot).member;
         let members = self.members.iter().map(|(_, state)| state.member);
-        // Who was dropped after `through` may have commits up to there that are not known to this
-        // member yet; it learns of their end with the commits.
+        // A member that was removed after `through` may have commits that the new member has not
+        // seen yet. Its departure is sent later, in order with those commits.
         let leaving = self.leaving.iter().map(|(_, member)| *member);
         let welcome = Welcome {
             station: member.station,
@@ -407,7 +412,7 @@ impl Leader {
         Ok(())
     }
 
-    /// The pages of ascending runs, all of them within the heap.
+    /// Checks that `ranges` are non-empty, ascending and within the heap, and returns their pages.
     fn validate_ranges<'r>(
         &self,
         ranges: &'r [PageRange],
@@ -439,7 +444,7 @@ impl Leader {
         }
     }
 
-    /// Ends an incarnation; everybody else is told, in order.
+    /// Ends an incarnation, logs its departure, and notifies the other members in log order.
     pub(super) fn remove_member(&mut self, slot: Slot) {
         self.token.remove_member(slot);
         self.handle_owner_failure(slot);
@@ -482,7 +487,7 @@ impl Leader {
         self.schedule_lazy_flush(now);
     }
 
-    /// The member has no connection any more, and may come back.
+    /// Marks a member as disconnected. It can still resume its session.
     fn mark_disconnected(&mut self, now: Time, slot: Slot) {
         self.token.remove_member(slot);
         self.members.relink(
@@ -493,7 +498,7 @@ impl Leader {
         );
     }
 
-    /// Drops who was silent or away for too long.
+    /// Removes the members whose failure timeout or resume timeout has expired.
     pub(super) fn expire_sessions(&mut self, now: Time) {
         for slot in self.members.slots() {
             let state = self.members.get(slot);
@@ -535,12 +540,13 @@ impl Leader {
         self.commands.push_back(Command::Shutdown { connection });
     }
 
-    /// The last that is logged, after a [`Command::Shutdown`]: nothing is missing behind it.
+    /// Appends the final record after a [`Command::Shutdown`]. The record shows recovery that the
+    /// log is complete.
     pub fn log_shutdown(&mut self) {
         self.append(Body::CleanShutdown);
     }
 
-    /// Sees to it that what nobody waits for is sent soon.
+    /// Starts the timer for delayed batches if any are pending.
     pub(super) fn schedule_lazy_flush(&mut self, now: Time) {
         if !self.lazy.is_empty() && self.lazy_due.is_none() {
             self.lazy_due = Some(Unhashed(now + self.settings.stream_delay));

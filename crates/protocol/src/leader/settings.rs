@@ -1,77 +1,83 @@
-//! What a leader is told at its birth: bounds, times, and what its answers promise.
+//! The leader's configuration: limits, timeouts and durability.
 
 use plurix_wire::{Coherence, Durability, Snooping, StationCheckpoints};
 
 use super::CheckpointSettings;
 use crate::Span;
 
-/// Lines copied for a slow station may always take so many bytes: with none, a station that is
-/// slower than the others write would never be told all of one commit.
+/// Lower bound on the size limit for freezing a collapsed backlog, in bytes. Without freezing, a
+/// station whose link is slower than the write rate would never reach a consistent snapshot.
 pub const FROZEN_BYTES_MIN: usize = 64 << 10;
 
-/// Bounds and times of a leader.
+/// Configuration of a [`Leader`](super::Leader).
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Size of the heap, a whole number of pages.
+    /// Size of the heap in bytes. Must be a multiple of the page size.
     pub heap_bytes: u64,
-    /// What an answer promises.
+    /// The durability that an acknowledged commit has.
     pub durability: Durability,
-    /// There are several page servers: nothing is revealed before [`Event::Logged`](super::Event::Logged) says
-    /// that a majority has it.
+    /// Whether the log is replicated. If so, a commit is not revealed until
+    /// [`Event::Logged`](super::Event::Logged) reports that a quorum has it.
     pub is_replicated: bool,
-    /// Where the bytes that a commit changes are.
+    /// Whether commits carry their data (write-update) or leave it at the station
+    /// (write-invalidate).
     pub coherence: Coherence,
-    /// When stations hand over what they keep of them.
+    /// When stations write back their dirty data in invalidate mode.
     pub station_checkpoints: StationCheckpoints,
-    /// How the leader hears what stations of a team send each other.
+    /// How the leader snoops the pages that a team's stations send to each other.
     pub snooping: Snooping,
-    /// Pages that are kept of what was heard.
+    /// Capacity of the snoop cache in pages.
     pub snooped_pages_max: usize,
-    /// Most members at a time.
+    /// Maximum number of concurrent members.
     pub stations_max: u32,
-    /// Pages for which the last writer of each line is known.
+    /// Number of recently written pages for which conflicts are detected per cache line instead of
+    /// per page.
     pub recent_pages: usize,
-    /// Bytes of before- and after-images kept to serve older snapshots.
+    /// Maximum size in bytes of the before- and after-images that are retained to serve older
+    /// snapshots.
     pub version_store_bytes_max: usize,
-    /// Bytes of deltas a slow station may be behind before they collapse, and of lines copied for
-    /// it then.
+    /// Maximum bytes of deltas queued for one station before its backlog collapses. Also limits the
+    /// size of a frozen backlog.
     pub backlog_bytes_max: usize,
-    /// Bytes of served pages and answers that may wait for one station, and of what may be said on one
-    /// connection while pages come from disk.
+    /// Maximum bytes of pages and replies queued for one station. Also limits the messages parked
+    /// on one connection while pages are loaded from disk.
     pub reply_bytes_max: usize,
-    /// A batch ends after the item that takes it beyond this.
+    /// Target size of a batch in bytes. The last item may exceed it.
     pub batch_bytes: usize,
-    /// Outcomes kept for one station.
+    /// Maximum number of unacknowledged commit outcomes per station.
     pub outcomes_max: usize,
-    /// Commits of others wait for the holder of the token at most this long.
+    /// Maximum time for which the token holder can delay other stations' commits.
     pub token_lease_max: Span,
-    /// Bytes of commits that may wait for it; beyond, its lease is over.
+    /// Maximum bytes of commits that wait for the token holder. Exceeding it revokes the lease.
     pub token_bytes_max: usize,
-    /// A station silent for longer is dropped.
+    /// Time without a message after which a connected station is removed.
     pub failure_timeout: Span,
-    /// A station whose connection was lost, without proof that it died, may resume this long.
+    /// Time within which a disconnected station can resume its session, unless its process is known
+    /// to have exited.
     pub resume_timeout: Span,
-    /// Time that passes without a leader before this one is elected; zero for a single page server.
+    /// Time that the cluster spends without a leader before this one is elected. Zero for a
+    /// standalone page server.
     pub election_timeout: Span,
-    /// A member hears from the leader at least this often.
+    /// Maximum interval between two messages to a member.
     pub heartbeat_interval: Span,
-    /// Changes that nobody waits for are held back this long, to be sent together.
+    /// Delay for batching the updates that no station is waiting for.
     pub stream_delay: Span,
-    /// When and how checkpoints are taken, beside those that are asked for.
+    /// Settings for periodic checkpoints, or `None` to take checkpoints only on demand.
     pub checkpoint: Option<CheckpointSettings>,
-    /// Pages in memory, beyond those that no checkpoint on disk holds.
+    /// Maximum number of pages in memory. Pages that are not in a checkpoint yet cannot be evicted,
+    /// and may exceed the limit.
     pub resident_pages_max: usize,
-    /// Bytes of what a replayed log wrote that are kept until their pages are asked for.
+    /// Maximum bytes of replayed writes that are deferred until their pages are loaded.
     pub redo_bytes_max: usize,
 }
 
 impl Settings {
-    /// Whether a commit may be revealed as soon as it is appended.
+    /// Returns whether a commit may be revealed as soon as it is appended to the log.
     pub(super) fn reveals_on_append(&self) -> bool {
         self.durability == Durability::Memory && !self.is_replicated
     }
 
-    /// The defaults for a heap of `heap_bytes`.
+    /// Returns the default settings for a heap of `heap_bytes` bytes.
     #[must_use]
     pub fn new(heap_bytes: u64, durability: Durability) -> Self {
         Self {

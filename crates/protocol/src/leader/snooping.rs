@@ -1,14 +1,15 @@
-//! Pages that the leader has heard pass between stations: a recovery line need not bring them.
+//! Cache of pages snooped from the traffic between stations. A team checkpoint does not have to
+//! upload a page that is in this cache.
 //!
 //! ```text
-//!   Event::Overheard ──► kept, the newest of them
-//!                           ▲ is it there?
-//!   Name(pages, digests) ───┴─ yes ──► put aside, as if it had been handed over
-//!                              no ───► Wanted ──► Pages
+//!   Event::Snooped ──► cache of the most recent pages
+//!                         ▲ lookup
+//!   (page, digest) list ──┴─ hit ───► added to the shard, as if uploaded
+//!                            miss ──► requested from the station ──► uploaded
 //! ```
 //!
-//! **Invariant**: a page is taken only if its bytes have the digest that its station names now. So nothing that was heard
-//! too early, was forged or damaged can get into a line.
+//! **Invariant**: a cached page is used only if its digest equals the one that the station sent for
+//! this checkpoint. A stale, forged or corrupt page therefore cannot enter a checkpoint.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -24,31 +25,31 @@ use super::Leader;
 use super::team_checkpoint::RequestResult;
 use crate::ConnectionId;
 
-/// A page that has passed between stations.
+/// A page snooped from the traffic between stations.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct SnoopedPage {
-    /// Which it was said to be.
+    /// The page number claimed by the sender.
     pub page: PageNumber,
-    /// The digest of its bytes, as the driver has computed it.
+    /// The digest of `bytes`, computed by the driver.
     pub digest: Digest,
-    /// What was heard.
+    /// The page's contents.
     pub bytes: Arc<PageBytes>,
 }
 
-/// See the module's text.
+/// A FIFO cache of snooped pages, keyed by page number and digest.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct SnoopCache {
     pages: BTreeMap<(PageNumber, Digest), Arc<PageBytes>>,
-    /// In the order in which they were heard.
+    /// The keys in insertion order.
     order: VecDeque<(PageNumber, Digest)>,
-    /// Pages of lines since the last checkpoint,
+    /// Number of lookups since the last heap checkpoint.
     lookups: u64,
-    /// and those of them that had to be asked for.
+    /// Number of cache misses since the last heap checkpoint.
     misses: u64,
 }
 
 impl SnoopCache {
-    /// Keeps a page, and at most so many in all.
+    /// Inserts a page, and evicts the oldest pages in excess of `capacity`.
     pub(super) fn insert(&mut self, snooped: SnoopedPage, capacity: usize) {
         let key = (snooped.page, snooped.digest);
         if self.pages.insert(key, snooped.bytes).is_none() {
@@ -61,7 +62,7 @@ impl SnoopCache {
         }
     }
 
-    /// The page whose bytes have this digest, if it was heard.
+    /// Looks up the version of `page` that has this digest.
     fn find(&self, page: PageNumber, digest: &Digest) -> Option<&Arc<PageBytes>> {
         if mutant::triggers(Mutant::TrustSnoopedPage) {
             let (first, last) = (Digest([0; 32]), Digest([u8::MAX; 32]));
@@ -71,7 +72,8 @@ impl SnoopCache {
         self.pages.get(&(page, *digest))
     }
 
-    /// Of the pages in lines since this was last asked, how many per cent no station had to send; `None` if there were none.
+    /// Returns the hit rate in percent and resets the counters. Returns `None` if there were no
+    /// lookups.
     pub(super) fn take_hit_percent(&mut self) -> Option<u8> {
         let lookups = std::mem::take(&mut self.lookups);
         let misses = std::mem::take(&mut self.misses);
@@ -80,7 +82,8 @@ impl SnoopCache {
 }
 
 impl Leader {
-    /// A station names pages of its part: those that were heard are put aside, and the others asked for.
+    /// Handles the page digests of a shard: adds the cached pages to the shard, and requests the
+    /// others from the station.
     pub(super) fn handle_digests(
         &mut self,
         connection: ConnectionId,
@@ -93,7 +96,7 @@ impl Leader {
             }
         }
         let mut missing = Vec::new();
-        // The part may be of a line that was given up: then nothing is wanted.
+        // If the checkpoint was abandoned, no pages are requested.
         if let Some(shard) = self.team_checkpoints.shard(connection) {
             for (page, digest) in digests.iter().flat_map(PageDigests::iter) {
                 self.snoop_cache.lookups += 1;
@@ -133,7 +136,7 @@ mod tests {
             found.map(|bytes| bytes[0]) == Some(value)
         };
         assert!(has(2, 1) && has(1, 2) && has(3, 3));
-        assert!(!has(1, 1), "the oldest is forgotten");
-        assert!(!has(2, 2), "it never held that");
+        assert!(!has(1, 1), "the oldest page must be evicted");
+        assert!(!has(2, 2), "a different digest must not match");
     }
 }

@@ -1,17 +1,17 @@
-//! What a leader needs of itself, beside the pages, to go on from a checkpoint: generations, members,
-//! and the outcomes that they may still ask about.
+//! Encoding of the leader state that a checkpoint stores with the pages: rollback points, members,
+//! unacknowledged commit outcomes, team checkpoints and page servers.
 //!
 //! ```text
-//!  version u32 | cuts u32 | (generation u32, number u64) × cuts
-//!              | members u32 | member × members
+//!  state:  version u32 | rollbacks u32 | (generation u32, number u64) × rollbacks
+//!          | members u32 | member × members
+//!          | teams u32 | (team u64, number u64, len u32, bytes) × teams    since version 2
+//!          | records u64 | len u32 | page servers, as in the log           since version 3
 //!  member: station u32 | incarnation u64 | observer u32 | newest u64 | acknowledged u64
 //!          | outcomes u32 | (sequence u64, number u64) × outcomes
-//!              | lines u32 | (team u64, number u64, bytes u32, bytes) × lines   since version 2
-//!              | records u64 | bytes u32 | page servers, as in the log          since version 3
 //! ```
 //!
-//! All integers are little-endian. It lies in an image, which has a checksum; a state that breaks
-//! these rules all the same is refused.
+//! All integers are little-endian. The enclosing checkpoint file has a checksum, but the decoder
+//! still rejects any malformed state.
 
 use plurix_wire::message::Member;
 use plurix_wire::message::team_checkpoint::TeamCheckpoint;
@@ -27,22 +27,23 @@ use crate::state_hash::Unhashed;
 
 const VERSION: u32 = 3;
 
-/// Why bytes are no leader's state.
+/// An error decoding the leader state in a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StateError {
-    /// A newer Plurix wrote it.
+    /// The state was written by a newer version of Plurix.
     #[error(
-        "the leader's state in the checkpoint has version {0}, this program reads {VERSION}; use a newer one"
+        "the leader state in the checkpoint has format version {0}, but this program supports \
+         only up to version {VERSION}; upgrade Plurix"
     )]
     UnsupportedVersion(u32),
-    /// It breaks the format.
-    #[error("the leader's state in the checkpoint is malformed; go back to an older checkpoint")]
+    /// The state is truncated or inconsistent.
+    #[error("the leader state in the checkpoint is malformed; roll back to an older checkpoint")]
     Malformed,
 }
 
 impl Leader {
-    /// What goes into a checkpoint beside the pages, for [`start_from`](Self::start_from).
+    /// Encodes the leader state to store in a checkpoint, for [`start_from`](Self::start_from).
     #[must_use]
     pub fn encode_state(&self) -> Vec<u8> {
         let mut out = Vec::new();
@@ -87,7 +88,8 @@ impl Leader {
         out
     }
 
-    /// Takes over what [`encode_state`](Self::encode_state) wrote at the cut `stamp`.
+    /// Restores the state that [`encode_state`](Self::encode_state) produced at checkpoint position
+    /// `stamp`.
     pub(super) fn decode_state(&mut self, stamp: &Stamp, bytes: &[u8]) -> Result<(), StateError> {
         let mut input = Reader(bytes);
         let version = input.u32().ok_or(StateError::Malformed)?;
@@ -106,8 +108,8 @@ impl Leader {
             .ok_or(StateError::Malformed)
     }
 
-    /// Whether nothing in the state is newer than the cut: else an incarnation, or the number of a
-    /// commit, would be given a second time.
+    /// Checks that nothing in the state is newer than the checkpoint position `stamp`. Otherwise an
+    /// incarnation or a commit number could be assigned twice.
     fn is_consistent_with(&self, stamp: &Stamp) -> bool {
         let ascend = self
             .rollback_points
@@ -192,7 +194,7 @@ impl Leader {
     }
 }
 
-/// What is left to be read.
+/// The input that remains to be decoded.
 struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {

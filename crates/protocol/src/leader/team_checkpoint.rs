@@ -1,21 +1,23 @@
-//! Recovery lines of teams, as the leader sees them: what members hand over is put aside until the parts
-//! of all have come, and replaces their pages in the heap then, as one commit.
+//! The leader's side of team checkpoints. The shards that a team's stations upload are staged until
+//! all are complete, and then replace their pages in the heap in a single commit.
 //!
 //! ```text
-//!   Offer, Pages … Complete ──► put aside ──all parts complete──► into the log ──► one commit ──► Taken
-//!                                  │ a member is lost or withdraws, a connection ends
-//!                                  └──────► dropped ──► Refused
+//!   begin, pages …, end shard ─► staged ──all shards complete──► logged ──► one commit ──► reply
+//!                                  │ a member fails or withdraws, or a connection closes
+//!                                  └──────► dropped ──► rejected
 //! ```
 //!
-//! How a line gets into the log, and when there is no room for it, is told in [`team_checkpoint_wal`](super::team_checkpoint_wal).
+//! See [`team_checkpoint_wal`](super::team_checkpoint_wal) for how a checkpoint is logged, and for
+//! what happens if the log is full.
 //!
 //! **Invariants**
-//! 1. A line is taken only while all who handed over parts of it are members: so a team that was formed
-//!    because one of them was lost finds the line it asks for unchanged.
-//! 2. Pages that changed since a line are added to that line alone.
-//! 3. Once a team has asked for the newest line, no line of an earlier formation is taken, although its
-//!    lives may be the same.
-//! 4. No line waits for a part that its member has withdrawn, whoever comes first.
+//! 1. A checkpoint commits only while all stations that uploaded a shard are members. A team that
+//!    recovers from the failure of one of them therefore finds its latest checkpoint unchanged.
+//! 2. An incremental shard is applied only to the checkpoint on which it is based.
+//! 3. Once a team has queried its latest checkpoint, no checkpoint from an earlier membership epoch
+//!    commits, even if the incarnations are the same.
+//! 4. A checkpoint never waits for a withdrawn shard, regardless of the order in which the messages
+//!    arrive.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,56 +37,58 @@ use super::team_checkpoint_wal::WriteCursor;
 use crate::{ConnectionId, Time};
 use plurix_wire::{CommitNumber, Incarnation, PAGE_BYTES, PageBytes, PageNumber, TeamId, WriteSet};
 
-/// Of so many teams it is known how they go on from their newest lines, and which formation is the newest.
-/// A team that is removed does not count.
+/// Maximum number of teams whose checkpoint state and current epoch are retained. Removed teams do
+/// not count.
 pub(super) const TEAMS_MAX: usize = 1024;
 
-/// Once lines have changed so many pages, 16 MiB, a checkpoint is taken behind the next one, though none is due.
+/// Number of dirty pages (16 MiB) at which a team checkpoint triggers an unscheduled heap
+/// checkpoint.
 const HEAP_CHECKPOINT_THRESHOLD_PAGES: u64 = 4096;
 
-/// The lines of all teams.
+/// The committed and pending checkpoints of all teams.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct TeamCheckpoints {
     newest: BTreeMap<TeamId, CommitNumber>,
-    /// What their coordinators said of them, of the last ones.
+    /// The coordinator's state for each team's latest checkpoint, up to `TEAMS_MAX` of them.
     states: BTreeMap<CommitNumber, Vec<u8>>,
-    /// What is being handed over.
+    /// The checkpoints that are being uploaded or logged.
     pub(super) pending: BTreeMap<TeamId, PendingCheckpoint>,
-    /// How often a team has begun in this term,
+    /// Number of membership epochs started in this term.
     epoch_counter: u32,
-    /// and which formation of each is the newest.
+    /// The current membership epoch of each team.
     epochs: BTreeMap<TeamId, u64>,
-    /// The newest line of each that will not be complete: who offers a part of it later hears that at once.
+    /// Epoch and ordinal of each team's latest abandoned checkpoint, so that late shards are
+    /// rejected immediately.
     abandoned: BTreeMap<TeamId, (u64, u32)>,
     /// The commit of this leader's newest [discard](super::discard).
     pub(super) last_discard: CommitNumber,
 }
 
-/// A line of which not all parts have come.
+/// A team checkpoint that is not committed yet.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct PendingCheckpoint {
     epoch: u64,
     ordinal: u32,
-    /// Of the first part that was offered.
+    /// The base checkpoint of the first shard that arrived.
     base: CheckpointBase,
-    /// By rank.
+    /// The shards, indexed by rank.
     pub(super) shards: Vec<Option<Shard>>,
     pub(super) cursor: WriteCursor,
 }
 
-/// What one member hands over.
+/// One station's share of a team checkpoint.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct Shard {
     connection: ConnectionId,
     incarnation: Incarnation,
-    /// In the order in which they came.
+    /// The pages in order of arrival.
     pub(super) pages: Vec<(PageNumber, Arc<PageBytes>)>,
-    /// Once it is complete.
+    /// The station's state. Set once the shard is complete.
     state: Option<Vec<u8>>,
 }
 
 impl TeamCheckpoints {
-    /// The newest line of each team. Of one that was forgotten the number alone is left.
+    /// Iterates over the latest checkpoint of each team. The state is empty if it was evicted.
     pub(super) fn newest(&self) -> impl ExactSizeIterator<Item = (TeamId, CommitNumber, &[u8])> {
         self.newest.iter().map(|(team, number)| {
             let state = self.states.get(number);
@@ -92,8 +96,11 @@ impl TeamCheckpoints {
         })
     }
 
-    /// Takes the newest line of a team. The oldest of very many are forgotten: their teams can be told that
-    /// they cannot go back to them, and not that there was none, as their pages are no longer zeros.
+    /// Records a team's latest checkpoint.
+    ///
+    /// Beyond `TEAMS_MAX` teams, the oldest state is evicted but its commit number is retained.
+    /// That team then gets an error instead of "no checkpoint", which would be wrong because its
+    /// pages are no longer zero.
     pub(super) fn insert(&mut self, team: TeamId, checkpoint: TeamCheckpoint) {
         if let Some(before) = self.newest.insert(team, checkpoint.number) {
             self.states.remove(&before);
@@ -112,7 +119,7 @@ impl TeamCheckpoints {
         }
     }
 
-    /// The newest line of a team, if there is one.
+    /// Returns a team's latest checkpoint, if any. Fails if its state was evicted.
     fn find(&self, team: TeamId) -> Result<Option<TeamCheckpoint>, TeamCheckpointError> {
         let Some(number) = self.newest.get(&team).copied() else {
             return Ok(None);
@@ -124,7 +131,7 @@ impl TeamCheckpoints {
             .ok_or(TeamCheckpointError::BaseMismatch(number))
     }
 
-    /// The commit that took the newest line of any team.
+    /// Returns the commit number of the most recent checkpoint of any team.
     pub(super) fn last(&self) -> CommitNumber {
         self.newest.values().copied().max().unwrap_or_default()
     }
@@ -133,7 +140,7 @@ impl TeamCheckpoints {
         self.newest.get(&team).copied().unwrap_or_default()
     }
 
-    /// Whether an offer is not of a formation that has ended, as far as is known.
+    /// Returns `false` if `header` is known to be from a superseded membership epoch.
     fn is_current(&self, header: &ShardHeader) -> bool {
         let epoch = self.epochs.get(&header.team);
         let epoch = epoch.filter(|_| !mutant::triggers(Mutant::AcceptOldEpoch));
@@ -154,14 +161,14 @@ impl TeamCheckpoints {
         insert_bounded(&mut self.abandoned, team, newest);
     }
 
-    /// Whether all parts of the line that a team hands over have come.
+    /// Returns whether all shards of the team's pending checkpoint have arrived.
     pub(super) fn is_complete(&self, team: TeamId) -> bool {
         self.pending
             .get(&team)
             .is_some_and(PendingCheckpoint::is_complete)
     }
 
-    /// A team of which that is so.
+    /// Returns a team whose pending checkpoint has all of its shards.
     pub(super) fn next_complete(&self) -> Option<TeamId> {
         let mut teams = self.pending.iter();
         teams
@@ -200,7 +207,7 @@ impl PendingCheckpoint {
     }
 
     fn matches_header(&self, header: &ShardHeader) -> bool {
-        // Of several parts that hold all, each says on its own what it needs to be there.
+        // Cumulative shards may name different base checkpoints. Each base is checked separately.
         let is_compatible = match (self.base, header.base) {
             (CheckpointBase::Cumulative(_), CheckpointBase::Cumulative(_)) => true,
             (one, other) => one == other,
@@ -214,7 +221,7 @@ impl PendingCheckpoint {
         shards.all(|shard| shard.as_ref().is_some_and(|shard| shard.state.is_some()))
     }
 
-    /// What the coordinator says of the line; it is the first.
+    /// Returns the state uploaded by the coordinator, which has rank 0.
     pub(super) fn state(&self) -> &[u8] {
         let first = self.shards.first().and_then(Option::as_ref);
         let state = first.and_then(|shard| shard.state.as_deref());
@@ -225,7 +232,7 @@ impl PendingCheckpoint {
 pub(super) type RequestResult = Result<(), TeamCheckpointError>;
 
 impl Leader {
-    /// Takes what a member of a team says of recovery lines.
+    /// Handles a team member's request to upload, query, load or discard checkpoint data.
     pub(super) fn handle_team_checkpoint_request(
         &mut self,
         now: Time,
@@ -285,7 +292,7 @@ impl Leader {
             }
         };
         if let Err(refusal) = result {
-            // The others hear that it is abandoned, and this one why.
+            // The sender gets the specific error, and the other stations get "abandoned".
             if let Some(team) = self.team_checkpoints.team_of(connection) {
                 self.team_checkpoints.remove_shard(connection);
                 self.abandon_team_checkpoint(team);
@@ -294,7 +301,8 @@ impl Leader {
         }
     }
 
-    /// Starts and returns a new formation. Nothing that was handed over before is taken any more.
+    /// Starts a new membership epoch for `team` and returns it. Shards from earlier epochs can no
+    /// longer commit.
     pub(super) fn fence_team(&mut self, team: TeamId) -> u64 {
         if !mutant::triggers(Mutant::AcceptOldEpoch) {
             self.abandon_team_checkpoint(team);
@@ -316,7 +324,7 @@ impl Leader {
         self.send_team_reply(connection, answer);
     }
 
-    /// A line that a part is missing of, and will be.
+    /// Abandons the checkpoint that `header` belongs to, because this shard will never arrive.
     fn withdraw_shard(&mut self, header: &ShardHeader) {
         if !self.team_checkpoints.is_current(header) {
             return;
@@ -337,8 +345,8 @@ impl Leader {
         self.send(connection, ToStation::TeamCheckpoint(reply));
     }
 
-    /// Answers with pages of a line. Later lines of the same team have not changed what it has not
-    /// loaded.
+    /// Sends a range of pages of a team checkpoint. Later checkpoints of the same team do not
+    /// modify pages that the team has not loaded yet.
     fn serve_checkpoint_pages(
         &mut self,
         connection: ConnectionId,
@@ -388,7 +396,7 @@ impl Leader {
         if !is_valid || header.team == super::discard::DISCARDS {
             return Err(TeamCheckpointError::Malformed);
         }
-        // Who offers a part of a later line knows that the one before has come to nothing.
+        // A new shard on this connection means that the sender has abandoned its previous shard.
         if let Some(team) = self.team_checkpoints.team_of(connection) {
             self.abandon_team_checkpoint(team);
         }
@@ -440,7 +448,7 @@ impl Leader {
         self.check_range(pages.range)?;
         let max_pages = self.settings.heap_bytes / PAGE_BYTES as u64;
         let Some(shard) = self.team_checkpoints.shard(connection) else {
-            // Of a line that was given up.
+            // The checkpoint was abandoned.
             return Ok(());
         };
         let count = shard.pages.len() as u64 + u64::from(pages.range.count);
@@ -470,7 +478,7 @@ impl Leader {
         Ok(())
     }
 
-    /// All parts are there, and their pages in the log: they become a commit.
+    /// Commits a team checkpoint whose pages are all in the log.
     pub(super) fn commit_team_checkpoint(&mut self, now: Time, team: TeamId) {
         let Some(pending) = self.team_checkpoints.pending.remove(&team) else {
             return;
@@ -480,7 +488,7 @@ impl Leader {
         if self.settings.reveals_on_append() {
             self.logged = number;
         }
-        // Whoever hears of the line finds it in the log.
+        // Append the record before any reply reveals the checkpoint.
         let state = pending.state().to_vec();
         self.append(Body::TeamCheckpoint {
             team,
@@ -504,15 +512,17 @@ impl Leader {
     }
 
     pub(super) fn maybe_checkpoint_heap(&mut self, now: Time) {
-        // Most of the log are lines now. To read short ones again takes less than to make a checkpoint of each. But where
-        // the log lacks bytes of other commits, it is of no use behind the newest checkpoint.
+        // Replaying a few small team checkpoints is cheaper than taking a heap checkpoint after
+        // each one. In invalidate mode, however, the log lacks the data of other commits and cannot
+        // be replayed past the latest heap checkpoint.
         let is_long = self.pages.checkpoint.dirty_count() >= HEAP_CHECKPOINT_THRESHOLD_PAGES;
         if self.settings.checkpoint.is_some() && (is_long || self.is_invalidate_mode()) {
             self.request_checkpoint(now);
         }
     }
 
-    /// Transactions do not read weak pages, but may have fetched them with their neighbours.
+    /// Sends the new contents of `page` to its holders. Transactions do not read a team's weakly
+    /// consistent pages, but may have prefetched them with neighboring pages.
     pub(super) fn send_page_to_holders(
         &mut self,
         number: CommitNumber,
@@ -533,7 +543,7 @@ impl Leader {
         }
     }
 
-    /// A member's life has ended: no line is taken that it has a part in.
+    /// Abandons every pending checkpoint that has a shard from `incarnation`.
     pub(super) fn abandon_shards_of_member(&mut self, incarnation: Incarnation) {
         let has_shard = |pending: &PendingCheckpoint| {
             let mut shards = pending.shards.iter().flatten();
@@ -549,7 +559,7 @@ impl Leader {
             .for_each(|team| self.abandon_team_checkpoint(team));
     }
 
-    /// A connection has ended: whoever handed over a part on it does so no more.
+    /// Abandons the pending checkpoint that has a shard from `connection`, if any.
     pub(super) fn abandon_shard_of_connection(&mut self, connection: ConnectionId) {
         if let Some(team) = self.team_checkpoints.team_of(connection) {
             self.abandon_team_checkpoint(team);
@@ -560,7 +570,8 @@ impl Leader {
         self.reject_team_checkpoint(team, TeamCheckpointError::Aborted);
     }
 
-    /// Drops all parts of the line that a team hands over, if there is one.
+    /// Drops the team's pending checkpoint, if any, and sends `reason` to the station of each
+    /// shard.
     pub(super) fn reject_team_checkpoint(&mut self, team: TeamId, reason: TeamCheckpointError) {
         let pending = self.team_checkpoints.pending.remove(&team);
         if let Some(pending) = &pending {
@@ -577,8 +588,8 @@ impl Leader {
     }
 }
 
-/// Notes something of a team; of very many, the one with the least is forgotten, which is the oldest, as
-/// formations ascend.
+/// Inserts a team's entry into a map of at most `TEAMS_MAX` entries. On overflow, evicts the
+/// smallest value, which is the oldest because epochs increase.
 pub(super) fn insert_bounded<V: Copy + Ord>(map: &mut BTreeMap<TeamId, V>, team: TeamId, value: V) {
     map.insert(team, value);
     if map.len() > TEAMS_MAX {

@@ -1,16 +1,19 @@
-//! Recovery lines on their way into the log. Once all parts of a line have come, its pages are written there a few
-//! at a time, so that commits go on in between; behind the last ones the line is taken.
+//! Writes team checkpoints to the write-ahead log. Once all shards have arrived, the pages are
+//! appended in small batches so that transactions can commit in between. A final record commits the
+//! checkpoint.
 //!
 //! ```text
-//!   complete ──► some pages ──► … ──► the record of the line: taken
-//!                    │ a member is lost      ▲ waits while the log has no room, and is refused if it
-//!                    ▼                       └ gets none
-//!                 abandoned: pages without that record change nothing
+//!   all shards ──► page record ──► … ──► commit record
+//!                      │ a member fails      ▲ waits while the log is full, and is
+//!                      ▼                     └ rejected after a timeout
+//!                   abandoned: page records without a commit record have no effect
 //! ```
 //!
 //! **Invariants**
-//! 1. One line is written at a time: whoever reads the log has the pages of one in memory.
-//! 2. No checkpoint is cut within a line, for who starts there would lack the pages before.
+//! 1. Only one team checkpoint is written at a time, so a log reader buffers the pages of at most
+//!    one.
+//! 2. No heap checkpoint starts in the middle of a team checkpoint, because a replay from that
+//!    position would miss the earlier page records.
 
 use std::sync::Arc;
 
@@ -24,36 +27,37 @@ use super::Leader;
 use super::team_checkpoint::PendingCheckpoint;
 use crate::{Span, Time};
 
-/// Pages written in one go: some 20 µs of work.
+/// Number of pages written per batch, which takes about 20 µs.
 const BATCH_PAGES: usize = 16;
-/// What a page takes in the log at most, in bytes, the headers of its record included.
+/// Maximum log space for one page in bytes, including record headers.
 const PAGE_RECORD_BYTES: u64 = (PAGE_BYTES + 2 * HEADER_BYTES) as u64;
-/// What the record of a line takes beside its state.
+/// Size of a team checkpoint's commit record in bytes, excluding the team's state.
 const COMMIT_RECORD_BYTES: u64 = HEADER_BYTES as u64 + 24;
-/// A log without room is looked at again after so long,
+/// Polling interval while waiting for log space or for replication.
 const POLL_INTERVAL: Span = Span::from_millis(1);
-/// and a line refused that has waited so long: a disk that was full is tried again each second.
+/// Time after which a team checkpoint that is waiting for log space is rejected. The store retries
+/// a full disk once per second.
 const LOG_FULL_TIMEOUT: Span = Span::from_millis(3_000);
 
 /// Maximum pause after a replication backlog has drained. It lets a heartbeat renew the leader's
 /// lease, without which no commit is answered.
 const LEASE_PAUSE_MAX: Span = Span::from_millis(300);
 
-/// Which line is being written.
+/// State of the team checkpoint that is being written to the log.
 #[derive(Debug, Clone, Default)]
 pub(super) struct TeamWalWriter {
     team: Option<TeamId>,
-    /// When it goes on.
+    /// When the next batch is due.
     due: Time,
-    /// Since when the log has had no room.
+    /// When the writer started to wait for log space.
     stalled_since: Option<Time>,
     /// Since when a checkpoint has waited for the previous one to be replicated.
     backlog_since: Option<Time>,
-    /// End of the pause after such a wait.
+    /// End of the pause that follows a wait for replication.
     resume_at: Time,
-    /// No line begins, so that checkpoints can.
+    /// Set while no new team checkpoint may start, so that heap checkpoints can run.
     is_paused: bool,
-    /// What a replay has read of a line so far.
+    /// During replay, the pages read so far of a team checkpoint that is not yet committed.
     pub(super) staged: StagedTeamCheckpoint,
 }
 
@@ -63,18 +67,19 @@ impl TeamWalWriter {
     }
 }
 
-/// How much of a line is in the log.
+/// Progress of writing a team checkpoint to the log.
 #[derive(Debug, Clone, Copy, Default, Hash)]
 pub(super) struct WriteCursor {
-    /// The next page is in this part,
+    /// Index of the shard that contains the next page.
     shard: usize,
-    /// and there at this place.
+    /// Index of the next page within its shard.
     page: usize,
     pub(super) chunks: u32,
 }
 
 impl PendingCheckpoint {
-    /// The next pages for the log, ascending and at most `limit`; `None` behind the last one.
+    /// Returns up to `limit` unwritten pages in ascending order, or `None` if all pages are
+    /// written.
     fn next_unwritten(&mut self, limit: usize) -> Option<&[(PageNumber, Arc<PageBytes>)]> {
         let WriteCursor { shard, page, .. } = &mut self.cursor;
         while self.shards.get(*shard)?.as_ref()?.pages.len() == *page {
@@ -89,7 +94,8 @@ impl PendingCheckpoint {
 }
 
 impl Leader {
-    /// Goes on with the line that is being written, or the next one that is complete.
+    /// Writes the next batch of the current team checkpoint, or starts on another whose shards are
+    /// complete.
     pub(super) fn write_team_checkpoint(&mut self, now: Time) {
         let checkpoints = &self.team_checkpoints;
         let current = self
@@ -115,9 +121,9 @@ impl Leader {
         (self.team_wal.due, self.team_wal.stalled_since) = (now, None);
     }
 
-    /// Applies backpressure: a checkpoint is not written until a quorum has the previous one.
+    /// Applies backpressure: a team checkpoint is not written until a quorum has the previous one.
     /// Otherwise the replication backlog on a slow link grows without bound, and every commit and
-    /// membership change waits behind it.
+    /// membership change is delayed by it.
     fn must_wait_for_replicas(&mut self, now: Time) -> bool {
         if !self.settings.is_replicated || self.is_writing_team_checkpoint() {
             return false;
@@ -132,13 +138,13 @@ impl Leader {
         now < log.resume_at
     }
 
-    /// Writes up to `limit` pages, or behind the last one takes the line, which counts as so many; returns how
-    /// many it has written, if the log has room.
+    /// Writes up to `limit` pages, or commits the checkpoint if all pages are written. Returns the
+    /// number of pages written (`limit` for the commit), or `None` if the log is full.
     fn write_batch(&mut self, now: Time, team: TeamId, limit: usize) -> Option<usize> {
         if self.team_wal.is_paused && !self.is_writing_team_checkpoint() {
             return None;
         }
-        // Half of the room is for commits that come meanwhile.
+        // Leave half of the log space for concurrent commits.
         let fits = (self.log_space / 2 / PAGE_RECORD_BYTES).min(limit as u64) as usize;
         let pending = self.team_checkpoints.pending.get_mut(&team)?;
         let Some(pages) = pending.next_unwritten(fits) else {
@@ -180,18 +186,20 @@ impl Leader {
         }
     }
 
-    /// Whether lines wait as if the log had no room. One that has begun goes on, for no checkpoint can before its end.
+    /// Pauses or resumes new team checkpoints, which wait as if the log were full. A partly written
+    /// one continues, because it blocks heap checkpoints until it completes.
     pub fn pause_team_checkpoints(&mut self, paused: bool) {
         self.team_wal.is_paused = paused;
     }
 
-    /// Whether a line that has begun waits for room. No checkpoint can give it any.
+    /// Returns whether a partly written team checkpoint is waiting for log space. No heap
+    /// checkpoint can run to free space in this state.
     #[must_use]
     pub fn is_team_checkpoint_stalled(&self) -> bool {
         self.team_wal.stalled_since.is_some() && self.is_writing_team_checkpoint()
     }
 
-    /// Whether some pages of a line are in the log, and others are to follow.
+    /// Returns whether a team checkpoint is partly written to the log.
     pub(super) fn is_writing_team_checkpoint(&self) -> bool {
         let pending = self.team_wal.team;
         let pending = pending.and_then(|team| self.team_checkpoints.pending.get(&team));

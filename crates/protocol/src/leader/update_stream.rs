@@ -1,21 +1,23 @@
-//! What one station still has to be told, in order and bounded.
+//! The ordered, bounded stream of updates and replies from the leader to one station.
 //!
 //! ```text
-//!              push                       batch
-//!   commits ---------> queue of items ------------> Batch { items, through }
-//!                        | backlog beyond its bound
+//!              push                                batch
+//!   commits ---------> queue of items ---------------------> Batch { items, through }
+//!                        | backlog exceeds its limit
 //!                        v
-//!                      stale: page -> lines  ------> Batch { Lines, ... }
+//!                      collapsed: page -> cache lines -----> Batch { cache lines, ... }
 //! ```
 //!
-//! While a station keeps up, it receives each commit's bytes. When its backlog exceeds the bound,
-//! the deltas collapse to the set of lines that changed; when it can receive again it gets those
-//! lines' bytes, as of `logged` or, copied, as of what was logged when they began to leave. Answers and served pages never collapse; they are bounded by what a
-//! station may have in flight. Lines follow after the queue, and the station applies nothing of a
-//! collapsed backlog before its last batch, so it never sees a mixture of two commits.
+//! A station that keeps up receives a delta for each commit. If its backlog exceeds the limit, the
+//! deltas collapse into the set of modified cache lines. The station later receives the contents of
+//! those cache lines, as of `logged` or as of the start of a frozen pass. Replies and served pages
+//! never collapse, and are bounded by the station's limit on requests in flight.
 //!
-//! **Invariant**: no item numbered above `logged` leaves, and no line holds bytes of a commit above
-//! it.
+//! Batches form groups, and the last batch of a group is marked. Stale cache lines are sent after
+//! the queued items. The station applies a collapsed backlog only once its last batch has arrived,
+//! so it never sees a mixture of two commits.
+//!
+//! **Invariant**: no item or cache line that is sent reflects a commit after `logged`.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -28,46 +30,46 @@ use plurix_wire::{
 
 use super::collapsed_backlog::{CollapsedBacklog, HeapView};
 
-/// What an item costs beside its bytes, for the bounds.
+/// Fixed overhead per item in bytes, which counts toward the size limits.
 const ITEM_BYTES: usize = 64;
-/// Items for which a batch has room from the beginning, at most.
+/// Maximum initial capacity of a batch's item list.
 const PREALLOCATED_ITEMS_MAX: usize = 256;
 
-/// The stream from the leader to one session of a station.
+/// The update stream of one station session.
 #[derive(Debug, Clone, Hash)]
 pub(crate) struct UpdateStream {
-    /// Items and the newest commit when each was queued, ascending.
+    /// Queued items in commit order, each with the latest commit at the time it was queued.
     queue: VecDeque<(CommitNumber, StreamItem)>,
-    /// Bytes of the deltas in `queue`.
+    /// Total size of the deltas in `queue`.
     delta_bytes: usize,
-    /// Bytes of everything else in `queue`.
+    /// Total size of all other items in `queue`.
     reply_bytes: usize,
-    /// Set while the backlog is collapsed: the lines that changed since the station was told.
+    /// The stale cache lines, while the backlog is collapsed.
     collapsed: Option<CollapsedBacklog>,
     sequence: StreamSequence,
-    /// The last batch sent was not the last of its group.
+    /// Set if the last batch sent did not end its group.
     is_group_open: bool,
     sent_through: CommitNumber,
 }
 
-/// What a batch says of its sender.
+/// The leader state and limits that are needed to build a batch.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct BatchContext {
     pub(crate) term: Term,
     pub(crate) generation: Generation,
-    /// The newest commit that may be revealed.
+    /// The latest commit that may be revealed.
     pub(crate) logged: CommitNumber,
-    /// The newest commit that a loss of power cannot take back.
+    /// The latest commit that will survive a power failure.
     pub(crate) durable: CommitNumber,
-    /// A batch ends after the item that takes it beyond this.
+    /// Target size of a batch in bytes. The last item may exceed it.
     pub(crate) batch_bytes: usize,
-    /// Lines of at most so many bytes are copied to leave as of one commit.
+    /// Maximum size in bytes of a collapsed backlog that is frozen at one commit.
     pub(crate) frozen_bytes_max: usize,
 }
 
 impl UpdateStream {
-    /// The stream of a session that knows everything of its pages through `sent_through`, but for the
-    /// lines in `stale`.
+    /// Creates the stream for a session whose pages are up to date through commit `sent_through`,
+    /// except for the cache lines in `stale`.
     pub(crate) fn new(
         sent_through: CommitNumber,
         stale: BTreeMap<PageNumber, CacheLineMask>,
@@ -90,8 +92,8 @@ impl UpdateStream {
         self.enqueue(now, item);
     }
 
-    /// Queues what a commit changed in pages of this station, or, beyond `backlog_max` bytes, only
-    /// remembers which lines it was.
+    /// Queues a commit's changes to the station's pages. If the backlog exceeds `backlog_max`
+    /// bytes, only the set of modified cache lines is recorded.
     pub(crate) fn push_delta(&mut self, delta: Delta, backlog_max: usize) {
         if let Some(stale) = &mut self.collapsed {
             stale.mark(&delta);
@@ -106,7 +108,7 @@ impl UpdateStream {
         }
     }
 
-    /// Commit `number` has made the station's copy of `page` out of date.
+    /// Queues an invalidation of the station's copy of `page` by commit `number`.
     pub(crate) fn invalidate(&mut self, number: CommitNumber, page: PageNumber) {
         if let Some(stale) = &mut self.collapsed {
             stale.invalidate(page);
@@ -139,14 +141,14 @@ impl UpdateStream {
         self.collapsed = Some(stale);
     }
 
-    /// The station has forgotten `page`; nothing need be said of it before it asks again.
+    /// Removes `page` from the collapsed backlog, because the station no longer has its old copy.
     pub(crate) fn remove_page(&mut self, page: PageNumber) {
         if let Some(stale) = &mut self.collapsed {
             stale.remove_page(page);
         }
     }
 
-    /// Pages whose lines the station is told next.
+    /// Returns the pages whose stale cache lines will be sent next.
     pub(crate) fn next_stale_pages(
         &self,
         logged: CommitNumber,
@@ -155,19 +157,19 @@ impl UpdateStream {
         stale.flat_map(move |stale| stale.next_pages(logged))
     }
 
-    /// Bytes that wait for the station and do not collapse.
+    /// Returns the size of the queued items that cannot collapse.
     pub(crate) fn reply_bytes(&self) -> usize {
         self.reply_bytes
     }
 
-    /// Bytes that wait for the station.
+    /// Returns the total size of the backlog in bytes.
     pub(crate) fn backlog_bytes(&self) -> usize {
         let stale = self.collapsed.as_ref();
         let stale = stale.map_or(0, |stale| stale.bytes(ITEM_BYTES));
         self.reply_bytes + self.delta_bytes + stale
     }
 
-    /// Whether a batch would tell the station anything but that the leader is alive.
+    /// Returns whether the next batch would be more than a heartbeat.
     pub(crate) fn has_sendable(&self, context: BatchContext) -> bool {
         let queued = self
             .queue
@@ -179,10 +181,10 @@ impl UpdateStream {
             || stale.is_some_and(|stale| stale.has_sendable(context.logged))
     }
 
-    /// The next batch; empty if there is nothing to tell. `None` if a group of batches cannot be
-    /// continued before more is logged.
+    /// Builds the next batch, which is empty if there is nothing to send. Returns `None` if the
+    /// current group cannot continue until more commits are logged.
     pub(crate) fn batch(&mut self, context: BatchContext, heap: HeapView<'_>) -> Option<Batch> {
-        // Mostly all of the queue leaves; of a long one the batch takes a part.
+        // A batch usually drains the whole queue, unless the queue is long.
         let mut items = Vec::with_capacity(self.queue.len().min(PREALLOCATED_ITEMS_MAX));
         let mut space = context.batch_bytes as isize;
         let mut sent = CommitNumber(0);
@@ -208,8 +210,8 @@ impl UpdateStream {
         }
         let waiting = self.queue.front().filter(|(number, _)| *number <= newest);
         let (last, through) = match waiting {
-            // A group ends before the next commit. One that ended only when nothing waits might
-            // never end for a station that is just fast enough, and grow there without bound.
+            // End the group at a commit boundary. If groups ended only on an empty queue, a station
+            // that barely keeps up could buffer one group without bound.
             Some((next, _)) if sent < *next && self.collapsed.is_none() => {
                 let promised = match mutant::triggers(Mutant::EarlyThrough) {
                     true => next.0,
@@ -217,14 +219,15 @@ impl UpdateStream {
                 };
                 (true, CommitNumber(promised))
             }
-            // It ends before a page, too, for somebody who asks for many of them all the time: what
-            // a commit changed precedes the pages that were asked for after it.
+            // Also end the group before a served page, for a station that fetches continuously.
+            // This is safe because a commit's changes precede the pages requested after it.
             Some((_, StreamItem::Page(_))) if self.collapsed.is_none() => (true, sent),
-            // A later batch of the group may end it, and say less than what is logged now.
+            // A later batch may end the group at a commit before `logged`, so promise no more than
+            // was sent.
             Some(_) => (false, sent),
             None => match self.drain_collapsed(context, heap, &mut items, space) {
                 Some(through) => (true, through),
-                // A later batch says as much or more.
+                // Later batches of this group will report at least this commit.
                 None => (false, self.reveal_limit(context)),
             },
         };
@@ -233,7 +236,10 @@ impl UpdateStream {
         }
         self.is_group_open = !last;
         if last {
-            assert!(self.sent_through <= through, "a stream never goes back");
+            assert!(
+                self.sent_through <= through,
+                "an update stream must not move backward"
+            );
             self.sent_through = through;
         }
         self.sequence = self.sequence.next();
@@ -248,8 +254,8 @@ impl UpdateStream {
         })
     }
 
-    /// The newest commit that the group under way, or else the next one, may tell of: what follows
-    /// frozen lines belongs to another.
+    /// Returns the latest commit that the current or next group may reveal. Commits after a frozen
+    /// pass belong to a later group.
     fn reveal_limit(&self, context: BatchContext) -> CommitNumber {
         let frozen_at = self
             .collapsed
@@ -258,8 +264,8 @@ impl UpdateStream {
         frozen_at.unwrap_or(context.logged)
     }
 
-    /// Adds stale lines, as far as there is room; returns through which commit the station is then
-    /// told of everything, unless there is more to tell first.
+    /// Adds stale cache lines to `items` while there is space. Returns the commit through which the
+    /// station is then up to date, or `None` if more must be sent first.
     fn drain_collapsed(
         &mut self,
         context: BatchContext,
@@ -342,7 +348,7 @@ mod tests {
         }
     }
 
-    /// A stream behind a heap after commits 1 to `commits`, all of which wrote page 1.
+    /// A stream with a backlog of commits 1 to `commits`, each of which wrote page 1.
     struct Fixture {
         stream: UpdateStream,
         pages: PageTable,
@@ -384,7 +390,8 @@ mod tests {
             self.stream.batch(context, heap)
         }
 
-        /// Of the next batches, each of one item: through which commit they are, and whether a group ends.
+        /// Pulls `count` single-item batches. Returns each batch's `through` and whether it ends a
+        /// group.
         fn small_batches(&mut self, count: usize) -> Vec<(u64, bool)> {
             let small = BatchContext {
                 batch_bytes: 1,
@@ -455,7 +462,7 @@ mod tests {
         }
         fixture.stream.push(CommitNumber(1), StreamItem::Latest);
         let sent = fixture.small_batches(4);
-        // What is not a page is part of the group that ends behind it.
+        // Items other than pages join the group of the preceding page.
         assert_eq!(sent, [(1, true), (1, true), (1, false), (1, true)]);
     }
 
@@ -477,7 +484,7 @@ mod tests {
             assert_eq!(batch.through, CommitNumber(logged));
             assert!(
                 !fixture.stream.has_sendable(context(logged)),
-                "until more is logged"
+                "nothing is sendable until more is logged"
             );
             fixture.commit(1000);
         }

@@ -1,5 +1,5 @@
-//! The newest commits with the bytes before and after each, so that a page can be served as of an
-//! older snapshot. Bounded in bytes: the oldest commits are forgotten first.
+//! The version store keeps the before- and after-images of recent commits, so that a page can be
+//! served as of an older snapshot. Its size is bounded, and the oldest commits are evicted first.
 //!
 //! ```text
 //!  page now (version n3)      c: n1 ....... n2 ....... n3
@@ -8,8 +8,8 @@
 //!  page as of s  + deltas [n2, n3]     for n1 <= s < n2
 //! ```
 //!
-//! Each section remembers the page's version before it, so walking back touches only the commits
-//! that wrote this page.
+//! Each write-set section records the previous version of its page, so reconstructing a page visits
+//! only the commits that wrote it.
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
@@ -23,32 +23,32 @@ use super::follower_reads::SharedPage;
 use super::pages::PageTable;
 
 const VERSION_BYTES: usize = 8;
-/// What an entry costs beside its bytes, for the bound.
+/// Bookkeeping overhead per commit, which counts toward the size limit.
 const ENTRY_BYTES: usize = size_of::<Entry>();
-/// Bytes that are allocated and recycled at a time.
+/// Size of the chunks in which storage is allocated and recycled.
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// A bounded window of the newest commits; dense, so a commit is found by its number.
+/// A bounded window of the latest commits, indexed by commit number.
 ///
-/// The bytes of the commits follow one another in chunks that are recycled as a whole: to allocate
-/// them one by one, and to free them when nothing of them is in the cache any more, would cost more
-/// than the rest of a commit.
+/// Commit data is appended to chunks that are recycled as a whole. Allocating each commit
+/// separately, and freeing it after it has left the CPU cache, would cost more than the rest of the
+/// commit path.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct VersionStore {
     commits: VecDeque<Entry>,
-    /// The number of `commits[0]`, or of the next commit while there is none.
+    /// The number of `commits[0]`, or of the next commit if the store is empty.
     first: CommitNumber,
     chunks: VecDeque<Vec<u8>>,
-    /// The index of `chunks[0]` among all chunks that ever were.
+    /// The index of `chunks[0]`, counting all chunks ever used.
     first_chunk: u64,
-    /// An emptied chunk, to be used next.
+    /// An empty chunk that is reused next.
     spare: Vec<u8>,
     bytes: usize,
     bytes_max: usize,
 }
 
-/// Where a commit's write set lies, and behind it what it replaced: for each section the page's
-/// version before (u64), then the bytes before.
+/// Location of a commit's write set and of the undo data that follows it. For each section, the
+/// undo data holds the page's previous version (u64) and the overwritten bytes.
 #[derive(Debug, Clone)]
 struct Entry {
     chunk: u64,
@@ -63,7 +63,7 @@ impl Entry {
     }
 }
 
-/// One commit of the history.
+/// The write set and undo data of one commit.
 #[derive(Hash)]
 struct StoredCommit<'a> {
     writes: &'a [u8],
@@ -71,7 +71,8 @@ struct StoredCommit<'a> {
 }
 
 impl<'a> StoredCommit<'a> {
-    /// The section that changed `page`, with the version and the bytes before it.
+    /// Returns the section that modified `page`, the page's previous version, and the overwritten
+    /// bytes.
     fn section(&self, page: PageNumber) -> Option<(Section<'a>, CommitNumber, &'a [u8])> {
         let mut undo = self.undo;
         for section in Sections::new_unchecked(self.writes) {
@@ -86,7 +87,7 @@ impl<'a> StoredCommit<'a> {
     }
 }
 
-/// What is remembered; in which chunks it lies says nothing.
+/// Hashes the stored commits, independently of their layout in chunks.
 impl Hash for VersionStore {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let Self {
@@ -106,7 +107,7 @@ impl Hash for VersionStore {
 }
 
 impl VersionStore {
-    /// An empty history whose first commit will be `next`.
+    /// Creates an empty store whose first commit will be `next`.
     pub(crate) fn new(next: CommitNumber, bytes_max: usize) -> Self {
         Self {
             first: next,
@@ -115,18 +116,18 @@ impl VersionStore {
         }
     }
 
-    /// What is counted against the bound.
+    /// Returns the number of bytes that count toward the size limit.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Remembers commit `number`, which replaced what `undo` holds, and forgets what no longer
-    /// fits; at least one commit is kept.
+    /// Adds commit `number` with its `undo` data, and evicts old commits to stay within the size
+    /// limit. The latest commit is always retained.
     pub(crate) fn push(&mut self, number: CommitNumber, writes: &WriteSet, undo: &[u8]) {
         assert_eq!(
             number.0,
             self.first.0 + self.commits.len() as u64,
-            "commits are dense"
+            "commit numbers must be consecutive"
         );
         let writes = writes.as_bytes();
         let needed = writes.len() + undo.len();
@@ -138,7 +139,7 @@ impl VersionStore {
             let mut chunk = std::mem::take(&mut self.spare);
             let min_capacity = needed.max(CHUNK_BYTES.min(self.bytes_max));
             if chunk.capacity() < min_capacity {
-                // The next commit may be a little longer than this one, and fits too.
+                // Leave headroom so that a slightly larger commit can reuse the chunk.
                 chunk = Vec::with_capacity(min_capacity + min_capacity / 8);
             }
             self.chunks.push_back(chunk);
@@ -164,7 +165,10 @@ impl VersionStore {
     }
 
     fn evict_oldest(&mut self) {
-        let oldest = self.commits.pop_front().expect("there is one");
+        let oldest = self
+            .commits
+            .pop_front()
+            .expect("the version store is not empty");
         self.bytes -= oldest.bytes();
         self.first = self.first.next();
         let needed = self.commits.front().map_or(u64::MAX, |entry| entry.chunk);
@@ -174,7 +178,7 @@ impl VersionStore {
         {
             self.first_chunk += 1;
             chunk.clear();
-            // One that was made for a much longer commit is given back.
+            // Free a chunk that was sized for a much larger commit.
             if chunk.capacity() / 4 <= newest.max(CHUNK_BYTES) {
                 self.spare = chunk;
             }
@@ -189,13 +193,14 @@ impl VersionStore {
         Some(StoredCommit { writes, undo })
     }
 
-    /// What commit `number` wrote into `page`, if it is remembered.
+    /// Returns the changes that commit `number` made to `page`, if the commit is still stored.
     pub(crate) fn section(&self, number: CommitNumber, page: PageNumber) -> Option<Section<'_>> {
         self.get(number)?.section(page).map(|(section, ..)| section)
     }
 
-    /// `page` as of `snapshot`, or as of the oldest later commit that the history reaches, with
-    /// its changes up to `now`, the newest commit.
+    /// Returns `page` as of `snapshot`, together with its deltas up to the latest commit `now`. If
+    /// the store does not reach back to `snapshot`, returns the oldest version that it can
+    /// reconstruct.
     pub(crate) fn page_as_of(
         &self,
         pages: &PageTable,
@@ -217,7 +222,7 @@ impl VersionStore {
         let mut bytes: Option<Box<[u8; PAGE_BYTES]>> = None;
         let mut since = Vec::new();
         while at > snapshot {
-            // A recovery line replaced all of the page, and what was there before is not remembered.
+            // A team checkpoint replaces a whole page and stores no before-image.
             let found = self.get(at);
             let Some((section, previous, before)) = found.and_then(|entry| entry.section(page))
             else {
@@ -285,8 +290,8 @@ mod tests {
     }
 
     proptest! {
-        /// Whatever was written and however little is remembered, a page served for a snapshot is
-        /// the page at its base, and its deltas lead to each later state.
+        /// For any writes and any size limit, a served page equals the page at its base version,
+        /// and its deltas reproduce each later version.
         #[test]
         fn served_page_and_deltas_reproduce_every_version(
             writes in prop::collection::vec((0u32..3, 0usize..200, any::<u8>(), 1usize..90), 1..30),

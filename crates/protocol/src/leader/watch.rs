@@ -1,21 +1,21 @@
-//! Stations that wait for a change. What nobody waits for is held back a little, so that many changes
-//! leave in one batch; whoever sleeps until something changes would sleep that little longer.
+//! Low-latency updates for stations that block until a page changes. Updates are normally delayed
+//! for batching, which would add to such a station's wake-up latency.
 //!
 //! ```text
-//!  Request::Watch --> watches --a change of a page that it holds--> a batch at once --> no more
-//!                        ^                                                             |
-//!                        +-------- asked again, if that was not the change wanted -----+
+//!  Request::Watch --> watching --a held page changes--> immediate batch --> not watching
+//!                        ^                                                       |
+//!                        +------- requested again if the change was irrelevant --+
 //! ```
 //!
-//! A wish is worth one batch: a station that is told of many changes it does not want gets them
-//! together, with the time of a round trip in between.
+//! A watch applies to one batch only. A station that receives many irrelevant changes therefore
+//! gets at most one immediate batch per round trip.
 
 use super::Leader;
 use super::members::SendPriority;
 use super::pages::Slot;
 
 impl Leader {
-    /// A member sleeps until something changes; what was held back for it leaves now.
+    /// Marks a member as waiting for a change, and flushes its delayed updates.
     pub(super) fn watch(&mut self, slot: Slot) {
         let state = self.members.get_mut(slot);
         state.is_watching = true;

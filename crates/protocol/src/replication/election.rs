@@ -1,13 +1,14 @@
-//! How a server comes to lead.
+//! Leader election with pre-vote.
 //!
 //! ```text
-//!   leader silent or dead ──► canvass: would you? ── a majority would ──► candidacy ── a majority votes ──► leads
-//!                              ▲    │ not yet                                │ not in time
-//!                              └────┴────────────────────────────────────────┘
+//!   leader timed out or exited ──► pre-vote ──quorum──► candidate ──quorum of votes──► leader
+//!                                   ▲    │ no quorum        │ timeout
+//!                                   └────┴──────────────────┘
 //! ```
 //!
-//! Whoever hears a leader votes for nobody else, so that its lease holds. No number is drawn: servers wait longer the
-//! higher their place in the list, and so do those in doubt.
+//! A server that is in contact with a leader grants no votes, which protects the leader's lease.
+//! Election timeouts are staggered instead of randomized: servers with higher ids wait longer, and
+//! so do recovering servers.
 
 use std::collections::BTreeSet;
 
@@ -19,31 +20,33 @@ use plurix_wire::{Generation, ServerId, Term};
 use super::{Replica, node_id, raft_term, to_raft_position};
 use crate::{Span, Time};
 
-/// How much later the next in the list wants to lead, after a leader's process has ended.
+/// Delay between the elections of successive servers after the leader's process has exited.
 const ELECTION_STAGGER: Span = Span::from_millis(20);
 
-/// An attempt to lead.
+/// The state of one election attempt, from the pre-vote onward.
 #[derive(Debug, Clone)]
 pub(super) struct Campaign {
-    /// The term that would begin.
+    /// The term that this server wants to lead.
     term: Term,
-    /// Who would vote for this server.
+    /// Servers that have granted a pre-vote.
     pre_votes: BTreeSet<ServerId>,
-    /// Who has,
+    /// Servers that have granted a vote and are not recovering.
     votes: BTreeSet<ServerId>,
-    /// and who has done so in doubt. These count once it is clear that there are not enough others.
+    /// Recovering servers that have granted a vote. Their votes count only if the other votes form
+    /// no quorum by `grace_deadline`.
     recovering_votes: Vec<ServerId>,
     grace_deadline: Option<Time>,
-    /// Who has said nothing yet: it may still have relied on the old leader,
+    /// Servers that have not answered the vote request, possibly because they still followed the
+    /// old leader.
     unanswered: BTreeSet<ServerId>,
-    /// and is asked again then.
+    /// When to resend the vote request to the `unanswered` servers.
     retry_at: Option<Time>,
-    /// The newest generation that a voter has heard of.
+    /// The highest generation that any voter has seen.
     generation: Generation,
 }
 
 impl Campaign {
-    /// When something is due for it, once this server stands.
+    /// Returns the candidate's next deadline.
     pub(super) fn next_timeout(&self) -> Option<Time> {
         let retry_at = self.retry_at.filter(|_| !self.unanswered.is_empty());
         retry_at
@@ -52,7 +55,7 @@ impl Campaign {
             .min()
     }
 
-    /// When the votes in doubt count.
+    /// Returns when the votes of recovering servers start to count, if there are any.
     fn recovering_votes_due(&self) -> Option<Time> {
         self.grace_deadline
             .filter(|_| !self.recovering_votes.is_empty())
@@ -60,7 +63,8 @@ impl Campaign {
 }
 
 impl Replica {
-    /// Somebody leads, or may do so soon.
+    /// Abandons any campaign and restarts the election timer, because a leader exists or may soon
+    /// be elected.
     pub(super) fn wait_for_leader(&mut self, now: Time) {
         self.last_leader_contact = now;
         self.campaign = None;
@@ -75,7 +79,7 @@ impl Replica {
         self.election_deadline = now + Span(timeout + stagger + recovery_delay);
     }
 
-    /// How many others who count come before this server in the list.
+    /// Returns the number of voters, other than `without`, that have a lower id than this server.
     fn election_rank(&self, without: Option<ServerId>) -> u64 {
         let ahead = self.servers.all.iter().filter(|server| {
             server.role != Role::Learner && Some(server.id) != without && server.id < self.id()
@@ -83,20 +87,19 @@ impl Replica {
         ahead.count() as u64
     }
 
-    /// Whether there may be a leader that relies on not being replaced.
+    /// Returns whether a leader may still hold a lease, in which case this server must not vote.
     fn may_have_live_leader(&self, now: Time) -> bool {
         let has_recent_contact =
             !self.has_leader_exited && now.since(self.last_leader_contact) < self.election_timeout;
         has_recent_contact || self.has_lease(now)
     }
 
-    /// The connection to a server is lost.
     pub(super) fn on_disconnected(&mut self, now: Time, server: ServerId, process_exited: bool) {
         if let Some(peer) = self.peers.get_mut(&server) {
             peer.is_connected = false;
         }
         if self.leadership.is_some() {
-            // A witness may have waited for it.
+            // Replication to a witness may have been waiting for this peer.
             self.replicate(now, false);
         }
         if process_exited && self.leader == Some(server) && !self.has_leader_exited {
@@ -110,18 +113,19 @@ impl Replica {
         }
     }
 
-    /// Whether these are a majority, also after a change under way.
+    /// Returns whether `servers` form a quorum, in both configurations during joint consensus.
     fn is_quorum(&self, servers: &BTreeSet<ServerId>) -> bool {
         self.has_enough_voters(servers, |found, all| 2 * found > all)
     }
 
-    /// Whether no majority is without all of these, so that they have seen whatever was answered. Of four servers,
-    /// two are enough for that.
+    /// Returns whether `servers` intersect every quorum, so that together they have every
+    /// acknowledged commit. Two of four servers are sufficient.
     fn intersects_every_quorum(&self, servers: &BTreeSet<ServerId>) -> bool {
         self.has_enough_voters(servers, |found, all| 2 * found >= all)
     }
 
-    /// Whether so many of those who count are enough, also after a change under way.
+    /// Applies `is_enough` to the number of voters in `servers` and the total number of voters, in
+    /// both configurations during joint consensus.
     fn has_enough_voters(
         &self,
         servers: &BTreeSet<ServerId>,
@@ -144,7 +148,7 @@ impl Replica {
             && (!self.servers.is_changing() || are_enough([Role::Voter, Role::Joining]))
     }
 
-    /// Wants to lead, if it is time.
+    /// Runs the campaign's timers, and starts a pre-vote if the election timeout has expired.
     pub(super) fn tick_election(&mut self, now: Time) {
         self.retry_vote_requests(now);
         self.count_recovering_votes(now);
@@ -176,7 +180,8 @@ impl Replica {
             return self.become_candidate(now);
         }
         self.broadcast(&request);
-        // Whoever still hears the leader, or has not noticed its death, gives no answer. It will soon.
+        // Retry soon, because a peer ignores pre-votes until it has also noticed the leader's
+        // failure.
         let stagger = match self.has_leader_exited {
             true => ELECTION_STAGGER,
             false => self.retry_interval(),
@@ -185,7 +190,7 @@ impl Replica {
         self.election_deadline = self.election_deadline.min(now + Span(slots * stagger.0));
     }
 
-    /// Whether this server has asked for votes, and those in doubt may yet count.
+    /// Returns whether this server has passed the pre-vote and requested votes.
     pub(super) fn is_candidate(&self) -> bool {
         let campaign = self.campaign.as_ref();
         campaign.is_some_and(|campaign| campaign.grace_deadline.is_some())
@@ -202,7 +207,8 @@ impl Replica {
         }
     }
 
-    /// Whoever relied on the old leader a moment ago has not answered, and may do so now.
+    /// Resends the vote request to the servers that have not answered. They may have been following
+    /// the old leader when it first arrived.
     fn retry_vote_requests(&mut self, now: Time) {
         let last = self.log.last_position();
         let interval = self.retry_interval();
@@ -234,20 +240,23 @@ impl Replica {
             return;
         }
         if term <= self.term() {
-            // Its log may be the only one with which somebody can lead, and it does not know how far the terms are.
+            // The sender's term is outdated. Send it the current term, because it may have the only
+            // log that can win an election.
             let vote = self.vote(false);
             self.send(from, ToServer::Vote(vote));
         } else if last >= self.log.last_position() {
             self.send(from, ToServer::PreVoteGranted { term });
         } else if !self.hard_state.is_recovering && !self.is_candidate() {
-            // The other one cannot lead, so it is this one's turn.
+            // The sender's log is behind this server's, so campaign immediately.
             self.election_deadline = self.election_deadline.min(now);
         }
     }
 
-    /// A witness votes for nobody whose log is shorter than what it has confirmed. But if all who have a log say that
-    /// theirs is, a loss of power took the rest, and nobody else ever has it. Then the witness forgets it, too, and is
-    /// in doubt; so a new generation begins. Returns whether it does.
+    /// Resolves the deadlock in which a witness has acknowledged records that no other server has.
+    ///
+    /// A witness never votes for a log that is behind its own. If every other voter reports such a
+    /// log, a power failure has destroyed the remaining records. The witness then truncates its log
+    /// and restarts as recovering, which leads to a new generation. Returns whether it did so.
     fn truncate_witness_log(&mut self, from: ServerId, last: LogId) -> bool {
         if !self.is_witness {
             return false;
@@ -288,7 +297,7 @@ impl Replica {
         }
     }
 
-    /// Asks for votes.
+    /// Increments the term and requests votes.
     fn become_candidate(&mut self, now: Time) {
         let id = self.id();
         let is_recovering = self.hard_state.is_recovering;
@@ -323,7 +332,10 @@ impl Replica {
             last_position: to_raft_position(last),
         };
         let handled = self.node.handle_message(&call);
-        debug_assert!(handled.is_ok(), "only logs can contradict each other");
+        debug_assert!(
+            handled.is_ok(),
+            "a vote request cannot cause a log conflict"
+        );
         let answer = self.node.actions_mut().send_messages.remove(&node_id(from));
         let Some(Message::RequestVoteReply { vote_granted, .. }) = answer else {
             return;
@@ -370,10 +382,10 @@ impl Replica {
             vote_granted,
         };
         let handled = self.node.handle_message(&reply);
-        debug_assert!(handled.is_ok(), "only logs can contradict each other");
+        debug_assert!(handled.is_ok(), "a vote cannot cause a log conflict");
     }
 
-    /// There are not enough votes without those in doubt.
+    /// Counts the votes of recovering servers once the grace period has passed without a quorum.
     fn count_recovering_votes(&mut self, now: Time) {
         let Some(campaign) = &mut self.campaign else {
             return;
@@ -389,8 +401,8 @@ impl Replica {
         }
     }
 
-    /// The generation that must begin with this leadership, because those who elected it may all lack a commit that
-    /// was answered.
+    /// Returns the new generation that this term must start, if all servers that elected this
+    /// leader may lack an acknowledged commit.
     pub(super) fn required_generation(&mut self) -> Option<Generation> {
         let campaign = self.campaign.take()?;
         let has_all_commits = self.intersects_every_quorum(&campaign.votes);

@@ -1,4 +1,5 @@
-//! The log of a server that follows: what the leader says is appended, or the log is cut where it goes on otherwise.
+//! The follower's side of log replication. It appends the leader's records, and truncates its own
+//! log where the two diverge.
 
 use noraft::{LogEntries, Message};
 use plurix_wire::message::replication::{Append, AppendResponse, ToServer};
@@ -13,7 +14,7 @@ use crate::{Span, Time};
 impl Replica {
     pub(super) fn handle_append(&mut self, now: Time, from: ServerId, append: Append) {
         let Ok(mut records) = log::decode(&append.records) else {
-            return; // It was checked on its way; whoever says this is no page server.
+            return; // The transport detects corruption, so the sender is not a valid page server.
         };
         let is_match = append.term >= self.term() && self.log.contains(append.previous);
         let entries = match is_match {
@@ -21,7 +22,7 @@ impl Replica {
                 to_raft_position(append.previous),
                 records.iter().map(raft_entry),
             ),
-            // The node learns who leads, and nothing of the log.
+            // Let the Raft node learn the leader and the term without changing its log.
             false => LogEntries::new(self.node.log().snapshot_position()),
         };
         let end = from_raft_position(entries.last_position());
@@ -33,13 +34,13 @@ impl Replica {
             entries,
         };
         if self.node.handle_message(&call).is_err() {
-            // What this server's checkpoint holds is not what the others have.
+            // This server's checkpoint conflicts with the leader's log.
             self.commands.push_back(Command::RequestSnapshot(from));
             self.is_stopped = true;
             return;
         }
         if self.leadership.is_some() {
-            return; // Deposed: see `settle`.
+            return; // This server was deposed. `process_node_actions` restarts it.
         }
         let is_current = append.term == self.term();
         if is_current {
@@ -56,7 +57,8 @@ impl Replica {
         if let Some(new_entries) = self.node.actions_mut().append_log_entries.take() {
             let prev_index = new_entries.prev_position().index.get();
             if prev_index < self.checkpoint {
-                // A majority had it, and has lost it with its power.
+                // The logs diverge before the checkpoint: a quorum lost committed records in a
+                // power failure.
                 self.commands.push_back(Command::RequestSnapshot(from));
                 self.is_stopped = true;
                 return;
@@ -87,7 +89,7 @@ impl Replica {
                         .base_sent_in_round
                         .is_some_and(|sent_round| sent_round < append.round) =>
                 {
-                    // The leader does not have the oldest place that is known here, either.
+                    // The leader's log does not contain this server's oldest position either.
                     self.commands.push_back(Command::RequestSnapshot(from));
                     self.is_stopped = true;
                     return;
@@ -117,7 +119,7 @@ impl Replica {
         }
     }
 
-    /// The newest leadership whose log this server's is the beginning of, if another server leads.
+    /// On a follower, returns the latest term in which its log was a prefix of the leader's log.
     #[must_use]
     pub fn matched_term(&self) -> Option<Term> {
         let is_follower =
@@ -125,7 +127,8 @@ impl Replica {
         is_follower.then_some(self.matched_term)
     }
 
-    /// The leader's log, which ends after so many records, has all that was ever confirmed.
+    /// Ends recovery once this log has caught up with the length that the leader first reported.
+    /// That prefix contains every record that this server can have acknowledged.
     fn update_recovery(&mut self, leader_last_index: u64) {
         let target = *self.recovery_target.get_or_insert(leader_last_index);
         if self.hard_state.is_recovering && self.log.last_position().index >= target {

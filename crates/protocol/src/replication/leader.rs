@@ -1,15 +1,17 @@
-//! What a leader does for the others: sends them its log, learns how far they are, and knows for how long it leads.
+//! The leader's side of log replication: flow control, follower progress and the leader lease.
 //!
-//! Each other server is asked first how far it is. Then it is sent what follows, without waiting for answers, but for
-//! a bound on what is under way. If it says that it could not take something, the leader begins anew from the last place
-//! that the two logs have in common.
+//! The leader first probes each follower for its log position. It then pipelines records, up to a
+//! limit on the data in flight. If a follower rejects an append, the leader resumes from the last
+//! position that the two logs share.
 //!
-//! A majority is enough for an answer, so the leader first tells no more servers than it takes, as thrifty replicas do
-//! (Moraru, Andersen, Kaminsky, "There Is More Consensus in Egalitarian Parliaments", SOSP 2013, section 6.3). The others
-//! hear of it a moment later, of many commits at once: each message costs somebody a wake-up.
+//! A commit needs only a quorum, so the leader initially sends records to just enough followers.
+//! This is the thrifty optimization of Moraru, Andersen and Kaminsky ("There Is More Consensus in
+//! Egalitarian Parliaments", SOSP 2013, section 6.3). The other followers receive the records
+//! shortly afterward in larger batches, which saves wake-ups.
 //!
-//! What a witness confirms nobody else may have. So the others come first, and it is sent no more than they have, as long
-//! as they answer: then a leader that is lost with its disk takes nothing with it.
+//! A witness acknowledges records without storing them. While the full replicas are responsive, it
+//! is therefore sent only records that they already have. Losing the leader and its disk then loses
+//! no commit.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -25,38 +27,41 @@ use super::membership::LAG_MAX;
 use super::{Command, Replica, node_id, raft_term, to_raft_position};
 use crate::{Span, Time};
 
-/// Messages, and bytes of records in them, that may wait for the answer of one server.
+/// Maximum number of unacknowledged append messages per follower.
 const IN_FLIGHT_MAX: usize = 64;
-/// Heartbeats queue up behind these bytes, so a larger window would cost the lease on a slow link.
+/// Maximum bytes of unacknowledged records per follower. Heartbeats queue up behind these bytes, so
+/// a larger window would cost the lease on a slow link.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
-/// Heartbeats that a server may leave without an answer before it is asked anew how far it is.
+/// Number of unanswered heartbeats after which a follower is probed again.
 const MISSED_HEARTBEATS_MAX: u32 = 5;
 
-/// Servers that are not needed for a majority hear of records this much later. If one that is needed has not answered by
-/// then, another one may take its place.
+/// Delay before records are sent to followers that are not needed for a quorum. If a needed
+/// follower has not answered by then, another may replace it.
 const THRIFTY_DELAY: Span = Span::from_millis(2);
 
-/// What one server has been sent.
+/// The replication progress of one follower.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Progress {
-    /// The end of that; `None` if nothing was.
+    /// Position of the last record sent, or `None` before the first probe.
     sent: Option<LogId>,
-    /// Counts beginnings.
+    /// Incremented each time replication restarts from a new position, so that stale replies can be
+    /// ignored.
     round: u32,
-    /// It has said in this round how far it is.
+    /// Set once the follower has reported its log position in this round.
     is_probed: bool,
-    /// Bytes of records in each message that it has not answered.
+    /// Size in bytes of the records in each unacknowledged message.
     in_flight: VecDeque<usize>,
-    /// Heartbeats since its last answer.
+    /// Number of heartbeats sent since the follower's last reply.
     pub(super) missed_heartbeats: u32,
-    /// It was told that it needs a copy.
+    /// Set once the follower has been notified that it needs a snapshot.
     needs_snapshot: bool,
-    /// It did not answer in time, lately.
+    /// Set if the follower had unacknowledged messages when `THRIFTY_DELAY` last expired.
     is_slow: bool,
 }
 
 impl Progress {
-    /// Begins anew at the end of the log: the answer tells where to go on.
+    /// Starts a new round at the end of the log. The follower's reply determines where replication
+    /// continues.
     fn probe(&mut self) {
         *self = Self {
             round: self.round + 1,
@@ -64,24 +69,24 @@ impl Progress {
         };
     }
 
-    /// Whether records are of use now: it is known where they belong, and those before them are taken.
+    /// Returns whether the follower's position is known and its in-flight window is not full.
     fn can_send(&self) -> bool {
         let bytes: usize = self.in_flight.iter().sum();
         self.is_probed && self.in_flight.len() < IN_FLIGHT_MAX && bytes < IN_FLIGHT_BYTES_MAX
     }
 }
 
-/// A leadership of this server.
+/// State that exists only while this server is the leader.
 #[derive(Debug, Clone)]
 pub(super) struct LeaderState {
     started: Time,
-    /// It is in force once a majority has so many records.
+    /// The commit index at which this leader may start to serve stations.
     ready_index: u64,
-    /// When it was last looked whether something is due.
+    /// When the last round of heartbeats was sent.
     pub(super) last_heartbeat: Option<Time>,
-    /// When what each of them has answered was sent.
+    /// For each follower, the send time of the latest message that it has acknowledged.
     pub(super) acked_at: BTreeMap<ServerId, Time>,
-    /// Servers that are not needed hear then of what was written since.
+    /// When to send the deferred records to the followers that are not needed for a quorum.
     deferred_until: Option<Time>,
     /// When a member last reported that it was blocked on its disk or on a slow link.
     pub(super) last_stall: Option<Time>,
@@ -121,15 +126,19 @@ impl Replica {
             .push_back(Command::BecomeLeader { term, generation });
     }
 
-    /// This server has written a record, as the leader that it is.
+    /// Adds a record that this server has written as the leader to the replicated log.
     ///
     /// # Panics
-    /// If it does not lead.
+    /// Panics if this server is not the leader.
     pub fn on_local_append(&mut self, record: Record) {
-        assert!(self.leadership.is_some(), "only a leader writes");
+        assert!(
+            self.leadership.is_some(),
+            "only the leader can append its own records"
+        );
         let at = self.log.last_position().index + 1;
         if self.node.log().last_position().index.get() < at {
-            // Terms and lists of servers are the library's own, which has them already.
+            // `noraft` appends term and membership entries itself, so only other records are
+            // proposed.
             let position = self.node.propose_command();
             debug_assert_eq!(position.index.get(), at);
         }
@@ -141,8 +150,8 @@ impl Replica {
         self.log.push(record);
     }
 
-    /// Sends the others what was written since the last time. To be called once for all that one turn of a driver
-    /// has written.
+    /// Sends new records to the followers. Call this once per event-loop iteration, after all of
+    /// its records are written.
     pub fn flush(&mut self, now: Time) {
         if self.leadership.is_some() && !self.is_stopped {
             self.replicate(now, false);
@@ -161,7 +170,7 @@ impl Replica {
         }
         let has_lost_quorum = self.has_lost_quorum(now, self.last_quorum_contact(now, true));
         if has_lost_quorum && !mutant::triggers(Mutant::IgnoreLease) {
-            // Others have elected somebody else, or nobody can.
+            // Either another leader was elected or no quorum exists, so step down.
             return self.restart();
         }
         self.advance_membership();
@@ -179,7 +188,8 @@ impl Replica {
         }
     }
 
-    /// Sends each server what it lacks, or shows it that the leader lives.
+    /// Sends each follower the records that it lacks. If `is_heartbeat` is set, up-to-date
+    /// followers get an empty append.
     pub(super) fn replicate(&mut self, now: Time, is_heartbeat: bool) {
         let newest = self.log.last_position();
         let term = self.term();
@@ -203,14 +213,18 @@ impl Replica {
                     progress.missed_heartbeats += 1;
                     if progress.needs_snapshot || progress.missed_heartbeats > MISSED_HEARTBEATS_MAX
                     {
-                        // It may have its copy by now, or has begun anew and lost what it was sent.
+                        // The follower may have installed a snapshot, or restarted and lost the
+                        // records in flight.
                         progress.probe();
                     }
                 }
                 let after = progress.sent.unwrap_or(end);
                 let has_records = after < end && progress.can_send();
                 if has_records && can_defer && progress.sent.is_some() {
-                    let leadership = self.leadership.as_mut().expect("only a leader sends");
+                    let leadership = self
+                        .leadership
+                        .as_mut()
+                        .expect("only the leader replicates");
                     leadership.deferred_until.get_or_insert(now + THRIFTY_DELAY);
                     break;
                 }
@@ -250,8 +264,8 @@ impl Replica {
         }
     }
 
-    /// Whether those who need not hear of everything at once are to hear of it now. Who was needed and has not answered
-    /// since is slow.
+    /// Returns whether the deferred records are due. If so, marks the followers that still have
+    /// unacknowledged messages as slow.
     fn take_deferred(&mut self, now: Time) -> bool {
         let Some(leadership) = &mut self.leadership else {
             return false;
@@ -268,7 +282,8 @@ impl Replica {
         is_due
     }
 
-    /// Whether others make a majority with this server: of those that answer, those first that do so in time.
+    /// Returns whether sending to `server` can be deferred because higher-ranked followers complete
+    /// the quorum. Responsive followers that are not slow rank first.
     fn can_defer(&self, server: ServerId) -> bool {
         let rank = |server| {
             let peer = self.peers.get(&server)?;
@@ -286,7 +301,7 @@ impl Replica {
         before >= voters / 2 && !self.servers.is_changing()
     }
 
-    /// The end of what a witness may confirm.
+    /// Returns the last log position that may be sent to a witness.
     fn end_for_witness(&self, now: Time, newest: LogId) -> LogId {
         let Some(leadership) = &self.leadership else {
             return newest;
@@ -310,7 +325,7 @@ impl Replica {
             .unwrap_or(newest)
     }
 
-    /// A server has said how far it is.
+    /// Handles a follower's reply to an append.
     pub(super) fn handle_append_response(
         &mut self,
         now: Time,
@@ -335,7 +350,10 @@ impl Replica {
                 last_position: to_raft_position(last),
             };
             let handled = self.node.handle_message(&reply);
-            debug_assert!(handled.is_ok(), "only logs can contradict each other");
+            debug_assert!(
+                handled.is_ok(),
+                "an append reply cannot cause a log conflict"
+            );
         }
         if is_newer {
             return;
@@ -343,7 +361,7 @@ impl Replica {
         if let Some(leadership) = &mut self.leadership {
             let acked_at = leadership.acked_at.entry(from).or_default();
             *acked_at = (*acked_at).max(Time(clock));
-            // A late answer extends no lease, but shows that the link is congested rather than down.
+            // A late reply does not extend the lease, but shows that the link is only congested.
             if now.since(Time(clock)) > self.settings.election_timeout {
                 leadership.last_stall = Some(now);
             }
@@ -373,8 +391,8 @@ impl Replica {
         }
     }
 
-    /// The latest time for which a majority has shown that it knew of no other leader; if it `counts` the beginning,
-    /// no earlier than that.
+    /// Returns the latest time at which a quorum is known to have recognized this leader. With
+    /// `include_term_start`, the result is no earlier than the start of the term.
     fn last_quorum_contact(&self, now: Time, include_term_start: bool) -> Time {
         let Some(leadership) = &self.leadership else {
             return Time(0);
@@ -411,14 +429,15 @@ impl Replica {
         before.min(after).max(earliest)
     }
 
-    /// Whether this server leads, and a majority has all that was there when it began.
+    /// Returns whether this server is the leader and has committed the initial records of its term.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         let leadership = self.leadership.as_ref();
         leadership.is_some_and(|it| self.committed >= it.ready_index) && !self.is_stopped
     }
 
-    /// Whether this server may say what the newest state of the heap is: nobody else can lead yet.
+    /// Returns whether this server is ready and holds the leader lease. No other leader can exist
+    /// during the lease, so this server may serve stations.
     #[must_use]
     pub fn has_lease(&self, now: Time) -> bool {
         let lease = Span(self.settings.election_timeout.0 / 2);
@@ -426,7 +445,7 @@ impl Replica {
         self.is_ready() && (is_lease_valid || mutant::triggers(Mutant::IgnoreLease))
     }
 
-    /// How many records each of the others has for sure, as far as a leader knows.
+    /// On the leader, returns the number of records that each follower is known to have.
     pub fn match_indexes(&self) -> impl Iterator<Item = (ServerId, u64)> {
         let others = self.servers.all.iter().map(|server| server.id);
         others.filter_map(|server| {
@@ -435,7 +454,7 @@ impl Replica {
         })
     }
 
-    /// The leadership that is in force, if it is this server's.
+    /// Returns the current term if this server is the leader.
     #[must_use]
     pub fn leader_term(&self) -> Option<Term> {
         self.leadership.as_ref().map(|_| self.term())

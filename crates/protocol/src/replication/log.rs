@@ -1,4 +1,4 @@
-//! The newest records of the log, for servers that are behind.
+//! The in-memory tail of the log, from which followers are sent records.
 
 use std::collections::VecDeque;
 
@@ -7,18 +7,18 @@ use plurix_wire::message::replication::LogId;
 use plurix_wire::wal_record::{self, Decoded, Record};
 use plurix_wire::{CommitNumber, Error};
 
-/// Records as they travel are those of a segment that no log has.
+/// Records are sent in their on-disk encoding, with a segment number that no real log uses.
 const WIRE_SEGMENT: u64 = 0;
 
-/// See the module's text.
+/// The most recent log records.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Log {
-    /// What stands before the oldest record that is kept.
+    /// The position just before the oldest retained record.
     base: LogId,
-    /// The commit that was newest there.
+    /// The latest heap commit at `base`.
     base_commit: CommitNumber,
     records: VecDeque<Record>,
-    /// What they take.
+    /// Total encoded size of `records`.
     bytes: u64,
 }
 
@@ -48,7 +48,7 @@ impl Log {
         self.records.push_back(record);
     }
 
-    /// The place behind so many records, if that is known.
+    /// Returns the position at index `records`, if it is retained.
     pub(super) fn position_at(&self, records: u64) -> Option<LogId> {
         let index = records.checked_sub(self.base.index)?;
         if index == 0 {
@@ -66,8 +66,9 @@ impl Log {
         self.position_at(position.index) == Some(position)
     }
 
-    /// The last place of this log that is neither later than `place` nor of a later term: what comes behind
-    /// it is not in a log that has `place`. `None` if that is no longer known.
+    /// Returns the last position in this log whose index and term do not exceed those of
+    /// `position`. No later record can be shared with a log that ends at `position`. Returns `None`
+    /// if that part of the log was compacted.
     pub(super) fn find_common_position(&self, position: LogId) -> Option<LogId> {
         let is_older = |record: &Record| record.stamp.term <= position.term;
         let older = self.records.partition_point(is_older) as u64;
@@ -76,7 +77,7 @@ impl Log {
             .filter(|found| found.term <= position.term)
     }
 
-    /// The newest commit among the first so many records, which must be known.
+    /// Returns the latest heap commit at index `records`, which must be retained.
     pub(super) fn commit_at(&self, records: u64) -> CommitNumber {
         let index = records.saturating_sub(self.base.index);
         let last = index
@@ -85,8 +86,11 @@ impl Log {
         last.map_or(self.base_commit, |record| record.stamp.number)
     }
 
-    /// The records behind `after` and up to `until`, as they travel: one at least if there are any, and no more than that
-    /// beyond `bytes_max`; and the place where they end. `None` if they are not kept any more.
+    /// Encodes the records after `after` up to and including `until`, and returns them with the
+    /// position of the last one.
+    ///
+    /// The output is limited to `bytes_max` bytes, except that it holds at least one record if any
+    /// is available. Returns `None` if the records were compacted.
     pub(super) fn encode(
         &self,
         after: LogId,
@@ -110,8 +114,8 @@ impl Log {
         Some((encoded.into(), end))
     }
 
-    /// Forgets the oldest records that come before the first `needed` ones, until the others take no more than
-    /// `bytes_max`.
+    /// Drops the oldest records until at most `bytes_max` bytes remain. Records after index
+    /// `needed` are never dropped.
     pub(super) fn compact(&mut self, needed: u64, bytes_max: u64) {
         while self.bytes > bytes_max && self.base.index < needed {
             let Some(record) = self.records.pop_front() else {
@@ -127,7 +131,7 @@ impl Log {
     }
 }
 
-/// Reads what [`Log::encode`] has made.
+/// Decodes the output of [`Log::encode`].
 pub(super) fn decode(bytes: &Bytes) -> Result<Vec<Record>, Error> {
     let (mut records, mut at) = (Vec::new(), 0);
     while at < bytes.len() {
@@ -136,7 +140,7 @@ pub(super) fn decode(bytes: &Bytes) -> Result<Vec<Record>, Error> {
                 records.push(record);
                 at = next;
             }
-            Decoded::End => return Err(Error::Record("there is no record")),
+            Decoded::End => return Err(Error::Record("expected a record in the append message")),
         }
     }
     Ok(records)
@@ -148,7 +152,7 @@ mod tests {
     use plurix_wire::wal_record::{Body, Stamp};
     use plurix_wire::{Generation, Incarnation, Term};
 
-    /// A log with records of these terms.
+    /// Builds a log with one record for each of `terms`.
     fn log(terms: &[u64]) -> Log {
         let mut log = Log::default();
         for (number, term) in terms.iter().enumerate() {

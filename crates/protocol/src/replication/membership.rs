@@ -1,15 +1,17 @@
-//! Who the page servers are: a leader takes in those who are wanted, one after the other, and lets others go.
+//! Raft membership changes. The leader adds, promotes and removes page servers, one change at a
+//! time.
 
 use plurix_wire::server_membership::{Role, SERVERS_MAX, Server, Servers};
 
 use super::{Command, MembershipRequest, Replica, raft_config};
 use crate::Time;
 
-/// A server that lacks no more records than these is up to date.
+/// Maximum number of records by which a server can lag and still count as up to date.
 pub(super) const LAG_MAX: u64 = 4096;
 
 impl Replica {
-    /// The server at this address may join and count, or is to leave. It is decided after changes under way.
+    /// Queues a request to add (`joins`) or remove the server at `address`. It is processed after
+    /// any changes in progress.
     pub fn request_membership_change(&mut self, address: String, joins: bool) {
         self.refused_removals.remove(&address);
         // Clients repeat their request until it has been decided.
@@ -27,7 +29,7 @@ impl Replica {
         self.advance_membership();
     }
 
-    /// Whether no change of the page servers is under way or ordered.
+    /// Returns whether no membership change is in progress or queued.
     #[must_use]
     pub fn is_membership_stable(&self) -> bool {
         !self.is_changing() && self.membership_requests.is_empty()
@@ -38,7 +40,7 @@ impl Replica {
         self.servers.is_changing() || self.servers_index > self.committed
     }
 
-    /// Whether there is nobody else who counts.
+    /// Returns whether this server is the only voter.
     #[must_use]
     pub fn is_sole_voter(&self) -> bool {
         let voters = self
@@ -49,7 +51,7 @@ impl Replica {
         voters.map(|server| server.id).eq([self.id()])
     }
 
-    /// Begins the next change of the list, if one is wanted and none is under way.
+    /// Proposes the next membership change, if one is needed and none is in progress.
     pub(super) fn advance_membership(&mut self) {
         if !self.is_ready() || self.is_changing() {
             return;
@@ -62,13 +64,14 @@ impl Replica {
         }
     }
 
-    /// The founder's first list.
+    /// Returns the initial membership of a new cluster, if it is not logged yet.
     fn plan_bootstrap(&self) -> Option<Servers> {
         let is_written = self.log.base().index > 0 || self.servers_index > 0;
         (!is_written).then(|| self.servers.clone())
     }
 
-    /// A server that is up to date counts from now on, in the place of another one at the same address.
+    /// Returns a membership that promotes an up-to-date learner to a voter, replacing any voter at
+    /// the same address.
     fn plan_promotion(&self) -> Option<Servers> {
         // Promoting a learner that has failed since it caught up could cost the quorum.
         let last_heartbeat = self.leadership.as_ref()?.last_heartbeat.unwrap_or_default();
@@ -94,7 +97,7 @@ impl Replica {
         Some(servers)
     }
 
-    /// A server that has connected is sent the log.
+    /// Returns a membership that adds a connected, invited server as a learner.
     fn plan_new_learner(&self) -> Option<Servers> {
         let (id, peer) = self.peers.iter().find(|(id, peer)| {
             let is_new = self.servers.get(**id).is_none();
@@ -111,7 +114,7 @@ impl Replica {
         (servers.all.len() <= SERVERS_MAX).then_some(servers)
     }
 
-    /// A server is reached at another address than before.
+    /// Returns a membership that updates the address of a server that has moved.
     fn plan_address_change(&self) -> Option<Servers> {
         let found = |server: &Server| match self.peers.get(&server.id) {
             _ if server.id == self.id() => Some(&self.address),
@@ -132,7 +135,8 @@ impl Replica {
         Some(servers)
     }
 
-    /// Somebody is invited, or is to leave and not to come back by itself.
+    /// Processes the next queued request. Returns a membership that invites the address, or that
+    /// removes the server and revokes its invitation so that it cannot rejoin automatically.
     fn plan_requested_change(&mut self) -> Option<Servers> {
         let request = self.membership_requests.front()?;
         let verdict = if request.joins {
@@ -173,12 +177,12 @@ impl Replica {
 
     fn log_servers(&mut self, servers: Servers) {
         self.servers = servers.clone();
-        // Until it is written.
+        // `on_local_append` sets the real index once the record is written.
         self.servers_index = u64::MAX;
         self.commands.push_back(Command::LogServers(servers));
     }
 
-    /// Both majorities have agreed to a change: the library goes on with those after it.
+    /// Logs the final membership once `noraft` has left joint consensus.
     pub(super) fn finish_joint_consensus(&mut self) {
         let is_joint = self.node.config().is_joint_consensus();
         if self.leadership.is_some() && self.servers.is_changing() && !is_joint && !self.is_stopped

@@ -1,34 +1,41 @@
-//! Several page servers with one log: whoever leads writes it, the others append the same records, and what a
-//! majority has is never lost.
+//! Raft replication of the commit log. The leader writes the log and the followers append the same
+//! records. A record that a quorum has is never lost.
 //!
 //! ```text
-//!              records, ticks, links                                 commands
-//!   driver ───────────────────────────► Replica ─┬─► Save           a vote, on disk before anybody hears of it
-//!                                        │       ├─► Append         the log of a server that follows
-//!     terms, votes, positions            │       ├─► Lead           a leadership begins
-//!   noraft::Node ◄───────────────────────┘       ├─► LogServers     who the page servers are changes
-//!                                                ├─► Committed      a majority has it
-//!                                                ├─► Send
-//!                                                └─► Restart, Copy  this server's log is not the leader's
+//!          records, ticks, connections                        commands
+//!   driver ──────────────────────► Replica ─┬─► SaveHardState    persist the term and vote
+//!                                   │       ├─► Append           extend a follower's log
+//!     terms, votes, positions       │       ├─► BecomeLeader     start a term as leader
+//!   noraft::Node ◄──────────────────┘       ├─► LogServers       log a membership change
+//!                                           ├─► Committed        a quorum has the records
+//!                                           ├─► Send
+//!                                           └─► Restart,         the log differs from the
+//!                                               RequestSnapshot  leader's
 //! ```
 //!
-//! Leaders are elected, and majorities counted, by the library `noraft`, which follows Raft (Ongaro, Ousterhout, "In
-//! Search of an Understandable Consensus Algorithm", USENIX ATC 2014) to the letter. It knows nothing but terms and
-//! positions. The records themselves are those of the commit log, of which there is no second one, and travel beside
-//! what it says: so they are written once, by the leader alone.
+//! Elections and quorum counting are delegated to the `noraft` crate, which implements Raft
+//! (Ongaro, Ousterhout, "In Search of an Understandable Consensus Algorithm", USENIX ATC 2014)
+//! exactly and sees only terms and log positions. The commit log itself is the Raft log, and its
+//! records are sent alongside the library's messages. There is no second log, so each record is
+//! written only once.
 //!
-//! A server that follows replays each record as it comes. If its log turns out to go on otherwise than the leader's,
-//! it is cut there, and the server begins anew from its last checkpoint; so does a leader that was deposed.
+//! A follower replays each record on arrival. If its log diverges from the leader's, it truncates
+//! the log and restarts from its last checkpoint. A deposed leader also restarts from its last
+//! checkpoint.
 //!
-//! Beyond Raft there are:
-//! - a question before each election, so that a server which was cut off disturbs nobody when it is back
-//!   (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 9.6);
-//! - a lease: a leader says nothing to stations when it could have been deposed without knowing (section 6.4.1);
-//! - servers in doubt: whose machine has lost power, and with it perhaps records that it had confirmed. If a majority
-//!   can only be had with them, commits may be missing, and a new generation begins.
+//! This module extends basic Raft with:
+//! - **Pre-vote**, so that a partitioned server does not disrupt the cluster when it reconnects
+//!   (Ongaro, "Consensus: Bridging Theory and Practice", 2014, section 9.6).
+//! - **A leader lease.** A leader sends nothing to stations while it might have been deposed
+//!   without noticing (section 6.4.1).
+//! - **Recovering servers**, which have lost power and may have lost records that they had
+//!   acknowledged. If an election can reach a quorum only with their votes, commits may be missing,
+//!   and a new generation starts.
 //!
-//! **Invariants**: one server writes in each term; what was reported as committed is in the log of every later leader;
-//! nothing is sent that follows from a vote which is not on disk.
+//! **Invariants**
+//! 1. Only one server writes records in each term.
+//! 2. A record that was reported as committed is in the log of every later leader.
+//! 3. No message that depends on a vote is sent before the vote is on disk.
 
 mod election;
 mod follower;
@@ -56,16 +63,17 @@ use removal::MembershipRequest;
 pub use removal::RemovalRefused;
 pub use stall::STALL_MAX;
 
-/// Bounds and times of a replica.
+/// Timeouts and limits of a [`Replica`].
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// A leader says something to the others at least this often.
+    /// Maximum interval between two messages from the leader to a follower.
     pub heartbeat_interval: Span,
-    /// A leader that is silent for longer is given up.
+    /// Time without a message from the leader after which a follower starts an election.
     pub election_timeout: Span,
-    /// Bytes of records kept for servers that are behind, beyond those since the last checkpoint.
+    /// Maximum bytes of records retained for lagging followers. Records after the last checkpoint
+    /// are always retained.
     pub log_bytes_max: u64,
-    /// Bytes of records sent at a time.
+    /// Maximum bytes of records in one append message.
     pub append_bytes_max: usize,
 }
 
@@ -88,85 +96,88 @@ impl Settings {
     }
 }
 
-/// Where a server stands when its process begins.
+/// The configuration and recovered state with which a [`Replica`] starts.
 #[derive(Debug)]
 pub struct InitialState {
-    /// What it has not forgotten.
+    /// The persisted term, vote and recovery flags.
     pub hard_state: HardState,
-    /// Where the others reach it.
+    /// The address at which peers reach this server.
     pub address: String,
-    /// Who may join it, by address, if it is the founder.
+    /// Addresses of the servers that may join. Used only if this server bootstraps the cluster.
     pub invited: Vec<String>,
-    /// The newest generation that it has heard of.
+    /// The highest generation that this server has seen.
     pub generation: Generation,
-    /// The end of the log in its checkpoint, the newest commit there,
+    /// The log position of this server's checkpoint.
     pub base: LogId,
-    /// and that commit.
+    /// The latest commit at `base`.
     pub number: CommitNumber,
-    /// The page servers there.
+    /// The cluster membership at `base`.
     pub servers: Servers,
-    /// How many records its checkpoint holds.
+    /// Number of log records that this server's checkpoint covers.
     pub checkpoint: u64,
-    /// The log behind it.
+    /// The log records after `base`.
     pub records: Vec<Record>,
-    /// It has no heap, and never leads.
+    /// Whether this server is a witness, which votes but stores no heap and never leads.
     pub is_witness: bool,
 }
 
-/// What happens to a replica.
+/// An input to a [`Replica`].
 #[derive(Debug)]
 pub enum Event {
-    /// There is a new connection to this server.
+    /// A connection to a peer was established.
     Connected {
-        /// Which.
+        /// The peer's id.
         server: ServerId,
-        /// Where it can be reached.
+        /// The address at which the peer can be reached.
         address: String,
-        /// It only votes.
+        /// Whether the peer is a voting-only witness.
         is_witness: bool,
     },
-    /// There is no connection to this server any more.
+    /// The connection to a peer was lost.
     Disconnected {
-        /// Which.
+        /// The peer's id.
         server: ServerId,
-        /// Its process is known to have ended.
+        /// Whether the peer's process is known to have exited.
         process_exited: bool,
     },
-    /// It has said something.
+    /// A message arrived from a peer.
     Message(ServerId, ToServer),
-    /// Time has passed; due whenever [`Replica::next_timeout`] says.
+    /// The deadline returned by [`Replica::next_timeout`] has passed.
     Tick,
 }
 
-/// What a replica wants done, in order.
+/// An action that the driver must perform for a [`Replica`]. The driver must preserve the order of
+/// commands.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Command {
-    /// Bring this on disk before anything that follows.
+    /// Persist this hard state before executing any later command.
     SaveHardState(HardState),
-    /// Append these records of the leader to the log, and replay them; before anything that follows, and with the
-    /// durability that is promised.
+    /// Append these records from the leader with the configured durability, and replay them, before
+    /// executing any later command.
     Append(Vec<Record>),
-    /// Say this to a server.
+    /// Send this message to a peer.
     Send(ServerId, ToServer),
-    /// Begin to lead in this term. What was lost, if anything was, is told by a new generation.
+    /// Start acting as the leader.
     BecomeLeader {
-        /// The term.
+        /// The new term.
         term: Term,
-        /// The generation that begins with it.
+        /// The new generation to start, if acknowledged commits may have been lost.
         generation: Option<Generation>,
     },
-    /// Write into the log, as leader, who the page servers are.
+    /// As the leader, append this cluster membership to the log.
     LogServers(Servers),
-    /// Everything through this commit is on a majority: so many records.
+    /// The Raft commit index has advanced.
     Committed {
-        /// How many.
+        /// Number of records that a quorum has.
         records: u64,
-        /// The newest commit among them.
+        /// The latest heap commit among those records.
         number: CommitNumber,
     },
-    /// Begin anew from the disk: this server does not lead any more, or its log is to be cut. Nothing follows.
+    /// Restart from the state on disk, because this server was deposed or must truncate its log. No
+    /// further commands follow.
     Restart,
-    /// Begin anew with a copy of the heap of this server: the log does not lead there. Nothing follows.
+    /// Restart with a snapshot transferred from this server, because the local log cannot catch up.
+    /// No further commands follow.
     RequestSnapshot(ServerId),
 }
 
@@ -179,58 +190,59 @@ struct Peer {
     progress: Progress,
 }
 
-/// The state machine of one of several page servers.
+/// The Raft state machine of one page server in a replicated cluster.
 #[derive(Debug, Clone)]
 pub struct Replica {
     settings: Settings,
     hard_state: HardState,
-    /// Where the others reach it.
+    /// The address at which peers reach this server.
     address: String,
     node: Node,
     log: Log,
-    /// The newest list in the log, and how many records come before it.
+    /// The latest membership in the log. `servers_index` is the index of its record.
     servers: Servers,
     servers_index: u64,
-    /// The newest list that a majority has.
+    /// The latest membership that a quorum has.
     committed_servers: Servers,
-    /// Who is to be invited, or to leave, by address.
+    /// Pending requests to add or remove a server.
     membership_requests: VecDeque<MembershipRequest>,
     /// Refused removals, by address.
     refused_removals: BTreeMap<String, RemovalRefused>,
     peers: BTreeMap<ServerId, Peer>,
     generation: Generation,
-    /// So many records are on a majority,
+    /// The Raft commit index: the number of records that a quorum has.
     committed: u64,
-    /// and so many in this server's checkpoint.
+    /// Number of records that this server's checkpoint covers.
     checkpoint: u64,
-    /// Who leads, if somebody else does,
+    /// The current leader, if it is another server.
     leader: Option<ServerId>,
-    /// and when it was heard last.
+    /// When the last message from the leader arrived.
     last_leader_contact: Time,
-    /// Its process has ended.
+    /// Set if the leader's process is known to have exited.
     has_leader_exited: bool,
     /// This server's election timeout, or that of the most recent leader if it is longer.
     election_timeout: Span,
-    /// In which round the leader was told the oldest place that is known here.
+    /// The probe round in which this follower reported its oldest known log position to the leader.
     base_sent_in_round: Option<u32>,
-    /// The newest leadership with whose log this one was found to agree to its end.
+    /// The latest term in which this server's whole log matched the leader's.
     matched_term: Term,
-    /// Once the log has so many records, nothing of what this server confirmed is missing.
+    /// The log length at which this server has regained every record that it may have acknowledged.
     recovery_target: Option<u64>,
     campaign: Option<Campaign>,
     leadership: Option<LeaderState>,
-    /// When this server wants to lead,
+    /// When this server starts its next election.
     election_deadline: Time,
-    /// unless it never does.
+    /// Set if this server only votes and never leads.
     is_witness: bool,
-    /// Where the logs end of those who wanted to lead since there was a leader. For a witness.
+    /// On a witness, the last log position of each server that has sent a pre-vote request since
+    /// there last was a leader.
     candidate_positions: BTreeMap<ServerId, LogId>,
     commands: VecDeque<Command>,
     is_stopped: bool,
 }
 
 impl Replica {
-    /// A replica that follows, until it hears of nobody who leads.
+    /// Creates a replica. It starts as a follower, and campaigns if no leader contacts it.
     #[must_use]
     pub fn new(now: Time, start: InitialState, settings: Settings) -> Self {
         let InitialState {
@@ -247,7 +259,8 @@ impl Replica {
         } = start;
         let is_standalone_marker =
             |record: &Record| matches!(&record.body, Body::Servers(it) if it.all.is_empty());
-        // Before that somebody had the heap alone, and no list counts any more.
+        // An empty membership means that the heap ran standalone, which voids all earlier
+        // memberships.
         let since = records
             .iter()
             .rposition(is_standalone_marker)
@@ -319,14 +332,14 @@ impl Replica {
             commands: VecDeque::new(),
             is_stopped: false,
         };
-        // Alone, there is nobody to wait for.
+        // A sole voter can start its election immediately.
         if !replica.is_sole_voter() {
             replica.wait_for_leader(now);
         }
         replica
     }
 
-    /// Takes one event.
+    /// Handles one event.
     pub fn handle(&mut self, now: Time, event: Event) {
         if self.is_stopped {
             return;
@@ -369,17 +382,17 @@ impl Replica {
                 self.commands.push_back(Command::RequestSnapshot(from));
                 self.is_stopped = true;
             }
-            // The others are the driver's.
+            // The driver handles all other messages.
             _ => {}
         }
     }
 
-    /// The next thing to do.
+    /// Returns the next command for the driver to execute.
     pub fn poll(&mut self) -> Option<Command> {
         self.commands.pop_front()
     }
 
-    /// When [`Event::Tick`] is due.
+    /// Returns when the driver must next deliver [`Event::Tick`].
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         match &self.leadership {
@@ -393,7 +406,7 @@ impl Replica {
         }
     }
 
-    /// Who leads, as far as this server knows.
+    /// Returns the current leader, if one is known.
     #[must_use]
     pub fn leader(&self) -> Option<ServerId> {
         match self.leadership {
@@ -402,83 +415,84 @@ impl Replica {
         }
     }
 
-    /// This server.
+    /// Returns this server's id.
     #[must_use]
     pub fn id(&self) -> ServerId {
         self.hard_state.id
     }
 
-    /// The newest term that it has heard of.
+    /// Returns the highest term that this server has seen.
     #[must_use]
     pub fn term(&self) -> Term {
         Term(self.node.current_term().get())
     }
 
-    /// All page servers, as of the end of the log.
+    /// Returns the latest membership in the log, which may not be committed yet.
     #[must_use]
     pub fn servers(&self) -> &Servers {
         &self.servers
     }
 
-    /// All page servers, as a majority has them.
+    /// Returns the latest committed membership.
     #[must_use]
     pub fn committed_servers(&self) -> &Servers {
         &self.committed_servers
     }
 
-    /// Whether there is a connection with a server, or it is this one.
+    /// Returns whether `server` is a connected peer or this server.
     #[must_use]
     pub fn is_connected_to(&self, server: ServerId) -> bool {
         let peer = self.peers.get(&server);
         server == self.id() || peer.is_some_and(|peer| peer.is_connected)
     }
 
-    /// Whether a server only votes, as far as this one knows.
+    /// Returns whether `server` is a peer that is known to be a witness.
     #[must_use]
     pub fn is_witness(&self, server: ServerId) -> bool {
         let peer = self.peers.get(&server);
         peer.is_some_and(|peer| peer.is_witness)
     }
 
-    /// The end of the log.
+    /// Returns the position of the last record in the log.
     #[must_use]
     pub fn last_position(&self) -> LogId {
         self.log.last_position()
     }
 
-    /// The place behind so many records, and the newest commit there, if that is still known.
+    /// Returns the log position and the latest heap commit at index `records`, if that part of the
+    /// log is retained.
     #[must_use]
     pub fn position_at(&self, records: u64) -> Option<(LogId, CommitNumber)> {
         let position = self.log.position_at(records)?;
         Some((position, self.log.commit_at(records)))
     }
 
-    /// How many records are known to be on a majority.
+    /// Returns the Raft commit index: the number of records that a quorum is known to have.
     #[must_use]
     pub fn committed(&self) -> u64 {
         self.committed
     }
 
-    /// The newest commit that is known to be on a majority.
+    /// Returns the latest heap commit that a quorum is known to have.
     #[must_use]
     pub fn committed_number(&self) -> CommitNumber {
         self.log.commit_at(self.committed)
     }
 
-    /// Whether records that this server had confirmed may be missing here.
+    /// Returns whether this server may have lost records that it had acknowledged.
     #[must_use]
     pub fn is_recovering(&self) -> bool {
         self.hard_state.is_recovering
     }
 
-    /// Whether this server counts, and knows who leads.
+    /// Returns whether this server is a voter and knows the current leader.
     #[must_use]
     pub fn is_active_voter(&self) -> bool {
         let own = self.servers.get(self.hard_state.id);
         own.is_some_and(|own| own.role == Role::Voter) && self.leader().is_some()
     }
 
-    /// Tells what has changed in the node, in the order in which it may become known: votes first.
+    /// Turns the Raft node's state changes into commands. The hard state is saved first.
     fn process_node_actions(&mut self, now: Time) {
         let term = Term(self.node.current_term().get());
         let voted_for = self.node.voted_for().map(server_id);
@@ -486,14 +500,14 @@ impl Replica {
         let is_new = actions.save_current_term || actions.save_voted_for;
         (actions.save_current_term, actions.save_voted_for) = (false, false);
         (actions.set_election_timeout, actions.append_log_entries) = (false, None);
-        // What travels is decided here: see `feed` and `handle_append`.
+        // This module sends its own messages: see `replicate` and `handle_append`.
         actions.broadcast_message = None;
         actions.send_messages.clear();
         actions.install_snapshots.clear();
         if is_new && (term, voted_for) != (self.hard_state.term, self.hard_state.voted_for) {
             (self.hard_state.term, self.hard_state.voted_for) = (term, voted_for);
             if !mutant::triggers(Mutant::ForgetVote) {
-                // Before all that was put behind the last command that was polled.
+                // Save before every queued command, since any of them may depend on the vote.
                 self.commands
                     .push_front(Command::SaveHardState(self.hard_state));
             }
@@ -533,7 +547,7 @@ impl Replica {
             .push_back(Command::SaveHardState(self.hard_state));
     }
 
-    /// This process's state is not to be relied on any more.
+    /// Stops this replica and makes the driver restart from the state on disk.
     fn restart(&mut self) {
         self.commands.push_back(Command::Restart);
         self.is_stopped = true;
@@ -545,8 +559,9 @@ impl Replica {
         }
     }
 
-    /// A checkpoint holds the first so many records. Unless the log is kept, servers that lack some of them may be
-    /// given a copy.
+    /// Records that a checkpoint covers the first `records` records. Unless `retains_log` is set,
+    /// the log may be compacted, and followers that need the dropped records get a snapshot
+    /// instead.
     pub fn on_checkpoint(&mut self, records: u64, retains_log: bool) {
         self.checkpoint = records;
         if retains_log {
@@ -587,7 +602,7 @@ fn from_raft_position(position: LogPosition) -> LogId {
     }
 }
 
-/// What the library knows of a record.
+/// Converts a record to the payload-free log entry that `noraft` tracks.
 fn raft_entry(record: &Record) -> LogEntry {
     match &record.body {
         Body::Term => LogEntry::Term(raft_term(record.stamp.term)),
@@ -598,7 +613,7 @@ fn raft_entry(record: &Record) -> LogEntry {
     }
 }
 
-/// Who counts, as the library has it.
+/// Converts a membership list to a `noraft` cluster configuration.
 fn raft_config(servers: &Servers) -> ClusterConfig {
     let with = |roles: &[Role]| {
         let found = servers.all.iter().filter(|it| roles.contains(&it.role));

@@ -1,7 +1,7 @@
 //! Decides whether a member can be removed without losing the quorum.
 //!
-//! An open connection does not prove that a member is alive: its host may have crashed a moment ago.
-//! The leader therefore counts only members that acknowledge a heartbeat sent after the request.
+//! An open connection does not prove that a member is alive: its host may have just crashed. The
+//! leader therefore counts only members that acknowledge a heartbeat sent after the request.
 
 use plurix_wire::server_membership::{Role, Server};
 
@@ -35,7 +35,7 @@ pub enum RemovalRefused {
         available: usize,
         /// Number of remaining voters.
         remaining: usize,
-        /// Addresses of the others.
+        /// Addresses of the remaining voters that are unavailable.
         unavailable: Vec<String>,
     },
 }

@@ -1,10 +1,10 @@
 //! Keeps a slow disk or a saturated link from being mistaken for a failure.
 //!
-//! A server that is blocked in `fsync` cannot send heartbeats, acknowledgements or votes. Its driver
-//! sends `Stalled` in its place, and passes the same message to its own replica afterwards. The
-//! driver does the same while one long message is in transit, because heartbeats wait behind it. The
-//! message only postpones elections and step-downs. It never extends a lease or counts as an
-//! acknowledgement, so it cannot affect safety.
+//! A server that is blocked in `fsync` cannot send heartbeats, acknowledgments or votes. Its driver
+//! sends `Stalled` on its behalf, and passes the same message to its own replica afterward. The
+//! driver does the same while one long message is in transit, because that message delays the
+//! heartbeats. `Stalled` only postpones elections and step-downs. It never extends a lease or
+//! counts as an acknowledgment, so it cannot affect safety.
 
 use plurix_wire::ServerId;
 
@@ -36,7 +36,7 @@ impl Replica {
         }
     }
 
-    /// Whether a leader that last heard from a quorum at `contact` must step down.
+    /// Returns whether a leader whose last contact with a quorum was at `contact` must step down.
     pub(super) fn has_lost_quorum(&self, now: Time, contact: Time) -> bool {
         let timeout = Span(2 * self.settings.election_timeout.0);
         let stalled = self.leadership.as_ref().and_then(|it| it.last_stall);

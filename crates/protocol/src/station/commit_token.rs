@@ -1,24 +1,26 @@
-//! The token that lets a station commit before others, as it knows of it. Whether the lease has run out
-//! meanwhile only the leader knows: then the commit may be refused like any other.
+//! The station's view of the commit token, whose holder commits before all other stations.
+//!
+//! Only the leader knows whether the token's lease has expired. After expiry, the holder's commit
+//! can be rejected like any other.
 
 use plurix_wire::message::{Batch, Request, StreamItem};
 
 use super::{State, Station};
 use crate::Span;
 
-/// What the leader said of the token on this connection.
+/// The state of the commit token on the current connection.
 #[derive(Debug, Clone, Copy, Default, Hash)]
 pub(super) struct CommitToken {
-    /// It is asked for, or granted, and not yet spent or returned.
+    /// The token has been requested and not yet used or returned.
     requested: bool,
-    /// It was granted, in a group that has not ended or has.
+    /// The grant has arrived, although its batch group may be incomplete.
     granted: bool,
     held: bool,
 }
 
 impl CommitToken {
-    /// A transaction that begins at the end of the group sees all that was committed before the
-    /// token was granted.
+    /// Checks `batch` for a grant. The token counts as held once the batch group is complete,
+    /// because a transaction that begins then sees all commits that precede the grant.
     pub(super) fn on_batch(&mut self, batch: &Batch) {
         self.granted |= batch
             .items
@@ -27,16 +29,18 @@ impl CommitToken {
         self.held |= self.requested && self.granted && batch.last;
     }
 
-    /// The leader takes it back with the commit.
+    /// Resets the state, because a commit returns the token to the leader.
     pub(super) fn on_commit(&mut self) {
         *self = Self::default();
     }
 }
 
 impl Station {
-    /// Asks for the token, for a transaction whose last attempt took so long; nothing is asked while
-    /// the station is no member. [`has_token`](Self::has_token) tells when it is there; it is lost
-    /// with the connection.
+    /// Requests the commit token for a transaction whose last attempt took `attempt`. Does nothing
+    /// unless the session is active.
+    ///
+    /// [`has_token`](Self::has_token) reports the grant. The token is lost if the connection is
+    /// lost.
     pub fn request_token(&mut self, attempt: Span) {
         if matches!(self.state, State::Active) {
             self.token = CommitToken {
@@ -48,13 +52,13 @@ impl Station {
         }
     }
 
-    /// Whether the next commit of this station goes before those of others.
+    /// Returns whether this station holds the commit token, so that its next commit has priority.
     #[must_use]
     pub fn has_token(&self) -> bool {
         self.token.held
     }
 
-    /// Gives the token back, or the wish for it, if there is any.
+    /// Returns the token to the leader, or cancels the request for it.
     pub fn return_token(&mut self) {
         if std::mem::take(&mut self.token).requested {
             self.request(Request::ReturnToken);

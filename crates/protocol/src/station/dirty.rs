@@ -1,15 +1,16 @@
-//! Changes that stay here, in a heap of [`Coherence::Invalidate`]: what this station's commits have written, until
-//! somebody needs it.
+//! Dirty pages in [`Coherence::Invalidate`] mode. A station retains its committed writes until they
+//! are needed elsewhere.
 //!
 //! ```text
-//!   commit answered ──► kept, the newest bytes of each page ──recalled, too much, or the end──► under way ──► taken
-//!                                                                 the connection is lost: sent again ┘
+//!   committed ──► dirty ──recall, size limit or leave──► write-back sent ──► acknowledged
+//!                                           resent after a reconnect ┘
 //! ```
 //!
-//! It is kept apart from the pages in memory, so that whoever drives the session can send it while a transaction runs.
+//! The writes are stored separately from the page memory, so that the driver can write them back
+//! while a transaction is running.
 //!
-//! **Invariant**: what is said of a page are all bytes that own commits have changed there since that was said last, up
-//! to the newest one that the leader has told of.
+//! **Invariant**: a page's write-back contains every byte that this station's commits have modified
+//! since the page's previous write-back, up to the latest commit that the leader has confirmed.
 
 use std::collections::VecDeque;
 
@@ -24,29 +25,31 @@ use super::send_queue::PendingCommit;
 use super::{Station, Transaction};
 use crate::page_set::PageSet;
 
-/// Pages whose changes are sent in one message: hardly ever more than there are, so that nobody sees a part of what is kept; and
-/// a message has room for them even where every other byte has changed.
+/// Maximum number of pages per write-back message. The limit is high enough that the dirty pages
+/// almost always fit in one message and become visible atomically. It is low enough that the
+/// message fits even if every second byte was modified.
 const WRITE_BACK_PAGES_MAX: usize = 4096;
 
-/// See the module's text.
+/// Committed writes that the leader does not have yet.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct DirtyPages {
     pub(super) coherence: Coherence,
     checkpoints: StationCheckpoints,
     changes: Overlay,
-    /// The newest commit whose changes are not to be kept again, because they were, or are with the leader.
+    /// The writes of commits up to and including this one have already been retained or written
+    /// back.
     latest_commit: CommitNumber,
-    /// What was sent, and is not known to have come.
+    /// Write-backs that have been sent but not acknowledged.
     unacknowledged: VecDeque<WriteBack>,
-    /// Requests that nobody waits for any more, and that may still be accepted.
+    /// Abandoned commit requests that the leader may still accept.
     abandoned: Vec<PendingCommit>,
-    /// Pages that were recalled while requests were under way, which may have been accepted before.
+    /// Pages recalled while commits were in flight. Those commits may be ordered before the recall.
     recalled: PageSet,
 }
 
 impl DirtyPages {
-    /// A new life begins, or a new generation: what was there is of no use. What the leader has of all commits, it has of those
-    /// that are answered once more.
+    /// Discards all state at the start of a new incarnation or generation. Commits that the leader
+    /// already has in full are not retained again if their results are redelivered.
     pub(super) fn reset(&mut self, welcome: &Welcome) {
         *self = Self {
             coherence: welcome.coherence,
@@ -56,7 +59,7 @@ impl DirtyPages {
         };
     }
 
-    /// The program does not wait for this request any more.
+    /// Keeps an abandoned commit request, whose writes must still be retained if it commits.
     pub(super) fn abandon(&mut self, submitted: PendingCommit) {
         if self.coherence == Coherence::Invalidate {
             self.abandoned.push(submitted);
@@ -64,7 +67,7 @@ impl DirtyPages {
     }
 
     fn add(&mut self, number: CommitNumber, writes: &WriteSet) {
-        // What was answered before a connection broke is answered again.
+        // Results are redelivered after a reconnect.
         if number > self.latest_commit {
             self.latest_commit = number;
             self.changes.add(writes);
@@ -73,7 +76,8 @@ impl DirtyPages {
 }
 
 impl Station {
-    /// Sees to what an item of the stream means for changes that stay here.
+    /// Updates the dirty pages for one stream item: a commit result, a recall or a write-back
+    /// acknowledgment.
     pub(super) fn handle_dirty_item(&mut self, item: &StreamItem) {
         match item {
             StreamItem::Committed { sequence, number } => self.retain_writes(*sequence, *number),
@@ -119,19 +123,20 @@ impl Station {
         }
     }
 
-    /// Whether something is under way of which it is not known whether it was accepted.
+    /// Returns whether the result of any commit request is outstanding.
     fn has_commits_in_flight(&self) -> bool {
         let is_committing = matches!(self.transaction, Transaction::Committing(_));
         is_committing || !self.pipeline.is_empty() || !self.dirty.abandoned.is_empty()
     }
 
-    /// A request has been answered.
+    /// Removes an abandoned request whose result has arrived.
     fn remove_abandoned(&mut self, sequence: CommitSequence) {
         let abandoned = &mut self.dirty.abandoned;
         abandoned.retain(|submitted| submitted.commit().sequence != sequence);
     }
 
-    /// Others want `pages`, which ascend: sends them, and all else, if nobody shall see a part of what stays here.
+    /// Writes back the recalled `pages`, which must be sorted. With induced station checkpoints,
+    /// writes back all dirty pages, so that no station sees only some of them.
     fn handle_recall(&mut self, pages: &[PageNumber]) {
         match self.dirty.checkpoints {
             StationCheckpoints::Independent => self.write_back(pages),
@@ -139,7 +144,7 @@ impl Station {
         }
     }
 
-    /// Sends what own commits have changed in `pages`, which ascend.
+    /// Writes back the retained writes to `pages`, which must be sorted.
     fn write_back(&mut self, pages: &[PageNumber]) {
         let mut pages = pages.iter().copied();
         loop {
@@ -154,13 +159,13 @@ impl Station {
         }
     }
 
-    /// Sends all that stays here.
+    /// Writes back all dirty pages.
     pub fn write_back_all(&mut self) {
         let pages: Vec<_> = self.dirty.changes.page_numbers().collect();
         self.write_back(&pages);
     }
 
-    /// The session goes on: sends again what may not have come.
+    /// Resends unacknowledged write-backs after the session has resumed.
     pub(super) fn resend_write_backs(&mut self) {
         if mutant::triggers(Mutant::ForgetWriteBack) {
             self.dirty.unacknowledged.clear();
@@ -170,13 +175,14 @@ impl Station {
         }
     }
 
-    /// Whether the bytes that commits change stay with their stations.
+    /// Returns whether stations retain their committed writes (invalidate mode).
     #[must_use]
     pub fn retains_writes(&self) -> bool {
         self.dirty.coherence == Coherence::Invalidate
     }
 
-    /// Whether commits, also one that was given up and may still be accepted, would be lost with this station.
+    /// Returns whether commits would be lost if this station failed now. This includes abandoned
+    /// commits that the leader may still accept.
     #[must_use]
     pub fn needs_write_back(&self) -> bool {
         let DirtyPages {
@@ -188,7 +194,8 @@ impl Station {
         changes.page_count() > 0 || !unacknowledged.is_empty() || !abandoned.is_empty()
     }
 
-    /// How many pages have changes that are nowhere else. For oracles.
+    /// Returns the number of pages with writes that exist only on this station. Used by test
+    /// oracles.
     #[must_use]
     pub fn dirty_pages(&self) -> usize {
         self.dirty.changes.page_count()

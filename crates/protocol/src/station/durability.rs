@@ -1,4 +1,4 @@
-//! What a station knows of the page server's disk, and how it asks.
+//! Tracks which commits are durable on the page server, and requests durability notifications.
 
 use plurix_wire::message::{Batch, Request};
 use plurix_wire::{CommitNumber, Generation};
@@ -6,22 +6,25 @@ use plurix_wire::{CommitNumber, Generation};
 use super::Station;
 
 impl Station {
-    /// The newest commit that is known to survive a loss of power of the page server's machine, and
-    /// everything before it. Only a person who restores a checkpoint takes the heap back behind it.
+    /// Returns the latest commit that is known to survive a power failure of the page server,
+    /// together with all earlier commits. Only a manual restore of a checkpoint can undo these
+    /// commits.
     #[must_use]
     pub fn durable(&self) -> CommitNumber {
         self.durable
     }
 
-    /// Whether it has asked for what it was not told yet. For oracles.
+    /// Returns whether a [`request_durable`](Self::request_durable) is outstanding. Used by test
+    /// oracles.
     #[must_use]
     pub fn has_durable_request(&self) -> bool {
         self.durable_request.is_some()
     }
 
-    /// Asks to hear soon when [`durable`](Self::durable) has reached `through`. Until then the wish
-    /// holds, also in later sessions, unless the heap is rolled back. Returns `false`, and asks
-    /// nothing, if the station has not heard of that commit.
+    /// Asks the leader for prompt notification when [`durable`](Self::durable) reaches `through`.
+    ///
+    /// The request carries over to later sessions unless the heap is rolled back. Returns `false`,
+    /// and sends nothing, if `through` is later than the latest commit known to the station.
     pub fn request_durable(&mut self, through: CommitNumber) -> bool {
         if through > self.cache.through() {
             return false;
@@ -37,15 +40,16 @@ impl Station {
         true
     }
 
-    /// A session begins or goes on in `generation`, whose heap is surely the one that this station
-    /// knows through commit `common_prefix`. Commits of another generation behind it have other numbers.
+    /// Limits `durable` to `common_prefix` if the session starts or resumes in a different
+    /// generation. Beyond that commit, the same number may denote different commits in the two
+    /// generations.
     pub(super) fn clamp_durable(&mut self, generation: Generation, common_prefix: CommitNumber) {
         if std::mem::replace(&mut self.durable_generation, generation) != generation {
             self.durable = self.durable.min(common_prefix);
         }
     }
 
-    /// A batch says how far the disk is.
+    /// Records the durable position reported in `batch`.
     pub(super) fn update_durable(&mut self, batch: &Batch) {
         self.durable = self.durable.max(batch.durable);
         self.durable_request = self
@@ -53,7 +57,8 @@ impl Station {
             .filter(|requested| *requested > self.durable);
     }
 
-    /// A session begins or goes on: what was asked before may never have been heard.
+    /// Resends the outstanding durability request when a session starts or resumes, because the
+    /// leader may not have received it.
     pub(super) fn resend_durable_request(&mut self) {
         if let Some(through) = self.durable_request {
             self.request(Request::Durable { through });

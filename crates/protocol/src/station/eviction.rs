@@ -1,19 +1,23 @@
-//! Eviction: which pages leave a station's memory. Between transactions it has as many as its settings allow: what was
-//! used the longest ago is given up, a share more than must be, so that the leader and the system are told of many
-//! pages at once. A running transaction keeps everything that it has touched, and may exceed that.
+//! Page eviction.
+//!
+//! Between transactions, the least recently used pages are evicted until the cache fits its
+//! configured size. Slightly more pages than necessary are evicted, to batch the messages to the
+//! leader and the system calls. A running transaction keeps every page that it has accessed and may
+//! exceed the limit.
 
 use plurix_wire::PageNumber;
 use plurix_wire::message::{PageRange, Request};
 
 use super::{PageMemory, State, Station, Transaction};
 
-/// What is given up at once, as a share of the pages that the station may have.
+/// Each trim evicts an extra `1 / TRIM_DIVISOR` of the cache capacity.
 const TRIM_DIVISOR: usize = 16;
-/// The most that is given up at once beyond what must be.
+/// Maximum number of extra pages evicted per trim.
 const TRIM_PAGES_MAX: usize = 4096;
 
 impl Station {
-    /// Gives up pages, between transactions; not those that something in flight has touched.
+    /// Evicts `pages`, except those accessed by pipelined commits. Must be called between
+    /// transactions.
     pub fn evict(
         &mut self,
         pages: impl IntoIterator<Item = PageNumber>,
@@ -21,7 +25,7 @@ impl Station {
     ) {
         assert!(
             matches!(self.transaction, Transaction::None),
-            "evict between transactions"
+            "cannot evict pages during a transaction"
         );
         let mut evicted: Vec<PageNumber> = pages
             .into_iter()
@@ -38,7 +42,7 @@ impl Station {
         }
     }
 
-    /// Gives up what was used the longest ago, if there is more than there should be.
+    /// Evicts the least recently used pages if the cache exceeds its capacity.
     pub(super) fn trim(&mut self, memory: &mut impl PageMemory) {
         let capacity = self.settings.cache_pages_max;
         let pages = self.cached_and_pending_pages();

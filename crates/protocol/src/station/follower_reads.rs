@@ -1,13 +1,15 @@
-//! Pages that the leader leaves to another page server: the stream waits until they are here.
+//! Follower reads. The leader may redirect a fetch to a follower, in which case the station defers
+//! the update stream until the redirected pages arrive.
 //!
 //! ```text
-//!   leader ── batch: page 7 is elsewhere ──► held back ── copies ──► page 7 is put in ──► taken, as any batch
-//!          ── batch ───────────────────────► behind it ─┐
-//!                                            no copy, one that does not fit, or none in time:
-//!                                            page 7 is left out, and asked of the leader again
+//!   batch with page 7 `OnFollower` ──► deferred ──► follower sends page 7 ──► processed as usual
+//!   later batches ───────────────────► deferred ─┐
+//!                                                page missing, invalid or late: it is removed
+//!                                                from the batch and refetched from the leader
 //! ```
 //!
-//! **Invariant**: what is taken is the stream in its order, and no page of it is elsewhere.
+//! **Invariant**: batches are processed in stream order, and a processed batch contains no
+//! `OnFollower` placeholder.
 
 use std::collections::VecDeque;
 
@@ -20,37 +22,37 @@ use rustc_hash::FxHashMap;
 use super::session::StreamError;
 use super::{State, Station};
 
-/// Who has asked for fewer pages does not need another page server.
+/// Number of fetched pages from which a connection to a follower is worthwhile.
 const FOLLOWER_READ_PAGES_MIN: u64 = 256;
 
-/// See the module's text.
+/// Deferred batches and the follower reads that they wait for.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct FollowerReads {
     deferred: VecDeque<Batch>,
-    /// Pages of them that nobody was asked for,
+    /// Redirected pages that have not been requested from the follower yet.
     unrequested: Vec<PageNumber>,
-    /// and those of each question that is not answered.
+    /// The pages of each outstanding follower read, oldest first.
     requested: VecDeque<Vec<PageRange>>,
-    /// Another page server can be asked.
+    /// Whether a connection to a follower is available.
     pub(super) has_follower: bool,
-    /// How many pages were fetched in all.
+    /// Total number of pages fetched.
     pub(super) pages_fetched: u64,
 }
 
 impl Station {
-    /// Whether it would be of use to have another page server to ask for pages.
+    /// Returns whether the driver should connect to a follower for follower reads.
     #[must_use]
     pub fn wants_follower(&self) -> bool {
         !self.follower_reads.has_follower
             && self.follower_reads.pages_fetched >= FOLLOWER_READ_PAGES_MIN
     }
 
-    /// From now on there is another page server that can be asked.
+    /// Enables follower reads after the driver has connected to a follower.
     pub fn on_follower_connected(&mut self) {
         self.follower_reads.has_follower = true;
     }
 
-    /// The next question for it.
+    /// Returns the next request to send to the follower.
     pub fn poll_follower_read(&mut self) -> Option<ToLeader> {
         let mut unrequested = std::mem::take(&mut self.follower_reads.unrequested);
         if unrequested.is_empty() {
@@ -63,16 +65,17 @@ impl Station {
         Some(ToLeader::FollowerRead(ranges))
     }
 
-    /// Whether a question is not answered.
+    /// Returns whether a follower read is outstanding.
     #[must_use]
     pub fn has_pending_follower_read(&self) -> bool {
         !self.follower_reads.requested.is_empty()
     }
 
-    /// It has answered the oldest question.
+    /// Handles the follower's response to the oldest outstanding read, and processes the batches
+    /// that were waiting for it.
     ///
     /// # Errors
-    /// As [`handle`](Self::handle): what was held back is taken now.
+    /// The same as for [`handle`](Self::handle).
     pub fn handle_follower_pages(&mut self, response: FollowerPages) -> Result<(), StreamError> {
         let Some(requested) = self.follower_reads.requested.pop_front() else {
             return Ok(());
@@ -80,10 +83,10 @@ impl Station {
         self.fill_deferred(&requested, response)
     }
 
-    /// There is no other page server to ask any more.
+    /// Disables follower reads, and refetches the outstanding pages from the leader.
     ///
     /// # Errors
-    /// As [`copied`](Self::copied).
+    /// The same as for [`handle_follower_pages`](Self::handle_follower_pages).
     pub fn on_follower_disconnected(&mut self) -> Result<(), StreamError> {
         let held_back = &mut self.follower_reads;
         held_back.has_follower = false;
@@ -98,7 +101,8 @@ impl Station {
         self.fill_deferred(&requested, empty)
     }
 
-    /// Puts the `requested` pages where they belong, as far as `response` has them.
+    /// Inserts the `requested` pages into the deferred batches. Pages that are missing or invalid
+    /// in `response` are refetched from the leader.
     fn fill_deferred(
         &mut self,
         requested: &[PageRange],
@@ -153,7 +157,7 @@ impl Station {
         self.process_deferred()
     }
 
-    /// A batch has come: it is taken at once, unless it has to wait.
+    /// Processes `batch`, or defers it if it or an earlier batch is waiting for a follower read.
     pub(super) fn handle_batch(&mut self, batch: Batch) -> Result<(), StreamError> {
         let pages = batch.items.iter().filter_map(|item| match item {
             StreamItem::Page(page) => Some(page),
@@ -171,7 +175,7 @@ impl Station {
         }
         if !held_back.has_follower && held_back.unrequested.len() > before {
             return Err(StreamError::Violation(
-                "a page that is elsewhere, where nobody can be asked",
+                "page redirected to a follower while follower reads are disabled",
             ));
         }
         held_back.deferred.push_back(batch);
@@ -192,7 +196,7 @@ impl Station {
         Ok(())
     }
 
-    /// The connection to the leader is lost, and with it what was not taken.
+    /// Discards the deferred batches after the connection to the leader is lost.
     pub(super) fn discard_deferred(&mut self) {
         self.follower_reads.deferred.clear();
         self.follower_reads.unrequested.clear();

@@ -1,24 +1,27 @@
-//! A station: its session with the leader, the pages it holds, and the one transaction it runs.
+//! The station's side of the transactional protocol: its session with the leader, its page cache
+//! and its current transaction.
 //!
 //! ```text
-//!            connected          Welcome                  refused for good
-//!   Waiting ----------> Opening --------> Active           +--> Ended
-//!      ^                   |                |              |
-//!      +-- disconnected ---+----------------+--------------+
+//!                connected          Welcome                  final rejection
+//!   Disconnected ---------> Opening --------> Active           +--> Rejected
+//!          ^                   |                |              |
+//!          +-- disconnected ---+----------------+--------------+
 //!
-//!   Active:  begin --> running --> (miss --> running)* --> commit --> answered --> settle
+//!   Active:  begin --> running --> (miss --> running)* --> commit --> result --> finish_commit
 //!                         |                                  |
-//!                         +--> abort                         +--> the connection may be lost and
-//!                                                                 resumed; the same id is sent again
+//!                         +--> abort                         +--> after a reconnect, the commit
+//!                                                                 is resent with the same id
 //! ```
 //!
-//! The memory that holds the pages is the caller's; it is lent to the calls that change it. Between
-//! [`begin`](Station::begin) and [`finish_commit`](Station::settle) or [`abort`](Station::abort) no page
-//! that a transaction can have seen is changed.
+//! The caller owns the page memory and passes it to the methods that modify it. No page that a
+//! transaction may have read is modified between [`begin`](Station::begin) and
+//! [`finish_commit`](Station::finish_commit) or [`abort`](Station::abort).
 //!
-//! **Invariants**: stream sequences are dense; messages of an older term or generation change
-//! nothing; a transaction is answered `Committed` or `Rejected` at most once, and `Unknown` only if
-//! the leader dropped this incarnation while the request was under way.
+//! **Invariants**
+//! 1. Batch sequence numbers have no gaps.
+//! 2. Messages from an older term or generation have no effect.
+//! 3. A transaction is reported as `Committed` or `Rejected` at most once. It is reported as
+//!    `Unknown` only if the leader removed this incarnation while the request was in flight.
 
 mod cache;
 mod commit_token;
@@ -58,26 +61,26 @@ use prefetch::ReadAheadWindow;
 use send_queue::{PendingCommit, SendQueue};
 pub use session::StreamError;
 
-/// Wishes and bounds of a station.
+/// Configuration of a [`Station`].
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// The number it wants, if any; it is given no other. A station without a wish asks for the
-    /// number that it had last, and takes another if somebody else has that by now.
+    /// The required station id. If `None`, the station requests its previous id and accepts a new
+    /// one if that id is taken.
     pub station: Option<StationId>,
-    /// It runs no activities.
+    /// Whether the station is an observer, which runs no tasks.
     pub observer: bool,
     /// See [`Join::process`](plurix_wire::message::Join::process).
     pub process: u64,
-    /// It says something at least this often, or four times in the silence that the leader bears if
-    /// that is shorter.
+    /// Maximum interval between heartbeats. It is reduced to a quarter of the leader's failure
+    /// timeout if that is shorter.
     pub heartbeat_interval: Span,
-    /// A leader silent for longer is given up, and the connection with it.
+    /// The connection is closed if nothing is received from the leader for this long.
     pub leader_timeout: Span,
-    /// Bytes of changes that may wait before they are merged.
+    /// Maximum number of bytes of queued updates before they are merged.
     pub queue_bytes_max: usize,
-    /// Most pages fetched ahead when misses are sequential; 1 for none.
+    /// Maximum number of pages per fetch when misses are sequential. 1 disables read-ahead.
     pub read_ahead: u32,
-    /// Pages that the station has between transactions, at most.
+    /// Maximum number of cached pages between transactions.
     pub cache_pages_max: usize,
 }
 
@@ -96,46 +99,48 @@ impl Default for Settings {
     }
 }
 
-/// Where the session stands.
+/// The state of the session with the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum State {
-    /// There is no connection.
+    /// There is no connection to the leader.
     Disconnected,
-    /// The leader has been asked to begin or resume the session.
+    /// A join or resume request awaits the leader's reply.
     Opening,
-    /// The station is a member.
+    /// The station is a member of the cluster.
     Active,
-    /// The leader wants no session with this station; the caller decides what now.
+    /// The leader rejected the session. The caller decides whether to retry.
     Rejected(SessionRejection),
 }
 
-/// What became of a missing page.
+/// The result of [`Station::miss`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Miss {
-    /// It has been asked for; wait.
+    /// The page has been requested. The transaction must wait for it.
     Pending,
-    /// It is in memory.
+    /// The page is now in memory.
     Installed,
-    /// The history no longer reaches back to the transaction's snapshot: run it again.
+    /// The leader's version store no longer covers the transaction's snapshot. The transaction must
+    /// be retried.
     SnapshotTooOld,
-    /// The incarnation ended; the transaction must be given up.
+    /// The incarnation has ended. The transaction must be aborted.
     SessionLost,
 }
 
-/// What became of a commit.
+/// The outcome of a commit request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Outcome {
-    /// It is in the heap, at this number.
+    /// The transaction committed with this commit number.
     Committed(CommitNumber),
-    /// It is not; run it again.
+    /// The leader rejected the commit. The transaction must be retried.
     Rejected(CommitRejection),
-    /// The incarnation ended before the request was sent: it is not in the heap.
+    /// The incarnation ended before the request was sent, so the transaction did not commit.
     SessionLost,
-    /// The incarnation ended while the request was under way: it may or may not be in the heap.
+    /// The incarnation ended while the request was in flight. The transaction may or may not have
+    /// committed.
     Unknown,
 }
 
-/// What the leader says to a commit.
+/// The leader's reply to a commit request.
 type CommitResult = Result<CommitNumber, CommitRejection>;
 
 impl From<CommitResult> for Outcome {
@@ -152,46 +157,47 @@ impl From<CommitResult> for Outcome {
 pub struct Station {
     settings: Unhashed<Settings>,
     state: State,
-    /// What it asks for when it joins: the number it wants, else the one that it had last.
+    /// The id to request when joining: the configured id, or else the previous one.
     preferred_id: Option<StationId>,
     session: Option<Session>,
-    /// Generation and commit that the last life had come to.
+    /// The generation and commit that the previous incarnation reached.
     last_seen: (Generation, CommitNumber),
-    /// Size of the heap, which is the same in every life.
+    /// Size of the heap, which is the same for all incarnations.
     heap_bytes: Option<u64>,
-    /// As the leader has told it.
+    /// The snooping mode announced by the leader.
     snooping: Unhashed<Snooping>,
     cache: Cache,
     send_queue: SendQueue,
     transaction: Transaction,
     pipeline: Pipeline,
-    /// Pages asked for that have not arrived.
+    /// Pages that have been requested but have not arrived.
     pending_fetches: PageSet,
     follower_reads: FollowerReads,
     dirty: DirtyPages,
-    /// What the running transaction waits for.
+    /// The page that the running transaction is waiting for.
     missed_page: Option<PageNumber>,
     read_ahead_window: ReadAheadWindow,
-    /// Pages put into memory for the running transaction, or the last one.
+    /// Number of pages installed for the running or most recent transaction.
     pages_installed: Unhashed<usize>,
-    /// The newest commit known to survive a loss of power.
+    /// The latest commit known to survive a power failure.
     durable: CommitNumber,
-    /// The generation in which that was learnt.
+    /// The generation that `durable` refers to.
     durable_generation: Generation,
-    /// The leader is asked about this one, in this session or the next.
+    /// The commit for which a durability notification is outstanding. The request is repeated in
+    /// later sessions.
     durable_request: Option<CommitNumber>,
     token: CommitToken,
     last_received: Unhashed<Time>,
     last_heartbeat: Unhashed<Time>,
-    /// When it last told of itself.
+    /// When statistics were last sent to the leader.
     last_stats_report: Unhashed<Time>,
-    /// Something is to be said this often in this session.
+    /// The heartbeat interval of the current session.
     heartbeat_interval: Unhashed<Span>,
     /// The cluster's failure timeout, once the leader has announced it.
     failure_timeout: Unhashed<Span>,
 }
 
-/// What the leader told of the current incarnation.
+/// Session state of the current incarnation.
 #[derive(Debug, Clone, Hash)]
 struct Session {
     station: StationId,
@@ -199,30 +205,31 @@ struct Session {
     term: Term,
     generation: Generation,
     last_batch: StreamSequence,
-    /// The stream has told of everything up to here.
+    /// The `through` of the latest batch received.
     through: CommitNumber,
-    /// The newest request.
+    /// Sequence number of the latest commit request.
     sequence: CommitSequence,
-    /// No outcome is needed up to here.
+    /// The leader may discard the outcomes of requests up to and including this one.
     acknowledged: CommitSequence,
-    /// So many outcomes the leader remembers.
+    /// Maximum number of unacknowledged outcomes that the leader retains.
     in_flight_max: u32,
 }
 
-/// The one transaction of a station.
+/// The state of the station's current transaction.
 #[derive(Debug, Clone, Hash)]
 enum Transaction {
     None,
     Running,
-    /// The incarnation under it ended.
+    /// The incarnation ended while the transaction was running.
     Doomed,
     Committing(PendingCommit),
-    /// The incarnation ended with the request under way; this is known of it.
+    /// The incarnation ended while the commit was in flight. Holds the outcome, as far as it is
+    /// known.
     Decided(Outcome),
 }
 
 impl Station {
-    /// A station that has no connection yet.
+    /// Creates a disconnected station.
     #[must_use]
     pub fn new(settings: Settings) -> Self {
         let queue_bytes_max = settings.queue_bytes_max;
@@ -256,14 +263,14 @@ impl Station {
         }
     }
 
-    /// Where the session stands.
+    /// Returns the state of the session.
     #[must_use]
     pub fn state(&self) -> State {
         self.state
     }
 
-    /// The next message for the leader, lent to be encoded: a commit stays here until it is
-    /// answered.
+    /// Returns the next message to send to the leader. The message is borrowed because the station
+    /// retains commit requests until their results arrive.
     pub fn poll(&mut self) -> Option<&ToLeader> {
         let (transaction, pipeline) = (&self.transaction, &self.pipeline);
         self.send_queue.pop(|sequence| match transaction {
@@ -274,44 +281,44 @@ impl Station {
         })
     }
 
-    /// This life, once the leader has given it.
+    /// Returns the current incarnation, or `None` if the station has not joined.
     #[must_use]
     pub fn incarnation(&self) -> Option<Incarnation> {
         self.session.as_ref().map(|session| session.incarnation)
     }
 
-    /// This station's number, once the leader has given it.
+    /// Returns the station's id, or `None` if the station has not joined.
     #[must_use]
     pub fn station(&self) -> Option<StationId> {
         self.session.as_ref().map(|session| session.station)
     }
 
-    /// Size of the heap in bytes, once the leader has told it.
+    /// Returns the size of the heap in bytes, or `None` before the first join.
     #[must_use]
     pub fn heap_bytes(&self) -> Option<u64> {
         self.heap_bytes
     }
 
-    /// How the leader hears what stations of a team send each other.
+    /// Returns how the leader snoops on page transfers within a team.
     #[must_use]
     pub fn snooping(&self) -> Snooping {
         *self.snooping
     }
 
-    /// The generation this incarnation lives in, once the leader has told it.
+    /// Returns the current heap generation, or `None` if the station has not joined.
     #[must_use]
     pub fn generation(&self) -> Option<Generation> {
         self.session.as_ref().map(|session| session.generation)
     }
 
-    /// The commit at which the station sees the heap.
+    /// Returns the commit number of the station's current snapshot.
     #[must_use]
     pub fn snapshot(&self) -> CommitNumber {
         self.cache.snapshot()
     }
 
-    /// The id under which the next transaction that changes something asks to commit, once the
-    /// leader has given this life.
+    /// Returns the id that the next commit request will use, or `None` if the station has not
+    /// joined.
     #[must_use]
     pub fn next_commit_id(&self) -> Option<CommitId> {
         self.session
@@ -319,40 +326,44 @@ impl Station {
             .map(|session| CommitId::new(session.incarnation, session.sequence.next()))
     }
 
-    /// Who lives as of the snapshot.
+    /// Returns the members of the cluster as of the snapshot.
     #[must_use]
     pub fn members(&self) -> &BTreeMap<Incarnation, Member> {
         self.cache.members()
     }
 
-    /// How many pages the station holds.
+    /// Returns the number of pages that the station holds.
     #[must_use]
     pub fn pages_held(&self) -> usize {
         self.cache.held_count()
     }
 
-    /// Bytes of changes and pages that wait to be applied. For oracles.
+    /// Returns the size in bytes of the updates and pages that are queued but not yet applied. Used
+    /// by test oracles.
     #[must_use]
     pub fn queued_bytes(&self) -> usize {
         self.cache.queued_bytes()
     }
 
-    /// How many pages have been served and wait for their place in the stream. For oracles.
+    /// Returns the number of fetched pages that are still in the update queue. Used by test
+    /// oracles.
     #[must_use]
     pub fn pages_queued(&self) -> usize {
         self.cache.pages_queued()
     }
 
-    /// Begins a transaction: brings memory to the newest snapshot that has arrived, with the changes
-    /// of what is in flight on top. `None` while the station is no member, or what is in flight
-    /// [clashes](Self::has_pipeline_conflict) with that.
+    /// Begins a transaction and returns its snapshot.
+    ///
+    /// Memory first advances to the latest snapshot received, with the writes of pipelined commits
+    /// on top. Returns `None` if the station is not a member, or if a pipelined commit
+    /// [conflicts](Self::has_pipeline_conflict) with that snapshot.
     ///
     /// # Panics
-    /// If a transaction is running.
+    /// If a transaction is already running.
     pub fn begin(&mut self, memory: &mut impl PageMemory) -> Option<CommitNumber> {
         assert!(
             matches!(self.transaction, Transaction::None),
-            "one transaction at a time"
+            "a transaction is already running"
         );
         self.session.as_ref()?;
         self.cache.unwatch();
@@ -366,7 +377,7 @@ impl Station {
         Some(self.cache.snapshot())
     }
 
-    /// Asks the leader to commit the running transaction, with nothing else in flight.
+    /// Requests the commit of the running transaction. No pipelined commit may be in flight.
     pub fn commit(&mut self, reads: Vec<PageCacheLines>, writes: WriteSet) {
         match self.transaction {
             Transaction::Doomed => {}
@@ -379,8 +390,11 @@ impl Station {
                 let session = self
                     .session
                     .as_mut()
-                    .expect("a transaction runs in a session");
-                assert!(self.pipeline.is_empty(), "it would have to follow");
+                    .expect("a running transaction has a session");
+                assert!(
+                    self.pipeline.is_empty(),
+                    "use `submit` while pipelined commits are in flight"
+                );
                 session.sequence = session.sequence.next();
                 let (sequence, acknowledged) = (session.sequence, session.acknowledged);
                 let commit = Commit {
@@ -400,7 +414,8 @@ impl Station {
         }
     }
 
-    /// Whether [`finish_commit`](Self::finish_commit) has something to return.
+    /// Returns whether the outcome of the commit is known, so that
+    /// [`finish_commit`](Self::finish_commit) may be called.
     #[must_use]
     pub fn has_commit_result(&self) -> bool {
         match &self.transaction {
@@ -413,10 +428,11 @@ impl Station {
         }
     }
 
-    /// Ends the transaction that was asked to commit; memory is then as of the new snapshot.
+    /// Ends the committing transaction and returns its outcome. Memory advances to the new
+    /// snapshot.
     ///
     /// # Panics
-    /// If there is no answer yet.
+    /// If the commit result has not arrived.
     pub fn finish_commit(&mut self, memory: &mut impl PageMemory) -> Outcome {
         let outcome = match std::mem::replace(&mut self.transaction, Transaction::None) {
             Transaction::Doomed => {
@@ -430,7 +446,7 @@ impl Station {
             Transaction::Committing(submitted) => {
                 self.apply_commit_result(submitted.commit(), memory).into()
             }
-            Transaction::None | Transaction::Running => panic!("nothing was asked to commit"),
+            Transaction::None | Transaction::Running => panic!("no commit was requested"),
         };
         self.trim(memory);
         outcome
@@ -444,7 +460,7 @@ impl Station {
         let session = self
             .session
             .as_mut()
-            .expect("a commit is answered in its session");
+            .expect("a committing transaction has a session");
         session.acknowledged = commit.sequence;
         match self.cache.take_sole_result() {
             Some(result) => {
@@ -463,26 +479,27 @@ impl Station {
                         ..commit.clone()
                     };
                     let result = self.cache.apply(memory, Some(&empty));
-                    return result.expect("settled before the answer came");
+                    return result.expect("finish_commit called before the result arrived");
                 }
-                // What others changed before it goes over its own bytes, which are put there again in their place.
+                // Updates ordered before this commit may overwrite its writes, so `apply` reapplies
+                // the writes at their position in the commit order.
                 match self.cache.commit_result(commit.sequence) {
                     Some(Ok(_)) => memory.finish(),
                     _ => memory.rollback(),
                 }
                 let result = self.cache.apply(memory, Some(commit));
-                result.expect("settled before the answer came")
+                result.expect("finish_commit called before the result arrived")
             }
         }
     }
 
-    /// Ends the running transaction without a trace; also one that has only read.
+    /// Rolls back the running transaction. Read-only transactions also end this way.
     pub fn abort(&mut self, memory: &mut impl PageMemory) {
         self.abort_without_trim(memory);
         self.trim(memory);
     }
 
-    /// As [`abort`](Self::abort), and keeps every page that the transaction has touched.
+    /// Like [`abort`](Self::abort), but evicts no pages.
     fn abort_without_trim(&mut self, memory: &mut impl PageMemory) {
         debug_assert!(matches!(
             self.transaction,
@@ -493,8 +510,8 @@ impl Station {
         self.missed_page = None;
     }
 
-    /// Gives up the transaction, even while it commits: what becomes of it is never learnt, so the
-    /// station must not begin another.
+    /// Abandons the transaction, even if its commit is in flight. The outcome is never reported, so
+    /// the station must not begin another transaction.
     pub fn abandon_transaction(&mut self, memory: &mut impl PageMemory) {
         memory.rollback();
         let abandoned = std::mem::replace(&mut self.transaction, Transaction::None);
@@ -503,7 +520,8 @@ impl Station {
         }
     }
 
-    /// Says something within the session; what is said without one is said again after a resume.
+    /// Queues a request if the session is active, and drops it otherwise. Requests that are still
+    /// needed are resent when the session resumes.
     fn request(&mut self, request: Request) {
         if let (State::Active, Some(session)) = (self.state, &self.session) {
             self.send_queue.push(ToLeader::Request(
@@ -513,7 +531,7 @@ impl Station {
         }
     }
 
-    /// Sends a commit under way, for the first time or again.
+    /// Queues an in-flight commit request for sending or resending.
     fn send_commit(&mut self, sequence: CommitSequence) {
         if matches!(self.state, State::Active) {
             self.send_queue.push_commit(sequence);

@@ -1,4 +1,4 @@
-//! Many changes merged into one: for each page the newest value of every byte that was changed.
+//! Merges write sets, keeping the latest value of each modified byte.
 
 use std::collections::BTreeMap;
 
@@ -6,11 +6,11 @@ use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber, WriteSet, WriteSetBuilder};
 
 const WORD_BITS: usize = 64;
 
-/// The merged changes; bounded by the pages that they touch.
+/// Merged write sets. Memory use is proportional to the number of modified pages.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Overlay(BTreeMap<PageNumber, Box<PageOverlay>>);
 
-/// The changed bytes of one page, and which they are.
+/// The modified bytes of one page, and a bitmap of their offsets.
 #[derive(Debug, Clone, Hash)]
 struct PageOverlay {
     bytes: PageBytes,
@@ -18,7 +18,7 @@ struct PageOverlay {
 }
 
 impl Overlay {
-    /// Lays `writes` over what is there.
+    /// Merges `writes` into the overlay, overwriting earlier values.
     pub(super) fn add(&mut self, writes: &WriteSet) {
         for section in writes.sections() {
             let overlay = self.0.entry(section.page()).or_insert_with(|| {
@@ -37,17 +37,18 @@ impl Overlay {
         }
     }
 
-    /// Forgets what was changed in `page`.
+    /// Discards the writes to `page`.
     pub(super) fn remove(&mut self, page: PageNumber) {
         self.0.remove(&page);
     }
 
-    /// How many pages are changed.
+    /// Returns the number of modified pages.
     pub(super) fn page_count(&self) -> usize {
         self.0.len()
     }
 
-    /// Takes out what was changed in the next `max_pages` of `pages`, which ascend.
+    /// Removes and returns the writes to the next `max_pages` modified pages in `pages`, which must
+    /// be sorted.
     pub(super) fn take(
         &mut self,
         pages: &mut dyn Iterator<Item = PageNumber>,
@@ -61,12 +62,12 @@ impl Overlay {
         builder.finish()
     }
 
-    /// The pages that are changed.
+    /// Returns the modified pages in ascending order.
     pub(super) fn page_numbers(&self) -> impl Iterator<Item = PageNumber> {
         self.0.keys().copied()
     }
 
-    /// The merged changes as one write set.
+    /// Converts the overlay into a single write set.
     pub(super) fn finish(self) -> WriteSet {
         let mut builder = WriteSetBuilder::new();
         for (page, overlay) in self.0 {
@@ -86,7 +87,7 @@ impl PageOverlay {
         }
     }
 
-    /// The first byte from `offset` on that is changed, or not, as `changed` says.
+    /// Returns the first byte at or after `offset` whose bit in the bitmap equals `changed`.
     fn find_next(&self, offset: usize, changed: bool) -> Option<usize> {
         let mut word = offset / WORD_BITS;
         let mut mask = u64::MAX.checked_shl((offset % WORD_BITS) as u32)?;

@@ -1,58 +1,64 @@
-//! What a station must be able to do with its pages.
+//! The traits through which a station accesses its page memory.
 
 use plurix_wire::message::PageRange;
 use plurix_wire::{CommitSequence, PageBytes, PageNumber, Section, WriteSet};
 
-/// Memory into which missing pages can be put while a transaction runs.
+/// Page memory into which missing pages can be installed while a transaction is running.
 pub trait InstallPages {
-    /// Makes an absent page present with these bytes.
+    /// Installs an absent page with the given contents.
     fn install(&self, page: PageNumber, bytes: &PageBytes);
-    /// Makes an absent page present, all zero.
+    /// Installs an absent page, filled with zeros.
     fn install_zero(&self, page: PageNumber);
-    /// These pages are on their way: there is time to have memory for them.
+    /// Hints that these pages have been requested, so that memory for them can be allocated in
+    /// advance.
     fn prepare(&self, range: PageRange) {
         let _ = range;
     }
 }
 
-/// Memory between transactions.
+/// Operations on page memory between transactions.
 pub trait PageMemory: InstallPages {
-    /// Writes all runs of the section into a present page.
+    /// Writes all extents of `section` to its page, which must be present.
     fn apply(&mut self, section: &Section<'_>);
-    /// Makes a present page absent.
+    /// Evicts a present page.
     fn evict(&mut self, page: PageNumber);
-    /// Makes the pages of a run absent, all of which may be present.
+    /// Evicts the pages in `range`, all of which may be present.
     fn evict_range(&mut self, range: PageRange) {
         range.pages().for_each(|page| self.evict(page));
     }
-    /// At most `max_pages` present pages that the station can best do without; none if nobody keeps a
-    /// record of what is used.
+    /// Returns up to `max_pages` present pages that are the best candidates for eviction. Returns
+    /// no pages if the implementation does not track usage.
     fn eviction_candidates(&mut self, max_pages: usize) -> Vec<PageNumber> {
         let _ = max_pages;
         Vec::new()
     }
-    /// The transaction's bytes stay.
+    /// Ends the transaction and keeps its writes.
     fn finish(&mut self);
-    /// The transaction's bytes are replaced by those before it.
+    /// Ends the transaction and undoes its writes.
     fn rollback(&mut self);
-    /// The transaction's bytes stay, as those of a request in flight; `writes` are all of them. What
-    /// is applied from now on goes beneath.
-    /// Those who never have requests in flight need not have this, nor the two below.
+    /// Ends the transaction and keeps its writes as the pending writes of a pipelined commit.
+    /// `writes` is the complete write set. Later updates are applied to the committed state
+    /// underneath the pending writes.
+    ///
+    /// This method, [`confirm_pending`](Self::confirm_pending) and
+    /// [`rollback_pending`](Self::rollback_pending) are required only for pipelined commits.
     fn finish_pending(&mut self, sequence: CommitSequence, writes: &WriteSet) {
-        unreachable!("request {sequence} with {writes:?} is in flight");
+        unreachable!("pipelining is not supported: commit {sequence} with {writes:?}");
     }
-    /// One section of the oldest request in flight is settled: its bytes belong to what lies beneath,
-    /// or to nothing at all if they are not to be `apply_to_base` there.
+    /// Confirms one section of the oldest pipelined commit. Its bytes become part of the committed
+    /// state if `apply_to_base` is set, and are discarded otherwise.
     fn confirm_pending(
         &mut self,
         sequence: CommitSequence,
         section: &Section<'_>,
         apply_to_base: bool,
     ) {
-        unreachable!("request {sequence} with {section:?}, {apply_to_base}, is in flight");
+        unreachable!(
+            "pipelining is not supported: commit {sequence} with {section:?}, {apply_to_base}"
+        );
     }
-    /// The bytes of all requests in flight are replaced by what lies beneath.
+    /// Undoes the pending writes of all pipelined commits, restoring the committed state.
     fn rollback_pending(&mut self) {
-        unreachable!("something is in flight");
+        unreachable!("pipelining is not supported");
     }
 }

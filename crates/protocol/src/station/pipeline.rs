@@ -1,20 +1,21 @@
-//! Requests in flight that nobody waits for: later transactions run on their changes before they are
-//! answered.
+//! Pipelined commits. Later transactions run speculatively on the writes of commits whose results
+//! have not arrived.
 //!
 //! ```text
-//!  submit --> in flight --Committed--> settled            the changes stay
+//!  submit --> in flight --Committed--> its writes become permanent
 //!                 |
-//!                 +-------Refused----> settled            the changes of this one and of all behind it
-//!                                                         are taken back; they are to be run again
+//!                 +-------Rejected---> its writes and those of all later commits are undone,
+//!                                      and the transactions must be retried
 //! ```
 //!
-//! Memory is then as of the snapshot, with the changes of all that is in flight on top. What others
-//! change goes beneath, between transactions. If they changed a line that something in flight has read
-//! or written, the two *clash*: its fate is unknown, and what a transaction would see may never come to
-//! be. So none begins until everything in flight is answered.
+//! Memory holds the snapshot with the writes of all in-flight commits on top. Updates from other
+//! stations are applied underneath, between transactions. An update *conflicts* with the pipeline
+//! if it modifies a cache line that an in-flight commit has read or written. A new transaction
+//! could then observe a state that never commits, so none begins until all in-flight commits have
+//! their results.
 //!
-//! **Invariant**: outcomes are settled in the order of submission, and nothing behind a refused
-//! request commits: the leader refuses what follows it.
+//! **Invariant**: outcomes are reported in submission order. The leader rejects every commit that
+//! follows a rejected one.
 
 use std::collections::VecDeque;
 
@@ -29,25 +30,26 @@ use crate::state_hash::Unordered;
 use super::send_queue::PendingCommit;
 use super::{CommitResult, Outcome, PageMemory, Station, Transaction};
 
-/// What is in flight, and what has been settled and not been asked for.
+/// In-flight commits, and outcomes that the caller has not polled yet.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Pipeline {
-    /// Ascending by sequence, without gaps.
+    /// Ordered by sequence number, without gaps.
     in_flight: VecDeque<PendingCommit>,
-    /// Bytes of the changes in flight.
+    /// Total size of the in-flight write sets, in bytes.
     bytes: usize,
     accessed: Unordered<FxHashMap<PageNumber, PageAccess>>,
-    /// Pages that were brought to this commit or beyond since something is in flight.
+    /// Pages that were refreshed while commits were in flight, each with the commit that it
+    /// reflects at least.
     refreshed: Unordered<FxHashMap<PageNumber, CommitNumber>>,
     has_conflict: bool,
     outcomes: VecDeque<(CommitSequence, Outcome)>,
 }
 
-/// What of one page was read or written by something in flight.
+/// The cache lines of one page that in-flight commits have read or written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 struct PageAccess {
     cache_lines: CacheLineMask,
-    /// By so many requests; the lines are forgotten with the last of them.
+    /// Number of accesses by in-flight commits. The entry is removed when it reaches zero.
     requests: u32,
 }
 
@@ -90,7 +92,7 @@ impl Pipeline {
         self.reset_if_empty();
     }
 
-    /// With nothing in flight there is nothing to clash with.
+    /// Resets conflict tracking if no commit is in flight.
     fn reset_if_empty(&mut self) {
         if self.in_flight.is_empty() {
             self.refreshed.clear();
@@ -108,12 +110,12 @@ impl Pipeline {
         self.in_flight.iter_mut()
     }
 
-    /// Whether something in flight has read or written the page.
+    /// Returns whether an in-flight commit has read or written `page`.
     pub(super) fn accesses(&self, page: PageNumber) -> bool {
         self.accessed.contains_key(&page)
     }
 
-    /// Others have changed this.
+    /// Checks another station's writes for a conflict with the in-flight commits.
     pub(super) fn on_update(&mut self, writes: &WriteSet) {
         self.has_conflict = self.has_conflict
             || writes.sections().any(|section| {
@@ -122,8 +124,8 @@ impl Pipeline {
             });
     }
 
-    /// A page that was asked for takes its place in the stream; if it is `installed_at` already, what has
-    /// changed since was not seen.
+    /// Handles a fetched page that has reached the front of the update queue. If the page was
+    /// installed early, the deltas after `installed_at` are checked for conflicts.
     pub(super) fn on_page(&mut self, page: &FetchedPage, installed_at: Option<CommitNumber>) {
         if let Some(seen) = installed_at {
             let unseen = page.deltas.iter().filter(|delta| delta.number > seen);
@@ -132,24 +134,25 @@ impl Pipeline {
         self.refreshed.insert(page.page, page.held_from);
     }
 
-    /// Lines were brought up to date.
+    /// Handles cache lines that were refreshed to commit `number`.
     pub(super) fn on_cache_lines(&mut self, writes: &WriteSet, number: CommitNumber) {
         self.on_update(writes);
         let pages = writes.sections().map(|section| (section.page(), number));
         self.refreshed.extend(pages);
     }
 
-    /// Others have changed something in a page, which leaves memory for that.
+    /// Handles the invalidation of `page` by another station's write.
     pub(super) fn on_invalidated(&mut self, page: PageNumber) {
         self.has_conflict |= self.accesses(page);
     }
 
-    /// A page leaves memory, and with it what was changed there.
+    /// Handles the forced eviction of a page, which also discards any pending writes to it.
     pub(super) fn on_evicted(&mut self) {
         self.has_conflict = !self.in_flight.is_empty();
     }
 
-    /// The leader has answered; memory is as of just before that.
+    /// Handles the leader's result for a commit. Memory must reflect all updates that precede the
+    /// result.
     pub(super) fn on_result(
         &mut self,
         sequence: CommitSequence,
@@ -159,14 +162,14 @@ impl Pipeline {
     ) {
         let oldest = self.in_flight.front();
         if oldest.is_none_or(|oldest| oldest.commit().sequence != sequence) {
-            return; // It followed one that was refused.
+            return; // This commit followed a rejected one.
         }
         match result {
             Ok(number) => {
-                let submitted = self.in_flight.front().expect("looked at above");
+                let submitted = self.in_flight.front().expect("checked above");
                 for section in submitted.commit().writes.sections() {
                     let page = section.page();
-                    // After a resume the refreshed lines contain it.
+                    // After a resume, refreshed cache lines may already include this commit.
                     let refreshed = self.refreshed.get(&page);
                     let is_newer = refreshed.is_none_or(|refresh| *refresh < number);
                     memory.confirm_pending(sequence, &section, is_newer && held.contains(page));
@@ -181,7 +184,8 @@ impl Pipeline {
         self.outcomes.push_back((sequence, result.into()));
     }
 
-    /// The life in which all this was submitted has ended; `answer` tells what it still learnt.
+    /// Reports an outcome for the in-flight commits after the incarnation has ended. `find_result`
+    /// looks up results that were received. Other outcomes are `Unknown`.
     pub(super) fn end_incarnation(
         &mut self,
         find_result: impl Fn(CommitSequence) -> Option<CommitResult>,
@@ -191,7 +195,7 @@ impl Pipeline {
             let outcome = find_result(sequence).map_or(Outcome::Unknown, Outcome::from);
             self.outcomes.push_back((sequence, outcome));
             if matches!(outcome, Outcome::Rejected(_)) {
-                break; // And with it all behind it.
+                break; // All later commits are implicitly rejected.
             }
         }
         self.clear();
@@ -199,8 +203,9 @@ impl Pipeline {
 }
 
 impl Station {
-    /// Whether one more request may be in flight; else [`apply_updates`](Self::apply_updates) answers first. The
-    /// leader says how many outcomes it remembers.
+    /// Returns whether another commit may be pipelined. If not, wait for results and call
+    /// [`apply_updates`](Self::apply_updates). The leader announces the maximum number of in-flight
+    /// commits.
     #[must_use]
     pub fn can_submit(&self) -> bool {
         self.session.as_ref().is_none_or(|session| {
@@ -210,26 +215,28 @@ impl Station {
         })
     }
 
-    /// How many requests are in flight.
+    /// Returns the number of pipelined commits in flight.
     #[must_use]
     pub fn in_flight(&self) -> usize {
         self.pipeline.in_flight.len()
     }
 
-    /// Whether something in flight may be refused because of what others have changed, so that no
-    /// transaction begins before it is answered.
+    /// Returns whether another station's update conflicts with an in-flight commit. If so, no
+    /// transaction can begin until the results have arrived.
     #[must_use]
     pub fn has_pipeline_conflict(&self) -> bool {
         self.pipeline.has_conflict && !mutant::triggers(Mutant::IgnorePipelineConflict)
     }
 
-    /// Asks the leader to commit the running transaction and ends it: its changes stay, until they
-    /// are answered and, if need be, taken back. One that has changed nothing is asked for, too, if
-    /// something is in flight: whether it has seen one state of the heap, the leader knows. Returns
-    /// the request's number; `None`, and the transaction has not happened, if its life has ended.
+    /// Ends the running transaction and requests its commit without waiting for the result. Its
+    /// writes stay in memory and are undone if the commit is rejected.
     ///
-    /// Ask [`can_submit`](Self::can_submit) before the transaction begins. What a leader has said since
-    /// then, on a new connection, holds for the next one.
+    /// A read-only transaction must also be submitted while other commits are in flight, because
+    /// only the leader can tell whether it saw a consistent state. Returns the request's sequence
+    /// number, or `None` if the incarnation has ended and the transaction was rolled back.
+    ///
+    /// Check [`can_submit`](Self::can_submit) before the transaction begins. A limit announced on a
+    /// new connection after that applies from the next transaction on.
     ///
     /// # Panics
     /// If no transaction is running.
@@ -249,7 +256,7 @@ impl Station {
         }
         let snapshot = self.cache.snapshot();
         let session = self.session.as_mut();
-        let session = session.expect("a transaction runs in a session");
+        let session = session.expect("a running transaction has a session");
         session.sequence = session.sequence.next();
         let newest = self.pipeline.in_flight.back();
         let commit = Commit {
@@ -269,7 +276,7 @@ impl Station {
         Some(sequence)
     }
 
-    /// Takes what has arrived into memory, between transactions.
+    /// Applies the received updates to memory. Must be called between transactions.
     pub fn apply_updates(&mut self, memory: &mut impl PageMemory) {
         debug_assert!(matches!(self.transaction, Transaction::None));
         if self.cache.is_idle() {
@@ -288,20 +295,21 @@ impl Station {
         }
     }
 
-    /// Whether [`apply_updates`](Self::apply_updates) would settle something, or something is settled.
+    /// Returns whether an outcome is available, either now or after
+    /// [`apply_updates`](Self::apply_updates).
     #[must_use]
     pub fn has_outcomes(&self) -> bool {
         !self.pipeline.outcomes.is_empty() || self.cache.has_commit_results()
     }
 
-    /// The next request that was settled, in the order of submission. With a refused one, all that
-    /// were submitted behind it are refused; of those nothing more is said.
+    /// Returns the next outcome, in submission order. A rejection also applies to all later
+    /// in-flight commits, for which no outcome is reported.
     pub fn poll_outcome(&mut self) -> Option<(CommitSequence, Outcome)> {
         self.pipeline.outcomes.pop_front()
     }
 
-    /// Gives up what is in flight: what becomes of it is never learnt, so the station must not begin
-    /// another transaction.
+    /// Abandons all in-flight commits. Their results are never received, so the station must not
+    /// begin another transaction.
     pub fn abandon_pipeline(&mut self, memory: &mut impl PageMemory) {
         memory.rollback_pending();
         for submitted in self.pipeline.in_flight_mut() {
@@ -311,7 +319,7 @@ impl Station {
     }
 }
 
-/// The lines that a request has read or written, by page; a page may come twice.
+/// Returns the cache lines that `commit` has read or written, by page. A page may appear twice.
 fn accessed_cache_lines(commit: &Commit) -> impl Iterator<Item = (PageNumber, CacheLineMask)> {
     let reads = commit
         .reads

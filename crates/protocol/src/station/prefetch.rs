@@ -1,13 +1,14 @@
-//! Pages that come: misses, and what is asked for ahead of them. How they go is told in [`eviction`](super::eviction).
+//! Page misses, sequential read-ahead and explicit prefetching. See also
+//! [`eviction`](super::eviction).
 //!
 //! ```text
-//!   missed one after the other:   | here | here | missed ...... | asked ahead ............ |
-//!                                                `-- run under way, asked when the run before it
-//!                                                    was reached; each is twice as long as the last
+//!   sequential misses:   | cached | cached | current window | next window .............. |
+//!                                                            `-- requested when the current window
+//!                                                                is reached, and twice as large
 //! ```
 //!
-//! **Invariant**: pages held, arrived and under way are at most `cache_pages_max`, those brought for the
-//! running transaction, and twice `read_ahead`.
+//! **Invariant**: the number of held, queued and requested pages is at most `cache_pages_max`, plus
+//! the pages installed for the running transaction, plus twice `read_ahead`.
 
 use plurix_wire::message::{FETCH_PAGES_MAX, PageRange, Request};
 use plurix_wire::{PAGE_BYTES, PageNumber};
@@ -15,16 +16,16 @@ use plurix_wire::{PAGE_BYTES, PageNumber};
 use super::cache::InstallResult;
 use super::{InstallPages, Miss, State, Station, Transaction};
 
-/// A run of so many pages has shown that more will be missed: the next one is asked for before it is
-/// missed. After fewer, objects of a few pages would bring their neighbours.
+/// Minimum window size, in pages, at which the next window is requested before it is missed. A
+/// lower threshold would prefetch the neighbors of objects that span only a few pages.
 const ASYNC_READ_AHEAD_PAGES_MIN: u64 = 8;
 
-/// What was asked for last because of a miss, as far as it tells what will be missed next.
+/// The page range of the latest miss-driven fetch, used to detect sequential access.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct ReadAheadWindow {
     first: u64,
     end: u64,
-    /// Nobody has made memory for it.
+    /// Set until [`Station::take_new_window`] has returned this window.
     is_new: bool,
 }
 
@@ -39,9 +40,11 @@ impl ReadAheadWindow {
 }
 
 impl Station {
-    /// The running transaction needs a page that is not in memory. Its neighbours are put into memory
-    /// with it, as far as they have arrived. Once is enough: if the connection is lost, or there is none
-    /// yet, the page is asked for when the session goes on.
+    /// Handles an access by the running transaction to a page that is not in memory.
+    ///
+    /// If the page has arrived, it is installed together with the following pages that have
+    /// arrived. Otherwise it is requested. One call suffices to request it: if there is no
+    /// connection or the connection is lost, the request is sent when the session resumes.
     pub fn miss(&mut self, page: PageNumber, memory: &impl InstallPages) -> Miss {
         let miss = self.resolve_miss(page, memory);
         self.missed_page = (miss == Miss::Pending).then_some(page);
@@ -58,7 +61,7 @@ impl Station {
             .install_with_neighbors(page, memory, &mut self.pages_installed);
         match arrival {
             InstallResult::SnapshotTooOld => return Miss::SnapshotTooOld,
-            // To run it again before the group is finished would meet the same snapshot.
+            // A retry before the batch group is complete would use the same snapshot.
             InstallResult::AwaitingGroup => return Miss::Pending,
             InstallResult::Installed | InstallResult::NotArrived => {}
         }
@@ -75,7 +78,8 @@ impl Station {
         }
     }
 
-    /// The session goes on: asks for what the running transaction waits for, unless the page is here.
+    /// Requests the page that the running transaction is waiting for, if it is still absent after
+    /// the session has resumed.
     pub(super) fn refetch_missed_page(&mut self) {
         if let (Transaction::Running, Some(page)) = (&self.transaction, self.missed_page)
             && self.is_absent(page)
@@ -84,7 +88,7 @@ impl Station {
         }
     }
 
-    /// Asks for a page that is missed, and for as many behind it as misses have shown to be worth it.
+    /// Requests a missed page and, if the misses are sequential, the pages after it.
     fn fetch_on_miss(&mut self, page: PageNumber) {
         let first = u64::from(page.0);
         let is_sequential = self.read_ahead_window.end == first && first > 0;
@@ -100,7 +104,7 @@ impl Station {
         self.fetch_window(page, max_pages);
     }
 
-    /// The run that was asked for last has been reached: asks for the one behind it.
+    /// Requests the next read-ahead window once the transaction has reached the current one.
     fn fetch_next_window(&mut self) {
         let ReadAheadWindow { first, end, .. } = self.read_ahead_window;
         if end - first < ASYNC_READ_AHEAD_PAGES_MIN || end >= self.heap_pages() {
@@ -127,21 +131,21 @@ impl Station {
         self.fetch(range);
     }
 
-    /// The run that was asked for last because of a miss, once: while its pages travel there is time to
-    /// have memory for them.
+    /// Returns the latest read-ahead window, once per window. The caller can allocate memory for
+    /// the pages while they are in transit.
     pub fn take_new_window(&mut self) -> Option<PageRange> {
         let ReadAheadWindow { first, end, .. } = self.read_ahead_window;
         let is_new = std::mem::take(&mut self.read_ahead_window.is_new);
         is_new.then(|| PageRange::new(PageNumber(first as u32), (end - first) as u32))
     }
 
-    /// Asks for pages that will be needed; those that are here, under way, or beyond the heap are
-    /// left out.
+    /// Requests `count` pages starting at `first`. Skips pages that are cached, already requested
+    /// or outside the heap.
     pub fn prefetch(&mut self, first: PageNumber, count: u32) {
         if matches!(self.state, State::Active) {
             let mut page = u64::from(first.0);
             let end = (page + u64::from(count)).min(self.heap_pages());
-            // What is left out is fetched when it is missed: the leader bounds what may be under way.
+            // The leader limits the number of outstanding pages. The rest are fetched on demand.
             while page < end && self.pending_fetches.len() < FETCH_PAGES_MAX.into() {
                 let number = PageNumber(page as u32);
                 let max_pages = (end - page).min(FETCH_PAGES_MAX.into());
@@ -160,10 +164,10 @@ impl Station {
         }
     }
 
-    /// How many pages may be asked for that nobody has missed yet.
+    /// Returns how many more pages may be requested speculatively.
     fn prefetch_budget(&self) -> u64 {
         let allowance = 2 * self.settings.read_ahead as usize;
-        // What the last transaction brought gives the time between two no room.
+        // Pages installed for a transaction raise the limit only while it runs.
         let installed = match self.transaction {
             Transaction::None => 0,
             _ => *self.pages_installed,
@@ -174,12 +178,12 @@ impl Station {
             .saturating_sub(self.cached_and_pending_pages()) as u64
     }
 
-    /// Pages that are here or under way.
+    /// Returns the number of pages that are held, queued or requested.
     pub(super) fn cached_and_pending_pages(&self) -> usize {
         self.cache.held_count() + self.cache.pages_queued() + self.pending_fetches.len() as usize
     }
 
-    /// Whether a page that was missed has arrived, so that [`miss`](Self::miss) is not `Pending`.
+    /// Returns whether [`miss`](Self::miss) would return a result other than `Pending` for `page`.
     #[must_use]
     pub fn has_arrived(&self, page: PageNumber) -> bool {
         self.cache.can_install(page) || matches!(self.transaction, Transaction::Doomed)
@@ -195,7 +199,7 @@ impl Station {
             && !self.pending_fetches.contains(page)
     }
 
-    /// Up to `max_pages` pages from `first` on that are not here, as far as they are neighbours.
+    /// Returns the contiguous range of at most `max_pages` absent pages that starts at `first`.
     fn absent_range(&self, first: PageNumber, max_pages: u32) -> PageRange {
         let fits = self
             .heap_pages()

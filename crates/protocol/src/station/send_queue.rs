@@ -1,6 +1,8 @@
-//! What a station has to say. Messages are lent to whoever encodes them, not given away: a commit
-//! is needed until it is answered, to be sent again after a resume and to be put beneath the changes
-//! of others, and a copy of it would cost several allocations each time.
+//! The queue of messages to the leader.
+//!
+//! The encoder borrows messages instead of taking them. A commit request is needed until its result
+//! arrives, both to resend it after a reconnect and to reapply its writes among other stations'
+//! updates. Cloning it would cost several allocations per commit.
 
 use std::collections::VecDeque;
 
@@ -9,18 +11,18 @@ use plurix_wire::{Coherence, CommitSequence, Generation};
 
 use crate::state_hash::Unhashed;
 
-/// Messages in the order in which they are to be sent.
+/// Outgoing messages, in send order.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct SendQueue {
     queue: VecDeque<Entry>,
-    /// The message that is lent now.
+    /// The message that the caller of `pop` is borrowing.
     current: Unhashed<Option<ToLeader>>,
 }
 
 #[derive(Debug, Clone, Hash)]
 enum Entry {
     Message(ToLeader),
-    /// A commit under way, whose message is kept until it is answered.
+    /// An in-flight commit, whose message is stored in its [`PendingCommit`].
     Commit(CommitSequence),
 }
 
@@ -33,13 +35,13 @@ impl SendQueue {
         self.queue.push_back(Entry::Commit(sequence));
     }
 
-    /// Forgets what was not sent.
+    /// Discards all unsent messages.
     pub(super) fn clear(&mut self) {
         self.queue.clear();
     }
 
-    /// The next message; `submitted` are the commits under way. One that was given up before it was
-    /// sent is passed over.
+    /// Returns the next message. `find_commit` looks up in-flight commits. Commits that were
+    /// abandoned before being sent are skipped.
     pub(super) fn pop<'a>(
         &'a mut self,
         find_commit: impl Fn(CommitSequence) -> Option<&'a PendingCommit>,
@@ -57,7 +59,7 @@ impl SendQueue {
     }
 }
 
-/// A commit with the message that asks for it.
+/// An in-flight commit, stored as its request message.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct PendingCommit {
     message: ToLeader,
@@ -73,11 +75,14 @@ impl PendingCommit {
     }
 
     pub(super) fn commit(&self) -> &Commit {
-        let (_, commit) = self.message.commit().expect("made of a commit");
+        let (_, commit) = self
+            .message
+            .commit()
+            .expect("the message is a commit request");
         commit
     }
 
-    /// The session goes on in this generation.
+    /// Updates the request's generation after the session has resumed.
     pub(super) fn set_generation(&mut self, generation: Generation) {
         if let ToLeader::Request(tag, _) = &mut self.message {
             tag.generation = generation;

@@ -1,5 +1,5 @@
-//! The session of a station: opening, resuming, hearing the leader, and starting a new life when
-//! the leader has given up the old one.
+//! The station's session with the leader: joining, resuming, heartbeats, incoming messages, and
+//! rejoining as a new incarnation after the leader has removed the old one.
 
 use plurix_wire::message::introspection::StationStats;
 use plurix_wire::message::{
@@ -15,38 +15,39 @@ use crate::page_set::PageSet;
 use crate::team::liveness::ClusterView;
 use crate::{Span, Time};
 
-/// A station speaks so often in the silence that the leader bears: one word may be late, and lost
-/// with the connection another.
+/// Heartbeats per failure timeout. This tolerates one late heartbeat and one that is lost with its
+/// connection.
 const HEARTBEATS_PER_TIMEOUT: u64 = 4;
-/// More words than that would cost more than they say.
+/// Lower bound on the heartbeat interval, to limit overhead.
 const HEARTBEAT_MIN: Span = Span::from_millis(1);
 
-/// A station tells of itself no more often.
+/// Minimum interval between statistics reports.
 const STATS_INTERVAL: Span = Span::from_millis(1_000);
 
-/// Why a connection to the leader is of no use any more. The caller closes it and connects again.
+/// An error that makes the connection to the leader unusable. The caller must close it and
+/// reconnect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum StreamError {
     /// A batch is missing.
-    #[error("batch {found} follows {newest}; reconnecting")]
+    #[error("gap in the update stream: received batch {found} after batch {newest}; reconnecting")]
     Gap {
-        /// The newest batch received.
+        /// Sequence number of the last accepted batch.
         newest: StreamSequence,
-        /// The batch that came.
+        /// Sequence number of the unexpected batch.
         found: StreamSequence,
     },
-    /// The leader said something that makes no sense here.
-    #[error("the leader broke the protocol: {0}")]
+    /// The leader sent a message that is invalid in the current state.
+    #[error("protocol violation by the leader: {0}")]
     Violation(&'static str),
 }
 
 impl Station {
-    /// A connection to a page server has been made: asks to begin or resume the session.
+    /// Handles a new connection to a page server by queuing a join or resume request.
     pub fn connected(&mut self, now: Time) {
         assert!(
             !matches!(self.state, State::Active),
-            "one connection at a time"
+            "the station is already connected"
         );
         self.state = State::Opening;
         (*self.last_received, *self.last_heartbeat) = (now, now);
@@ -75,7 +76,7 @@ impl Station {
         self.send_queue.push(message);
     }
 
-    /// The connection is lost.
+    /// Handles the loss of the connection to the leader.
     pub fn disconnected(&mut self) {
         if !matches!(self.state, State::Rejected(_)) {
             self.state = State::Disconnected;
@@ -86,17 +87,17 @@ impl Station {
         self.token = Default::default();
     }
 
-    /// The refusal that ended the session has passed: it may be opened once more.
+    /// Leaves [`State::Rejected`], so that the caller can try to open the session again.
     pub fn retry(&mut self) {
         if matches!(self.state, State::Rejected(_)) {
             self.state = State::Disconnected;
         }
     }
 
-    /// Takes a message of the leader.
+    /// Handles a message from the leader.
     ///
     /// # Errors
-    /// [`StreamError`] if the connection must be given up; nothing of the message was used.
+    /// Returns a [`StreamError`] if the connection must be closed. The message then has no effect.
     pub fn handle(&mut self, now: Time, message: ToStation) -> Result<(), StreamError> {
         *self.last_received = now;
         match message {
@@ -111,14 +112,12 @@ impl Station {
             | ToStation::Checkpointed(_)
             | ToStation::TeamCheckpoint(_)
             | ToStation::FollowerPages(_)
-            | ToStation::QueryResponse(_) => Err(StreamError::Violation(
-                "an answer to a question that was not asked",
-            )),
+            | ToStation::QueryResponse(_) => Err(StreamError::Violation("unsolicited response")),
         }
     }
 
-    /// Says that the station is alive, if it has been silent; returns whether the leader has been
-    /// silent for too long and the connection must be given up.
+    /// Sends a heartbeat if one is due. Returns `true` if the leader has timed out and the
+    /// connection must be closed.
     pub fn tick(&mut self, now: Time) -> bool {
         if matches!(self.state, State::Active)
             && now.since(*self.last_heartbeat) >= *self.heartbeat_interval
@@ -130,21 +129,20 @@ impl Station {
         is_connected && now.since(*self.last_received) > self.settings.leader_timeout
     }
 
-    /// Whether the leader should hear what only the station knows of itself: it is told beside a
-    /// heartbeat now and then, by [`send_stats`](Self::send_stats).
+    /// Returns whether it is time to call [`send_stats`](Self::send_stats).
     #[must_use]
     pub fn stats_due(&self, now: Time) -> bool {
         matches!(self.state, State::Active) && now.since(*self.last_stats_report) >= STATS_INTERVAL
     }
 
-    /// Tells the leader what only the station knows of itself.
+    /// Sends the station's local statistics to the leader.
     pub fn send_stats(&mut self, now: Time, stats: StationStats) {
         *self.last_stats_report = now;
         self.request(Request::Stats(Box::new(stats)));
     }
 
-    /// Restarts the leader's timeout. Call it when a part of a message arrives, or after this
-    /// process was suspended.
+    /// Restarts the leader timeout. Call this when part of a message arrives, or after this process
+    /// was suspended.
     pub fn reset_leader_timeout(&mut self, now: Time) {
         *self.last_received = now;
     }
@@ -169,14 +167,15 @@ impl Station {
         }
     }
 
-    /// How long the leader has been silent.
+    /// Returns the time since anything was last received from the leader.
     #[must_use]
     pub fn time_since_leader_contact(&self, now: Time) -> Span {
         now.since(*self.last_received)
     }
 
-    /// When [`tick`](Self::tick) is due. Always later than the last call of it, so that who waits
-    /// for it does not spin: without a session there is no heartbeat to wait for.
+    /// Returns when [`tick`](Self::tick) must be called next. The time is always later than the
+    /// previous tick, so the caller does not spin. Heartbeats count only while the session is
+    /// active.
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         let deadline = *self.last_received + self.settings.leader_timeout + Span(1);
@@ -187,13 +186,14 @@ impl Station {
         }
     }
 
-    /// Ends the session in order.
+    /// Writes back all dirty pages and leaves the cluster gracefully.
     pub fn leave(&mut self) {
         self.write_back_all();
         self.request(Request::Leave);
     }
 
-    /// Says that it ends the connection and lives on: the host ends it then.
+    /// Notifies the leader that the connection is about to close although the station has not
+    /// failed. The driver then closes the connection.
     pub fn send_disconnect(&mut self) {
         if let Some(session) = &self.session {
             let tag = IncarnationTag::new(session.incarnation, session.generation);
@@ -204,19 +204,21 @@ impl Station {
 
     fn welcome(&mut self, welcome: Welcome) -> Result<(), StreamError> {
         if !matches!(self.state, State::Opening) {
-            return Err(StreamError::Violation("a second welcome"));
+            return Err(StreamError::Violation("duplicate welcome message"));
         }
-        // Memory was made for the size that was told first.
+        // The page memory was sized according to the first welcome message.
         if self
             .heap_bytes
             .is_some_and(|known| known != welcome.heap_bytes)
         {
-            return Err(StreamError::Violation("a heap of another size than before"));
+            return Err(StreamError::Violation("heap size changed between sessions"));
         }
         if let Some(session) = &self.session
             && (session.incarnation != welcome.incarnation || welcome.term < session.term)
         {
-            return Err(StreamError::Violation("welcome for another life"));
+            return Err(StreamError::Violation(
+                "welcome message for another incarnation or an older term",
+            ));
         }
         let failure_timeout = Span::from_millis(welcome.failure_timeout_ms.into());
         *self.failure_timeout = failure_timeout;
@@ -248,7 +250,8 @@ impl Station {
                 let orphans = self.cache.take_all_pages();
                 self.cache =
                     Cache::new(welcome.through, &welcome.members, orphans, queue_bytes_max);
-                // Nothing was seen in an earlier life: there was none, or it was rolled back.
+                // `last_seen` is unset if this is the first incarnation or the heap was rolled
+                // back.
                 let was_rolled_back = self.last_seen == Default::default();
                 if was_rolled_back && mutant::triggers(Mutant::RollbackForgetsCache) {
                     self.cache.adopt_orphans();
@@ -261,7 +264,7 @@ impl Station {
         Ok(())
     }
 
-    /// Sends again what the leader has not answered yet.
+    /// Resends the commit requests whose results have not arrived.
     fn resend_commits(&mut self, generation: Generation) {
         let current = match &mut self.transaction {
             Transaction::Committing(submitted) => Some(submitted),
@@ -273,7 +276,7 @@ impl Station {
             match self.cache.commit_result(submitted.commit().sequence) {
                 None => unanswered.push(submitted.commit().sequence),
                 Some(Ok(_)) => {}
-                // What follows it is refused with it.
+                // All later commits are implicitly rejected.
                 Some(Err(_)) => break,
             }
         }
@@ -282,9 +285,11 @@ impl Station {
         }
     }
 
-    /// The leader ends the session, or begins none. If it does not know this life any more, the
-    /// station begins a new one, and if its number was only ever assigned to it and has been taken,
-    /// with another number.
+    /// Handles the leader's rejection or termination of the session.
+    ///
+    /// If the incarnation is unknown or was rolled back, the station rejoins as a new incarnation.
+    /// If an automatically assigned id is taken, it rejoins with a new id. Other rejections are
+    /// final.
     fn handle_rejection(&mut self, rejection: SessionRejection) {
         match rejection {
             SessionRejection::UnknownIncarnation | SessionRejection::RolledBack { .. } => {
@@ -320,13 +325,15 @@ impl Station {
         }
     }
 
-    /// Takes a batch that is next in the stream.
+    /// Validates and processes the next batch of the update stream.
     pub(super) fn process_batch(&mut self, batch: Batch) -> Result<(), StreamError> {
         let (State::Active, Some(session)) = (self.state, &mut self.session) else {
-            return Err(StreamError::Violation("a batch outside of a session"));
+            return Err(StreamError::Violation(
+                "batch received without an active session",
+            ));
         };
         if batch.term != session.term || batch.generation != session.generation {
-            return Ok(()); // From an earlier leadership or heap: changes nothing.
+            return Ok(()); // Ignore batches from an earlier term or generation.
         }
         if batch.sequence != session.last_batch.next() {
             return Err(StreamError::Gap {
@@ -335,11 +342,13 @@ impl Station {
             });
         }
         if batch.through < session.through {
-            return Err(StreamError::Violation("a stream that goes back"));
+            return Err(StreamError::Violation(
+                "commit number of the update stream decreased",
+            ));
         }
         if !is_valid_batch(&batch, |page| self.pending_fetches.contains(page)) {
             return Err(StreamError::Violation(
-                "a page that is none, comes twice, or was not asked for",
+                "malformed, duplicate or unrequested page",
             ));
         }
         (session.last_batch, session.through) = (batch.sequence, batch.through);
@@ -361,15 +370,15 @@ impl Station {
         Ok(())
     }
 
-    /// Whether the leader counts this life among the living, as of the snapshot.
+    /// Returns whether `incarnation` is a member of the cluster as of the snapshot.
     #[must_use]
     pub fn is_alive(&self, incarnation: Incarnation) -> bool {
         self.cache.members().contains_key(&incarnation)
     }
 }
 
-/// What decoding cannot tell of a batch: its pages were asked for, are whole, come once, and with
-/// changes of their own.
+/// Performs the checks that decoding cannot: each page in `batch` was requested, is complete,
+/// appears once, and has deltas only for itself.
 fn is_valid_batch(batch: &Batch, is_requested: impl Fn(PageNumber) -> bool) -> bool {
     let pages = batch.items.iter().filter_map(|item| match item {
         StreamItem::Page(page) => Some(page.page),

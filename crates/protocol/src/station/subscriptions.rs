@@ -1,19 +1,19 @@
-//! What a station between transactions wants to hear of: the newest snapshot, or a change of what its
-//! last transaction has read.
+//! Notifications between transactions: requesting the latest snapshot, and watching the previous
+//! transaction's read set for changes.
 
 use plurix_wire::message::{PageCacheLines, Request};
 
 use super::{PageMemory, State, Station, Transaction};
 
 impl Station {
-    /// Whether changes of others wait to be applied.
+    /// Returns whether updates from other stations are waiting to be applied.
     #[must_use]
     pub fn has_pending_updates(&self) -> bool {
         !self.cache.is_idle()
     }
 
-    /// Asks for the newest snapshot; [`has_latest`](Self::has_latest) tells when the next
-    /// transaction will have it. Nothing is asked while the station is no member.
+    /// Requests the leader's latest snapshot. [`has_latest`](Self::has_latest) reports when it has
+    /// arrived. Does nothing unless the session is active.
     pub fn request_latest(&mut self) {
         if matches!(self.state, State::Active) {
             self.cache.on_latest_requested();
@@ -21,25 +21,27 @@ impl Station {
         }
     }
 
-    /// Whether the newest snapshot, as of [`ask_latest`](Self::ask_latest), waits to be applied.
+    /// Returns whether the snapshot requested by [`request_latest`](Self::request_latest) has
+    /// arrived and is waiting to be applied.
     #[must_use]
     pub fn has_latest(&self) -> bool {
         self.cache.has_latest()
     }
 
-    /// Whether the snapshot is the newest that has arrived.
+    /// Returns whether the current snapshot is the latest one received.
     #[must_use]
     pub fn is_snapshot_current(&self) -> bool {
         self.cache.through() == self.cache.snapshot()
     }
 
-    /// Ends the running transaction without a trace, and waits for a change of what it has read:
-    /// [`has_watch_fired`](Self::has_watch_fired) tells of it until the next one begins.
+    /// Aborts the running transaction and watches `reads` for changes.
+    /// [`has_watch_fired`](Self::has_watch_fired) reports a change until the next transaction
+    /// begins.
     pub fn abort_until_change(&mut self, reads: &[PageCacheLines], memory: &mut impl PageMemory) {
-        // What was read in a life that has ended may have changed before this one began.
+        // Data read by an earlier incarnation may have changed before the current one started.
         let is_current_incarnation = matches!(self.transaction, Transaction::Running);
-        // The leader tells of changes only to who holds the page. So what was read stays, even where the cache has
-        // no room for all of it, until the next transaction begins.
+        // The leader sends updates only to a page's holders. The pages that were read therefore
+        // stay cached until the next transaction begins, even if they exceed the cache capacity.
         self.abort_without_trim(memory);
         if is_current_incarnation {
             self.cache.watch(reads);
@@ -47,14 +49,14 @@ impl Station {
         }
     }
 
-    /// Whether a transaction that begins now may find another value in one of the lines that are
-    /// waited for.
+    /// Returns whether a new transaction might read a different value from one of the watched cache
+    /// lines.
     #[must_use]
     pub fn has_watch_fired(&self) -> bool {
         self.cache.has_watch_fired()
     }
 
-    /// The leader tells of one change at once for each time that it is asked.
+    /// Asks the leader to send the next update without delay. Each request covers one update.
     pub(super) fn request_watch(&mut self) {
         if !self.cache.has_watch_fired() {
             self.request(Request::Watch);

@@ -1,22 +1,23 @@
-//! Turns: a station that works with many locks keeps for a while what others want.
+//! Hold window for contended locks and pages. A station that acquires locks at a high rate defers
+//! remote requests for a few milliseconds, so that it makes progress between transfers.
 //!
-//! Where stations take many locks one after the other, and store to the same pages under them, as programs do that build
-//! a tree together, each needs at every step what another one has just had, and all wait most of the time. One that keeps
-//! everything for some milliseconds works as if it were alone; then it gives everything away, and the next one does the same.
-//!
-//! It is the same where several store to the same pages all the time, in no order, as those do who sort numbers by their digits.
+//! When stations acquire many locks in quick succession and write the same pages under them, for
+//! example to build a shared tree, almost every operation needs something that another station has
+//! just used, and all stations mostly wait. With a hold window, one station runs at local speed for
+//! a while and then passes everything to the next. The same applies to unordered writes to the same
+//! pages, as in a radix sort.
 //!
 //! ```text
-//!   Gives ── somebody wants something, and many locks are taken here, or many pages wanted back ──► Keeps
-//!     ▲  └── locks come together, as another one's turn is over ────────────────────────────────────► │
-//!     └──────── its time is over, or no locks are taken any more ─────────────────────────────────────┘
+//!   Yielding ── remote request, and high lock rate or many contended pages ──► Holding
+//!      ▲  └──── a batch of locks arrives from another station's window ────────► │
+//!      └─────── the window expires, or no more locks are acquired ───────────────┘
 //! ```
 //!
-//! A turn begins with waits for all that others have used last. The more there are, the longer the next one is, so that
-//! most of the time is work.
+//! A window starts with waits for everything that other stations used last. The more waits it has,
+//! the longer the next window is, so that most of the time is useful work.
 //!
-//! After the window of time for which Mirage keeps a page (Fleisch and Popek, "Mirage: a coherent distributed shared
-//! memory design", SOSP 1989); here it is one for all that a station has.
+//! This is the time window of Mirage (Fleisch and Popek, "Mirage: a coherent distributed shared
+//! memory design", SOSP 1989), but per station instead of per page.
 
 use std::collections::VecDeque;
 
@@ -24,59 +25,62 @@ use plurix_wire::{PageNumber, SyncId};
 
 use crate::{Span, Time};
 
-/// The shortest turn is such a part of the longest one.
+/// Ratio of the maximum window duration to the minimum.
 const MAX_TO_MIN_RATIO: u64 = 32;
-/// In each such part of the shortest turn it is looked at whether locks are taken.
+/// Number of times that the lock rate is sampled during a window of minimum duration.
 const SAMPLES_PER_WINDOW: u64 = 20;
-/// Many locks are taken if it is one after each such time, or more often: to wait for each of them would take longer.
+/// A station is lock-intensive if it acquires a lock at least once per this interval. Waiting for
+/// each lock would take longer than that.
 const BUSY_LOCK_INTERVAL: Span = Span::from_micros(12);
-/// A worker that waits for a lock, or for a page which others took in this phase, and has worked for less than that since it
-/// waited last, fights for it;
+/// A lock, or a page lost to another station in this phase, counts as contended if a worker waits
+/// for it after computing for less than this since its previous wait.
 const CONTENTION_INTERVAL: Span = Span::from_micros(200);
-/// for so many different ones, and it gets a turn. Who hands a word to and fro with others does not need one: he
-/// would only wait in it.
+/// Number of distinct contended resources that starts a window. Stations that pass a single word
+/// back and forth stay below it, because a window would only delay them.
 const CONTENTION_THRESHOLD: usize = 8;
-/// What a wait takes, about.
+/// Estimated duration of one wait for a remote lock or page.
 const TYPICAL_WAIT: Span = Span::from_micros(25);
-/// A turn shall be so many times as long as the waits in it, and no more than the square of that.
+/// The window duration adapts to lie between this multiple of its total wait time and the square of
+/// this multiple.
 const WORK_TO_WAIT_RATIO: u64 = 5;
-/// A worker that waits longer than this waits for one who needs what is kept here.
+/// A worker that waits longer than this is assumed to wait for a station that needs something held
+/// here.
 const DEADLOCK_TIMEOUT: Span = Span::from_micros(200);
 
-/// See the module's text.
+/// Decides when this station defers remote requests for its locks and pages.
 #[derive(Debug, Clone)]
 pub(super) struct HoldWindow {
-    /// How long it is at most. Without any time, nothing is kept.
+    /// Upper bound on the window duration. Zero disables hold windows.
     max_duration: Span,
-    /// How long the next one is.
+    /// Duration of the next window.
     duration: Span,
     state: State,
-    /// When it is to be looked at again.
+    /// When deferred requests must be reconsidered.
     next_check: Time,
-    /// The lock that was taken last,
+    /// The most recently acquired lock.
     last_lock: Option<SyncId>,
-    /// and how often it was another one than before.
+    /// Number of acquisitions of a lock other than the previous one.
     lock_switches: u64,
-    /// As it was when it was looked at last, and when.
+    /// Time of the latest sample, and the value of `lock_switches` then.
     last_sample: (Time, u64),
     is_lock_intensive: bool,
-    /// What a worker fought for last.
+    /// The most recently contended resources.
     contended: VecDeque<Resource>,
-    /// This turn began because of pages alone.
+    /// Whether page contention alone started this window.
     is_for_pages: bool,
-    /// When a worker last got a lock that it had waited for.
+    /// When a worker last received a lock that it had waited for.
     last_acquired: Time,
-    /// It is over, and what was used has not been given away.
+    /// Set from the end of a window until the locks used in it are returned.
     has_ended: bool,
-    /// When a worker began to wait for a lock or a page,
+    /// When a worker last started to wait for a lock or a page.
     wait_started: Time,
-    /// and how often that was since the turn began.
+    /// Number of waits since the window started.
     wait_count: u64,
-    /// Locks that workers wait for.
+    /// Number of locks that local workers are waiting for.
     pub(super) awaited_locks: u32,
 }
 
-/// What stations take from each other.
+/// A resource that stations contend for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Resource {
     Page(PageNumber),
@@ -85,9 +89,9 @@ pub(super) enum Resource {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum State {
-    /// Others get what they want, until then at least.
+    /// Remote requests are served, at least until this time.
     Yielding(Time),
-    /// They do not, until then at most.
+    /// Remote requests are deferred, at most until this time.
     Holding(Time),
 }
 
@@ -112,19 +116,18 @@ impl HoldWindow {
         }
     }
 
-    /// Whether there are any.
     pub(super) fn is_enabled(&self) -> bool {
         self.max_duration > Span(0)
     }
 
-    /// A worker has taken a lock.
+    /// Records that a worker acquired `lock`.
     pub(super) fn on_lock_acquired(&mut self, lock: SyncId) {
         if self.is_enabled() {
             self.lock_switches += u64::from(self.last_lock.replace(lock) != Some(lock));
         }
     }
 
-    /// A worker begins to wait for a lock or a page.
+    /// Records that a worker started to wait for a lock or a page.
     pub(super) fn on_wait(&mut self, now: Time) {
         if self.is_enabled() {
             self.wait_started = now;
@@ -132,12 +135,13 @@ impl HoldWindow {
         }
     }
 
-    /// A worker has a lock that it waited for.
+    /// Records that a worker received a lock that it had waited for.
     pub(super) fn on_lock_granted(&mut self, now: Time) {
         self.last_acquired = now;
     }
 
-    /// A worker begins to wait for something that another station has taken, and has worked for so long since it had a page.
+    /// Records that a worker waits for a resource that another station has taken. `worked` is the
+    /// time since an awaited page last arrived.
     pub(super) fn on_contention(&mut self, resource: Resource, worked: Span) {
         if !self.is_enabled() {
             return;
@@ -152,7 +156,8 @@ impl HoldWindow {
         }
     }
 
-    /// A phase ends: in the next one, others may use other pages.
+    /// Clears the contention history at the end of a phase, because the next phase may share pages
+    /// differently.
     pub(super) fn reset_contention(&mut self) {
         self.contended.clear();
         if std::mem::take(&mut self.is_for_pages) {
@@ -160,26 +165,27 @@ impl HoldWindow {
         }
     }
 
-    /// Whether it has begun, and nobody has found that it is over.
+    /// Returns whether a window has started and has not yet been found to be over.
     pub(super) fn is_active(&self) -> bool {
         matches!(self.state, State::Holding(_))
     }
 
-    /// Whether it has begun because of locks.
+    /// Returns whether a window is active that lock contention started.
     pub(super) fn is_for_locks(&self) -> bool {
         self.is_active() && !self.is_for_pages
     }
 
-    /// When to ask again whether something stays.
+    /// Returns when deferred requests must be reconsidered.
     pub(super) fn next_check(&self) -> Time {
         self.next_check
     }
 
-    /// Somebody wants something that is here; returns whether it stays. A turn does not begin while a worker here `waits`:
-    /// two that wait for each other would keep what the other one needs.
+    /// Returns whether to defer a remote request for a local lock or page. No window starts while a
+    /// local worker `is_waiting`, because two stations that wait for each other would each hold
+    /// what the other needs.
     ///
-    /// Several may have turns for pages at once. Then that of whoever `has_priority` counts: others give him what he needs as
-    /// soon as they have to wait themselves.
+    /// Several stations may have windows for pages concurrently. A station that has to wait then
+    /// keeps deferring only if it `has_priority` over the requester.
     pub(super) fn should_defer(&mut self, now: Time, is_waiting: bool, has_priority: bool) -> bool {
         self.sample_lock_rate(now);
         match self.state {
@@ -198,7 +204,8 @@ impl HoldWindow {
                 if now >= until && self.contended.len() == CONTENTION_THRESHOLD && !is_waiting =>
             {
                 if std::mem::take(&mut self.is_for_pages) {
-                    // The last one was too short. Who has no processor for a while gets nothing done in it.
+                    // The previous window was too short, perhaps because the worker was descheduled
+                    // during it.
                     self.duration = Span((2 * self.duration.0).min(self.max_duration.0));
                 }
                 self.begin(now);
@@ -223,12 +230,13 @@ impl HoldWindow {
         !is_waiting || now < deadline
     }
 
-    /// Others have to wait, for this station has seen that it takes many locks, or because the turn of another one is over.
+    /// Starts a window, because this station detected contention or another station's window has
+    /// ended.
     pub(super) fn begin(&mut self, now: Time) {
         if self.is_enabled() {
             self.state = State::Holding(now + self.duration);
             self.wait_count = 0;
-            // What it takes to begin does not count.
+            // Exclude the startup cost from the first sample.
             (self.last_sample, self.is_lock_intensive) =
                 ((now + self.sample_interval(), self.lock_switches), true);
             self.is_for_pages = false;
@@ -236,18 +244,19 @@ impl HoldWindow {
         }
     }
 
-    /// Others get what they want, until then at least.
+    /// Ends the window. Remote requests are served at least until `until`.
     pub(super) fn end(&mut self, until: Time) {
         self.has_ended |= self.is_active();
         self.state = State::Yielding(until);
     }
 
-    /// Whether a turn has ended since this was last asked.
+    /// Returns whether a window has ended since the previous call.
     pub(super) fn take_ended(&mut self) -> bool {
         std::mem::take(&mut self.has_ended)
     }
 
-    /// What was kept is given away, but for `has_deferred_locks` locks that workers have.
+    /// Schedules the next check after deferred requests were served. One is needed only if workers
+    /// still hold deferred locks.
     pub(super) fn schedule_check(&mut self, now: Time, has_deferred_locks: bool) {
         self.next_check = match has_deferred_locks {
             true => now + self.sample_interval(),
@@ -255,7 +264,7 @@ impl HoldWindow {
         };
     }
 
-    /// Finds how long the next turn shall be.
+    /// Adjusts the duration of the next window to the time spent waiting in this one.
     fn adapt_duration(&mut self) {
         let waited = self.wait_count * TYPICAL_WAIT.0;
         if waited * WORK_TO_WAIT_RATIO > self.duration.0 {
@@ -274,7 +283,7 @@ impl HoldWindow {
         let span = now.since(at);
         if self.is_enabled() && span >= self.sample_interval() {
             let lock_switches = self.lock_switches - before;
-            // In its turn it may have to fetch much at first.
+            // Any acquisition counts during a window, because it may start with many page fetches.
             self.is_lock_intensive = match self.is_active() {
                 true => lock_switches > 0,
                 false => lock_switches * BUSY_LOCK_INTERVAL.0 >= span.0,

@@ -1,22 +1,24 @@
-//! A station among the others of its team: how its workers meet theirs, the pages that they share, and what
-//! of these becomes a recovery line.
+//! The protocol state machine of one station in a team: synchronization, page coherence and
+//! checkpointing.
 //!
 //! ```text
-//!   workers                  Peer                                        other stations
-//!   fault ────────────────► pages: a protocol for each model ──────────► the same protocol
-//!                              ▲ release, acquire, cut
-//!   barrier, lock, flag ──► synchronisation ── ToCoordinator ──────────► coordinator, at the first one
-//!   barrier that is a cut ──► cuts ── Succession, Keeper ──────────────► page server
+//!   workers                  Peer                                         other stations
+//!   page fault ───────────► pages: one protocol per model ──────────────► the same protocol
+//!                              ▲ release, acquire, checkpoint
+//!   barrier, lock, flag ──► sync ── ToCoordinator ──────────────────────► coordinator (rank 0)
+//!   checkpoint barrier ───► checkpoint ── CheckpointClient ─────────────► page server
 //! ```
 //!
-//! Beside them, [`message_log`] keeps what workers have stored and received, so that they need not go back when another station is lost.
+//! Optionally, [`message_log`] records what the workers store and receive, so that they do not have
+//! to roll back when another station fails.
 //!
-//! `pages` says what a page protocol is, and where that of another consistency model goes. Synchronisation
-//! and cuts are the same for all of them.
+//! The `pages` module defines the interface of a page protocol and is the place to add a
+//! consistency model. Synchronization and checkpointing are the same for all models.
 //!
-//! A team lives as long as all its stations do: when one is lost, the heap goes back to the recovery line
-//! and another team goes on from there. So nothing here is sent twice, and no message is from another
-//! life: whoever has a connection has it to a station of this team. Only the log outlasts a team, and the workers that stay by it.
+//! A membership epoch of a team ends when any of its stations fails. The heap then rolls back to
+//! the latest checkpoint, and the next epoch resumes from there. Connections never span epochs, so
+//! this protocol needs no retransmission and never sees a stale message. Only the message log and
+//! the workers that it protects outlive an epoch.
 
 mod checkpoint;
 mod hold_window;
@@ -51,95 +53,97 @@ pub use snoop_framing::SnoopFraming;
 use sync::Synchronizer;
 pub use sync::{Contributions, Ticket};
 
-/// Who coordinates barriers, locks, flags and counters.
+/// The rank that coordinates barriers, locks, flags and counters.
 const COORDINATOR: Rank = Rank(0);
-/// No station has more questions under way than its read-ahead leads to; a bound for those that have gone
-/// mad.
+/// Maximum number of buffered early requests. Prefetch limits keep correct peers below this bound,
+/// so it only guards against faulty ones.
 const MAX_EARLY_MESSAGES: usize = 1 << 16;
 
-/// What a driver carries out.
+/// An action that the driver must perform for a [`Peer`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum Command {
-    /// Send this to another station.
+    /// Send this message to the station of this rank.
     Send(Rank, ToPeer),
-    /// Get these pages of the recovery line that the team goes on from, for [`loaded`](Peer::on_pages_loaded).
+    /// Load these pages from the checkpoint that the team resumed from, and pass them to
+    /// [`on_pages_loaded`](Peer::on_pages_loaded).
     Load(PageRange),
-    /// Call [`open_barrier`](Peer::open_barrier), once what was to be told before is on its way: others shall
-    /// not wait for what this station does at a cut.
+    /// Flush the messages queued so far, then call [`open_barrier`](Peer::open_barrier). This order
+    /// keeps the other stations from waiting for this station's checkpoint work.
     OpenBarrier,
-    /// A barrier that is a cut has opened: hand over what [`collect`](Peer::collect) returns.
+    /// A checkpoint barrier has opened. Upload the pages that [`collect`](Peer::collect) returns.
     Checkpoint {
-        /// Which.
+        /// Identifies the checkpoint.
         barrier: CheckpointBarrier,
-        /// Pages of this station's part.
+        /// Number of pages in this station's shard.
         pages: u64,
-        /// At the coordinator, what belongs to the line beside the pages.
+        /// The flags and counters to save with the checkpoint. `Some` only at the coordinator.
         sync_state: Option<SyncState>,
     },
 }
 
-/// Why a station cannot go on.
+/// An error that stops a station from continuing in its team.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The program touched a page that is in no region.
-    #[error("{0} belongs to no region of the team")]
+    /// The program accessed a page outside all regions.
+    #[error("{0} is outside all regions of the team")]
     NoRegion(PageNumber),
-    /// A station broke the protocol, or is of another version.
-    #[error("{0} sent what it must not: {1}; are all stations of one version?")]
+    /// A station violated the protocol, possibly because it runs a different version.
+    #[error("protocol violation by {0}: {1}; check that all stations run the same version")]
     Violation(Rank, &'static str),
-    /// A station has given the team up.
-    #[error("{0} has given the team up; what it reports says why")]
+    /// Another station aborted the team.
+    #[error("{0} aborted the team; see that station's error output for the cause")]
     Aborted(Rank),
-    /// A worker has done something else in a phase than the last time, so what others have [logged](message_log) does not fit it. The next
-    /// team computes all again.
-    #[error("worker {worker} has done something else when phase {phase} ran again")]
+    /// A re-executed phase behaved differently than the first time, so the [message
+    /// logs](message_log) no longer match it. The next membership epoch recomputes everything since
+    /// the checkpoint.
+    #[error("worker {worker} behaved nondeterministically when phase {phase} was re-executed")]
     Diverged {
-        /// Which.
+        /// The worker's index in the team.
         worker: usize,
-        /// When.
+        /// The phase that was being re-executed.
         phase: u64,
     },
 }
 
-/// The state machine of one station in its team.
+/// The protocol state machine of one station in a team.
 #[derive(Debug, Clone)]
 pub struct Peer<V> {
     context: Context<V>,
     sync: Synchronizer,
     weak: WeakPages,
     sequential: SequentialPages,
-    /// In place of both, if all stations have the same memory.
+    /// Replaces `weak` and `sequential` when all stations share the memory of one host.
     host_shared: Option<HostSharedPages>,
-    /// What others ask about pages in an interval that has not begun here.
+    /// Page messages that belong to the next interval, which has not started on this station yet.
     early_messages: Vec<(Rank, ToPeer)>,
-    /// Who needs nothing of this station any more.
+    /// Stations that have finished and will send no more requests.
     departed: RankSet,
-    /// If it keeps a log.
+    /// `Some` if message logging is enabled.
     message_logging: Option<Box<MessageLogging>>,
 }
 
-/// What all parts of a station know, and how they reach the others.
+/// State and send queues shared by all components of a [`Peer`].
 #[derive(Debug, Clone)]
 struct Context<V> {
     rank: Rank,
     size: u16,
     interval: Interval,
-    /// As the driver has said last.
+    /// The time of the driver's latest tick.
     now: Time,
-    /// All workers here wait at a barrier.
+    /// Set while all local workers wait at a barrier.
     is_at_barrier: bool,
     hold_window: HoldWindow,
     checkpoint: CheckpointState,
     view: ReplayGuard<V>,
-    /// What it says to itself.
+    /// Messages that this station has sent to itself.
     loopback: VecDeque<ToPeer>,
     commands: VecDeque<Command>,
 }
 
 impl<V> Context<V> {
-    /// Whether something that others want stays here for now; `requester` is who wants it, if it is a page. `is_waiting` says whether
-    /// a worker waits for a page.
+    /// Returns whether the hold window defers a remote request. `requester` is `Some` for page
+    /// requests, and `is_waiting` is whether a local worker is waiting for a page.
     fn should_defer(&mut self, is_waiting: bool, requester: Option<Rank>) -> bool {
         let is_waiting = is_waiting || self.hold_window.awaited_locks > 0;
         let has_priority = requester.is_some_and(|requester| self.rank < requester);
@@ -160,13 +164,13 @@ impl<V> Context<V> {
 }
 
 impl<V: View> Peer<V> {
-    /// Station `rank` of a team of `size`, which has its pages in `view`.
+    /// Creates the station `rank` of a team of `size` stations. `view` is its page memory.
     ///
     /// # Panics
-    /// If there is no such rank.
+    /// If `rank` is not less than `size`.
     #[must_use]
     pub fn new(rank: Rank, size: u16, settings: Settings, view: V) -> Self {
-        assert!(rank.0 < size, "{rank} in a team of {size}");
+        assert!(rank.0 < size, "{rank} is out of range for a team of {size}");
         Self {
             context: Context {
                 rank,
@@ -190,8 +194,8 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// Takes the same place in the next team, with the memory of workers that were [suspended](Self::suspend). It has no regions
-    /// yet, and knows nothing of pages.
+    /// Resets the protocol state for the next membership epoch, keeping the rank and the memory of
+    /// the [suspended](Self::suspend) workers. All regions must be added again.
     pub fn reset_for_replay(&mut self) {
         let Context {
             rank,
@@ -224,30 +228,31 @@ impl<V: View> Peer<V> {
         self.departed = RankSet::default();
     }
 
-    /// Its place in the team.
+    /// Returns this station's rank.
     #[must_use]
     pub fn rank(&self) -> Rank {
         self.context.rank
     }
 
-    /// How many barriers it has passed.
+    /// Returns the current interval, which is the number of barriers passed.
     #[must_use]
     pub fn interval(&self) -> Interval {
         self.context.interval
     }
 
-    /// Its pages.
+    /// Returns the station's page memory.
     #[must_use]
     pub fn view(&self) -> &V {
         &self.context.view.inner
     }
 
-    /// Its pages, for what the protocol does not do with them.
+    /// Returns the station's page memory, for changes that bypass the protocol.
     pub fn view_mut(&mut self) -> &mut V {
         &mut self.context.view.inner
     }
 
-    /// Whether this station does something as soon as it hears what [can wait](ToPeer::can_wait) for its workers.
+    /// Returns whether this station has pending work that even a [non-urgent](ToPeer::can_wait)
+    /// message may unblock.
     #[must_use]
     pub fn has_deferred_work(&self) -> bool {
         self.sync.has_deferred_messages()
@@ -255,28 +260,29 @@ impl<V: View> Peer<V> {
             || self.sequential.has_deferred_requests()
     }
 
-    /// What is to be done next.
+    /// Returns the next command for the driver.
     pub fn poll(&mut self) -> Option<Command> {
         self.context.commands.pop_front()
     }
 
-    /// Takes what `from` has sent.
+    /// Handles a message from the station `from`.
     pub fn handle(&mut self, from: Rank, message: ToPeer) -> Result<(), Error> {
         self.dispatch(from, message)?;
         self.drain_loopback()
     }
 
-    /// The team is done, as all its stations know: nothing more is asked of others.
+    /// Announces that this station will send no more requests. Call it once all stations know that
+    /// the team has finished.
     pub fn leave(&mut self) {
         self.broadcast(&ToPeer::Leave);
     }
 
-    /// This station cannot go on, and so the team cannot.
+    /// Notifies all other stations that this one cannot continue, which aborts the team.
     pub fn abort(&mut self) {
         self.broadcast(&ToPeer::Abort);
     }
 
-    /// Whether a station needs nothing of this one any more; its connection may end.
+    /// Returns whether `rank` has left the team, so that its connection may close.
     #[must_use]
     pub fn has_left(&self, rank: Rank) -> bool {
         self.departed.contains(rank)
@@ -289,7 +295,7 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// Hears what it says to itself.
+    /// Handles the messages that this station has sent to itself.
     fn drain_loopback(&mut self) -> Result<(), Error> {
         while let Some(message) = self.context.loopback.pop_front() {
             self.dispatch(self.context.rank, message)?;
@@ -297,11 +303,12 @@ impl<V: View> Peer<V> {
         Ok(())
     }
 
-    /// Takes a message. What is asked about pages waits until the interval has begun here that it is of: a barrier
-    /// may be a cut, and what follows is none of it.
+    /// Validates and dispatches a message. A page message of the next interval is buffered until
+    /// that interval starts here, because the barrier in between may be a checkpoint, which must
+    /// not include later changes.
     fn dispatch(&mut self, from: Rank, message: ToPeer) -> Result<(), Error> {
         if !self.weak().is_valid(&message) || !self.sequential().is_valid(&message) {
-            return Err(Error::Violation(from, "pages or ranks that there are not"));
+            return Err(Error::Violation(from, "page or rank out of range"));
         }
         let interval = message.interval().unwrap_or(self.context.interval);
         match interval.0.wrapping_sub(self.context.interval.0) {
@@ -311,7 +318,12 @@ impl<V: View> Peer<V> {
                 self.early_messages.push((from, message));
                 return Ok(());
             }
-            _ => return Err(Error::Violation(from, "a question of another interval")),
+            _ => {
+                return Err(Error::Violation(
+                    from,
+                    "request from an unexpected interval",
+                ));
+            }
         }
         match message {
             ToPeer::Weak(message) => {
@@ -344,9 +356,12 @@ impl<V: View> Peer<V> {
             // The driver reports received bytes to the failure detector.
             ToPeer::Heartbeat => Ok(()),
             ToPeer::Abort => Err(Error::Aborted(from)),
-            // Who hears no datagrams sends none.
+            // A station without a datagram transport ignores the addresses of its peers.
             ToPeer::Snoop(SnoopMessage::Endpoint(_)) => Ok(()),
-            ToPeer::Snoop(_) => Err(Error::Violation(from, "what is between drivers")),
+            ToPeer::Snoop(_) => Err(Error::Violation(
+                from,
+                "unexpected datagram control message",
+            )),
         }
     }
 }
@@ -359,4 +374,4 @@ fn mutant_skips_deferral(message: &ToPeer) -> bool {
     }
 }
 
-const MISROUTED_COORDINATOR_MESSAGE: &str = "what is between the coordinator and others";
+const MISROUTED_COORDINATOR_MESSAGE: &str = "misrouted coordinator message";

@@ -1,17 +1,19 @@
-//! Parcels: pages that go as datagrams, apart from their messages, so that the page server hears them as well. One end of
-//! a connection between two stations, as their drivers use it.
+//! Sends the pages of a message as datagrams, so that the page server can snoop on them. The rest
+//! of the message stays on the connection between the two stations.
 //!
 //! ```text
-//!   message ─► pack ─┬─ datagrams: each page ─────────────────────► whoever listens: the other end, the page server
-//!                    └─ Names(digests), message without bytes ────► take ─► next: are all pages here? the whole message
-//!                         Came { lacks } ◄─────────────────────────── lacks ◄── no
-//!                         Again(pages) ────────────────────────────► take ─► next
+//!   sender                                             receiver
+//!   pack ─┬─ one datagram per page ──────────────────► (also received by the page server)
+//!         └─ digests, then message without pages ────► handle, next_message: reassembles
+//!   handle ◄─ acknowledgment with missing pages ────── poll_ack
+//!         └─ retransmitted pages ────────────────────► handle, next_message
 //! ```
 //!
 //! **Invariants**
-//! 1. What comes out of an end is what was put into the other one, whole and in that order, whatever datagrams are lost,
-//!    late, old or forged: pages are known by the digests that came on the connection.
-//! 2. What may have to be sent again is kept, and bounded: beyond [`MAX_IN_FLIGHT`] pages go on the connection.
+//! 1. Messages are delivered complete and in the order sent, even if datagrams are lost, delayed,
+//!    stale or forged. Pages are identified by the digests sent on the connection.
+//! 2. The retransmission buffer is bounded. Beyond [`MAX_IN_FLIGHT`], pages are sent on the
+//!    connection.
 
 use std::collections::VecDeque;
 use std::mem;
@@ -23,34 +25,36 @@ use plurix_wire::{Digest, DigestFn, PAGE_BYTES, PageNumber, Rank};
 
 use super::Error;
 
-/// Pages that may be under way to one station as datagrams: 16 MiB.
+/// Maximum number of unacknowledged datagram pages per peer (16 MiB).
 const MAX_IN_FLIGHT: u32 = 1 << 12;
-/// So many pages have come before the sender is told so.
+/// Number of received pages after which an acknowledgment is sent.
 const ACK_INTERVAL: u32 = MAX_IN_FLIGHT / 8;
 
-/// See the module's text.
+/// One end of a connection whose pages travel as datagrams. Splits outgoing messages, reassembles
+/// incoming ones, and retransmits lost pages.
 #[derive(Debug, Default)]
 pub struct SnoopFraming {
-    /// Pages that may have to be sent again.
+    /// Sent pages, retained for retransmission.
     unacked: VecDeque<Pages>,
-    /// How many these are.
+    /// Number of pages in `unacked`.
     in_flight: u32,
-    /// What names the pages of the next message that comes.
+    /// Digests of the pages of the next incoming message.
     next_digests: Vec<Digest>,
-    /// What has come behind a message that lacks pages, which is the first.
+    /// Received messages, oldest first, with their digests. The first may still be missing pages.
     waiting: VecDeque<(ToPeer, Vec<Digest>)>,
-    /// The pages of the first one, as far as they have come.
+    /// The pages of the first waiting message that have arrived so far.
     received: Vec<Option<Bytes>>,
-    /// The other end knows which of them are lost.
+    /// Whether the missing pages of the first waiting message have been reported to the sender.
     has_sent_nack: bool,
-    /// Messages that are complete, and their pages, of which the other end has not been told.
+    /// Number of messages reassembled since the last acknowledgment.
     complete: u32,
     pages_since_ack: u32,
 }
 
 impl SnoopFraming {
-    /// Takes the bytes out of a message, if it has any and not too many are under way. Returns them, to be sent as datagrams, and
-    /// what is to be said before the message.
+    /// Moves the page bytes out of `message`. Returns the pages to send as datagrams, and the
+    /// header to send before `message`. Returns `None` if `message` has no page bytes or too many
+    /// pages are in flight.
     pub fn pack(&mut self, message: &mut ToPeer, digest: DigestFn) -> Option<(Pages, ToPeer)> {
         let pages = message.pages_mut().filter(|it| !it.bytes.is_empty())?;
         if self.in_flight + pages.range.count > MAX_IN_FLIGHT {
@@ -65,12 +69,12 @@ impl SnoopFraming {
         Some((packed, ToPeer::Snoop(header)))
     }
 
-    /// Takes what has come on the connection; returns what is to be sent again.
+    /// Handles a message from the connection and returns the pages to retransmit.
     ///
     /// # Errors
-    /// [`Error::Violation`] if the other end, `from`, says what cannot be.
+    /// [`Error::Violation`] if the message from `from` does not match the pages in flight.
     pub fn handle(&mut self, from: Rank, message: ToPeer) -> Result<Vec<Pages>, Error> {
-        let violation = Error::Violation(from, "pages that were not sent apart");
+        let violation = Error::Violation(from, "invalid datagram control message");
         match message {
             ToPeer::Snoop(SnoopMessage::Digests(digests)) => self.next_digests = digests,
             ToPeer::Snoop(SnoopMessage::Ack { complete, missing }) => {
@@ -102,7 +106,7 @@ impl SnoopFraming {
         Ok(Vec::new())
     }
 
-    /// Takes pages of the first message that have come again.
+    /// Stores retransmitted pages of the first waiting message.
     fn accept_retransmission(&mut self, resent: &Pages) -> Option<()> {
         let range = self.waiting.front()?.0.pages()?.range;
         if resent.range.intersection(range) != Some(resent.range) || resent.bytes.is_empty() {
@@ -115,7 +119,8 @@ impl SnoopFraming {
         Some(())
     }
 
-    /// The next message, unless it lacks pages; `find_datagram` returns one that has come as a datagram, if its bytes have this digest.
+    /// Returns the next message if all of its pages have arrived. `find_datagram` looks up a
+    /// received page whose bytes have the given digest.
     pub fn next_message(
         &mut self,
         mut find_datagram: impl FnMut(PageNumber, &Digest) -> Option<Bytes>,
@@ -128,7 +133,8 @@ impl SnoopFraming {
                 .iter_mut()
                 .zip(pages.range.pages().zip(digests));
             for (received, (page, digest)) in slots.filter(|(received, _)| received.is_none()) {
-                // What was asked for comes, and must not be taken for a page of the next message.
+                // Once a retransmission is requested, wait for it. Otherwise it could arrive later
+                // and be mistaken for a page of the next message.
                 *received = (!self.has_sent_nack)
                     .then(|| find_datagram(page, digest))
                     .flatten();
@@ -142,13 +148,15 @@ impl SnoopFraming {
         self.waiting.pop_front().map(|(message, _)| message)
     }
 
-    /// Whether the next message lacks pages that nobody has asked for.
+    /// Returns whether the next message is missing pages whose retransmission has not been
+    /// requested yet.
     #[must_use]
     pub fn has_missing_pages(&self) -> bool {
         !self.has_sent_nack && !self.received.is_empty()
     }
 
-    /// What the other end is to be told: which pages are lost, or that many have come.
+    /// Returns an acknowledgment to send, if pages are missing or enough pages have arrived since
+    /// the last one.
     pub fn poll_ack(&mut self) -> Option<ToPeer> {
         let missing = match self.waiting.front() {
             Some((message, _)) if self.has_missing_pages() => {
@@ -170,7 +178,7 @@ impl SnoopFraming {
     }
 }
 
-/// The bytes of all pages, one after the other, if they are there.
+/// Concatenates the pages, or returns `None` if any is missing.
 fn concat_pages(received: &[Option<Bytes>]) -> Option<Bytes> {
     if let [Some(only)] = received {
         return Some(only.clone());

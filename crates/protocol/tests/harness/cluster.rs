@@ -1,5 +1,5 @@
-//! A leader and stations, joined by channels that keep order. Whoever drives them decides what arrives when, and
-//! which connection breaks.
+//! A leader and stations, connected by FIFO channels. The test controls message delivery and
+//! connection failures.
 
 use std::borrow::BorrowMut;
 use std::cell::RefCell;
@@ -19,10 +19,10 @@ use plurix_wire::{
 use super::server::{LOG_SPACE, Server};
 
 pub(crate) const HEAP_BYTES: u64 = 64 * PAGE_BYTES as u64;
-/// More batches than this at one moment mean that the leader never comes to rest.
+/// Maximum number of batches at one instant. Exceeding it indicates a livelock in the leader.
 const BATCHES_MAX: usize = 5_000;
 
-/// A connection. Each side may have closed its end; what it sent before still arrives.
+/// A connection. Either side can close its end, and messages sent before that are still delivered.
 struct Channel {
     id: ConnectionId,
     station: usize,
@@ -30,24 +30,25 @@ struct Channel {
     to_station: VecDeque<ToStation>,
     leader_open: bool,
     station_open: bool,
-    /// Its end proves that the station's process is dead.
+    /// Whether closing the connection proves that the station's process has exited.
     process_exited: bool,
 }
 
-/// See the module's text. Stations may be part of something else that is theirs.
+/// A leader and its stations. `S` is a [`Station`] or a type that contains one.
 pub(crate) struct Cluster<S = Station> {
     pub(crate) server: Server,
     pub(crate) stations: Vec<S>,
-    /// Pages of those that have [joined](Cluster::join).
+    /// The page memory of each station added with [`join`](Cluster::join).
     pub(crate) memories: Vec<Memory>,
-    /// What is sent to these stations arrives when it is [handed over](Cluster::deliver_queued).
+    /// Messages to the stations marked here are queued until
+    /// [`deliver_queued`](Cluster::deliver_queued) is called.
     pub(crate) slow: Vec<bool>,
     channels: Vec<Channel>,
     connections: u64,
 }
 
 impl<S: BorrowMut<Station>> Cluster<S> {
-    /// A leader of an empty heap, without stations.
+    /// Creates a leader with an empty heap and no stations.
     pub(crate) fn with_settings(settings: Settings) -> Self {
         Self {
             server: Server::new(settings),
@@ -59,7 +60,7 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         }
     }
 
-    /// The connection of which a station's end is open.
+    /// Returns the channel whose station end is open.
     fn channel(&mut self, index: usize) -> Option<&mut Channel> {
         let mut channels = self.channels.iter_mut();
         channels.find(|channel| channel.station == index && channel.station_open)
@@ -69,7 +70,7 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         self.channel(index).is_some()
     }
 
-    /// A station makes a connection.
+    /// Opens a connection from a station to the leader.
     pub(crate) fn connect(&mut self, index: usize) {
         self.channels.push(Channel {
             id: ConnectionId(self.connections),
@@ -85,7 +86,8 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         self.stations[index].borrow_mut().connected(now);
     }
 
-    /// A station closes its end, or dies; what it has said may be lost.
+    /// Closes the station's end of its connection. If `is_lossy` is set, its undelivered messages
+    /// are dropped.
     pub(crate) fn close_station_end(&mut self, index: usize, is_lossy: bool, process_exited: bool) {
         let Some(channel) = self.channel(index) else {
             return;
@@ -98,7 +100,7 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         self.stations[index].borrow_mut().disconnected();
     }
 
-    /// The leader's process has died, and with it all connections; the next one begins on this log.
+    /// Simulates a leader crash, which closes all connections, and starts a new leader from `log`.
     pub(crate) fn restart_leader(
         &mut self,
         log: &[Record],
@@ -111,7 +113,7 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         }
     }
 
-    /// Sends what a station has to say; `inspect` sees it.
+    /// Moves a station's outgoing messages to its channel, and calls `inspect` on each.
     pub(crate) fn send_from_station(
         &mut self,
         index: usize,
@@ -128,7 +130,7 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         }
     }
 
-    /// One message of a station, on its oldest connection, or the end of that, reaches the leader.
+    /// Delivers one message or the close event from the station's oldest connection to the leader.
     pub(crate) fn deliver_to_leader(&mut self, index: usize) -> bool {
         let mut channels = self.channels.iter_mut();
         let Some(channel) = channels.find(|c| c.station == index && c.leader_open) else {
@@ -151,7 +153,7 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         true
     }
 
-    /// One message for a station, or the end of its connection, arrives there.
+    /// Delivers one message or the close event to a station.
     pub(crate) fn deliver_to_station(&mut self, index: usize) -> bool {
         let now = self.server.now;
         let Some(channel) = self.channel(index) else {
@@ -160,7 +162,7 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         match channel.to_station.pop_front() {
             Some(message) => {
                 let result = self.stations[index].borrow_mut().handle(now, message);
-                result.expect("an honest leader makes sense");
+                result.expect("the leader's message is valid");
             }
             None if channel.leader_open => return false,
             None => self.close_station_end(index, true, false),
@@ -168,14 +170,14 @@ impl<S: BorrowMut<Station>> Cluster<S> {
         true
     }
 
-    /// Something happens to the leader.
+    /// Passes `event` to the leader and routes the resulting messages.
     pub(crate) fn handle_event(&mut self, event: Event) {
         self.server.handle(Event::LogSpace(LOG_SPACE));
         self.server.handle(event);
         self.route_messages();
     }
 
-    /// What the leader has sent is on its way.
+    /// Moves the leader's outgoing messages to their channels.
     fn route_messages(&mut self) {
         self.server.run_commands();
         let (sent, closed) = self.server.take_sent();
@@ -195,11 +197,11 @@ impl<S: BorrowMut<Station>> Cluster<S> {
     pub(crate) fn flush(&mut self) {
         self.route_messages();
         let flushed = (0..BATCHES_MAX).any(|_| !self.server.send_batch());
-        assert!(flushed, "the leader has ever more to send at one moment");
+        assert!(flushed, "livelock: the leader keeps sending batches");
         self.route_messages();
     }
 
-    /// Carries messages both ways until nothing is left to say.
+    /// Delivers messages in both directions until the cluster is quiescent.
     pub(crate) fn run(&mut self) {
         let mut is_quiet = false;
         while !std::mem::replace(&mut is_quiet, true) {
@@ -220,7 +222,7 @@ impl<S: BorrowMut<Station>> Cluster<S> {
 }
 
 impl Cluster {
-    /// A leader of an empty heap and `count` stations that have joined.
+    /// Creates a leader with an empty heap and `count` joined stations.
     pub(crate) fn new(count: usize, adjust: impl FnOnce(&mut Settings)) -> Self {
         let mut settings = Settings::new(HEAP_BYTES, Durability::Memory);
         adjust(&mut settings);
@@ -229,7 +231,7 @@ impl Cluster {
         cluster
     }
 
-    /// One more station joins.
+    /// Adds a station and completes its join.
     pub(crate) fn join(&mut self, settings: station::Settings) {
         self.stations.push(Station::new(settings));
         self.memories.push(Memory::default());
@@ -238,7 +240,8 @@ impl Cluster {
         self.run();
     }
 
-    /// Nobody hears of a station for longer than the leader puts up with; the others live on.
+    /// Disconnects a station and advances time until its session expires. The other stations stay
+    /// connected.
     pub(crate) fn expire_session(&mut self, index: usize) {
         self.close(index, false);
         let resume_max = Settings::new(HEAP_BYTES, Durability::Memory).resume_timeout;
@@ -254,7 +257,7 @@ impl Cluster {
         }
     }
 
-    /// It is `now`: everybody looks at the clock.
+    /// Advances the clock to `now` and ticks the leader and all stations.
     pub(crate) fn advance_to(&mut self, now: Time) {
         self.server.now = now;
         for station in &mut self.stations {
@@ -264,7 +267,7 @@ impl Cluster {
         self.run();
     }
 
-    /// A station makes a new connection; the leader has not heard of the end of the old one.
+    /// Reconnects a station without notifying the leader that the old connection has closed.
     pub(crate) fn reconnect(&mut self, index: usize) {
         self.channels.retain(|channel| channel.station != index);
         self.stations[index].disconnected();
@@ -272,13 +275,13 @@ impl Cluster {
         self.run();
     }
 
-    /// The leader hears of the end of a station's connection.
+    /// Closes a station's connection and notifies the leader.
     pub(crate) fn close(&mut self, index: usize, process_exited: bool) {
         self.close_station_end(index, true, process_exited);
         self.deliver_to_leader(index);
     }
 
-    /// Lets so much time pass that what nobody waits for is sent too.
+    /// Advances time until the leader has also sent the updates that it delays for batching.
     pub(crate) fn flush_delayed(&mut self) {
         for _ in 0..4 {
             self.server.now = self.server.leader.next_timeout().max(self.server.now);
@@ -287,41 +290,41 @@ impl Cluster {
         }
     }
 
-    /// Messages that wait for a slow station.
+    /// Returns the number of messages queued for a slow station.
     pub(crate) fn queued_messages(&mut self, index: usize) -> usize {
         self.channel(index)
             .map_or(0, |channel| channel.to_station.len())
     }
 
-    /// Takes the first message that waits for a slow station.
+    /// Removes the first message queued for a slow station.
     pub(crate) fn pop_queued(&mut self, index: usize) -> Option<ToStation> {
         self.channel(index)?.to_station.pop_front()
     }
 
-    /// The slow connection of a station hands over its first `count` messages.
+    /// Delivers the first `count` messages queued for a slow station.
     pub(crate) fn deliver_queued(&mut self, index: usize, count: usize) {
         assert!(
             (0..count).all(|_| self.deliver_to_station(index)),
-            "they are there"
+            "too few messages are queued"
         );
     }
 
     pub(crate) fn begin(&mut self, index: usize) -> CommitNumber {
         let snapshot = self.stations[index].begin(&mut self.memories[index]);
-        snapshot.expect("a member")
+        snapshot.expect("the station has joined")
     }
 
     pub(crate) fn abort(&mut self, index: usize) {
         self.stations[index].abort(&mut self.memories[index]);
     }
 
-    /// The disk has everything through this commit.
+    /// Notifies the leader that all commits up to and including `number` are on disk.
     pub(crate) fn mark_durable(&mut self, number: u64) {
         self.handle_event(Event::Durable(CommitNumber(number)));
         self.run();
     }
 
-    /// A whole transaction that writes one byte blindly.
+    /// Runs a complete transaction that performs a blind write of one byte.
     pub(crate) fn write(&mut self, index: usize, page: u32, value: u8) -> Outcome {
         self.begin(index);
         self.stations[index].commit(Vec::new(), write_byte(page, value));
@@ -329,7 +332,7 @@ impl Cluster {
         self.stations[index].finish_commit(&mut self.memories[index])
     }
 
-    /// Has the running transaction's page in memory.
+    /// Fetches `page` for the running transaction, unless it is already in memory.
     pub(crate) fn fetch(&mut self, index: usize, page: u32) {
         while self.memories[index].byte(page, 0).is_none() {
             let miss = self.stations[index].miss(PageNumber(page), &self.memories[index]);
@@ -339,7 +342,7 @@ impl Cluster {
     }
 }
 
-/// Pages in memory; a commit's own bytes are put into them when it is answered.
+/// In-memory pages. A commit's own writes are applied only when its result arrives.
 #[derive(Default)]
 pub(crate) struct Memory(RefCell<BTreeMap<PageNumber, Box<PageBytes>>>);
 
@@ -357,7 +360,7 @@ impl Memory {
 impl InstallPages for Memory {
     fn install(&self, page: PageNumber, bytes: &PageBytes) {
         let before = self.0.borrow_mut().insert(page, Box::new(*bytes));
-        assert!(before.is_none(), "only an absent page is installed");
+        assert!(before.is_none(), "the installed page was already present");
     }
 
     fn install_zero(&self, page: PageNumber) {
@@ -368,15 +371,15 @@ impl InstallPages for Memory {
 impl PageMemory for Memory {
     fn apply(&mut self, section: &Section<'_>) {
         let mut pages = self.0.borrow_mut();
-        section.apply(pages.get_mut(&section.page()).expect("a present page"));
+        section.apply(pages.get_mut(&section.page()).expect("the page is present"));
     }
 
     fn evict(&mut self, page: PageNumber) {
         let before = self.0.borrow_mut().remove(&page);
-        assert!(before.is_some(), "only a present page is evicted");
+        assert!(before.is_some(), "the evicted page was not present");
     }
 
-    /// The first ones: nobody keeps a record of what is used.
+    /// Returns the lowest-numbered pages, because usage is not tracked.
     fn eviction_candidates(&mut self, max_pages: usize) -> Vec<PageNumber> {
         self.0.borrow().keys().copied().take(max_pages).collect()
     }
@@ -386,17 +389,17 @@ impl PageMemory for Memory {
     fn rollback(&mut self) {}
 }
 
-/// The write set that puts `value` at the start of `page`.
+/// Returns a write set that stores `value` at the start of `page`.
 pub(crate) fn write_byte(page: u32, value: u8) -> WriteSet {
     WriteSet::single(PageNumber(page), 0, &[value])
 }
 
-/// The first line of `page`, as read.
+/// Returns a read set that contains the first cache line of `page`.
 pub(crate) fn read_first_cache_line(page: u32) -> Vec<PageCacheLines> {
     vec![PageCacheLines::new(PageNumber(page), CacheLineMask(1))]
 }
 
-/// How a leader begins the session of station 1, at this commit.
+/// Returns the welcome message for station 1 at commit `through`.
 pub(crate) fn welcome(through: u64) -> Welcome {
     Welcome {
         station: StationId(1),
@@ -415,7 +418,7 @@ pub(crate) fn welcome(through: u64) -> Welcome {
     }
 }
 
-/// A group of one batch, complete through this commit.
+/// Returns a batch that forms a complete group up to commit `through`.
 pub(crate) fn batch(sequence: u64, through: u64, items: Vec<StreamItem>) -> Batch {
     Batch {
         term: Term(1),

@@ -1,4 +1,5 @@
-//! A view of weak pages in plain memory, for tests and models: it lets a program do what it may, and no more.
+//! An in-memory view of weakly consistent pages for tests and models. It enforces access rights on
+//! every load and store.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,15 +9,15 @@ use plurix_wire::diff::{DiffsBuilder, PageDiff};
 use plurix_wire::message::PageRange;
 use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES, PageBytes, PageNumber, Rank};
 
-/// See the module's text.
+/// A [`View`] backed by a map of pages.
 #[derive(Clone, Default)]
 pub(crate) struct MockView {
     pages: BTreeMap<PageNumber, Page>,
-    /// Changes of access.
+    /// Number of calls to `set_access`.
     pub set_access_calls: usize,
 }
 
-/// Station `rank` of `size`, whose team has one region, from the first page on.
+/// Creates station `rank` of a team of `size`, with one region that starts at page 0.
 pub(crate) fn station(
     (rank, size): (u16, u16),
     settings: Settings,
@@ -39,7 +40,7 @@ struct Page {
     twin: Option<Box<PageBytes>>,
 }
 
-/// Models compare states by what they print: of all bytes those that are not zero are enough.
+/// Models compare states by their debug output, for which the nonzero bytes suffice.
 impl fmt::Debug for MockView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let stored = |bytes: &PageBytes| {
@@ -61,13 +62,13 @@ impl MockView {
             .map_or(Access::None, |page| page.access)
     }
 
-    /// What the program loads.
+    /// Simulates a load. Returns `None` if the page is not readable.
     pub(crate) fn load(&self, page: PageNumber, offset: usize) -> Option<u8> {
         let page = self.pages.get(&page)?;
         (page.access >= Access::Read).then(|| page.bytes[offset])
     }
 
-    /// The program stores; returns whether it may.
+    /// Simulates a store. Returns `false` if the page is not writable.
     pub(crate) fn store(&mut self, page: PageNumber, offset: usize, value: u8) -> bool {
         match self.pages.get_mut(&page) {
             Some(page) if page.access == Access::Write => {
@@ -79,7 +80,7 @@ impl MockView {
     }
 
     fn page(&mut self, page: PageNumber) -> &mut Page {
-        self.pages.get_mut(&page).expect("it was filled")
+        self.pages.get_mut(&page).expect("the page was filled")
     }
 }
 
@@ -112,7 +113,11 @@ impl View for MockView {
 
     fn create_twin(&mut self, page: PageNumber) {
         let page = self.page(page);
-        assert_ne!(page.access, Access::Write, "a twin is taken too late");
+        assert_ne!(
+            page.access,
+            Access::Write,
+            "twin created after the page became writable"
+        );
         page.twin = Some(page.bytes.clone());
     }
 
@@ -121,9 +126,9 @@ impl View for MockView {
         assert_ne!(
             page.access,
             Access::Write,
-            "a page changes beneath its diff"
+            "diff taken while the page is writable"
         );
-        let twin = page.twin.take().expect("it has a twin");
+        let twin = page.twin.take().expect("the page has a twin");
         let (old, new) = (
             twin.as_chunks::<CACHE_LINE_BYTES>().0,
             page.bytes.as_chunks().0,

@@ -1,11 +1,12 @@
-//! What drives the state machines by hand, without a network: tests here, models in `crates/sim/models`, fuzz
-//! targets in `fuzz/`.
+//! Harness that drives the state machines without a network. It is shared by these tests, the
+//! models in `crates/sim/models` and the fuzz targets in `fuzz/`.
 //!
-//! - `server`: a leader and what its driver does.
-//! - `cluster`: a leader and stations, joined by channels.
-//! - `team`: the stations of a team on such channels, with `mock_view`, a view of weak pages in plain memory.
+//! - `server`: a leader with a simulated driver.
+//! - `cluster`: a leader and stations, connected by in-memory channels.
+//! - `team`: the stations of a team, connected by in-memory channels.
+//! - `mock_view`: an in-memory view of weakly consistent pages.
 
-#![allow(dead_code, reason = "each of them uses its share")]
+#![allow(dead_code, reason = "each user of the harness needs only part of it")]
 
 pub(crate) mod cluster;
 pub(crate) mod mock_view;

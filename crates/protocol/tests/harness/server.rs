@@ -1,5 +1,5 @@
-//! A leader and what its driver does: the log, the disk, checkpoints that are collected by hand, and members that
-//! speak by hand. Beside it stands a plain map of the pages that there must be.
+//! A leader with a simulated driver: log, disk, manually stepped checkpoints and scripted members.
+//! A reference map of pages tracks the expected heap contents.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,13 +20,14 @@ pub(crate) const ZERO: PageBytes = [0; PAGE_BYTES];
 
 pub(crate) type Heap = BTreeMap<u32, PageBytes>;
 
-/// A checkpoint that is being taken.
+/// A heap checkpoint in progress.
 #[derive(Debug)]
 pub(crate) struct RunningCheckpoint {
     pub(crate) position: Stamp,
     pub(crate) state: Vec<u8>,
     pub(crate) strategy: CheckpointStrategy,
-    /// The heap at the cut, and the log up to it.
+    /// The expected heap at the checkpoint position. `records` is the length of the log at that
+    /// position.
     pub(crate) heap: Heap,
     pub(crate) records: usize,
     pub(crate) collected: Heap,
@@ -43,35 +44,36 @@ pub(crate) struct Session {
     pub(crate) last_commit: Option<(Commit, CommitNumber)>,
 }
 
-/// The log has room for so many bytes, unless a test says otherwise.
+/// Default free space in the log, in bytes.
 pub(crate) const LOG_SPACE: u64 = 1 << 20;
 
-/// See the module's text.
+/// A leader with a simulated driver.
 pub(crate) struct Server {
     pub(crate) now: Time,
     settings: Settings,
     pub(crate) leader: Leader,
-    /// What was sent on each connection, and nobody has looked at.
+    /// Sent messages that the test has not consumed yet.
     sent: Vec<(ConnectionId, ToStation)>,
     /// Connections that the leader has closed.
     closed: Vec<ConnectionId>,
-    /// How often the leader wanted the log to be synced, as of which commit the last time.
+    /// Number of log syncs requested by the leader, and the latest commit at the time of the last
+    /// request.
     pub(crate) syncs: (u32, CommitNumber),
-    /// The pages of the newest checkpoint.
+    /// The pages of the latest checkpoint.
     pub(crate) stored: Heap,
-    /// The disk takes its time: what the leader asks for is read, and waits here until it is
-    /// [`loaded`](Self::load).
+    /// If set, disk reads stay in `loads` until the test completes them with [`load`](Self::load).
     pub(crate) is_slow: bool,
     pub(crate) loads: Vec<(PageNumber, Arc<PageBytes>)>,
-    /// Pages that were loaded.
+    /// Number of completed disk reads.
     pub(crate) loaded: usize,
-    /// The newest checkpoint on disk: its cut, its state, and how much of the log comes before it.
+    /// The latest checkpoint on disk: its position, the leader state, and the number of log records
+    /// before it.
     pub(crate) durable: Option<(Stamp, Vec<u8>, usize)>,
-    /// What was lost with a station that had kept it.
+    /// The command that the leader issued after a station with dirty pages failed.
     pub(crate) loss: Option<Command>,
     pub(crate) log: Vec<Record>,
     pub(crate) heap: Heap,
-    /// What the log has of a recovery line that is not complete.
+    /// The logged chunks of an incomplete team checkpoint.
     staged: StagedTeamCheckpoint,
     pub(crate) running: Option<RunningCheckpoint>,
     pub(crate) sessions: Vec<Session>,
@@ -79,7 +81,7 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// A leader of an empty heap, without members.
+    /// Creates a leader with an empty heap and no members.
     pub(crate) fn new(settings: Settings) -> Self {
         let mut leader = Leader::new(settings.clone());
         leader.start(Time(0), Term(1), None);
@@ -114,7 +116,7 @@ impl Server {
         server
     }
 
-    /// The next process, on this log.
+    /// Replaces the leader with a new one that has replayed `log`.
     pub(crate) fn restart_from_log(
         &mut self,
         log: &[Record],
@@ -133,7 +135,7 @@ impl Server {
         self.run_commands();
     }
 
-    /// Does what a driver does.
+    /// Executes the leader's pending commands, as a driver would.
     pub(crate) fn run_commands(&mut self) {
         while let Some(command) = self.leader.poll() {
             match command {
@@ -151,9 +153,13 @@ impl Server {
                     strategy,
                     ..
                 } => {
-                    assert!(self.running.is_none(), "one checkpoint at a time");
+                    assert!(self.running.is_none(), "a checkpoint is already running");
                     let newest = self.log.last().map(|record| record.stamp);
-                    assert_eq!(newest, Some(position), "the cut is the end of the log");
+                    assert_eq!(
+                        newest,
+                        Some(position),
+                        "the checkpoint position is the end of the log"
+                    );
                     self.running = Some(RunningCheckpoint {
                         position,
                         state,
@@ -187,7 +193,7 @@ impl Server {
             } => self.staged.add(*team, *chunk, writes),
             Body::TeamCheckpoint { team, chunks, .. } => {
                 let pages = self.staged.take(*team, *chunks);
-                let pages = pages.expect("the log has all pages of a line before it");
+                let pages = pages.expect("all chunks precede the team checkpoint record");
                 let pages = pages.iter().map(|(page, bytes)| (page.0, bytes));
                 self.heap.extend(pages);
             }
@@ -196,26 +202,26 @@ impl Server {
         self.log.push(record);
     }
 
-    /// What was sent since this was last asked, to anybody, and which connections were closed then.
+    /// Removes and returns all sent messages and closed connections.
     pub(crate) fn take_sent(&mut self) -> (Vec<(ConnectionId, ToStation)>, Vec<ConnectionId>) {
         let Self { sent, closed, .. } = self;
         (std::mem::take(sent), std::mem::take(closed))
     }
 
-    /// What was sent on a connection since this was last asked.
+    /// Removes and returns the messages sent on `connection`.
     pub(crate) fn take_sent_on(&mut self, connection: ConnectionId) -> Vec<ToStation> {
         let messages = self.sent.extract_if(.., |(to, _)| *to == connection);
         messages.map(|(_, message)| message).collect()
     }
 
-    /// One of the pages that were asked for is there.
+    /// Completes the pending disk read at `index`.
     pub(crate) fn load(&mut self, index: usize) {
         let (page, bytes) = self.loads.remove(index);
         self.loaded += 1;
         self.leader.handle(self.now, Event::Loaded { page, bytes });
     }
 
-    /// Something arrives on a connection; returns what is sent there at once.
+    /// Delivers `message` to the leader, and returns the immediate replies on `connection`.
     pub(crate) fn exchange(
         &mut self,
         connection: ConnectionId,
@@ -232,7 +238,7 @@ impl Server {
         self.exchange(connection, ToLeader::Request(tag, request));
     }
 
-    /// Sends the next batch that is due; returns whether there may be more.
+    /// Sends the next batch that is due. Returns whether there may be more.
     pub(crate) fn send_batch(&mut self) -> bool {
         let Some(connection) = self.leader.flushable(self.now) else {
             return false;
@@ -242,7 +248,7 @@ impl Server {
         true
     }
 
-    /// What the leader tells all stations, by connection.
+    /// Sends all batches that are due, and returns their items by connection.
     pub(crate) fn batches(&mut self) -> Vec<(ConnectionId, StreamItem)> {
         let mut loaded = None;
         while loaded.replace(self.loaded) != Some(self.loaded) {
@@ -288,7 +294,7 @@ impl Server {
         assert_eq!(self.leader.last_commit(), number.next());
     }
 
-    /// Sends a commit, which may have to wait for its page.
+    /// Sends a commit request, which may have to wait for a disk read.
     pub(crate) fn write(&mut self, session: usize, page: u32, offset: usize, bytes: &[u8]) {
         self.handle(Event::LogSpace(LOG_SPACE));
         let mut builder = WriteSetBuilder::new();
@@ -312,7 +318,7 @@ impl Server {
         self.request(session, Request::Commit(commit));
     }
 
-    /// Sends the last commit of a session again, which must be answered as the first time.
+    /// Resends a session's last commit, and asserts that it gets the same result as before.
     pub(crate) fn resend_last_commit(&mut self, session: usize) {
         let Some((commit, number)) = self.sessions[session].last_commit.clone() else {
             return;
@@ -321,7 +327,11 @@ impl Server {
         let newest = self.leader.last_commit();
         self.batches();
         self.request(session, Request::Commit(commit));
-        assert_eq!(self.leader.last_commit(), newest, "no commit happens twice");
+        assert_eq!(
+            self.leader.last_commit(),
+            newest,
+            "a resent commit must not be applied again"
+        );
         let expected = (connection, StreamItem::Committed { sequence, number });
         assert!(self.batches().contains(&expected), "{expected:?}");
     }
@@ -333,16 +343,16 @@ impl Server {
             return;
         };
         assert!(pages.len() <= max_pages);
-        let running = self.running.as_mut().expect("a checkpoint is collected");
+        let running = self.running.as_mut().expect("a checkpoint is running");
         for (page, bytes) in pages {
             let expected = running.heap.get(&page.0);
             assert!(
                 expected == Some(&*bytes),
-                "page {} is not of the cut",
+                "page {} has the wrong contents",
                 page.0
             );
             let duplicate = running.collected.insert(page.0, *bytes);
-            assert!(duplicate.is_none(), "page {} comes twice", page.0);
+            assert!(duplicate.is_none(), "page {} was collected twice", page.0);
         }
         running.is_complete = is_last;
         if is_last {
@@ -350,12 +360,16 @@ impl Server {
         }
     }
 
-    /// What was collected, with the checkpoint before, is the heap at the cut.
+    /// Asserts that the collected pages and the previous checkpoint together equal the heap at the
+    /// checkpoint position.
     pub(crate) fn check_complete(&mut self) {
         let stored = &self.stored;
-        let running = self.running.as_mut().expect("a checkpoint is collected");
+        let running = self.running.as_mut().expect("a checkpoint is running");
         if !running.strategy.collects_pages() {
-            assert!(running.collected.is_empty(), "the store makes the pages");
+            assert!(
+                running.collected.is_empty(),
+                "this strategy builds pages from the log"
+            );
             let pages = running.heap.iter();
             let changed = pages.filter(|(page, bytes)| stored.get(page) != Some(bytes));
             running.collected = changed.map(|(page, bytes)| (*page, *bytes)).collect();
@@ -366,7 +380,8 @@ impl Server {
         }
     }
 
-    /// The image is on disk, or not; returns whether one was being written.
+    /// Ends the running checkpoint with success or failure. Returns `false` if none is running, or
+    /// if it cannot succeed yet.
     pub(crate) fn finish_checkpoint(&mut self, succeeds: bool) -> bool {
         let is_complete = self
             .running
@@ -384,13 +399,13 @@ impl Server {
             self.handle(Event::Checkpointed);
         } else {
             self.handle(Event::CheckpointFailed {
-                reason: "it was meant to".to_owned(),
+                reason: "injected failure".to_owned(),
             });
         }
         true
     }
 
-    /// A new leader from the newest checkpoint on disk and the log behind it.
+    /// Returns a new leader recovered from the latest checkpoint and the log after it.
     pub(crate) fn recovered(&self) -> Leader {
         let mut leader = Leader::new(self.settings.clone());
         let mut from = 0;
@@ -398,17 +413,18 @@ impl Server {
             let pages = self.stored.keys().map(|page| PageNumber(*page));
             leader
                 .start_from(*position, state, pages)
-                .expect("it is whole");
+                .expect("valid checkpoint");
             from = *records;
         }
         for record in &self.log[from..] {
             let read = |page| Ok::<_, ReplayError>(read(&self.stored, page));
-            leader.replay_with(record, read).expect("it is in order");
+            leader.replay_with(record, read).expect("valid log");
         }
         leader
     }
 
-    /// The page server dies, and the next one must be as if it had read all of the log.
+    /// Simulates a crash and recovery. Asserts that the recovered leader equals one that has
+    /// replayed the entire log.
     pub(crate) fn restart(&mut self, rolls_back: bool) {
         self.running = None;
         self.loads.clear();
@@ -440,7 +456,7 @@ impl Server {
         }
     }
 
-    /// A member comes back on a new connection.
+    /// Resumes a session on a new connection.
     pub(crate) fn resume(&mut self, session: usize, through: CommitNumber, pages: Vec<PageRange>) {
         let connection = self.connect();
         let station = &mut self.sessions[session];
@@ -457,7 +473,7 @@ impl Server {
         assert!(is_welcome, "{replies:?}");
     }
 
-    /// The newest bytes of a page.
+    /// Returns the current contents of `page`.
     pub(crate) fn page(&self, page: u32) -> PageBytes {
         let read = |page| read(&self.stored, page);
         let found = self.leader.page_with(PageNumber(page), read);
@@ -472,25 +488,25 @@ impl Server {
 
 fn read(stored: &Heap, page: PageNumber) -> Arc<PageBytes> {
     let bytes = stored.get(&page.0);
-    Arc::new(*bytes.expect("only what a checkpoint holds is asked for"))
+    Arc::new(*bytes.expect("only checkpointed pages are read from disk"))
 }
 
 pub(crate) fn replay(leader: &mut Leader, records: &[Record]) {
     for record in records {
-        leader.replay(record).expect("the log is in order");
+        leader.replay(record).expect("valid log");
     }
 }
 
-/// Somebody asks for a checkpoint, and does not stay for the answer.
+/// Returns a checkpoint request from a client that ignores the response.
 pub(crate) fn checkpoint_request() -> Event {
     Event::Message(ConnectionId(u64::MAX), ToLeader::Checkpoint)
 }
 
-/// More than a chunk of the leader's table.
+/// Heap size in pages. It exceeds one chunk of the leader's page table.
 pub(crate) const PAGES: u32 = 1100;
 pub(crate) const RESIDENT_MAX: usize = 40;
 
-/// Checkpoints are taken all the time, and few pages stay in memory.
+/// Returns settings with frequent checkpoints and few resident pages.
 pub(crate) fn settings(strategy: CheckpointStrategy) -> Settings {
     let heap_bytes = u64::from(PAGES) * PAGE_BYTES as u64;
     let mut settings = Settings::new(heap_bytes, Durability::Memory);

@@ -1,5 +1,5 @@
-//! A team of stations, each with one worker, whose messages wait until they are delivered. Beside them stands what
-//! their memory must hold, and their recovery lines.
+//! A team with one worker per station, whose messages are queued until the test delivers them. The
+//! harness also tracks the expected memory contents and the team's checkpoints.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,40 +14,43 @@ use super::mock_view::{self, MockView};
 
 pub(crate) const LOCK: SyncId = SyncId(7);
 
-/// Pages that were never written are missing.
+/// Page contents. Pages that were never written are omitted.
 pub(crate) type Memory = BTreeMap<PageNumber, Box<PageBytes>>;
 
-/// See the module's text.
+/// The stations of a team and the network between them.
 pub(crate) struct Team {
     pub(crate) stations: Vec<Peer<MockView>>,
-    /// On their way, from and to.
+    /// Messages in transit, by sender and receiver.
     pub(crate) links: BTreeMap<(Rank, Rank), VecDeque<ToPeer>>,
-    /// Pages that each station has asked of the line that the team goes on from.
+    /// Each station's pending loads from the checkpoint that the team resumed from.
     loads: Vec<VecDeque<PageRange>>,
-    /// The interval whose barrier each has come to last.
+    /// The interval of the last barrier at which each station arrived.
     arrived: Vec<Option<Interval>>,
-    /// The last cut of each, and the last one of which it has handed over all pages.
+    /// Each station's latest checkpoint barrier. `collected` holds the latest one whose pages have
+    /// all been collected.
     pub(crate) checkpoints: Vec<Option<CheckpointBarrier>>,
     collected: Vec<Option<CheckpointBarrier>>,
-    /// What the coordinator said of the last one.
+    /// The coordinator's sync state at the latest checkpoint barrier.
     pub(crate) sync_state: Option<SyncState>,
-    /// What was stored last,
+    /// The expected current memory contents.
     memory: Memory,
-    /// and when all had come to the last barrier.
+    /// The expected memory contents at the last barrier.
     pub(crate) barrier_memory: Memory,
-    /// What was collected of the line under way, and of those before.
+    /// Pages collected for the checkpoint in progress. `checkpoint_memory` holds those of committed
+    /// checkpoints.
     staged: Memory,
     pub(crate) checkpoint_memory: Memory,
     pub(crate) base: CheckpointBase,
-    /// The line that the team went on from, which the page server may have lost.
+    /// The checkpoint that the team resumed from, which the page server may have lost.
     pub(crate) start: CommitNumber,
-    /// Lines that came together, and the cut of the last one.
+    /// Number of committed checkpoints.
     pub(crate) committed: u64,
     last_committed: Option<CheckpointBarrier>,
 }
 
 impl Team {
-    /// So many stations, whose team has one region, and goes on from a line perhaps.
+    /// Creates a team of `size` stations with one region. If `start` is given, the team resumes
+    /// from that checkpoint.
     pub(crate) fn new(
         size: u16,
         settings: &Settings,
@@ -83,7 +86,7 @@ impl Team {
         }
     }
 
-    /// Does what the stations want done.
+    /// Executes the stations' pending commands.
     pub(crate) fn run_commands(&mut self) {
         for (index, peer) in self.stations.iter_mut().enumerate() {
             let from = peer.rank();
@@ -92,7 +95,7 @@ impl Team {
                     Command::Send(to, message) => {
                         self.links.entry((from, to)).or_default().push_back(message);
                     }
-                    Command::OpenBarrier => peer.open_barrier().expect("the team goes on"),
+                    Command::OpenBarrier => peer.open_barrier().expect("no team error"),
                     Command::Load(range) => self.loads[index].push_back(range),
                     Command::Checkpoint {
                         barrier: checkpoint,
@@ -107,7 +110,8 @@ impl Team {
         }
     }
 
-    /// Delivers the oldest message of one connection that carries any, or pages that one station has asked for.
+    /// Delivers the oldest message on one link, or serves one pending load, as selected by
+    /// `choice`. Returns `false` if nothing is pending.
     pub(crate) fn deliver(&mut self, choice: usize) -> bool {
         self.run_commands();
         let busy = self.links.iter().filter(|(_, link)| !link.is_empty());
@@ -124,7 +128,7 @@ impl Team {
         }
     }
 
-    /// Delivers the oldest message of one connection, if it carries any.
+    /// Delivers the oldest message on one link. Returns `false` if the link is empty.
     pub(crate) fn deliver_on(&mut self, from: Rank, to: Rank) -> bool {
         self.run_commands();
         let link = self.links.entry((from, to)).or_default();
@@ -132,38 +136,38 @@ impl Team {
             return false;
         };
         let handled = self.stations[usize::from(to.0)].handle(from, message);
-        handled.expect("the team goes on");
+        handled.expect("no team error");
         self.run_commands();
         true
     }
 
     fn serve_load(&mut self, index: usize) -> bool {
-        let range = self.loads[index].pop_front().expect("it asks");
+        let range = self.loads[index].pop_front().expect("a load is pending");
         let zero = Box::new([0; PAGE_BYTES]);
         let pages = range.pages();
         let pages = pages.map(|page| &self.checkpoint_memory.get(&page).unwrap_or(&zero)[..]);
         let bytes = pages.collect::<Vec<_>>().concat().into();
         let loaded = self.stations[index].on_pages_loaded(&Pages { range, bytes });
-        loaded.expect("the team goes on");
+        loaded.expect("no team error");
         self.run_commands();
         true
     }
 
-    /// It is so late for all.
+    /// Advances the clock of all stations to `now`.
     pub(crate) fn tick(&mut self, now: Time) {
         for station in &mut self.stations {
-            station.tick(now).expect("the team goes on");
+            station.tick(now).expect("no team error");
         }
     }
 
     pub(crate) fn acquire(&mut self, station: usize, lock: SyncId) -> bool {
         let acquired = self.stations[station].acquire(lock);
-        acquired.expect("the team goes on")
+        acquired.expect("no team error")
     }
 
     pub(crate) fn unlock(&mut self, station: usize) {
         let unlocked = self.stations[station].unlock(LOCK);
-        unlocked.expect("the team goes on");
+        unlocked.expect("no team error");
     }
 
     pub(crate) fn interval(&self, station: usize) -> Interval {
@@ -172,26 +176,26 @@ impl Team {
 
     pub(crate) fn access(&mut self, station: usize, page: PageNumber, mode: Access) -> bool {
         let peer = &mut self.stations[station];
-        let ready = peer.access(page, mode).expect("the team goes on");
+        let ready = peer.access(page, mode).expect("no team error");
         assert!(!ready || peer.view().access(page) >= mode);
         ready
     }
 
-    /// Delivers until a station can load or store.
+    /// Delivers messages until the station has the requested access to `page`.
     pub(crate) fn wait_for_access(&mut self, station: usize, page: PageNumber, mode: Access) {
         for _ in 0..10_000 {
             if self.access(station, page, mode) {
                 return;
             }
-            assert!(self.deliver(0), "nothing can bring {page}");
+            assert!(self.deliver(0), "deadlock while waiting for {page}");
         }
-        panic!("{page} never comes");
+        panic!("livelock while waiting for {page}");
     }
 
     pub(crate) fn load(&mut self, station: usize, page: PageNumber, offset: usize) -> u8 {
         self.wait_for_access(station, page, Access::Read);
         let loaded = self.stations[station].view().load(page, offset);
-        loaded.expect("the team goes on")
+        loaded.expect("the page is readable")
     }
 
     pub(crate) fn store(&mut self, station: usize, page: PageNumber, offset: usize, value: u8) {
@@ -201,13 +205,13 @@ impl Team {
         self.memory.entry(page).or_insert_with(zero)[offset] = value;
     }
 
-    /// Comes to a barrier within a phase.
+    /// Makes a station arrive at a barrier within a phase.
     pub(crate) fn arrive(&mut self, station: usize, contribution: Option<Vec<u8>>) {
         let arrived = self.stations[station].arrive(contribution, BarrierKind::WithinPhase);
-        arrived.expect("the team goes on");
+        arrived.expect("no team error");
     }
 
-    /// All come to a barrier within a phase, and pass it.
+    /// Takes all stations through a barrier within a phase.
     pub(crate) fn barrier(&mut self) {
         (0..self.stations.len()).for_each(|station| self.arrive(station, None));
         while self.deliver(0) {}
@@ -217,7 +221,8 @@ impl Team {
         self.arrived[index] == Some(self.interval(index))
     }
 
-    /// Comes to the end of the phase, if it has not yet; the coordinator wants it to be a cut.
+    /// Makes a station arrive at the end of the phase, unless it already has. The coordinator
+    /// requests a checkpoint at this barrier.
     pub(crate) fn end_phase(&mut self, index: usize) {
         if self.is_at_phase_end(index) {
             return;
@@ -227,7 +232,7 @@ impl Team {
             self.barrier_memory = self.memory.clone();
         }
         if index == 0 && self.checkpoints[0] != self.last_committed {
-            // Some of the last line's pages are lost.
+            // The previous checkpoint was not committed, so some of its pages are lost.
             self.base = CheckpointBase::Cumulative(self.start);
         }
         if index == 0 {
@@ -239,30 +244,31 @@ impl Team {
             _ => BarrierKind::PhaseEnd,
         };
         let arrived = self.stations[index].arrive(None, kind);
-        arrived.expect("the team goes on");
+        arrived.expect("no team error");
         self.run_commands();
     }
 
-    /// Whoever has not come to the end of the phase comes now, and all pass it.
+    /// Takes all stations through the barrier that ends the phase.
     pub(crate) fn finish_phase(&mut self) {
         (0..self.stations.len()).for_each(|index| self.end_phase(index));
         while self.deliver(0) {}
     }
 
-    /// All end a phase, and hand over what has changed.
+    /// Ends the phase and collects the modified pages of all stations.
     pub(crate) fn checkpoint_all(&mut self) {
         self.finish_phase();
         (0..self.stations.len()).for_each(|index| self.collect(index, 100));
     }
 
-    /// Collects a page or two; looks at the line when all have come.
+    /// Collects up to `max_pages` pages from a station. Commits and verifies the checkpoint once
+    /// all shards are complete.
     pub(crate) fn collect(&mut self, index: usize, max_pages: usize) {
         let Some(checkpoint) =
             self.checkpoints[index].filter(|checkpoint| self.collected[index] != Some(*checkpoint))
         else {
             return;
         };
-        // Whoever has not left the barrier hands over the line before.
+        // A station that has not left the barrier is still uploading the previous checkpoint.
         let newest = self
             .checkpoints
             .iter()
@@ -270,17 +276,17 @@ impl Team {
             .map(|checkpoint| checkpoint.ordinal)
             .max();
         let collected = self.stations[index].collect(checkpoint, max_pages);
-        let (pages, is_last) = collected.expect("there was no later cut");
+        let (pages, is_last) = collected.expect("the checkpoint was not superseded");
         self.collected[index] = Some(checkpoint).filter(|_| is_last);
         if Some(checkpoint.ordinal) != newest || self.is_at_phase_end(0) {
             return;
         }
         for pages in &pages {
             for (page, bytes) in pages.iter() {
-                let bytes = Box::new(*bytes.expect("they are sent"));
+                let bytes = Box::new(*bytes.expect("the page has contents"));
                 assert!(
                     self.staged.insert(page, bytes).is_none(),
-                    "{page} comes once"
+                    "{page} was collected twice"
                 );
             }
         }
@@ -307,11 +313,14 @@ impl Team {
         for page in pages {
             let found = self.checkpoint_memory.get(page).unwrap_or(&zero);
             let expected = self.barrier_memory.get(page).unwrap_or(&zero);
-            assert!(found == expected, "{page} is not as it was at the barrier");
+            assert!(
+                found == expected,
+                "{page} differs from its contents at the barrier"
+            );
         }
     }
 
-    /// Whether somebody hands over less than all that he keeps.
+    /// Returns whether any station's shard depends on an earlier checkpoint.
     pub(crate) fn needs_base_checkpoint(&self) -> bool {
         let is_full = |checkpoint: CheckpointBarrier| {
             checkpoint.base == CheckpointBase::Cumulative(CommitNumber(0))

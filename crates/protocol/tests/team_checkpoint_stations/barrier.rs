@@ -1,4 +1,4 @@
-//! A cut as one station takes it, with the others played by the test.
+//! Tests of one station at a checkpoint barrier. The test simulates the other stations.
 use plurix_protocol::team::{Access, BarrierKind, Command, Peer, Placement, Settings};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{FromCoordinator, Release, ToPeer, WeakMessage, WeakRelease};
@@ -8,10 +8,10 @@ use plurix_wire::{CommitNumber, Interval, PageNumber, Rank};
 use super::PAGES;
 use crate::harness::mock_view::{self, MockView};
 
-/// The coordinator of a team of so many, which keeps the first pages.
+/// Returns the coordinator of a team of `size` stations. It is the home of the first pages.
 fn coordinator(size: u16) -> Peer<MockView> {
     let settings = Settings {
-        // Only what is stored to is opened.
+        // Make only the stored pages writable.
         read_ahead: 1,
         ..Settings::default()
     };
@@ -20,13 +20,13 @@ fn coordinator(size: u16) -> Peer<MockView> {
 
 fn store(peer: &mut Peer<MockView>, page: u32) {
     let ready = peer.access(PageNumber(page), Access::Write);
-    assert!(ready.expect("the team goes on"));
+    assert!(ready.expect("no team error"));
     assert_eq!(peer.view().access(PageNumber(page)), Access::Write);
 }
 
 fn arrive_at_checkpoint(peer: &mut Peer<MockView>) {
     let kind = BarrierKind::Checkpoint(CheckpointBase::Incremental(CommitNumber(0)));
-    peer.arrive(None, kind).expect("the team goes on");
+    peer.arrive(None, kind).expect("no team error");
 }
 
 #[test]
@@ -37,12 +37,12 @@ fn write_protection_is_coalesced_across_protected_pages() {
         let calls = solo.view().set_access_calls;
         arrive_at_checkpoint(&mut solo);
         assert_eq!(solo.poll(), Some(Command::OpenBarrier));
-        solo.open_barrier().expect("the team goes on");
+        solo.open_barrier().expect("no team error");
         let Some(Command::Checkpoint {
             pages: shard_pages, ..
         }) = solo.poll()
         else {
-            panic!("the barrier is a cut");
+            panic!("expected a checkpoint command");
         };
         assert_eq!(shard_pages, pages.len() as u64);
         let is_protected = |page| solo.view().access(PageNumber(page)) < Access::Write;
@@ -52,13 +52,13 @@ fn write_protection_is_coalesced_across_protected_pages() {
     assert_eq!(
         protection_calls(&[0, 1, 2, 3, 4, 6]),
         2,
-        "page 5 was never touched"
+        "page 5 was never accessed"
     );
     assert_eq!(protection_calls(&[0, 2, 4]), 1);
     assert_eq!(protection_calls(&[0, 6]), 2);
 }
 
-/// The station keeps nothing, and gives the last page of a region its home.
+/// The station is the home of no page, and manages the region's last page.
 #[test]
 fn home_assigned_after_barrier_does_not_hide_unloaded_page() {
     let region = (257, 1, Placement::FirstTouch);
@@ -67,7 +67,7 @@ fn home_assigned_after_barrier_does_not_hide_unloaded_page() {
     let cumulative = |number| CheckpointBase::Cumulative(CommitNumber(number));
     let mut checkpoint_with = |incoming: Option<ToPeer>, interval: u32| {
         let arrived = peer.arrive(None, BarrierKind::PhaseEnd);
-        arrived.expect("the team goes on");
+        arrived.expect("no team error");
         let release = FromCoordinator::Release(Release {
             interval: Interval(u64::from(interval)),
             checkpoint: Some(CheckpointBarrier {
@@ -82,7 +82,7 @@ fn home_assigned_after_barrier_does_not_hide_unloaded_page() {
         });
         for message in incoming.into_iter().chain([release.into()]) {
             let result = peer.handle(Rank(0), message);
-            result.expect("the team goes on");
+            result.expect("no team error");
         }
         let mut bases = std::iter::from_fn(|| peer.poll()).filter_map(|command| match command {
             Command::Checkpoint {
@@ -96,7 +96,7 @@ fn home_assigned_after_barrier_does_not_hide_unloaded_page() {
     assert_eq!(
         checkpoint_with(None, 0),
         Some(cumulative(5)),
-        "nobody has the page"
+        "the page has no home yet"
     );
     let claim = WeakMessage::Claim {
         interval: Interval(2),
@@ -106,7 +106,7 @@ fn home_assigned_after_barrier_does_not_hide_unloaded_page() {
     assert_eq!(
         checkpoint_with(None, 2),
         Some(cumulative(0)),
-        "the other one knows"
+        "the new home is responsible for the page"
     );
 }
 
@@ -116,15 +116,15 @@ fn coordinator_releases_peers_before_write_protecting() {
     store(&mut peer, 0);
     let mut other = Peer::new(Rank(1), 2, Settings::default(), MockView::default());
     let arrived = other.arrive(None, BarrierKind::PhaseEnd);
-    arrived.expect("the team goes on");
+    arrived.expect("no team error");
     let Some(Command::Send(Rank(0), arrival)) = other.poll() else {
-        panic!("who arrives tells the coordinator");
+        panic!("expected an arrival message to the coordinator");
     };
     let result = peer.handle(Rank(1), arrival);
-    result.expect("the team goes on");
+    result.expect("no team error");
     arrive_at_checkpoint(&mut peer);
     let Some(Command::Send(Rank(1), ToPeer::FromCoordinator(message))) = peer.poll() else {
-        panic!("the other one is told first");
+        panic!("expected the release message first");
     };
     assert!(
         matches!(message, FromCoordinator::Release(_)),
@@ -133,6 +133,6 @@ fn coordinator_releases_peers_before_write_protecting() {
     assert_eq!(peer.poll(), Some(Command::OpenBarrier));
     let state = |peer: &Peer<MockView>| (peer.interval(), peer.view().access(PageNumber(0)));
     assert_eq!(state(&peer), (Interval(0), Access::Write));
-    peer.open_barrier().expect("the team goes on");
+    peer.open_barrier().expect("no team error");
     assert_eq!(state(&peer), (Interval(1), Access::Read));
 }

@@ -1,5 +1,5 @@
-//! Recovery lines as stations cut them: whatever happens behind a barrier, and however slowly pages are
-//! collected, what comes together is the memory at the barrier.
+//! Team checkpoints on the stations. The collected pages must equal the memory at the barrier,
+//! regardless of later writes and of how slowly they are collected.
 
 mod barrier;
 use std::collections::BTreeMap;
@@ -32,7 +32,8 @@ fn team_of(placement: Placement, block_pages: u32, start: Option<(Memory, SyncSt
     )
 }
 
-/// Each station stores to bytes of its own.
+/// Stores to the byte of `page` that belongs to `station`, unless that station is waiting at the
+/// barrier.
 fn store(team: &mut Team, station: usize, page: PageNumber, value: u8) {
     if !team.is_at_phase_end(station) {
         team.store(station, page, station, value);
@@ -88,12 +89,12 @@ proptest! {
     ) {
         let mut team = team_of(placement, block_pages, None);
         run_ops(&mut team, ops);
-        // All come together once more, and nothing is left out.
+        // Take one more checkpoint and collect it completely.
         (0..SIZE).for_each(|station| team.collect(station, 100));
         team.checkpoint_all();
         prop_assert!(team.committed > 0);
 
-        // Another team goes on from there.
+        // A new team resumes from that checkpoint.
         let checkpoint_memory = team.checkpoint_memory.clone();
         let mut next = team_of(placement, block_pages, Some((checkpoint_memory, SyncState::default())));
         for page in (0..PAGES).map(PageNumber) {
@@ -121,7 +122,7 @@ proptest! {
         let mut team = team_of(placement, block_pages, Some((checkpoint_memory, SyncState::default())));
         run_ops(&mut team, ops);
         (0..SIZE).for_each(|station| team.collect(station, 100));
-        // What has never been loaded is asked for once more.
+        // Access every page, so that all remaining pages are loaded.
         for page in (0..PAGES).map(PageNumber) {
             team.wait_for_access(2, page, Access::Read);
         }
@@ -138,7 +139,7 @@ fn station_with_unloaded_pages_needs_the_base_checkpoint() {
         team.base = CheckpointBase::Cumulative(team.start);
         team.checkpoint_all();
         let needs_base = |station: &usize| {
-            let checkpoint = team.checkpoints[*station].expect("it was one");
+            let checkpoint = team.checkpoints[*station].expect("a checkpoint was started");
             checkpoint.base == CheckpointBase::Cumulative(team.start)
         };
         (0..SIZE).filter(needs_base).collect()
@@ -147,13 +148,13 @@ fn station_with_unloaded_pages_needs_the_base_checkpoint() {
         |placement| team_of(placement, 1, Some((Memory::new(), SyncState::default())));
     let mut team = resumed_team(Placement::Block);
     assert_eq!(dependent_stations(&mut team), [0, 1, 2]);
-    // Whoever reads a page has its home load it.
+    // Reading a page makes its home load it from the checkpoint.
     (0..6).for_each(|page| team.wait_for_access(2, PageNumber(page), Access::Read));
     assert_eq!(dependent_stations(&mut team), [2]);
     (6..PAGES).for_each(|page| team.wait_for_access(0, PageNumber(page), Access::Read));
     assert_eq!(dependent_stations(&mut team), [0; 0]);
 
-    // What nobody keeps is lacking at the one who gives homes.
+    // A page without a home counts as unloaded at its manager.
     let mut team = resumed_team(Placement::FirstTouch);
     (0..6).for_each(|page| team.wait_for_access(1, PageNumber(page), Access::Read));
     assert_eq!(dependent_stations(&mut team), [0]);
@@ -180,22 +181,24 @@ fn superseded_checkpoint_cannot_be_collected() {
     let mut team = team_of(Placement::Block, 1, None);
     store(&mut team, 0, PageNumber(0), 1);
     team.finish_phase();
-    let first = team.checkpoints[0].expect("it was one");
+    let first = team.checkpoints[0].expect("a checkpoint was started");
     team.finish_phase();
-    let second = team.checkpoints[0].expect("another one");
+    let second = team.checkpoints[0].expect("a second checkpoint was started");
     let peer = &mut team.stations[0];
     assert!(peer.collect(first, 9).is_none());
     assert_eq!(
         second.base,
         CheckpointBase::Cumulative(CommitNumber(0)),
-        "some pages were lost"
+        "the pages of the first checkpoint were lost"
     );
-    let (pages, is_last) = peer.collect(second, 9).expect("it is the last");
+    let (pages, is_last) = peer
+        .collect(second, 9)
+        .expect("the checkpoint is the latest");
     assert!(is_last);
     assert_eq!(
         pages.len(),
         1,
-        "one page has bytes, and did not change since"
+        "the only nonzero page is included although it is unmodified"
     );
 }
 
@@ -207,45 +210,45 @@ fn unmodified_pages_are_not_uploaded_again() {
     team.checkpoint_all();
     store(&mut team, 0, PageNumber(1), 2);
     team.finish_phase();
-    let checkpoint = team.checkpoints[0].expect("it was one");
+    let checkpoint = team.checkpoints[0].expect("a checkpoint was started");
     let (pages, _) = team.stations[0]
         .collect(checkpoint, 9)
-        .expect("it is the last");
+        .expect("the checkpoint is the latest");
     let ranges: Vec<PageRange> = pages.iter().map(|pages| pages.range).collect();
     assert_eq!(ranges, [PageRange::from(PageNumber(1))]);
 }
 
-/// The flag's changes are applied only after everybody has come to the barrier.
+/// The diffs that precede the flag are applied only after all stations have arrived at the barrier.
 #[test]
 fn flag_set_before_barrier_is_in_the_checkpoint() {
     let mut team = team_of(Placement::Block, 1, None);
-    // The last station changes what the second one keeps, and raises a flag.
+    // Station 2 modifies a page whose home is station 1, and sets a flag.
     let page = PageNumber(PAGES / 2);
     store(&mut team, 2, page, 9);
     while team.deliver(0) {}
     let peer = &mut team.stations[2];
     let result = peer.set_flag(FLAG, 4);
-    result.expect("the team goes on");
+    result.expect("no team error");
     let ticket = peer.add(COUNTER, 5);
-    let ticket = ticket.expect("the team goes on");
+    let ticket = ticket.expect("no team error");
     team.run_commands();
     (0..SIZE).for_each(|station| team.end_phase(station));
-    // What has to do with the coordinator first, the second station's pages last.
+    // Deliver the coordinator's messages first, and the diffs for station 1 last.
     let late = (Rank(2), Rank(1));
-    let diffs = team.links.remove(&late).expect("changes are under way");
+    let diffs = team.links.remove(&late).expect("diffs are in transit");
     while team.deliver(0) {}
     team.links.insert(late, diffs);
     while team.deliver(0) {}
     assert_eq!(team.stations[2].take_previous_value(ticket), Some(0));
-    let sync_state = team.sync_state.clone().expect("it was a cut");
+    let sync_state = team.sync_state.clone().expect("a checkpoint was started");
     assert_eq!(sync_state.flags, BTreeMap::from([(FLAG, 4)]));
     assert_eq!(sync_state.counters, BTreeMap::from([(COUNTER, 5)]));
 
-    // Whoever goes on from there need not wait for it.
+    // A team that resumes from this checkpoint finds the flag set.
     let mut next = team_of(Placement::Block, 1, Some((Memory::new(), sync_state)));
     let peer = &mut next.stations[1];
     let first = peer.poll_flag(FLAG, 4);
-    assert_eq!(first, Ok(false), "it has to be asked");
+    assert_eq!(first, Ok(false), "the coordinator must be queried first");
     while next.deliver(0) {}
     let peer = &mut next.stations[1];
     assert_eq!(peer.poll_flag(FLAG, 4), Ok(true));

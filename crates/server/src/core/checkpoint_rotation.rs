@@ -1,13 +1,14 @@
-//! Who of several page servers takes the next checkpoint, where they share that work (`--checkpoint independent`).
+//! Rotates checkpointing among the replicated page servers (`--checkpoint independent`).
 //!
 //! ```text
-//!   every 1 s:   one ───────── two ───────── three ───────── one      each writes what has changed since its own last
-//!                                  ended: ─── three ──── one ──── …
+//!   every 1 s:  A ───── B ───── C ───── A     each writes what changed since its last one
+//!                       B fails: ─ C ── A ── …
 //! ```
 //!
-//! Whoever's newest checkpoint is the oldest comes first. If it does not take one in time, it is the next one's turn. All
-//! cuts are places in one log, so the newest of them is the state to which the disks reach together, and no checkpoint
-//! depends on another server's.
+//! The server whose latest checkpoint is the oldest takes the next one. If it does not do so in
+//! time, the following server does. All checkpoints are positions in the same log, so the newest of
+//! them is the state that the disks can restore together, and no checkpoint depends on another
+//! server's.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +21,12 @@ use plurix_wire::message::replication::ToServer;
 
 use super::{Core, Output};
 
-/// The newest checkpoints of the others.
+/// The latest checkpoint of each other page server.
 #[derive(Debug, Default)]
 pub(super) struct PeerCheckpoints(BTreeMap<ServerId, CheckpointStatus>);
 
 impl<D: Disk> Core<D> {
-    /// The newest checkpoint of a page server, as far as this one knows.
+    /// Returns the latest known checkpoint of `server`.
     pub(super) fn checkpoint_of(&self, server: ServerId) -> Option<CheckpointStatus> {
         match self.replica.as_ref().map(Replica::id) == Some(server) {
             true => self.store.checkpoints().last().map(|it| it.status()),
@@ -33,7 +34,7 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// Another server has taken a checkpoint, or says which one it has.
+    /// Records the latest checkpoint that another server has reported.
     pub(super) fn on_peer_checkpoint(
         &mut self,
         now: Time,
@@ -45,7 +46,7 @@ impl<D: Disk> Core<D> {
         self.leader.on_peer_checkpoint(now, before);
     }
 
-    /// This server has taken a checkpoint: the others are told.
+    /// Notifies the other servers that this one has completed a checkpoint.
     pub(super) fn announce_checkpoint(&mut self) {
         let Some(replica) = &self.replica else {
             return;
@@ -59,7 +60,7 @@ impl<D: Disk> Core<D> {
         self.leader.set_rotation_index(before);
     }
 
-    /// Says to a server which checkpoint this one has.
+    /// Sends the status of this server's latest checkpoint to `server`.
     pub(super) fn send_checkpoint_status(&mut self, server: ServerId) {
         let own = self.replica.as_ref().map(Replica::id);
         if let Some(checkpoint) = own.and_then(|own| self.checkpoint_of(own)) {
@@ -69,7 +70,7 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// How many servers come before this one.
+    /// Returns the number of servers that precede this one in the rotation.
     fn rotation_index(&self) -> u64 {
         let Some(replica) = &self.replica else {
             return 0;

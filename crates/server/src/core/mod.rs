@@ -1,18 +1,18 @@
-//! A page server without sockets, clock and threads: the leader, its store, and what is done with each of the
-//! leader's commands. The simulator drives the same code on a disk in memory.
+//! The page server without sockets, clock or threads: the leader, its store, and the execution of
+//! the leader's commands. The simulator drives the same code on an in-memory disk.
 //!
 //! ```text
-//!  open ─► replay ─► lead ─► handle(event) ─► Leader ─► poll ─┬─► Store: log, checkpoints, syncs
-//!                              ▲                              └─► Output: for the driver
-//!                              └── sync, while awaits_log
-//!                            batch: to whom it concerns, once all commands are carried out
-//!                            maintain, advance_checkpoint, preload: what nobody waits for
+//!  open ─► replay ─► start_term ─► handle(event) ─► Leader ─► poll ─┬─► Store: WAL, checkpoints
+//!                                    ▲                              └─► Output: for the driver
+//!                                    └── sync, while awaits_log
+//!                                  batch: updates for stations, after all commands are executed
+//!                                  maintain, advance_checkpoint, preload: background work
 //! ```
 //!
-//! Each call does one thing, so that a driver can look at everything that leaves, and a simulated machine can
-//! die anywhere.
+//! Each call performs a single action, so that a driver can observe every output and the simulator
+//! can inject a crash at any point.
 //!
-//! **Invariant**: after a page that cannot be read nothing leaves any more.
+//! **Invariant**: after a page has failed to load, the core produces no further output.
 
 mod checkpoint_rotation;
 mod replication;
@@ -41,114 +41,120 @@ use crate::{ServerError, recovery};
 use checkpoint_rotation::PeerCheckpoints;
 pub use replication::ReplicaConfig;
 
-/// What is left for the driver, or what it may want to know.
+/// An action for the driver to perform, or a notification for it.
 #[derive(Debug)]
 pub enum Output {
-    /// The log has this record now.
+    /// This record has been appended to the WAL.
     Appended(Record),
-    /// A checkpoint of all up to the last record has begun.
+    /// A checkpoint of all records appended so far has started.
     CheckpointStarted {
-        /// Its number.
+        /// Id of the checkpoint.
         id: CheckpointId,
-        /// The stamp of the last record in it.
+        /// Stamp of the last record that the checkpoint includes.
         stamp: Stamp,
     },
-    /// Send this.
+    /// Send a message to a station.
     Send {
-        /// To whom.
+        /// The station's connection.
         connection: ConnectionId,
-        /// What.
+        /// The message to send.
         message: ToStation,
     },
-    /// Reply with [`Core::status`], completed by what only the driver knows.
+    /// Reply with [`Core::status`], completed with the fields that only the driver knows.
     SendStatus {
-        /// To whom.
+        /// The requester's connection.
         connection: ConnectionId,
     },
-    /// Send what was queued, then close.
+    /// Flush a connection's send queue, then close it.
     Close {
-        /// Which.
+        /// The connection to close.
         connection: ConnectionId,
     },
-    /// End in order: see [`Core::poll_final_checkpoint`].
+    /// Shut down gracefully. See [`Core::poll_final_checkpoint`].
     Shutdown {
-        /// Who asked.
+        /// The requester's connection.
         connection: ConnectionId,
     },
-    /// Say this to another page server.
+    /// Send a message to another page server.
     SendServer {
-        /// To which.
+        /// The recipient.
         server: ServerId,
-        /// What.
+        /// The message to send.
         message: ToServer,
     },
-    /// Commits of a station are lost with it, and nobody else has seen them.
+    /// Commits of a failed station were discarded. No other station had seen them.
     CommitsDiscarded {
-        /// Its life, which has ended.
+        /// The incarnation that failed.
         incarnation: Incarnation,
-        /// The first of them.
+        /// The first discarded commit.
         first: CommitNumber,
     },
-    /// This page server leads, once [`Core::is_ready`] says so.
+    /// This page server has been elected leader. It accepts stations once [`Core::is_ready`]
+    /// returns `true`.
     BecameLeader(Term),
-    /// Commits are lost with the station that had their bytes: open the store again, and have it
-    /// [go back](Store::roll_back_to_newest_usable). Nothing else is to be done with this core.
+    /// A station failed while it held the only copy of committed data. Drop this core, reopen the
+    /// store and [roll it back](Store::roll_back_to_newest_usable).
     RollBack,
-    /// Open the store again: this server does not lead any more, or its log is cut. Nothing else is to be done with
-    /// this core.
+    /// This server has lost leadership, or its WAL must be truncated. Drop this core and reopen the
+    /// store.
     Restart,
-    /// The same, with a copy of the heap of another server.
+    /// Like [`Restart`](Self::Restart), but first replace the heap with a snapshot from this
+    /// server.
     FetchSnapshot(ServerId),
 }
 
-/// How far a checkpoint has come.
+/// The result of [`Core::advance_checkpoint`].
 #[derive(Debug)]
 pub enum CheckpointProgress {
-    /// There is nothing to be done now.
+    /// There is nothing to do at the moment.
     Idle,
-    /// Everybody waits for it: the disk has done what there was to do, and there may be more.
+    /// The checkpoint blocks all commits. Its pending disk writes have completed, and the driver
+    /// must call again.
     Blocking,
-    /// It has ended.
+    /// The checkpoint has completed or failed.
     Finished(Result<Checkpoint, CheckpointError>),
 }
 
-/// See the module's text.
+/// The leader state machine of a page server together with its store, without sockets, clock or
+/// threads.
 pub struct Core<D: Disk> {
     leader: Leader,
     store: Store<D>,
-    /// Where the pages of the newest checkpoint are.
+    /// Index of the pages in the latest checkpoint.
     stored: StoredPages,
-    /// What a checkpoint that everybody waits for has left for the driver.
+    /// Outputs that the driver has not polled yet, such as those produced during a blocking
+    /// checkpoint.
     outputs: VecDeque<Output>,
-    /// The generation that begins with the term.
+    /// The new generation that starts with the next term, if recovery requires one.
     generation: Option<Generation>,
-    /// Pages that are collected or loaded in one go while others want something, too.
+    /// Maximum number of pages collected or preloaded at a time while requests are being served.
     pages_per_iteration: usize,
-    /// Everybody waits for the running checkpoint.
+    /// Whether the running checkpoint blocks all commits.
     is_checkpoint_blocking: bool,
-    /// There are pages to be collected at once.
+    /// Whether more pages can be collected for the checkpoint immediately.
     has_more_to_collect: bool,
-    /// Pages from here on are loaded before they are asked for.
+    /// The next page to preload, or `None` if preloading is off or complete.
     preload_cursor: Option<PageNumber>,
-    /// The last checkpoint of all was begun.
+    /// Whether the final checkpoint before shutdown has been requested.
     is_final_checkpoint: bool,
-    /// If this is one of several page servers.
+    /// The Raft state, if this page server is replicated.
     replica: Option<Replica>,
     peer_checkpoints: PeerCheckpoints,
-    /// Records before the cut of the running checkpoint.
+    /// Number of WAL records that the running checkpoint covers.
     checkpoint_records: u64,
-    /// There are records that this one of several servers has written, and not yet shared.
+    /// Whether this replicated leader has appended records since it last synced its WAL.
     has_unsynced_records: bool,
-    /// Another server is given a copy of a checkpoint, and will ask for the log behind that.
+    /// Set during a snapshot transfer, whose receiver will need the WAL after the transferred
+    /// checkpoint.
     retain_log: bool,
 }
 
 impl<D: Disk> Core<D> {
-    /// A page server that stands at the newest checkpoint of `store`. It collects or loads up to
-    /// `pages_per_iteration` pages in one go.
+    /// Creates a core at the latest checkpoint of `store`. It collects or preloads at most
+    /// `pages_per_iteration` pages at a time.
     ///
     /// # Errors
-    /// [`ReplayError`] if the leader's state in the checkpoint is none of this heap.
+    /// Returns a [`ReplayError`] if the leader state in the checkpoint is invalid for this heap.
     pub fn open(
         mut store: Store<D>,
         settings: Settings,
@@ -174,7 +180,7 @@ impl<D: Disk> Core<D> {
         })
     }
 
-    /// Reads the log behind the checkpoint; `observe` sees each record.
+    /// Replays the WAL after the checkpoint, passing each record to `observe`.
     pub fn replay(&mut self, observe: impl FnMut(&Record)) -> Result<Recovered, ServerError> {
         let Self {
             store,
@@ -187,38 +193,40 @@ impl<D: Disk> Core<D> {
         Ok(recovered)
     }
 
-    /// Begins the next term.
+    /// Starts the next term as a standalone leader.
     pub fn start_term(&mut self, now: Time) -> Result<Term, ServerError> {
         let term = self.store.next_term();
         self.leader.start(now, term, self.generation.take());
         if !self.leader.servers().all.is_empty() {
-            // Whoever leads alone has no others, whatever there was before.
+            // A standalone leader clears any membership left from a replicated cluster.
             self.leader.log_servers(Servers::default());
         }
-        // Its record is the first; before it is on disk nothing else may follow from it.
+        // The term record comes first, and must be on disk before anything else happens in the
+        // term.
         self.poll(now)?;
         self.handle(now, Event::Durable(self.store.synced()));
         Ok(term)
     }
 
-    /// Loads the checkpoint's pages from now on, before they are asked for.
+    /// Starts loading the checkpoint's pages in the background, ahead of demand.
     pub fn start_preloading(&mut self) {
         let has_pages = !self.store.checkpoints().is_empty();
         self.preload_cursor = has_pages.then_some(PageNumber(0));
     }
 
-    /// Takes one event; what follows from it comes out of [`poll`](Self::poll).
+    /// Handles one event. The resulting outputs are returned by [`poll`](Self::poll).
     pub fn handle(&mut self, now: Time, event: Event) {
-        // A commit is refused if it does not fit.
+        // The leader rejects commits that do not fit into the WAL.
         self.leader
             .handle(now, Event::LogSpace(self.store.commit_capacity()));
         self.leader.handle(now, event);
     }
 
-    /// Carries out the leader's commands up to one of which the driver hears.
+    /// Executes the leader's commands until one of them produces an output for the driver.
     ///
     /// # Errors
-    /// [`ServerError`] if the page server cannot go on; commits that were not answered are then unknown.
+    /// Returns a [`ServerError`] if the page server cannot continue. The outcome of unacknowledged
+    /// commits is then unknown.
     pub fn poll(&mut self, now: Time) -> Result<Option<Output>, ServerError> {
         if self.leader.should_trim_memory() {
             plurix_memory::release_freed_memory();
@@ -237,7 +245,7 @@ impl<D: Disk> Core<D> {
             Command::Append(record) => {
                 self.store.append(&record)?;
                 if let Body::Generation = record.body {
-                    // It is on disk, with all before it.
+                    // Appending a generation record syncs it and all earlier records.
                     self.handle(now, Event::Durable(self.store.synced()));
                 }
                 if let Some(replica) = &mut self.replica {
@@ -283,7 +291,7 @@ impl<D: Disk> Core<D> {
             Command::SendStatus { connection } => Output::SendStatus { connection },
             Command::SendCheckpoint { connection } => {
                 let latest = self.store.checkpoints().last();
-                let latest = latest.expect("the leader has learnt that there is one");
+                let latest = latest.expect("the leader was notified of a checkpoint");
                 Output::Send {
                     connection,
                     message: ToStation::Checkpointed(Ok(Box::new(latest.status()))),
@@ -294,8 +302,8 @@ impl<D: Disk> Core<D> {
         }))
     }
 
-    /// The next batch for a connection that `is_ready`. One that is not is named again once it is
-    /// [`writable`](Self::writable).
+    /// Returns the next batch for a connection that satisfies `is_ready`. Other connections are
+    /// skipped until they are reported as [`writable`](Self::writable).
     pub fn batch(
         &mut self,
         now: Time,
@@ -314,21 +322,22 @@ impl<D: Disk> Core<D> {
         None
     }
 
-    /// A connection takes more.
+    /// Reports that `connection` can accept more data.
     pub fn writable(&mut self, connection: ConnectionId) {
         self.leader.writable(connection);
     }
 
-    /// Whether something waits for a [`sync`](Self::sync).
+    /// Returns whether any reply is waiting for a [`sync`](Self::sync).
     #[must_use]
     pub fn awaits_log(&self) -> bool {
         self.leader.awaits_log()
     }
 
-    /// Brings the log on disk; returns what the leader is to be told then.
+    /// Syncs the WAL to disk, and returns the event to pass to [`handle`](Self::handle).
     pub fn sync(&mut self) -> Result<Event, AppendError> {
         let through = self.store.sync()?;
-        // Beside others this disk alone is not enough to answer: a majority has to have it.
+        // With replication, a local sync is not sufficient to acknowledge a commit: that takes a
+        // quorum.
         let is_sufficient =
             self.replica.is_none() && self.store.durability() == Durability::Durable;
         Ok(match is_sufficient {
@@ -337,7 +346,7 @@ impl<D: Disk> Core<D> {
         })
     }
 
-    /// Tells the leader if a sync in the background has ended; returns whether one has.
+    /// Notifies the leader if a background sync has finished, and returns whether one has.
     pub fn poll_sync(&mut self, now: Time) -> Result<bool, AppendError> {
         let Some(through) = self.store.poll_sync().transpose()? else {
             return Ok(false);
@@ -346,14 +355,15 @@ impl<D: Disk> Core<D> {
         Ok(true)
     }
 
-    /// Has room prepared in the log in time, and some left for checkpoints. To be called often.
+    /// Preallocates WAL space while reserving disk space for the next checkpoint. Must be called
+    /// frequently.
     pub fn maintain(&mut self, now: Time) -> &LogSpace {
         let next = self
             .leader
             .uncheckpointed_pages()
             .map(|pages| CheckpointEstimate {
                 pages,
-                // Who follows cannot refuse a record.
+                // A follower cannot reject a record.
                 log_may_stall: self.is_leader() && !self.leader.is_team_checkpoint_stalled(),
             });
         self.store.maintain_for(Duration::from_nanos(now.0), next)
@@ -371,7 +381,7 @@ impl<D: Disk> Core<D> {
         self.execute_commands(now)
     }
 
-    /// Carries out what the leader wants.
+    /// Executes all pending commands of the leader, and queues their outputs.
     fn execute_commands(&mut self, now: Time) -> Result<(), ServerError> {
         while let Some(command) = self.leader.poll() {
             let output = self.execute(now, command)?;
@@ -380,7 +390,8 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
-    /// Lets the running checkpoint go on. Waits for the disk only if everybody is to wait.
+    /// Advances the running checkpoint. Waits for the disk only if the checkpoint has to block all
+    /// commits.
     pub fn advance_checkpoint(&mut self, now: Time) -> Result<CheckpointProgress, ServerError> {
         self.relieve_disk_pressure(now)?;
         if !self.store.is_checkpointing() {
@@ -405,7 +416,8 @@ impl<D: Disk> Core<D> {
             }
             return Ok(CheckpointProgress::Finished(outcome));
         }
-        // A majority is not waited for: it has to be heard.
+        // Do not block while a quorum is missing, because the acknowledgments must still be
+        // received.
         if !is_committed || !self.is_checkpoint_blocking && !self.leader.must_block_for_checkpoint()
         {
             return Ok(CheckpointProgress::Idle);
@@ -416,7 +428,7 @@ impl<D: Disk> Core<D> {
         Ok(CheckpointProgress::Blocking)
     }
 
-    /// Hands the store the pages that it takes and whose time has come.
+    /// Passes the pages that are ready for the checkpoint to the store, up to its capacity.
     fn collect(&mut self, now: Time) -> Result<(), ServerError> {
         let capacity = self.store.checkpoint_capacity();
         let limit = match self.is_checkpoint_blocking {
@@ -430,7 +442,7 @@ impl<D: Disk> Core<D> {
         let Some((pages, is_last)) = self.leader.collect(now, limit) else {
             return Ok(());
         };
-        // Pages that are on disk can be collected once they are loaded.
+        // Pages that are only on disk can be collected once the pending commands have loaded them.
         self.has_more_to_collect =
             pages.len() == limit && limit < capacity || self.leader.has_commands();
         self.execute_commands(now)?;
@@ -443,7 +455,8 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
-    /// Loads a few more pages, if that is wished; returns how many are in memory once there are enough.
+    /// Preloads the next few pages, if preloading is enabled. When it completes, returns the number
+    /// of pages in memory.
     pub fn preload(&mut self) -> Option<usize> {
         self.preload_cursor = self
             .leader
@@ -452,15 +465,18 @@ impl<D: Disk> Core<D> {
         is_done.then(|| self.leader.pages_in_memory())
     }
 
-    /// Whether there is something to do although nothing has happened.
+    /// Returns whether there is pending work, in which case the driver must not sleep.
     #[must_use]
     pub fn is_busy(&self) -> bool {
         let is_drained = self.outputs.is_empty() && !self.leader.has_commands();
         self.has_more_to_collect || self.preload_cursor.is_some() || !is_drained
     }
 
-    /// Before the end everybody waits for a running checkpoint, and then for a last one, so that the next
-    /// start has no log to replay. Returns whether there is one to go on with; then [`close`](Self::close).
+    /// Prepares for shutdown: makes a running checkpoint blocking, and then starts a final one, so
+    /// that the next startup has no WAL to replay.
+    ///
+    /// Returns `true` while there is a checkpoint to advance. Call [`close`](Self::close) after it
+    /// returns `false`.
     pub fn poll_final_checkpoint(&mut self, now: Time) -> bool {
         self.is_checkpoint_blocking = true;
         self.leader.expedite_checkpoint();
@@ -469,17 +485,18 @@ impl<D: Disk> Core<D> {
                 && self.leader.start_final_checkpoint(now)
     }
 
-    /// Marks the log clean.
+    /// Records a clean shutdown in the WAL.
     ///
     /// # Errors
-    /// [`ServerError`]; the log then ends as if the process had been killed.
+    /// Returns a [`ServerError`] if the record cannot be written. The WAL then ends as if the
+    /// process had been killed.
     pub fn close(mut self, now: Time) -> Result<(), ServerError> {
         self.leader.log_shutdown();
         while self.poll(now)?.is_some() {}
         Ok(())
     }
 
-    /// What leader and store know.
+    /// Returns the status of the leader and the store.
     #[must_use]
     pub fn status(&self, now: Time) -> Status {
         let latest = self.store.checkpoints().last();
@@ -491,7 +508,8 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// The newest bytes of a page, in memory or on disk, or `None` while it is all zero. For oracles.
+    /// Returns the latest contents of a page from memory or disk, or `None` if it is all zeros.
+    /// Intended for test oracles.
     #[must_use]
     pub fn page(&self, page: PageNumber) -> Option<Arc<PageBytes>> {
         let read = |page| self.stored.read(page).ok().flatten();
@@ -499,13 +517,13 @@ impl<D: Disk> Core<D> {
         self.leader.page_with(page, read)
     }
 
-    /// The leader, to be looked at.
+    /// Returns the leader state machine.
     #[must_use]
     pub fn leader(&self) -> &Leader {
         &self.leader
     }
 
-    /// The store, to be looked at.
+    /// Returns the store.
     #[must_use]
     pub fn store(&self) -> &Store<D> {
         &self.store

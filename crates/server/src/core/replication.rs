@@ -1,10 +1,11 @@
-//! The core of one of several page servers: what its [`Replica`] wants is done to leader and store.
+//! Replication in the core: executes the commands of the [`Replica`] on the leader state machine
+//! and the store.
 //!
 //! ```text
-//!   another server's records ─► Replica ─► Append ─► Store, then Leader, which replays
-//!   a station's commit ─► Leader ─► Append ─► Store, then Replica, which sends it on
-//!                            ▲                              │
-//!                            └── Logged: a majority has it ─┘
+//!   records from the leader ─► Replica ─► Append ─► Store, then Leader (replay)
+//!   commit from a station ─► Leader ─► Append ─► Store, then Replica (send to followers)
+//!                              ▲                              │
+//!                              └── Logged: quorum reached ────┘
 //! ```
 
 use std::collections::BTreeMap;
@@ -25,26 +26,30 @@ use plurix_wire::{Durability, ServerId, Term};
 use super::{Core, Output};
 use crate::{ServerError, recovery};
 
-/// What a page server knows of itself when it begins beside others.
+/// The identity and configuration with which a page server joins a replicated cluster.
 #[derive(Debug, Clone)]
 pub struct ReplicaConfig {
-    /// Its number, unless its directory has one.
+    /// The server's id, unless its directory already records one.
     pub id: ServerId,
-    /// Where the others reach it.
+    /// The address at which the other servers reach this one.
     pub address: String,
-    /// All that may belong to the cluster.
+    /// Addresses of all servers that are allowed to join the cluster.
     pub servers: Vec<String>,
-    /// Its heap is that of the cluster, and no other server has it yet.
+    /// Whether this server bootstraps the cluster: no other server has its heap yet.
     pub is_founder: bool,
-    /// It never leads, as a witness: for the simulator, whose witnesses have a heap all the same.
+    /// Whether this server acts as a witness and never leads. Used by the simulator, whose
+    /// witnesses do store a heap.
     pub is_witness: bool,
-    /// Bounds and times.
+    /// Limits and timeouts of the replication protocol.
     pub settings: replication::Settings,
 }
 
 impl<D: Disk> Core<D> {
-    /// Begins as one of several page servers: reads the log, which is cut if it was not the others', and follows.
-    /// The store's options say that it [`is_replicated`](plurix_store::Options::is_replicated).
+    /// Opens a replicated page server as a follower. Replays the WAL, and truncates it if it had
+    /// diverged from the leader's.
+    ///
+    /// The store must have been opened with
+    /// [`is_replicated`](plurix_store::Options::is_replicated).
     pub fn join(
         store: Store<D>,
         mut settings: Settings,
@@ -79,8 +84,9 @@ impl<D: Disk> Core<D> {
         let recovered = recovery::replay(store, stored, leader, limit, |record| {
             records.push(record.clone());
         })?;
-        // Others may lack a little more than what the newest checkpoint leaves in the log. What comes before a change
-        // of the servers would need another list of them.
+        // Also load records from before the checkpoint, because a lagging follower may need them.
+        // Stop at the last membership change, since earlier records would need a different server
+        // list.
         let mut earlier = store.records_before_base(recovered.records);
         let is_change = |record: &Record| matches!(record.body, Body::Servers(_));
         let begin = earlier.iter().rposition(is_change).unwrap_or(0);
@@ -98,7 +104,7 @@ impl<D: Disk> Core<D> {
         hard_state.is_recovering |= recovered.new_generation.is_some() && !was_synced;
         hard_state.term = hard_state.term.max(Term(store.next_term().0 - 1));
         (hard_state.truncate_to, hard_state.synced) = (None, None);
-        // Before the store forgets on which boot it was written.
+        // Save the hard state before the store overwrites the boot id, which reveals a power loss.
         store
             .save_hard_state(&hard_state)
             .map_err(AppendError::Identity)?;
@@ -119,11 +125,10 @@ impl<D: Disk> Core<D> {
         Ok((core, recovered))
     }
 
-    /// Tells the replica what has happened between the servers; what follows comes out of
-    /// [`poll`](Self::poll).
+    /// Passes an event to the replica. The resulting outputs are returned by [`poll`](Self::poll).
     ///
     /// # Panics
-    /// If this is the only page server.
+    /// If this page server is standalone.
     pub fn handle_replica_event(
         &mut self,
         now: Time,
@@ -137,7 +142,7 @@ impl<D: Disk> Core<D> {
             replication::Event::Connected { server, .. } => Some(*server),
             _ => None,
         };
-        // What the leader has ordered comes before what the replica may want to write.
+        // Records that the leader has already ordered must precede any that the replica appends.
         self.execute_commands(now)?;
         self.replica_mut().handle(now, event);
         self.execute_replica_commands(now)?;
@@ -147,16 +152,17 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
-    /// Sends the other servers what this turn has written.
+    /// Sends the records appended in this loop iteration to the followers.
     pub fn replicate(&mut self, now: Time) -> Result<(), ServerError> {
         self.execute_commands(now)?;
         self.replica_mut().flush(now);
         self.execute_replica_commands(now)?;
-        // While it travels. No answer is heard before this server has it on disk, too.
+        // Sync while the records are in flight. No acknowledgment is processed until they are on
+        // the local disk too.
         self.sync_if_durable()
     }
 
-    /// Brings on disk what this leader has written, if that is promised.
+    /// Syncs the records that this leader has appended, if the durability mode requires it.
     fn sync_if_durable(&mut self) -> Result<(), ServerError> {
         let has_unsynced_records = std::mem::take(&mut self.has_unsynced_records);
         if has_unsynced_records && self.store.durability() == Durability::Durable {
@@ -166,9 +172,7 @@ impl<D: Disk> Core<D> {
     }
 
     fn replica_mut(&mut self) -> &mut Replica {
-        self.replica
-            .as_mut()
-            .expect("there are several page servers")
+        self.replica.as_mut().expect("the server is replicated")
     }
 
     fn execute_replica_commands(&mut self, now: Time) -> Result<(), ServerError> {
@@ -211,7 +215,7 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
-    /// Appends records of the leader, and replays them.
+    /// Appends records received from the leader to the WAL, and applies them.
     fn append_from_leader(&mut self, now: Time, records: Vec<Record>) -> Result<(), ServerError> {
         for record in records {
             self.wait_for_log_space(now, record.encoded_bytes() as u64)?;
@@ -228,8 +232,8 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
-    /// Pages as this server has them, for a station that the leader has sent here; none if the log may go on otherwise
-    /// than the leader's.
+    /// Returns this follower's copies of the pages in `ranges`, for a station that the leader has
+    /// redirected here. Returns no pages if the local WAL may have diverged from the leader's.
     pub fn serve_follower_read(
         &mut self,
         ranges: &[PageRange],
@@ -253,7 +257,7 @@ impl<D: Disk> Core<D> {
         Ok(response)
     }
 
-    /// Waits for the next segment of the log, if the present one is full.
+    /// Waits for the next WAL segment if the current one cannot hold `bytes`.
     fn wait_for_log_space(&mut self, now: Time, bytes: u64) -> Result<(), ServerError> {
         while self.store.commit_capacity() < bytes {
             if let LogSpace::DiskFull(_) = self.maintain(now) {
@@ -265,17 +269,19 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
-    /// Whether no other server's log can take back the first so many records.
+    /// Returns whether the first `records` records are committed, so that no future leader can
+    /// truncate them.
     pub(super) fn is_committed(&self, records: u64) -> bool {
         let is_early = mutant::triggers(Mutant::UncommittedCheckpoint);
         let replica = self.replica.as_ref();
         replica.is_none_or(|replica| records <= replica.committed()) || is_early
     }
 
-    /// To be called after [`maintain`](Self::maintain).
+    /// Gives up leadership if the disk is full. Call this after [`maintain`](Self::maintain).
     ///
     /// # Errors
-    /// [`ServerError::SteppedDown`] if commits wait for room on this server's disk, and the others can do without it.
+    /// Returns [`ServerError::SteppedDown`] if commits are stalled by this leader's full disk, and
+    /// the up-to-date followers form a quorum without it.
     pub fn step_down_if_disk_full(&mut self, now: Time) -> Result<(), ServerError> {
         let is_full = self.leader.has_hit_log_full() && self.is_leader();
         if !is_full || !matches!(self.maintain(now), LogSpace::DiskFull(_)) {
@@ -294,7 +300,7 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// Whether this page server writes the log, alone or as one of several.
+    /// Returns whether this page server is standalone or the leader of a replicated cluster.
     #[must_use]
     pub fn is_leader(&self) -> bool {
         self.replica
@@ -302,38 +308,40 @@ impl<D: Disk> Core<D> {
             .is_none_or(|it| it.leader_term().is_some())
     }
 
-    /// Whether stations may join here.
+    /// Returns whether this page server accepts stations.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.replica.as_ref().is_none_or(Replica::is_ready)
     }
 
-    /// Whether what this server knows is the newest that there is.
+    /// Returns whether this server is standalone or holds the leader lease, so that its state
+    /// cannot be stale.
     #[must_use]
     pub fn has_lease(&self, now: Time) -> bool {
         let replica = self.replica.as_ref();
         replica.is_none_or(|replica| replica.has_lease(now))
     }
 
-    /// Whether the log is kept although a checkpoint holds it.
+    /// Sets whether to retain WAL records that a checkpoint already covers.
     pub fn set_retain_log(&mut self, retain: bool) {
         self.retain_log = retain;
     }
 
-    /// This server among the others, if there are any.
+    /// Returns the Raft state, or `None` for a standalone server.
     #[must_use]
     pub fn replica(&self) -> Option<&Replica> {
         self.replica.as_ref()
     }
 
-    /// The page server at this address may join, or is to leave.
+    /// Requests that the page server at `address` be allowed to join, or be removed if `joins` is
+    /// false.
     pub fn change_servers(&mut self, address: String, joins: bool) {
         if let Some(replica) = &mut self.replica {
             replica.request_membership_change(address, joins);
         }
     }
 
-    /// How far all page servers are.
+    /// Returns the role and replication progress of each page server.
     pub(super) fn servers_status(&self) -> Vec<ServerStatus> {
         let Some(replica) = &self.replica else {
             return Vec::new();
@@ -376,7 +384,7 @@ impl<D: Disk> Core<D> {
         members.into_iter().chain(awaited).collect()
     }
 
-    /// When [`tick`](Self::tick) is due.
+    /// Returns when [`tick`](Self::tick) must be called next.
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         match &self.replica {
@@ -388,7 +396,7 @@ impl<D: Disk> Core<D> {
         }
     }
 
-    /// Does what is due.
+    /// Fires the timers that are due.
     pub fn tick(&mut self, now: Time) -> Result<(), ServerError> {
         if self.is_leader() {
             if !self.is_ready() {
@@ -407,7 +415,7 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
-    /// Ends in order, as one of several: nothing is lost with the power after this.
+    /// Shuts down a replicated server gracefully. After this, a power loss cannot lose any records.
     pub fn leave(mut self) -> Result<(), ServerError> {
         self.store.sync()?;
         if let Some(mut hard_state) = self.store.hard_state()? {

@@ -2,7 +2,8 @@
 //!
 //! The kernel always assigns the lowest free descriptor. The page server stops accepting when that
 //! number approaches the limit, so the highest descriptors remain for the WAL and for checkpoints,
-//! whoever holds the others. Unauthenticated connections are shed to make room, oldest first.
+//! regardless of what uses the lower ones. Unauthenticated connections are shed to free
+//! descriptors, oldest first.
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind};
@@ -24,8 +25,8 @@ use super::{EPOLL_EVENTS_MAX, LISTENER, Peers};
 
 /// Maximum number of unauthenticated connections.
 pub(super) const UNAUTHENTICATED_MAX: usize = 256;
-/// Time that a connection has for its handshake before it may be shed. Also limits the rate at which
-/// a flood of connections is accepted.
+/// Time that a connection has for its handshake before it may be shed. Also limits the rate at
+/// which a flood of connections is accepted.
 const GRACE: Duration = Duration::from_millis(20);
 /// Pause after `accept` has failed for lack of descriptors or memory.
 const BACK_OFF: Duration = Duration::from_millis(100);
@@ -55,8 +56,8 @@ fn descriptor_limit() -> u64 {
 }
 
 impl Peers {
-    /// Whether the next descriptor would be among the highest `1 / fraction` of the limit. The limit
-    /// is read each time, because `prlimit` can change it.
+    /// Returns whether the next descriptor would be among the highest `1 / fraction` of the limit.
+    /// The limit is read each time, because `prlimit` can change it.
     fn is_in_reserve(&self, fraction: u64) -> bool {
         let limit = descriptor_limit();
         let next = fcntl_dupfd_cloexec(&self.epoll, 0);
@@ -102,7 +103,7 @@ impl Peers {
         }
     }
 
-    /// Whether an unauthenticated connection must go before another one is accepted.
+    /// Returns whether an unauthenticated connection must be shed before another one is accepted.
     fn is_crowded(&self) -> bool {
         let count = self.unauthenticated.len();
         let is_full = count >= UNAUTHENTICATED_MAX || self.peers.len() >= self.peers_max;
@@ -159,7 +160,7 @@ impl Peers {
         self.watch_listeners(EventFlags::empty());
     }
 
-    /// Ends a pause that has expired. Returns `timeout`, limited to the rest of a pause that has not.
+    /// Ends an expired pause. Returns `timeout`, limited to the remainder of an ongoing pause.
     pub(super) fn resume_accepting(&mut self, timeout: Duration) -> Duration {
         let Some(until) = self.admission.paused_until else {
             return timeout;

@@ -1,14 +1,13 @@
-//! The end of a connection that the page server closes, so that its last word arrives.
+//! Graceful close of a connection, which ensures that the page server's last message arrives.
 //!
 //! ```text
-//!   flush what is queued ──► shut down our side ──► read and discard ──► the peer closes, or
-//!        │                                                               nobody waits any more
-//!        └─ Unix socket: closed here, the kernel keeps what was sent
+//!   flush the send queue ──► shut down writing ──► read and discard ──► the peer closes,
+//!        │                                                              or a timeout expires
+//!        └─ Unix socket: close now, because the kernel retains the sent data
 //! ```
 //!
-//! A TCP socket that is closed while input is unread is reset, and a reset destroys what the peer
-//! has not received. Requests that are under way are the rule, so they are read although nobody
-//! will answer them.
+//! Closing a TCP socket with unread input resets the connection, and a reset destroys the data that
+//! the peer has not received yet. Requests are usually in flight, so they are read and discarded.
 
 use std::time::{Duration, Instant};
 
@@ -19,19 +18,21 @@ use rustix::io::Errno;
 use super::Peers;
 use super::peer::{Peer, Stage, mark_awake, prepare_sleep};
 
-/// How long all peers together may take at the page server's end.
+/// Total time allowed for closing all connections at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Reads of one connection at a time, so that a peer that never stops sending holds nobody up.
+/// Maximum number of consecutive reads from one connection, so that a peer that keeps sending
+/// cannot stall the server.
 const DISCARDS_MAX: usize = 4;
 
 impl Peers {
-    /// Whether the connection is served: what it said before it was told to go changes nothing.
+    /// Returns whether the connection is open, as opposed to handshaking or closing. Messages
+    /// received earlier on a closing connection have no effect.
     pub(crate) fn is_open(&self, id: ConnectionId) -> bool {
         let peer = self.peers.get(&id);
         peer.is_some_and(|peer| matches!(peer.stage, Stage::Open))
     }
 
-    /// Closes the connection once what is queued has arrived.
+    /// Closes the connection after its queued data has been delivered.
     pub(crate) fn close(&mut self, id: ConnectionId) {
         if let Some(peer) = self.peers.get_mut(&id) {
             peer.start_close();
@@ -40,7 +41,7 @@ impl Peers {
         }
     }
 
-    /// Goes on with the end of a connection.
+    /// Advances the graceful close of a connection, and removes the connection when that is done.
     pub(super) fn advance_close(&mut self, id: ConnectionId) {
         let flushed = self.flush(id);
         if let Some(peer) = self.peers.get_mut(&id)
@@ -50,7 +51,8 @@ impl Peers {
         }
     }
 
-    /// Stops accepting and closes all connections. Who takes too long is cut off.
+    /// Stops accepting and closes all connections gracefully. Drops those that exceed
+    /// [`SHUTDOWN_TIMEOUT`].
     pub(crate) fn shut_down(self) {
         drop(self.listeners);
         let mut closing: Vec<Peer> = self.peers.into_values().collect();
@@ -78,8 +80,8 @@ impl Peer {
         }
     }
 
-    /// Begins the end of a connection that was not let in, over TCP; returns whether it is one. It has no
-    /// more time than it has for the handshake.
+    /// Starts closing a connection whose handshake has failed, within the original handshake
+    /// deadline. Returns whether it is such a connection over TCP, which needs a graceful close.
     pub(super) fn start_rejection(&mut self) -> bool {
         let Stage::Handshaking { since, .. } = self.stage else {
             return false;
@@ -92,7 +94,7 @@ impl Peer {
         !self.connection.is_local()
     }
 
-    /// Does what can be done without waiting; returns whether anything is left.
+    /// Advances the close without blocking. Returns `true` if it is not finished yet.
     fn advance_close(&mut self) -> bool {
         if let Stage::Closing { is_flushed, .. } = &mut self.stage
             && !*is_flushed
@@ -120,13 +122,13 @@ impl Peer {
     }
 }
 
-/// Waits until something can be done; returns whether that makes sense.
+/// Waits at most `limit` until one of the connections is ready. Returns `false` if polling failed.
 fn wait(closing: &[Peer], limit: Duration) -> bool {
     let mut poll_fds: Vec<PollFd<'_>> = closing
         .iter()
         .map(|peer| PollFd::new(&peer.connection, peer.connection.interest()))
         .collect();
-    let limit = Timespec::try_from(limit).expect("less than a minute");
+    let limit = Timespec::try_from(limit).expect("the timeout is bounded");
     if !prepare_sleep(closing.iter()) {
         return true;
     }

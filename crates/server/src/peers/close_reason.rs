@@ -1,4 +1,4 @@
-//! Why the page server ends a connection, for whoever reads its log.
+//! The reasons for which the page server closes a connection, as they appear in its log output.
 
 use plurix_net::NetError;
 use plurix_protocol::ConnectionId;
@@ -7,45 +7,49 @@ use tracing::{debug, warn};
 
 use super::peer::{HANDSHAKE_TIMEOUT, UNREAD_TIMEOUT};
 
-/// Why a connection is not served, or no longer.
+/// The reason why a connection was refused or closed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CloseReason {
-    /// It is broken, or carries what cannot be decoded.
+    /// The connection is broken, or carried a message that could not be decoded.
     #[error(transparent)]
     Connection(#[from] NetError),
-    /// The handshake has failed; the peer is told.
+    /// The handshake failed. The peer receives the reason.
     #[error("handshake: {0}")]
     Rejected(#[from] Rejection),
-    /// Another page server leads; the peer is told.
-    #[error("another page server leads")]
+    /// This server is not the leader. The peer receives a redirect.
+    #[error("this page server is not the leader")]
     NotLeader,
-    /// The handshake has not ended in time.
+    /// The handshake did not complete in time.
     #[error("no handshake within {HANDSHAKE_TIMEOUT:?}")]
     HandshakeTimeout,
-    /// The handshake has not ended, and there are as many connections as may wait for theirs, or in all.
+    /// The connection was still unauthenticated when a connection limit was reached.
     #[error("too many unauthenticated connections; closing the oldest (ulimit -n is {0})")]
     Shed(u64),
-    /// There are as many connections as there may be.
+    /// The maximum number of connections is open.
     #[error(
-        "{0} connections are open; allow more stations, or more open files (ulimit -n), if all are needed"
+        "too many connections ({0} are open); raise the station limit or the open file limit \
+         (ulimit -n)"
     )]
     TooManyConnections(usize),
-    /// It asks and does not read.
-    #[error("it has read nothing of what it asked for within {UNREAD_TIMEOUT:?}")]
+    /// The peer sends requests but does not read the replies.
+    #[error("the peer has not read its replies for {UNREAD_TIMEOUT:?}")]
     SendTimeout,
-    /// It was told to go.
-    #[error("it keeps a connection open that has ended")]
+    /// The peer did not close its side during a graceful close.
+    #[error("the peer did not close the connection in time")]
     CloseTimeout,
 }
 
-/// Logs the end of a connection: as a warning, unless the peer has just gone.
+/// Logs a closed connection. Ordinary disconnects and redirects are logged at debug level,
+/// everything else as a warning.
 pub(super) fn log(connection: ConnectionId, reason: &CloseReason) {
     let connection = connection.0;
     match reason {
         CloseReason::Connection(NetError::Closed) => {
             debug!(target: "plurix::server", connection, "closed");
         }
-        CloseReason::NotLeader => debug!(target: "plurix::server", connection, "sent to who leads"),
+        CloseReason::NotLeader => {
+            debug!(target: "plurix::server", connection, "redirected to leader")
+        }
         reason => warn!(target: "plurix::server", connection, %reason, "refused"),
     }
 }

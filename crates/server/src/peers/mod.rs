@@ -1,9 +1,9 @@
-//! The page server's sockets: listeners, connections that shake hands, and connections that are
-//! open.
+//! The page server's sockets: listeners, connections in their handshake, and open connections.
 //!
-//! Any of them may be slow, broken, or mean harm. So nobody is waited for, and each is bounded: in the time
-//! for its handshake, in what is taken of it at a time, and in what waits for it. Who asks and does not read
-//! is not heard any more until it does.
+//! Any peer may be slow, broken or malicious. The server therefore never blocks on a connection,
+//! and limits the duration of its handshake, the number of messages read at a time, and the size of
+//! its send queue. The server stops reading from a peer that sends requests without reading the
+//! replies.
 
 mod admission;
 mod close;
@@ -36,14 +36,15 @@ use admission::{Admission, UNAUTHENTICATED_MAX};
 use close_reason::CloseReason;
 use peer::{Peer, ReceiveFn, SendState, Stage, mark_awake, prepare_sleep};
 
-/// For longer, the kernel has another call, which containers may forbid.
+/// Maximum timeout of one `epoll` wait. Longer timeouts need another system call, which containers
+/// may block.
 const SLEEP_MAX: Duration = Duration::from_secs(24 * 60 * 60);
-/// Events taken from the kernel at a time.
+/// Maximum number of events per `epoll` wait.
 const EPOLL_EVENTS_MAX: usize = 64;
-/// Up to so many sockets are read directly while the loop spins. Of more, epoll tells which have
-/// something; it names all of them at once, which is what makes large groups of commits.
+/// Maximum number of sockets that are read directly while the loop spins. Beyond this, `epoll` is
+/// used. It reports all readable sockets together, which produces large commit groups.
 const HOT_SOCKETS_MAX: usize = 4;
-/// Turns of spinning between two looks at everything else.
+/// Number of direct polls between two `epoll` calls while the loop spins.
 const POLLS_PER_EPOLL: u32 = 64;
 
 const STOP: u64 = u64::MAX;
@@ -52,7 +53,7 @@ const STATUS_REQUESTED: u64 = u64::MAX - 2;
 const DIALED: u64 = u64::MAX - 3;
 const LISTENER: u64 = u64::MAX - 1024;
 
-/// What one connection has to say.
+/// An event on one connection.
 #[derive(Debug)]
 pub(super) struct PeerEvent {
     pub(super) connection: ConnectionId,
@@ -62,30 +63,30 @@ pub(super) struct PeerEvent {
 #[derive(Debug)]
 pub(super) enum PeerEventKind {
     Message(ToLeader),
-    /// Another page server speaks.
+    /// A message from another page server.
     Server(ToServer),
-    /// A station that wants a snapshot.
+    /// A message from a read-only connection: a snapshot reader or a follower read.
     Reader(ToLeader),
-    /// It has ended.
+    /// The connection has closed.
     Closed {
-        /// Whether that proves the death of the process behind it.
+        /// Whether the close proves that the peer's process has exited.
         process_exited: bool,
     },
-    /// It can take more now.
+    /// The connection can accept more data.
     Writable,
 }
 
-/// Where somebody is who was told something, and may have an answer soon.
+/// Where the recipients of recent messages are running. They may reply soon.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RecipientCpu {
     Unknown,
-    /// On other processors of this host.
+    /// On other CPUs of this host.
     Other,
-    /// Some of them on the loop's own processor, which they need for it.
+    /// At least one is on the event loop's CPU, which it needs in order to reply.
     Same,
 }
 
-/// All sockets.
+/// All listeners and connections of a page server.
 pub(super) struct Peers {
     epoll: OwnedFd,
     listeners: Vec<Listener>,
@@ -93,30 +94,30 @@ pub(super) struct Peers {
     /// Each station has one connection for its session and one for checkpoints.
     peers_max: usize,
     admission: Admission,
-    /// In the order in which they came.
+    /// Connections that have not completed their handshake, oldest first.
     unauthenticated: VecDeque<ConnectionId>,
-    /// Peers that share memory with this process; the others speak over their sockets.
+    /// Number of peers that use the shared-memory transport instead of their socket.
     shm_peers: usize,
-    /// Those who have said more than was taken.
+    /// Connections with buffered messages that have not been processed yet.
     ready: Vec<ConnectionId>,
     next_id: u64,
-    /// Peers that said something over their sockets lately, the latest first.
+    /// Sockets on which messages arrived recently, most recent first.
     hot: Vec<ConnectionId>,
     polls: u32,
-    /// Where those are who were told something since the loop waited last.
+    /// Where the recipients of the messages sent since the last wait are running.
     pub(super) recipient_cpu: RecipientCpu,
     cluster: ClusterId,
     credentials: Credentials,
-    /// What those who connect are told.
+    /// The role that handshakes advertise.
     role: ServerRole,
-    /// If it hears what stations send each other.
+    /// Present if snooping is enabled.
     pub(super) snooper: Option<Snooper>,
     pub(super) stopped: bool,
-    /// A sync in the background may have ended.
+    /// Set when a background sync may have finished.
     pub(super) synced: bool,
-    /// Another thread asks how the server stands.
+    /// Set when another thread has requested the status.
     pub(super) status_requested: bool,
-    /// An attempt to reach another page server has ended.
+    /// Set when an attempt to connect to another page server has finished.
     pub(super) dialed: bool,
     /// A [`blocking`](Self::blocking) call has taken longer than a heartbeat period.
     pub(super) stalled: bool,
@@ -140,7 +141,7 @@ impl Peers {
             let epoll = epoll::create(CreateFlags::CLOEXEC)?;
             let stop = EventData::new_u64(STOP);
             epoll::add(&epoll, &wakers.stop, stop, EventFlags::IN)?;
-            // Told once each time, so that nobody needs to take back what it says.
+            // Edge-triggered, so that the eventfd counters never need to be reset.
             let edge = EventFlags::IN | EventFlags::ET;
             epoll::add(&epoll, &wakers.synced, EventData::new_u64(SYNCED), edge)?;
             epoll::add(
@@ -157,7 +158,7 @@ impl Peers {
             Ok(epoll)
         };
         let mut peers = Self {
-            epoll: watch().map_err(system_error("cannot watch sockets"))?,
+            epoll: watch().map_err(system_error("cannot set up epoll"))?,
             listeners,
             peers: FxHashMap::default(),
             peers_max: 2 * options.stations_max as usize + UNAUTHENTICATED_MAX,
@@ -189,7 +190,7 @@ impl Peers {
         Ok(peers)
     }
 
-    /// The heap that is served here, from now on.
+    /// Sets the id of the cluster that this server belongs to.
     pub(super) fn set_cluster(&mut self, cluster: ClusterId) {
         self.cluster = cluster;
         if let Some(snooper) = &self.snooper {
@@ -197,12 +198,12 @@ impl Peers {
         }
     }
 
-    /// What those who connect are told from now on.
+    /// Sets the role that future handshakes advertise.
     pub(super) fn set_role(&mut self, role: ServerRole) {
         self.role = role;
     }
 
-    /// Looks after a connection to another page server that was made here.
+    /// Registers an outgoing connection to another page server.
     pub(super) fn register(&mut self, connection: Connection) -> io::Result<ConnectionId> {
         let id = ConnectionId(self.next_id);
         self.next_id += 1;
@@ -223,13 +224,13 @@ impl Peers {
         Ok(id)
     }
 
-    /// Whether a connection may have broken without a word, as between machines.
+    /// Returns whether the connection leads to another host, and can therefore break silently.
     pub(super) fn is_remote(&self, id: ConnectionId) -> bool {
         let peer = self.peers.get(&id);
         peer.is_some_and(|peer| !peer.connection.is_local())
     }
 
-    /// Gives a connection away.
+    /// Unregisters a connection and returns it to the caller.
     pub(super) fn detach(&mut self, id: ConnectionId) -> Option<Connection> {
         let peer = self.peers.remove(&id)?;
         self.shm_peers -= usize::from(peer.connection.uses_shm());
@@ -238,7 +239,7 @@ impl Peers {
         Some(peer.connection)
     }
 
-    /// Closes all connections to stations: they find whoever leads now.
+    /// Closes all connections to stations, which then look for the current leader.
     pub(super) fn close_stations(&mut self) {
         let stations = self.peers.iter().filter(|(_, peer)| {
             peer.kind == ClientKind::Station && matches!(peer.stage, Stage::Open)
@@ -254,8 +255,8 @@ impl Peers {
             .collect()
     }
 
-    /// Looks at shared memory, at the sockets that were busy lately, and now and then at all. Never
-    /// waits.
+    /// Polls the shared-memory connections and the recently active sockets, and occasionally all
+    /// sockets. Never blocks.
     pub(super) fn poll(&mut self, events: &mut Vec<PeerEvent>) -> Result<(), ServerError> {
         self.polls += 1;
         self.poll_shm(events);
@@ -269,7 +270,7 @@ impl Peers {
         {
             return self.poll_epoll(Duration::ZERO, events);
         }
-        // A read reorders the list, and removes a connection that has ended.
+        // Iterate over a copy, because a read reorders the list and removes closed connections.
         let mut hot = [ConnectionId(0); HOT_SOCKETS_MAX];
         let count = self.hot.len();
         hot[..count].copy_from_slice(&self.hot);
@@ -279,7 +280,7 @@ impl Peers {
         Ok(())
     }
 
-    /// How many looks take as long as one look at a socket.
+    /// Returns how many calls to [`poll`](Self::poll) take as long as polling one socket.
     pub(super) fn polls_per_socket_poll(&self) -> u32 {
         if self.peers.len() == self.shm_peers {
             SHM_POLLS_PER_SOCKET_POLL
@@ -288,7 +289,7 @@ impl Peers {
         }
     }
 
-    /// Waits until something happens on any connection, or `timeout` is over.
+    /// Blocks until there is an event on any connection, or until `timeout` has elapsed.
     pub(super) fn wait(
         &mut self,
         timeout: Duration,
@@ -305,7 +306,7 @@ impl Peers {
         result
     }
 
-    /// Does what there is to do with peers that share memory, and with those who have said more.
+    /// Services the shared-memory connections and the connections with buffered messages.
     fn poll_shm(&mut self, events: &mut Vec<PeerEvent>) {
         if self.shm_peers == 0 && self.ready.is_empty() {
             return;
@@ -317,7 +318,7 @@ impl Peers {
             .filter(|(_, peer)| peer.connection.is_ready());
         ready.extend(with_input.map(|(id, _)| *id));
         if ready.is_empty() {
-            // For the other thread of this processor's core, if there is one.
+            // Leave execution resources to the sibling hardware thread, if there is one.
             std::hint::spin_loop();
         }
         for id in ready.drain(..) {
@@ -327,7 +328,7 @@ impl Peers {
         self.ready = ready;
     }
 
-    /// Asks the kernel what has happened, for up to `timeout`.
+    /// Waits in `epoll` for at most `timeout`, and handles the events that it reports.
     fn poll_epoll(
         &mut self,
         timeout: Duration,
@@ -338,7 +339,7 @@ impl Peers {
             data: EventData::new_u64(0),
         }; EPOLL_EVENTS_MAX];
         let timeout = self.resume_accepting(timeout);
-        let limit = Timespec::try_from(timeout.min(SLEEP_MAX)).expect("a few days");
+        let limit = Timespec::try_from(timeout.min(SLEEP_MAX)).expect("the timeout is bounded");
         let count = match epoll::wait(&self.epoll, &mut epoll_events[..], Some(&limit)) {
             Ok(count) => count,
             Err(rustix::io::Errno::INTR) => 0,
@@ -357,7 +358,7 @@ impl Peers {
         Ok(())
     }
 
-    /// Goes on with a connection to which something has happened.
+    /// Services a connection that has become readable or writable.
     fn handle_ready(&mut self, id: ConnectionId, receive: ReceiveFn, events: &mut Vec<PeerEvent>) {
         let Some(peer) = self.peers.get(&id) else {
             return;
@@ -375,7 +376,7 @@ impl Peers {
         self.read(id, receive, events);
     }
 
-    /// Takes what one connection has received.
+    /// Reads the pending messages of one connection into `events`.
     fn read(&mut self, id: ConnectionId, receive: ReceiveFn, events: &mut Vec<PeerEvent>) {
         let Some(peer) = self.peers.get_mut(&id) else {
             return;
@@ -411,7 +412,7 @@ impl Peers {
         };
         close_reason::log(id, &reason);
         if peer.start_rejection() {
-            // It hears why.
+            // Close gracefully, so that the peer receives the reason.
             return self.advance_close(id);
         }
         let process_exited = peer.connection.is_local();
@@ -423,12 +424,13 @@ impl Peers {
         });
     }
 
-    /// Queues and sends a message; returns whether the connection can take another.
+    /// Queues and sends a message to a station. Returns whether the connection can accept another
+    /// one.
     pub(super) fn send(&mut self, id: ConnectionId, message: &ToStation) -> Result<bool, ()> {
         self.send_message(id, message)
     }
 
-    /// [`send`](Self::send) for whatever is understood at the other end.
+    /// Like [`send`](Self::send), for any message type.
     pub(super) fn send_message(
         &mut self,
         id: ConnectionId,
@@ -441,8 +443,8 @@ impl Peers {
         self.send_with(id, Connection::flush)
     }
 
-    /// Sends something, and sees to it that epoll tells when a connection that did not take everything takes
-    /// more.
+    /// Calls `send` on a connection. If data remains queued, asks `epoll` to report when the socket
+    /// becomes writable.
     fn send_with(
         &mut self,
         id: ConnectionId,
@@ -462,7 +464,7 @@ impl Peers {
             });
         peer.update_send_state(sent.as_ref().ok().copied());
         let flags = peer.desired_interest();
-        // A peer that shares memory tells itself that it has taken something.
+        // A shared-memory peer itself signals when it has consumed data.
         if flags != peer.interest && !peer.connection.uses_shm() {
             peer.interest = flags;
             let data = EventData::new_u64(id.0);
@@ -471,27 +473,27 @@ impl Peers {
         sent.map_err(drop)
     }
 
-    /// How a connection carries its bytes, and how many it did.
+    /// Returns the name of a connection's transport, and its byte counters.
     pub(super) fn traffic(&self, id: ConnectionId) -> Option<(&'static str, Traffic)> {
         let connection = &self.peers.get(&id)?.connection;
         Some((connection.kind(), connection.traffic()))
     }
 
-    /// Connections that have received a part of a message since the previous call.
+    /// Returns the connections that have received part of a message since the previous call.
     pub(super) fn receiving(&mut self) -> Vec<ConnectionId> {
         let peers = self.peers.iter_mut();
         let ids = peers.filter_map(|(id, peer)| peer.connection.is_receiving().then_some(*id));
         ids.collect()
     }
 
-    /// Whether the connection can take a message now.
+    /// Returns whether the connection can accept a message now.
     pub(super) fn is_ready(&self, id: ConnectionId) -> bool {
         let peer = self.peers.get(&id);
         peer.is_some_and(|peer| matches!(peer.send_state, SendState::Ready))
     }
 
-    /// Turns away who takes too long to shake hands, to read, or to take a last message; returns those who
-    /// had been let in.
+    /// Drops connections that have timed out in their handshake, in reading replies, or in closing.
+    /// Returns those that were open.
     pub(super) fn expire(&mut self) -> Vec<ConnectionId> {
         let now = Instant::now();
         let expired = self
@@ -507,7 +509,7 @@ impl Peers {
         expired.into_iter().map(|(id, _)| id).collect()
     }
 
-    /// Ends a connection whose peer is not waited for.
+    /// Logs `reason` and drops the connection without a graceful close.
     fn reject(&mut self, id: ConnectionId, reason: &CloseReason) {
         close_reason::log(id, reason);
         self.remove(id);
@@ -519,7 +521,7 @@ impl Peers {
                 self.unauthenticated.retain(|other| *other != id);
             }
             self.shm_peers -= usize::from(peer.connection.uses_shm());
-            // Closing the descriptor would do it too; a failure here changes nothing.
+            // Closing the descriptor also unregisters it, so a failure is harmless.
             let _ = epoll::delete(&self.epoll, peer.connection.as_fd());
         }
         self.hot.retain(|hot| *hot != id);

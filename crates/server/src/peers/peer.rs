@@ -1,5 +1,4 @@
-//! One connection of the page server: a stranger that shakes hands, a station or another server, or one that gets its
-//! last word.
+//! The state of one connection of the page server: handshaking, open or closing.
 
 use std::time::{Duration, Instant};
 
@@ -11,50 +10,52 @@ use rustix::event::epoll::EventFlags;
 use super::PeerEventKind;
 use super::close_reason::CloseReason;
 
-/// Messages taken from a connection at a time, so that others have their turn.
+/// Maximum number of messages read from one connection at a time, for fairness.
 const MESSAGES_PER_READ: usize = 64;
-/// A stranger that takes longer to shake hands is turned away.
+/// A connection that has not completed its handshake after this long is dropped.
 pub(super) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Bytes that a peer may ask for beyond what its socket takes.
+/// Maximum number of bytes by which a peer's send queue may grow once its socket is full.
 const UNREAD_BYTES_MAX: usize = 1 << 20;
-/// The same for another page server. Replication has its own, larger window, and a leader that
-/// stopped reading on a saturated link would miss the acknowledgements that keep it in office.
+/// Like [`UNREAD_BYTES_MAX`], for another page server. Replication has its own, larger window, and
+/// a leader that stopped reading on a saturated link would miss the acknowledgments that it needs
+/// to remain leader.
 const SERVER_UNREAD_BYTES_MAX: usize = 128 << 20;
-/// Who has asked for more and does not read for so long is turned away.
+/// A peer is disconnected if its send queue exceeds the limit for this long.
 pub(super) const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A message that takes longer to arrive delays heartbeats noticeably.
 const SLOW_TRANSFER: Duration = Duration::from_millis(100);
 
-/// A way to take what a connection has received.
+/// A function that receives pending input on a connection.
 pub(super) type ReceiveFn = fn(&mut Connection) -> Result<bool, NetError>;
 
-/// One connection.
+/// One connection and its state.
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) connection: Connection,
-    /// What is at the other end, once it was let in.
+    /// The kind of peer, which is known after the handshake.
     pub(super) kind: ClientKind,
     /// When a message of another page server began to arrive, or was last reported as slow.
     pub(super) in_transit: Option<Instant>,
     pub(super) stage: Stage,
     pub(super) send_state: SendState,
-    /// What epoll tells of its socket.
+    /// The events that are currently registered with `epoll`.
     pub(super) interest: EventFlags,
 }
 
-/// Whether a peer takes what is sent to it.
+/// Whether a connection accepts outgoing data.
 #[derive(Debug)]
 pub(super) enum SendState {
     Ready,
-    /// The socket took less than was queued; epoll tells when it takes more.
+    /// The socket did not accept all queued data. `epoll` reports when it becomes writable.
     Blocked {
-        /// Only replies to a peer that goes on asking make the queue longer than this.
+        /// Limit of the send queue. Only replies to a peer that keeps sending requests can exceed
+        /// it.
         bytes_max: usize,
-        /// Since when it is longer.
+        /// When the send queue started to exceed `bytes_max`.
         exceeded_since: Option<Instant>,
     },
-    /// Nothing reaches the peer any more. What it said before is still taken.
+    /// Sending has failed. Messages that the peer sent earlier are still processed.
     Broken,
 }
 
@@ -65,18 +66,18 @@ pub(super) enum Stage {
         since: Instant,
     },
     Open,
-    /// It gets its last word; see [`close`](super::close).
+    /// The connection is being closed gracefully. See [`close`](super::close).
     Closing {
         since: Instant,
-        /// Everything is sent, and our side is shut down.
+        /// Whether all data has been sent and the write side has been shut down.
         is_flushed: bool,
-        /// It was never let in.
+        /// Whether the connection never completed its handshake.
         is_unauthenticated: bool,
     },
 }
 
-/// Lets all `peers` know that this process is about to sleep; returns whether it may. If not, they
-/// know that it is awake.
+/// Notifies all `peers` that this process is about to sleep. If it may not sleep, marks it as awake
+/// again and returns `false`.
 pub(super) fn prepare_sleep<'a>(peers: impl Iterator<Item = &'a Peer> + Clone) -> bool {
     let may_sleep = peers.clone().all(|peer| peer.connection.prepare_sleep());
     if !may_sleep {
@@ -85,7 +86,7 @@ pub(super) fn prepare_sleep<'a>(peers: impl Iterator<Item = &'a Peer> + Clone) -
     may_sleep
 }
 
-/// Lets all `peers` know that this process is awake.
+/// Notifies all `peers` that this process is awake.
 pub(super) fn mark_awake<'a>(peers: impl Iterator<Item = &'a Peer>) {
     peers.for_each(|peer| peer.connection.mark_awake());
 }
@@ -101,13 +102,13 @@ impl Peer {
         }
     }
 
-    /// Whether it has asked for so much without reading it that nothing more is taken from it.
+    /// Returns whether reading from the peer is suspended because its send queue exceeds the limit.
     pub(super) fn is_throttled(&self) -> bool {
         let is_full = matches!(self.send_state, SendState::Blocked { exceeded_since, .. } if exceeded_since.is_some());
         is_full && matches!(self.stage, Stage::Open)
     }
 
-    /// What epoll should tell of it.
+    /// Returns the events that should be registered with `epoll`.
     pub(super) fn desired_interest(&self) -> EventFlags {
         let mut flags = EventFlags::empty();
         flags.set(EventFlags::IN, !self.is_throttled());
@@ -116,7 +117,8 @@ impl Peer {
         flags
     }
 
-    /// Notes whether everything was `sent`; nothing if that failed.
+    /// Records the result of a send: whether the queue was flushed completely, or `None` if the
+    /// send failed.
     pub(super) fn update_send_state(&mut self, sent: Option<bool>) {
         let queued = self.connection.queued_bytes();
         self.send_state = match (sent, &self.send_state) {
@@ -144,7 +146,7 @@ impl Peer {
         };
     }
 
-    /// Why it is not waited for any longer, if it is late.
+    /// Returns the reason to drop the connection, if one of its timeouts has expired.
     pub(super) fn check_timeout(&self, now: Instant) -> Option<CloseReason> {
         let (since, limit, reason) = match (&self.stage, &self.send_state) {
             (Stage::Handshaking { since, .. }, _) => {
@@ -179,13 +181,14 @@ impl Peer {
         is_slow
     }
 
-    /// Takes what `receive` brings; returns whether there is more than is taken at a time.
+    /// Receives input and passes each message to `emit`. Returns `true` if it stopped at
+    /// [`MESSAGES_PER_READ`], so that more may be buffered.
     pub(super) fn read(
         &mut self,
         receive: ReceiveFn,
         mut emit: impl FnMut(PeerEventKind),
     ) -> Result<bool, CloseReason> {
-        // What is here already comes first; so no more than one read brings is ever here.
+        // Process buffered messages first, so that the buffer never holds more than one read.
         let has_more = matches!(self.stage, Stage::Open) && self.connection.has_frame();
         let received = match has_more {
             true => Ok(true),
@@ -193,7 +196,7 @@ impl Peer {
         };
         if let Stage::Handshaking { handshake, .. } = &mut self.stage {
             let progress = handshake.advance(&mut self.connection);
-            // A stranger that does not read its answer is not worth waiting for.
+            // Do not wait for an unauthenticated peer that does not read its reply.
             let _ = self.connection.flush();
             match progress? {
                 Progress::Waiting => {}
@@ -214,7 +217,7 @@ impl Peer {
                 };
                 let Some(message) = next else {
                     if received? && self.kind == ClientKind::Server && self.is_slow_transfer() {
-                        // A broken connection shows itself in the next read.
+                        // A broken connection is detected by the next read.
                         let _ = self.connection.send(&ToServer::Stalled);
                         emit(PeerEventKind::Server(ToServer::Stalled));
                     }
@@ -223,7 +226,7 @@ impl Peer {
                 self.in_transit = None;
                 emit(message);
             }
-            // Its end, too, is noticed behind the rest.
+            // A close is also reported only after the remaining messages.
             return Ok(true);
         }
         received?;

@@ -1,7 +1,9 @@
-//! Tells the other page servers that this one is alive while its event loop waits for the disk.
+//! Notifies the other page servers that this one is alive while its event loop is blocked on the
+//! disk.
 //!
-//! The loop lends its connections to a watchdog thread for each call that may block. A call that
-//! returns quickly costs two uncontended locks, and the watchdog never touches the connections.
+//! The loop moves its connections to a watchdog thread for the duration of each call that may
+//! block. A call that returns quickly costs two uncontended locks, and the watchdog never touches
+//! the connections.
 
 use std::io;
 use std::mem::take;
@@ -19,10 +21,10 @@ use tracing::warn;
 use super::Peers;
 use super::peer::{Peer, Stage};
 
-/// What the event loop shares with the watchdog.
+/// State shared between the event loop and the watchdog thread.
 #[derive(Default)]
 pub(super) struct WatchdogState {
-    /// Present during a call that may block.
+    /// The connections, present only during a call that may block.
     peers: Option<FxHashMap<ConnectionId, Peer>>,
     /// When the watchdog first saw the current call.
     noticed: Option<Instant>,
@@ -31,7 +33,8 @@ pub(super) struct WatchdogState {
 }
 
 impl Peers {
-    /// Starts the watchdog, which reports a stall every `period` and ends with this value.
+    /// Starts the watchdog, which reports an ongoing stall every `period`. It exits when `self` is
+    /// dropped.
     pub(super) fn start_watchdog(&mut self, period: Duration) -> io::Result<()> {
         let state = Arc::downgrade(self.watchdog.insert(Arc::default()));
         let watch = move || {
@@ -44,7 +47,8 @@ impl Peers {
         thread.spawn(watch).map(drop)
     }
 
-    /// Runs `call`, which may block on the disk. Sets [`stalled`](Self::stalled) if it did for long.
+    /// Runs `call`, which may block on the disk. Sets [`stalled`](Self::stalled) if it lasted a
+    /// whole watchdog period.
     pub(crate) fn blocking<T>(&mut self, call: impl FnOnce() -> T) -> T {
         let Some(state) = &self.watchdog else {
             return call();
@@ -52,7 +56,9 @@ impl Peers {
         lock(state).peers = Some(take(&mut self.peers));
         let result = call();
         let returned = take(&mut *lock(state));
-        self.peers = returned.peers.expect("the watchdog leaves them in place");
+        self.peers = returned
+            .peers
+            .expect("the watchdog never takes the connections");
         self.stalled |= returned.has_stalled;
         if let Some(took) = returned.noticed.map(|noticed| noticed.elapsed())
             && took > Duration::from_secs(1)

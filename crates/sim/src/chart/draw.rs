@@ -1,5 +1,5 @@
-//! Draws the events of a run, one after the other, and remembers what is still open: messages under
-//! way, transactions, processes that are down.
+//! Draws the events of a run chronologically. Tracks the elements that span several events:
+//! messages in flight, running transactions, and frozen or stopped processes.
 
 use std::collections::BTreeMap;
 
@@ -10,15 +10,15 @@ use super::svg::{CHAR_WIDTH, Canvas, fit};
 use crate::recorded_run::RecordedRun;
 use crate::trace::{AttemptResult, Entry, EntryKind, Lane, MessageClass};
 
-/// Half the width of a transaction's box, and of the bar of a frozen process.
+/// Half the width of a transaction's box, in pixels.
 const BOX_HALF_WIDTH: f64 = 6.0;
 const BAR_HALF_WIDTH: f64 = 10.0;
-/// Times closer together than this are written once, in pixels.
+/// Minimum vertical distance between two time labels, in pixels.
 const TIME_LABEL_SPACING: f64 = 13.0;
-/// How far a message gets that does not arrive, of its way.
+/// Length of the arrow of an undelivered message, as a fraction of the full distance.
 const LOST_ARROW_FRACTION: f64 = 0.6;
 
-/// Draws everything.
+/// Draws all events and the lane headers.
 pub(super) fn draw(run: &RecordedRun, layout: &Layout, canvas: &mut Canvas) {
     let is_whole = run.skipped == 0;
     let mut renderer = Renderer {
@@ -42,19 +42,19 @@ pub(super) fn draw(run: &RecordedRun, layout: &Layout, canvas: &mut Canvas) {
 struct Renderer<'a> {
     layout: &'a Layout,
     canvas: &'a mut Canvas,
-    /// Messages under way.
+    /// Messages in flight, by frame number.
     in_flight: BTreeMap<u64, Message<'a>>,
-    /// Transactions that have not ended, by station: since when, and at which snapshot.
+    /// Start position and snapshot of each station's running transaction.
     running: BTreeMap<usize, (f64, String)>,
-    /// Bars that have not ended: since when, and until when.
+    /// Start position and end time of each open freeze bar.
     frozen: BTreeMap<Lane, (f64, Time)>,
-    /// What the process of each lane is, and since when.
+    /// State of each lane's process, and the position at which that state began.
     processes: BTreeMap<Lane, (ProcessState, f64)>,
-    /// The last time that was written, and its height.
+    /// Text and position of the last time label.
     last_time_label: (String, f64),
 }
 
-/// What a lane's process is.
+/// State of a lane's process.
 #[derive(Clone, Copy)]
 enum ProcessState {
     NotStarted,
@@ -62,7 +62,7 @@ enum ProcessState {
     Down,
 }
 
-/// A message that has left.
+/// A message that has been sent.
 #[derive(Clone, Copy)]
 struct Message<'a> {
     from: Lane,
@@ -135,7 +135,7 @@ impl<'a> Renderer<'a> {
         }
     }
 
-    /// Everything that is still open ends where the chart does.
+    /// Ends all open elements at the bottom of the chart.
     fn close(&mut self, is_whole: bool) {
         let bottom = self.layout.bottom;
         for station in self.running.keys().copied().collect::<Vec<_>>() {
@@ -168,7 +168,7 @@ impl<'a> Renderer<'a> {
         self.canvas.labels.text("time", [62.0, y + 3.0], &text);
     }
 
-    /// What nobody in particular does.
+    /// Draws a note that belongs to no lane.
     fn note(&mut self, text: &str, y: f64) {
         let short = fit(text, self.layout.width - 100.0);
         let labels = &mut self.canvas.labels;
@@ -177,7 +177,7 @@ impl<'a> Renderer<'a> {
         });
     }
 
-    /// What happens to one lane: a mark, and a text on the side away from the leader.
+    /// Draws a marker on a lane, with text on the side that faces away from the leader.
     fn annotate(&mut self, mark: &str, lane: Lane, text: &str, title: &str, y: f64) {
         let x = self.layout.x(lane);
         let is_left = self.layout.is_left(lane);
@@ -195,7 +195,7 @@ impl<'a> Renderer<'a> {
         });
     }
 
-    /// A line through all lanes.
+    /// Draws a labeled horizontal rule across all lanes.
     fn rule(&mut self, [line, pill]: [&str; 2], text: &str, y: f64) {
         let (text, right) = (fit(text, 126.0), self.layout.width - 24.0);
         self.canvas.lanes.line(line, [70.0, y], [right, y]);
@@ -222,7 +222,7 @@ impl<'a> Renderer<'a> {
         self.label(&message, from, distance);
     }
 
-    /// A message that does not arrive: it is lost at `y`, or still under way.
+    /// Draws a message that is lost at `y` or is still in flight.
     fn draw_undelivered(&mut self, message: Message<'_>, y: f64, is_lost: bool) {
         let (from, to) = self.arrow_ends(&message, y);
         let distance = to[0] - from[0];
@@ -239,7 +239,7 @@ impl<'a> Renderer<'a> {
         self.label(&message, from, LOST_ARROW_FRACTION * distance.abs());
     }
 
-    /// Where an arrow begins and ends: beside the boxes on its lanes.
+    /// Returns the start and end points of an arrow, offset to clear the boxes on its lanes.
     fn arrow_ends(&self, message: &Message<'_>, y: f64) -> ([f64; 2], [f64; 2]) {
         let (from, to) = (self.layout.x(message.from), self.layout.x(message.to));
         let side = BOX_HALF_WIDTH * (to - from).signum();
@@ -259,7 +259,7 @@ impl<'a> Renderer<'a> {
         });
     }
 
-    /// A transaction is over, or the chart is.
+    /// Draws the box of a transaction. `result` is `None` if the transaction is still running.
     fn finish(&mut self, station: usize, result: Option<AttemptResult>, y: f64) {
         let Some((since, snapshot)) = self.running.remove(&station) else {
             return;
@@ -290,7 +290,7 @@ impl<'a> Renderer<'a> {
         }
     }
 
-    /// Draws a bar to where the process goes on, or ends.
+    /// Draws the freeze bar of a lane, up to the point where its process resumes or ends.
     fn end_freeze(&mut self, lane: Lane, y: f64) {
         let Some((since, until)) = self.frozen.remove(&lane) else {
             return;
@@ -307,10 +307,10 @@ impl<'a> Renderer<'a> {
         self.annotate("none", lane, "frozen", &title, since);
     }
 
-    /// The process of a lane starts or ends.
+    /// Records that a lane's process starts or ends, and draws the preceding lifeline segment.
     fn set_process_state(&mut self, lane: Lane, is_up: bool, y: f64) {
         self.end_freeze(lane, y);
-        // Of its first event in the chart, we learn what it was before.
+        // The first start or end in the chart implies the previous state.
         let before = (
             if is_up {
                 ProcessState::NotStarted

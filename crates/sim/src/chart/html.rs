@@ -1,5 +1,5 @@
-//! The chart as a page: zoom, hints without delay, and kinds of messages that can be hidden. It
-//! loads nothing from anywhere.
+//! Wraps the chart in a self-contained HTML page with zoom, tooltips and filters for message
+//! classes.
 
 use super::svg::escape;
 
@@ -14,13 +14,13 @@ pub(super) fn page(title: &str, svg: &str) -> String {
 }
 
 const TOOLS: &str = "<nav>
-<button id=\"out\" title=\"smaller\">−</button><button id=\"in\" title=\"larger\">+</button>
+<button id=\"out\" title=\"zoom out\">−</button><button id=\"in\" title=\"zoom in\">+</button>
 <label><input type=\"checkbox\" data-kind=\"session\" checked> session</label>
-<label><input type=\"checkbox\" data-kind=\"commit\" checked> commits and answers</label>
-<label><input type=\"checkbox\" data-kind=\"stream\" checked> changes</label>
+<label><input type=\"checkbox\" data-kind=\"commit\" checked> commits and replies</label>
+<label><input type=\"checkbox\" data-kind=\"stream\" checked> updates</label>
 <label><input type=\"checkbox\" data-kind=\"page\" checked> pages</label>
 <label><input type=\"checkbox\" data-kind=\"beat\" checked> heartbeats</label>
-<a href=\"#end\" id=\"last\">to the end</a>
+<a href=\"#end\" id=\"last\">jump to end</a>
 </nav>";
 
 const STYLE: &str = include_str!("page.css");

@@ -1,6 +1,6 @@
-//! Where everything of a chart stands: a column for each lane, and a row for each event that needs
-//! one. Time goes downwards, but not evenly: a pause takes as much room as its logarithm, so that
-//! microseconds can be read and seconds do not fill the page.
+//! Chart layout: one column per lane and one row per event. The time axis is not linear. The gap
+//! between two events grows with the logarithm of the elapsed time, so that microseconds are
+//! visible and seconds do not fill the page.
 
 use std::collections::BTreeSet;
 
@@ -8,19 +8,19 @@ use plurix_protocol::{Span, Time};
 
 use crate::trace::{Entry, EntryKind, Lane};
 
-/// Left of the lanes: times and faults. Right of them: what stations on the right do.
+/// Width of the side margins, in pixels. They hold times, faults and the outer lanes' annotations.
 pub(super) const MARGIN: f64 = 214.0;
-/// Above the lanes: title and names.
+/// Height of the title and the lane headers, in pixels.
 pub(super) const HEADER_HEIGHT: f64 = 96.0;
-/// A pause of ten times the length takes so much more.
+/// Additional height for each tenfold increase of the time between two events.
 const PIXELS_PER_DECADE: f64 = 7.0;
 
-/// The places of everything.
+/// Positions of all lanes and events.
 pub(super) struct Layout {
     /// From left to right: half of the stations, the leader, the other half.
     lanes: Vec<Lane>,
     gap: f64,
-    /// Time and height of each entry.
+    /// Time and vertical position of each entry.
     rows: Vec<(Time, f64)>,
     pub(super) bottom: f64,
     pub(super) width: f64,
@@ -72,23 +72,23 @@ impl Layout {
         self.gap
     }
 
-    /// The column of a lane.
+    /// Returns the horizontal position of a lane.
     pub(super) fn x(&self, lane: Lane) -> f64 {
         let at = self.lanes.iter().position(|other| *other == lane);
         MARGIN + self.gap * at.unwrap_or_default() as f64
     }
 
-    /// Whether a lane's remarks stand on its left: away from the leader.
+    /// Returns whether a lane is left of the leader, so that its annotations are drawn on the left.
     pub(super) fn is_left(&self, lane: Lane) -> bool {
         self.x(lane) < self.x(Lane::Leader)
     }
 
-    /// The row of an entry.
+    /// Returns the vertical position of an entry.
     pub(super) fn row(&self, index: usize) -> f64 {
         self.rows[index].1
     }
 
-    /// The height of a moment at which nothing need have happened.
+    /// Returns the vertical position of any time, interpolated between the adjacent entries.
     pub(super) fn y(&self, time: Time) -> f64 {
         let after = self.rows.partition_point(|(other, _)| *other < time);
         let Some((next, low)) = self.rows.get(after) else {
@@ -102,7 +102,7 @@ impl Layout {
     }
 }
 
-/// The lane that an event needs beside the leader's, if any.
+/// Returns the lane that an event needs in addition to the leader's, if any.
 fn lane(kind: &EntryKind) -> Option<Lane> {
     match *kind {
         EntryKind::Sent { from, to, .. } => Some(from.max(to)),
@@ -126,7 +126,7 @@ fn gap_height(span: Span) -> f64 {
     PIXELS_PER_DECADE * (1.0 + span.0 as f64 / 1000.0).log10()
 }
 
-/// The room that an event needs above and below its row.
+/// Returns the space that an event needs above and below its row.
 fn height(kind: &EntryKind) -> [f64; 2] {
     match kind {
         EntryKind::Dropped { .. } => [0.0, 0.0],

@@ -1,4 +1,5 @@
-//! A run as a message sequence chart: a lane for the leader and each station, time downwards.
+//! Renders a run as a message sequence chart, with one lane for the leader and one per station.
+//! Time runs downward.
 //!
 //! ```text
 //!    station 0         leader          station 1
@@ -6,8 +7,8 @@
 //!      [#] c7             |                |         a transaction at snapshot c7 ...
 //!      [#]--commit------->|                |
 //!      [#]                * c8             |         logged
-//!      [#]<---------answer|---delta------->|
-//!    c8 |                 |     x---fetch--|         lost on its way
+//!      [#]<----------reply|---delta------->|
+//!    c8 |                 |     x---fetch--|         lost in flight
 //! ```
 //!
 //! Source of the notation: ITU-T Z.120, Message Sequence Chart.
@@ -24,11 +25,12 @@ use draw::draw;
 use layout::Layout;
 use svg::{Canvas, escape, wrap};
 
-/// The look, shared by both formats. Colours have names, so that a page can change them.
+/// The style sheet of the SVG and HTML output. Colors are CSS variables, so that a page can
+/// override them.
 const STYLE: &str = include_str!("chart.css");
 
 impl RecordedRun {
-    /// The chart as an SVG document.
+    /// Renders the chart as an SVG document.
     #[must_use]
     pub fn svg(&self) -> String {
         let layout = self.layout();
@@ -57,13 +59,13 @@ impl RecordedRun {
         svg
     }
 
-    /// The chart as a page that needs nothing else.
+    /// Renders the chart as a self-contained HTML page.
     #[must_use]
     pub fn html(&self) -> String {
         html::page(&self.title(), &self.svg())
     }
 
-    /// The events as lines, and the violation.
+    /// Renders the events as text, followed by the violation if there is one.
     #[must_use]
     pub fn text(&self) -> String {
         let mut text: String = self.lines().map(|line| line + "\n").collect();
@@ -91,7 +93,7 @@ impl RecordedRun {
         )
     }
 
-    /// Draws what the oracle saw below everything else; returns how much room that takes.
+    /// Draws the violation below the chart and returns the height that it occupies.
     fn draw_violation(&self, layout: &Layout, canvas: &mut Canvas) -> f64 {
         let Some(failure) = &self.report.failure else {
             return 0.0;

@@ -1,11 +1,11 @@
-//! SVG as text: escaped, rounded to what the eye can see, in layers that lie over one another.
+//! A minimal SVG writer with layers, XML escaping and rounded coordinates.
 
 use std::fmt::{Display, Write as _};
 
-/// A width of the monospaced font at which texts are set, in pixels for each character.
+/// Width of one character of the chart's monospace font, in pixels.
 pub(super) const CHAR_WIDTH: f64 = 5.45;
 
-/// What is drawn, from the lowest layer to the highest.
+/// The layers of a drawing, from bottom to top.
 #[derive(Debug, Default)]
 pub(super) struct Canvas {
     pub(super) lanes: Layer,
@@ -22,13 +22,12 @@ impl Canvas {
     }
 }
 
-/// One layer.
+/// The SVG markup of one layer.
 #[derive(Debug, Default)]
 pub(super) struct Layer(String);
 
 impl Layer {
-    /// Everything that `draw` draws belongs together, and explains itself by `title` when pointed
-    /// at.
+    /// Wraps the elements that `draw` adds in a group whose tooltip is `title`.
     pub(super) fn group(&mut self, class: &str, title: &str, draw: impl FnOnce(&mut Self)) {
         let title = escape(title);
         self.put(format_args!("<g class=\"{class}\"><title>{title}</title>"));
@@ -43,7 +42,7 @@ impl Layer {
         ));
     }
 
-    /// The head of an arrow that comes from `from` and points at `to`.
+    /// Draws the head of an arrow from `from` to `to`.
     pub(super) fn arrowhead(&mut self, class: &str, from: [f64; 2], to: [f64; 2]) {
         let (dx, dy) = (to[0] - from[0], to[1] - from[1]);
         let length = dx.hypot(dy).max(1.0);
@@ -63,7 +62,7 @@ impl Layer {
         ));
     }
 
-    /// A cross: what was on its way ends here.
+    /// Draws a cross, which marks a lost message or the end of a process.
     pub(super) fn cross(&mut self, class: &str, [x, y]: [f64; 2]) {
         let [l, r, t, b] = [x - 4.0, x + 4.0, y - 4.0, y + 4.0].map(round);
         self.put(format_args!(
@@ -85,7 +84,7 @@ impl Layer {
         ));
     }
 
-    /// Text that begins at the point, or ends there if the class says so.
+    /// Draws text that starts at the given point, or ends there if `class` right-aligns it.
     pub(super) fn text(&mut self, class: &str, [x, y]: [f64; 2], text: &str) {
         let (x, y, text) = (round(x), round(y), escape(text));
         self.put(format_args!(
@@ -99,12 +98,12 @@ impl Layer {
     }
 }
 
-/// A tenth of a pixel is enough, and makes files small.
+/// Rounds to a tenth of a pixel, to keep files small.
 fn round(value: f64) -> f64 {
     (value * 10.0).round() / 10.0
 }
 
-/// The beginning of a text, as far as `pixels` reach.
+/// Truncates `text` with an ellipsis to a width of `pixels`.
 pub(super) fn fit(text: &str, pixels: f64) -> String {
     let max_chars = (pixels / CHAR_WIDTH).max(4.0) as usize;
     if text.chars().count() <= max_chars {
@@ -113,7 +112,7 @@ pub(super) fn fit(text: &str, pixels: f64) -> String {
     text.chars().take(max_chars - 1).chain(['…']).collect()
 }
 
-/// Breaks a text into lines of at most `pixels`, at spaces where it can.
+/// Wraps `text` to a width of `pixels`, breaking at spaces where possible.
 pub(super) fn wrap(text: &str, pixels: f64) -> Vec<String> {
     let max_chars = (pixels / CHAR_WIDTH).max(8.0) as usize;
     let mut lines = vec![String::new()];
@@ -136,7 +135,7 @@ pub(super) fn wrap(text: &str, pixels: f64) -> Vec<String> {
     lines
 }
 
-/// Text as XML can hold it, between tags or in an attribute.
+/// Escapes `text` for use in XML content or attributes.
 pub(super) fn escape(text: &str) -> String {
     let mut escaped = String::with_capacity(text.len());
     for character in text.chars() {
@@ -147,7 +146,7 @@ pub(super) fn escape(text: &str) -> String {
             '"' => escaped.push_str("&quot;"),
             '\'' => escaped.push_str("&#39;"),
             '\n' | '\t' => escaped.push(character),
-            // XML 1.0, section 2.2, has no way to write these.
+            // XML 1.0 (section 2.2) cannot represent these characters.
             '\u{fffe}' | '\u{ffff}' => escaped.push('\u{fffd}'),
             other if other.is_control() => escaped.push('\u{fffd}'),
             other => escaped.push(other),

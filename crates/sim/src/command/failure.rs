@@ -1,5 +1,5 @@
-//! The report of a failure: what the oracle saw, the smallest run that shows it, the end of that
-//! run's trace, and the commands that repeat it.
+//! Reports a failure: the violation, the smallest run that reproduces it, the tail of that run's
+//! trace, and the commands to reproduce it.
 
 use std::io::IsTerminal as _;
 
@@ -8,11 +8,11 @@ use plurix_sim::{Options, Progress, Report, Target, record, shrink};
 use super::{now, write_trace};
 use crate::RunArgs;
 
-/// Lines of the trace in the report.
+/// Number of trace lines in the report.
 const TAIL_LINES: usize = 40;
 
-/// Prints the report to the standard error; shrinks the run first unless it `skip_shrinking`, and writes
-/// the chart of the shrunk run if a file is asked for.
+/// Prints the failure report to standard error. Shrinks the run first unless `skip_shrinking` is
+/// set, and writes the trace of the shrunk run if a file was requested.
 pub(crate) fn report_failure(
     failed: Report,
     arguments: &RunArgs,
@@ -24,7 +24,7 @@ pub(crate) fn report_failure(
     };
     eprintln!("\nseed {} failed: {failure}", failed.seed);
     let original = command(&failed, arguments, options);
-    // Two runs that differ need not fail a third time.
+    // A determinism failure may not recur, so it cannot be shrunk.
     let skip_shrinking = skip_shrinking || arguments.shrink.no_shrink || arguments.twice;
     let (before, report) = if skip_shrinking {
         (None, failed)
@@ -40,7 +40,7 @@ pub(crate) fn report_failure(
     };
     let last = arguments.output.trace_last.max(TAIL_LINES);
     let recorded = record(report.seed, &masked, last, false);
-    eprintln!("\nThe end of its trace, times in milliseconds:");
+    eprintln!("\nLast trace events (times in milliseconds):");
     let lines: Vec<String> = recorded.lines().collect();
     for line in &lines[lines.len().saturating_sub(TAIL_LINES)..] {
         eprintln!("{line}");
@@ -53,22 +53,22 @@ pub(crate) fn report_failure(
     }
     if let Some(file) = arguments.trace_file().filter(|_| !skip_shrinking) {
         write_trace(&recorded, file)?;
-        eprintln!("{} shows the shrunk run.", file.display());
+        eprintln!("Wrote the shrunk run to {}.", file.display());
     }
     let shortest = command(&report, arguments, options);
     if shortest == original {
-        eprintln!("\nRepeat it with\n  {original}");
+        eprintln!("\nTo reproduce the run:\n  {original}");
     } else {
-        eprintln!("\nRepeat the run that failed with\n  {original}");
-        eprintln!("and the shrunk one with\n  {shortest}");
+        eprintln!("\nTo reproduce the original run:\n  {original}");
+        eprintln!("To reproduce the shrunk run:\n  {shortest}");
     }
     eprintln!("Add --trace to print every event, or --trace run.html for a chart.");
     Ok(())
 }
 
-/// The command that repeats exactly this run.
+/// Returns the command line that reproduces this run.
 fn command(report: &Report, arguments: &RunArgs, options: &Options) -> String {
-    // Only a build of its own has bugs to plant.
+    // Mutants are only available in a separate build.
     let (program, mutant) = match arguments.canary {
         Some(bug) => (
             "target/canary/quick/plurix-sim",
@@ -122,7 +122,7 @@ fn shrink_with_progress(failed: Report, arguments: &RunArgs, options: &Options) 
         progress.runs < runs_max && now() - started < time_max
     };
     eprintln!(
-        "Shrinking it, by at most {runs_max} runs and {} s.",
+        "Shrinking (at most {runs_max} runs and {} s).",
         time_max.as_secs()
     );
     let report = shrink(failed, options, &mut should_continue);

@@ -1,4 +1,4 @@
-//! Runs many seeds until one fails, their number or the time is up, or somebody presses Ctrl-C.
+//! Runs seeds until one fails, the seed count or time limit is reached, or the user presses Ctrl-C.
 
 use std::num::NonZeroUsize;
 use std::ops::{ControlFlow, Range};
@@ -13,13 +13,13 @@ use super::summary::{Totals, progress_line};
 use super::{failure, pool};
 use crate::{RunArgs, SeedArgs};
 
-/// What a shell expects of a command that was ended by Ctrl-C.
+/// Conventional exit code after Ctrl-C (128 + SIGINT).
 const INTERRUPTED: u8 = 130;
 
 pub(crate) fn run(arguments: &RunArgs, options: &Options) -> anyhow::Result<ExitCode> {
     let interrupted = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(signal_hook::consts::SIGINT, interrupted.clone())
-        .context("cannot watch for Ctrl-C")?;
+        .context("cannot install the Ctrl-C handler")?;
     let seeds = seeds(&arguments.seeds);
     let jobs = jobs(&arguments.seeds);
     let run = |seed| match arguments.twice {
@@ -59,7 +59,7 @@ pub(crate) fn run(arguments: &RunArgs, options: &Options) -> anyhow::Result<Exit
         return Ok(ExitCode::FAILURE);
     }
     if interrupted.load(Ordering::Relaxed) {
-        eprintln!("ended by Ctrl-C");
+        eprintln!("interrupted by Ctrl-C");
         return Ok(ExitCode::from(INTERRUPTED));
     }
     Ok(ExitCode::SUCCESS)
@@ -71,17 +71,17 @@ fn seeds(args: &SeedArgs) -> Range<u64> {
         (None, None) => 1,
         (None, Some(_)) => {
             let from = seed_from_clock();
-            eprintln!("fresh seeds, from {from}; the same again with --from {from}");
+            eprintln!("starting at seed {from}; use --from {from} to repeat these seeds");
             from
         }
     };
     from..from.saturating_add(args.seeds.unwrap_or(u64::MAX))
 }
 
-/// A seed that hardly anybody has tried before, short enough to be typed.
+/// Returns a seed that is unlikely to have been run before and is short enough to type.
 #[allow(
     clippy::disallowed_methods,
-    reason = "which seeds are run is chosen here; what they do is not"
+    reason = "the clock selects the seeds but does not affect their runs"
 )]
 fn seed_from_clock() -> u64 {
     let since = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
@@ -92,7 +92,7 @@ fn jobs(args: &SeedArgs) -> usize {
     args.jobs.map_or_else(cores, NonZeroUsize::get)
 }
 
-/// Processors that this process may use.
+/// Returns the number of CPUs available to this process.
 pub(crate) fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }

@@ -1,5 +1,5 @@
-//! What the command does. Clocks, threads, signals and files are here, and only here: nothing of
-//! them reaches a run.
+//! Implementation of the commands. Real clocks, threads, signals and files are confined to this
+//! module and never affect a run.
 
 pub(crate) mod failure;
 pub(crate) mod many_seeds;
@@ -16,13 +16,13 @@ use plurix_sim::RecordedRun;
 
 #[allow(
     clippy::disallowed_methods,
-    reason = "how fast the simulator is, is not part of what it simulates"
+    reason = "wall-clock time only measures the simulator and does not affect a run"
 )]
 pub(crate) fn now() -> Instant {
     Instant::now()
 }
 
-/// Reads `90s`, `3m`, `1h`, or seconds without a unit.
+/// Parses a duration such as `90s`, `3m` or `1h`. A number without a unit means seconds.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let seconds = match &text[digits.len()..] {
@@ -30,29 +30,27 @@ pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
         "m" => 60,
         "h" => 3600,
         _ => {
-            return Err(format!(
-                "{text:?} has no unit that is known here: s, m or h"
-            ));
+            return Err(format!("unknown unit in {text:?}: expected s, m or h"));
         }
     };
-    let count: u64 = digits
-        .parse()
-        .map_err(|_| format!("{text:?} is no whole number with a unit: 90s, 3m, 1h"))?;
-    let seconds = count.checked_mul(seconds).ok_or("that is too long")?;
+    let count: u64 = digits.parse().map_err(|_| {
+        format!("invalid duration {text:?}: expected a value such as 90s, 3m or 1h")
+    })?;
+    let seconds = count.checked_mul(seconds).ok_or("duration is too large")?;
     Ok(Duration::from_secs(seconds))
 }
 
-/// Reads the name of a trace's file, which says its format; `-` is no file.
+/// Parses the path of a trace file, whose extension selects the format. `-` means standard output.
 pub(crate) fn parse_trace(text: &str) -> Result<PathBuf, String> {
     let extension = Path::new(text).extension().and_then(|e| e.to_str());
     match extension {
         Some("html" | "svg" | "txt") => Ok(text.into()),
         _ if text == "-" => Ok(text.into()),
-        _ => Err("its name says no format; end it in .html, .svg or .txt".to_owned()),
+        _ => Err("unknown trace format: the file name must end in .html, .svg or .txt".to_owned()),
     }
 }
 
-/// Writes the story in the format that the file's name asks for.
+/// Writes a recorded run to `file`, in the format that its extension selects.
 pub(crate) fn write_trace(run: &RecordedRun, file: &Path) -> anyhow::Result<()> {
     let extension = file.extension().and_then(|e| e.to_str());
     let text = match extension {

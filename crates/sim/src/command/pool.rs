@@ -1,9 +1,9 @@
-//! Runs things by number, such as seeds, on several threads, each on one of them; what comes out does not
-//! depend on how many there are, because reports are handed on in the order of the numbers.
+//! A thread pool that runs numbered work items, such as seeds. Results are delivered in numerical
+//! order, so the output does not depend on the number of threads.
 //!
 //! ```text
-//!   next one --> worker ---+
-//!             --> worker --+--> reports, as they come --> in order --> caller: go on, or stop
+//!   next item --> worker --+
+//!             --> worker --+--> results, unordered --> reorder --> caller: continue or stop
 //!             --> worker --+
 //! ```
 
@@ -13,15 +13,17 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc;
 use std::time::Duration;
 
-/// So often the caller is asked even if none is done.
+/// Maximum interval between two callbacks while no result is ready.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Calls `run` with each of the `numbers`, on `jobs` threads. Calls `on_result` with what it returns, in order, and with
-/// nothing now and then; after that has returned `Break`, what has begun is still finished and
-/// reported, unless a report was what it broke at.
+/// Calls `run` for each of `numbers` on `jobs` threads, and passes the results to `on_result` in
+/// numerical order. Also calls `on_result(None)` periodically.
+///
+/// If `on_result(None)` returns `Break`, items that have started still finish and are reported. If
+/// `on_result` returns `Break` for a result, no further results are reported.
 #[allow(
     clippy::disallowed_methods,
-    reason = "each run stays on one thread, and knows of no other"
+    reason = "each run is confined to one thread and shares no state"
 )]
 pub(crate) fn run<R: Send>(
     numbers: Range<u64>,

@@ -1,4 +1,4 @@
-//! Measures what a commit costs with few and with many stations, and prints it as a table.
+//! Measures the cost of a commit for several cluster sizes and prints a table.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -7,15 +7,15 @@ use plurix_sim::{ScaleMetrics, measure_scale};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// A name, and what stands in its row.
+/// A table row: its label and the function that computes its value.
 type Row = (&'static str, fn(&ScaleMetrics) -> f64);
 
-/// Bytes a second that a link of 10 Gbit/s carries.
+/// Bandwidth of a 10 Gbit/s link.
 const LINK_BYTES_PER_SECOND: f64 = 1.25e9;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct ScaleOptions {
-    /// So many stations; each number is measured for itself.
+    /// Numbers of stations to measure, each in a separate run.
     #[arg(
         long,
         value_name = "LIST",
@@ -23,13 +23,13 @@ pub(crate) struct ScaleOptions {
         default_value = "10,100,1000"
     )]
     stations: Vec<u16>,
-    /// Measure so many commits.
+    /// Number of commits to measure.
     #[arg(long, value_name = "N", default_value_t = 50_000)]
     commits: u64,
-    /// Take the median of so many measurements, by the leader's work.
+    /// Number of repetitions. The one with the median leader CPU time is reported.
     #[arg(long, value_name = "N", default_value_t = 3)]
     rounds: usize,
-    /// Print JSON, an object for each number of stations.
+    /// Print one JSON object per number of stations.
     #[arg(long)]
     json: bool,
 }
@@ -37,7 +37,7 @@ pub(crate) struct ScaleOptions {
 pub(crate) fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
     anyhow::ensure!(
         !options.stations.contains(&0) && options.rounds > 0 && options.commits > 0,
-        "stations, rounds and commits are counted from 1"
+        "--stations, --rounds and --commits must be at least 1"
     );
     let mut all = Vec::new();
     for stations in &options.stations {
@@ -56,7 +56,7 @@ pub(crate) fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// What this thread has computed so far; whoever else uses the machine does not count.
+/// Returns the CPU time of this thread, which excludes other load on the machine.
 fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
     Duration::new(
@@ -67,7 +67,7 @@ fn thread_cpu_time() -> Duration {
 
 fn print(all: &[ScaleMetrics]) {
     println!(
-        "| for each commit | {} |",
+        "| per commit | {} |",
         cells(all, |f| format!("{} stations", f.stations))
     );
     println!("|---|{}", "---|".repeat(all.len()));
@@ -80,7 +80,7 @@ fn print(all: &[ScaleMetrics]) {
             f.per_commit(f.to_stations.messages)
         }),
         ("bytes to stations", |f| f.per_commit(f.to_stations.bytes)),
-        ("deltas: holders reached", |f| f.per_commit(f.deltas)),
+        ("deltas sent to holders", |f| f.per_commit(f.deltas)),
         ("batches", |f| f.per_commit(f.batches)),
         ("leader's state machine, µs", |f| {
             f.per_commit(f.leader_ns) / 1e3
@@ -102,11 +102,11 @@ fn print(all: &[ScaleMetrics]) {
         ))
     );
     println!(
-        "| one core ends at, commits/s | {} |",
+        "| limit of one core, commits/s | {} |",
         cells(all, |f| format!("{:.0}", cpu_limit(f)))
     );
     println!(
-        "| 10 Gbit/s end at, commits/s | {} |",
+        "| limit of a 10 Gbit/s link, commits/s | {} |",
         cells(all, |f| format!("{:.0}", link_limit(f)))
     );
 }
@@ -115,12 +115,12 @@ fn cells(all: &[ScaleMetrics], cell: impl Fn(&ScaleMetrics) -> String) -> String
     all.iter().map(cell).collect::<Vec<_>>().join(" | ")
 }
 
-/// What one core could order if it did nothing else.
+/// Returns the commits per second at which the leader would saturate one core.
 fn cpu_limit(figures: &ScaleMetrics) -> f64 {
     1e9 / figures.per_commit(figures.leader_ns + figures.codec_ns)
 }
 
-/// What the leader's link could carry.
+/// Returns the commits per second at which the leader would saturate its network link.
 fn link_limit(figures: &ScaleMetrics) -> f64 {
     LINK_BYTES_PER_SECOND
         / figures.per_commit(figures.to_stations.bytes.max(figures.to_leader.bytes))

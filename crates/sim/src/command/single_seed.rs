@@ -1,4 +1,4 @@
-//! Runs one seed: with a summary, its trace, or what went wrong.
+//! Runs one seed and prints its summary, its trace or its failure report.
 
 use std::process::ExitCode;
 
@@ -21,7 +21,7 @@ pub(crate) fn run(arguments: &RunArgs, options: &Options) -> anyhow::Result<Exit
     if report.failure.is_none() {
         return Ok(ExitCode::SUCCESS);
     }
-    // Who asks for a trace wants to see this very run.
+    // With `--trace`, the user wants to see this exact run, so it is not shrunk.
     failure::report_failure(report, arguments, options, arguments.output.trace.is_some())?;
     Ok(ExitCode::FAILURE)
 }
@@ -36,7 +36,7 @@ fn trace_or_run(arguments: &RunArgs, options: &Options) -> anyhow::Result<Report
     };
     let recorded = record(seed, options, arguments.output.trace_last, false);
     write_trace(&recorded, file)?;
-    eprintln!("{} shows the run", file.display());
+    eprintln!("wrote the trace to {}", file.display());
     Ok(recorded.report)
 }
 
@@ -44,7 +44,7 @@ fn summarize(report: &Report) {
     let stats = &report.stats;
     println!(
         "seed {}: trace {}, {} events, {:.3} s virtual, {} attempts, {} commits, {} conflicts, \
-         {} misses, {} faults, {} leader ends, {} crashes",
+         {} misses, {} faults, {} leader exits, {} crashes",
         report.seed,
         report.trace_hash,
         stats.events,
@@ -62,7 +62,8 @@ fn summarize(report: &Report) {
 fn summarize_team(report: &Report) {
     let stats = &report.stats;
     println!(
-        "seed {}: trace {}, {} events, {:.3} ms virtual, {} stations, {} steps, {} misses, {} faults",
+        "seed {}: trace {}, {} events, {:.3} ms virtual, {} stations, {} steps, {} misses, \
+         {} faults",
         report.seed,
         report.trace_hash,
         stats.events,

@@ -1,4 +1,4 @@
-//! What many seeds did together: a line while they run, and a table at the end.
+//! Aggregates the results of many seeds into a progress line and a final summary.
 
 use std::collections::BTreeMap;
 use std::io::IsTerminal as _;
@@ -10,11 +10,11 @@ use serde::Serialize;
 
 use super::now;
 
-/// How often the line is renewed on a terminal, and printed anew elsewhere.
+/// Interval between progress updates on a terminal. `LOG_INTERVAL` applies to other outputs.
 const TERMINAL_REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 const LOG_INTERVAL: Duration = Duration::from_secs(20);
 
-/// The sum of all runs so far.
+/// Totals over all completed runs.
 #[derive(Debug)]
 pub(super) struct Totals {
     seeds: Range<u64>,
@@ -81,7 +81,7 @@ impl Totals {
         }
     }
 
-    /// Prints what all of them did.
+    /// Prints the final summary.
     pub(super) fn print(&self, failed: bool, json: bool) -> anyhow::Result<()> {
         clear_line();
         let summary = self.summary(failed);
@@ -96,11 +96,11 @@ impl Totals {
         };
         let (seeds, from, stats) = (summary.seeds, summary.first_seed, summary.stats);
         println!(
-            "{seeds} seeds from {from} in {:.1} s, {} at a time: {end}",
+            "{seeds} seeds from {from} in {:.1} s, {} in parallel: {end}",
             summary.seconds, summary.jobs
         );
         println!(
-            "  {} events, {:.0} a second; {:.3} virtual hours, {:.2} in a real minute",
+            "  {} events, {:.0} per second; {:.3} virtual hours, {:.2} per real minute",
             stats.events,
             summary.events_per_second,
             summary.virtual_hours,
@@ -113,7 +113,7 @@ impl Totals {
             Target::Cluster => print_transactions(stats),
             Target::Team => println!("  {} misses, {} bytes sent", stats.misses, stats.bytes),
             Target::Servers => println!(
-                "  {} commits, {} answered, {} reads, {} ends of processes",
+                "  {} commits, {} acknowledged, {} reads, {} server exits",
                 stats.commits, stats.acknowledged, stats.read_only, stats.leader_exits
             ),
         }
@@ -123,7 +123,7 @@ impl Totals {
             format_counts(&stats.faults_by_kind)
         );
         println!("  scripts: {}", format_counts(&stats.scripts));
-        println!("  edges reached, in all:");
+        println!("  coverage (total hits):");
         let points = match self.target {
             Target::Cluster => CoveragePoint::CLUSTER.to_vec(),
             Target::Team => [CoveragePoint::TEAM, &[CoveragePoint::CheckpointTaken]].concat(),
@@ -161,9 +161,8 @@ fn format_counts(counts: &BTreeMap<&'static str, u64>) -> String {
 
 fn print_transactions(stats: &RunStats) {
     println!(
-        "  {} transactions: {} commits, {} conflicts, {} only read, {} aborted, {} lost, \
-             {} of unknown fate; {} misses; {} entries of outboxes delivered; {} operations on \
-             collections",
+        "  {} transactions: {} commits, {} conflicts, {} read-only, {} aborted, {} lost, \
+         {} with unknown outcome; {} misses; {} outbox deliveries; {} collection operations",
         stats.attempts,
         stats.commits,
         stats.conflicts,
@@ -176,12 +175,12 @@ fn print_transactions(stats: &RunStats) {
         stats.operations
     );
     println!(
-        "  histories judged by what programs saw alone: {} explained, {} undecided, {} went back",
+        "  black-box histories: {} valid, {} undecided, {} skipped after a rollback",
         stats.histories_valid, stats.histories_undecided, stats.histories_rolled_back
     );
 }
 
-/// Shows now and then how far it is.
+/// Prints the progress line if its interval has elapsed.
 pub(super) fn progress_line(totals: &mut Totals, json: bool) {
     let terminal = std::io::stderr().is_terminal();
     let interval = if terminal {
@@ -199,7 +198,7 @@ pub(super) fn progress_line(totals: &mut Totals, json: bool) {
     };
     let summary = totals.summary(false);
     let line = format!(
-        "{}{of} seeds: {:.0} events/s, {:.2} virtual hours a minute, {} commits, {} faults",
+        "{}{of} seeds: {:.0} events/s, {:.2} virtual hours per minute, {} commits, {} faults",
         totals.done,
         summary.events_per_second,
         summary.virtual_hours_per_minute,

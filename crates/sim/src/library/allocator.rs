@@ -1,6 +1,6 @@
-//! Allocates blocks of all sizes, fills each with a pattern of its own, looks at it later and frees
-//! it. A block that two have is found by its pattern; a block that nobody has, by the count of the
-//! allocator.
+//! Allocator workload: allocates blocks of various sizes, fills each with a unique pattern, and
+//! later verifies and frees it. The patterns reveal overlapping allocations, and the allocator's
+//! block count reveals leaks.
 
 use plurix::{Ptr, Result, Station, plain};
 
@@ -8,12 +8,12 @@ use super::program::{Program, ProgramRandom};
 use super::report::Env;
 
 const ORACLE: &str = "allocator";
-/// Blocks that one station has at most.
+/// Maximum number of live blocks per station.
 const BLOCKS: usize = 24;
-/// The longest block, in words: four pages.
+/// Maximum size of a block, in words (four pages).
 const WORDS_MAX: u64 = 2048;
 
-/// One block, if there is one, and the word that it is full of.
+/// A block, or a null pointer, and the pattern that fills it.
 #[plain]
 #[derive(Default)]
 struct Slot {
@@ -21,7 +21,7 @@ struct Slot {
     pattern: u64,
 }
 
-/// The program of one station.
+/// A program that allocates and frees blocks.
 #[derive(Debug)]
 pub(super) struct AllocatorChurn {
     root: String,
@@ -35,7 +35,7 @@ impl AllocatorChurn {
     }
 }
 
-/// A block that is not as its station left it.
+/// Returns the index of the first word of `block` that differs from `pattern`.
 fn find_mismatch(block: &[u64], pattern: u64) -> Option<usize> {
     block.iter().position(|word| *word != pattern)
 }
@@ -79,14 +79,14 @@ impl Program for AllocatorChurn {
         if let Some((block, word, pattern)) = found {
             env.report_violation(
                 ORACLE,
-                format!("word {word} of the block at {block:#x} is not {pattern:#x} any more"),
+                format!("word {word} of the block at {block:#x} is no longer {pattern:#x}"),
             );
         }
         Ok(())
     }
 
-    /// Every block is somebody's, and as it was left: each root has a block of its own, beside what
-    /// it stands for.
+    /// Checks that every allocated block is reachable and intact. Each root accounts for two
+    /// blocks: its directory entry and its value.
     fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         let roots = station.roots()?;
         let (mut blocks, mut corrupted) = (0u64, None);
@@ -118,7 +118,10 @@ impl Program for AllocatorChurn {
         if usage.blocks != blocks {
             env.report_violation(
                 ORACLE,
-                format!("{blocks} blocks are known, {} are allocated", usage.blocks),
+                format!(
+                    "{blocks} blocks are reachable, but {} are allocated",
+                    usage.blocks
+                ),
             );
         }
         Ok(())

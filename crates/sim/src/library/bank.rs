@@ -1,5 +1,5 @@
-//! Transfers between accounts: the sum of all is the same at every commit, so every reader of all
-//! accounts must find it.
+//! Workload of transfers between accounts. Every commit preserves the total balance, so a
+//! transaction that reads all accounts must always find that total.
 
 use plurix::{Ptr, Result, Station};
 
@@ -9,14 +9,14 @@ use super::report::{Env, RecordedTx};
 const ORACLE: &str = "bank";
 const ROOT: &str = "accounts";
 const ACCOUNTS: usize = 48;
-/// What is in each account at first.
+/// Initial balance of each account.
 const BALANCE: u64 = 1_000;
 
-/// The program of one station.
+/// A program that makes transfers and audits the total.
 #[derive(Debug)]
 pub(super) struct Bank;
 
-/// The accounts; made by whoever comes first.
+/// Returns the accounts, creating them on first use.
 fn accounts(recorded: &mut RecordedTx<'_, '_>) -> Result<Ptr<[u64]>> {
     recorded.root(ROOT, &[BALANCE; ACCOUNTS])
 }
@@ -28,7 +28,7 @@ fn audit(station: &mut Station, env: &Env) -> Result<()> {
         Ok((sum, recorded.tx.snapshot()))
     })?;
     if sum != BALANCE * ACCOUNTS as u64 {
-        env.report_violation(ORACLE, format!("the accounts hold {sum} at {at}"));
+        env.report_violation(ORACLE, format!("wrong total balance {sum} at {at}"));
     }
     Ok(())
 }
@@ -56,7 +56,7 @@ impl Program for Bank {
             let sum = recorded.get(account(to))? + amount;
             recorded.set(account(to), sum)?;
             if aborts {
-                return Err(recorded.abort("the program has changed its mind"));
+                return Err(recorded.abort("deliberate abort"));
             }
             Ok(())
         })

@@ -1,6 +1,6 @@
-//! A transaction that takes long, on words that everybody else changes all the time. Without fairness
-//! it would never commit. When the faults have ended, the others go on until it has: if it starves, the
-//! run does not end.
+//! Starvation workload: one long transaction updates words that all other stations update
+//! constantly, so it commits only if the system is fair. After the faults end, the other stations
+//! keep contending until it has committed. Starvation therefore shows as a run that never ends.
 
 use plurix::{Ptr, Result, Station};
 use plurix_protocol::Span;
@@ -10,19 +10,19 @@ use super::report::{Env, RecordedTx};
 
 const ORACLE: &str = "fairness";
 const WORDS: &str = "contended words";
-/// How often the long transaction has changed all words, since the faults have ended.
+/// Root that counts the commits of the long transaction since the faults ended.
 const ROUNDS: &str = "long rounds";
-/// Words that the long transaction changes; each is in a line of its own.
+/// Number of words that the long transaction updates, each in its own cache line.
 const COUNT: usize = 24;
 const WORDS_PER_CACHE_LINE: usize = 8;
-/// The long transaction computes so long for each word.
+/// Compute time of the long transaction per word.
 const COMPUTE_PER_WORD: Span = Span::from_micros(400);
-/// The others pause so long between two short ones.
+/// Pause between two short transactions.
 const PAUSE: Span = Span::from_micros(200);
-/// Long rounds that must get done.
+/// Number of times that the long transaction must commit after the faults end.
 const ROUNDS_MIN: u64 = 2;
 
-/// The program of one station.
+/// A program that runs the long transaction on the first station, and short ones on all others.
 #[derive(Debug)]
 pub(super) struct Fairness {
     is_long: bool,
@@ -43,14 +43,14 @@ fn words(recorded: &mut RecordedTx<'_, '_>) -> Result<Ptr<[u64]>> {
 fn word(words: Ptr<[u64]>, at: usize) -> Ptr<u64> {
     words
         .get(at * WORDS_PER_CACHE_LINE)
-        .expect("as many as there are")
+        .expect("an index below COUNT")
 }
 
 fn rounds(recorded: &mut RecordedTx<'_, '_>) -> Result<Ptr<u64>> {
     Ok(Ptr::at(recorded.root(ROUNDS, &[0])?.offset()))
 }
 
-/// Changes every word, slowly, and counts the round if it is one that must get done.
+/// Runs the long transaction, which slowly increments every word and optionally the round counter.
 fn change_all(station: &mut Station, env: &Env, count_round: bool) -> Result<()> {
     env.transaction(station, |recorded| {
         let words = words(recorded)?;
@@ -69,7 +69,7 @@ fn change_all(station: &mut Station, env: &Env, count_round: bool) -> Result<()>
     })
 }
 
-/// Changes one word, at once; returns how many rounds the long transaction has done.
+/// Runs a short transaction that increments one word. Returns the round counter.
 fn change_one(station: &mut Station, env: &Env, at: usize) -> Result<u64> {
     env.transaction(station, |recorded| {
         let word = word(words(recorded)?, at);
@@ -108,7 +108,7 @@ impl Program for Fairness {
         if done < ROUNDS_MIN {
             env.report_violation(
                 ORACLE,
-                format!("the long transaction was done {done} times"),
+                format!("the long transaction committed only {done} times"),
             );
         }
         Ok(())

@@ -1,16 +1,17 @@
-//! The simulated machine beneath one station of the real library: its clock, its connection and its
-//! sleep. The library's code runs on a stack of its own (a coroutine); whatever makes it wait hands
-//! the processor back to the simulation, which goes on with it when virtual time has come that far.
+//! The simulated platform of a station that runs the real library: clock, connection and sleep.
+//!
+//! The library runs in a coroutine. Every blocking call yields to the simulator, which resumes the
+//! coroutine at the appropriate virtual time.
 //!
 //! ```text
-//!   coroutine: Station, driver, program        simulation
-//!        |  Link::queue ---> doings ------------> network
+//!   coroutine: Station, driver, program        simulator
+//!        |  Link::queue ---> effects -----------> network
 //!        |  Link::wait ----> Pause  ------------> an event in virtual time
 //!        |  <--------------- frames <------------ network
 //! ```
 //!
-//! A process that was killed runs on for a moment, to the end of its stack: its connection is
-//! closed, none can be made, and nothing that it does is seen by anybody.
+//! A killed process keeps running until its coroutine returns. Its connection is closed, it cannot
+//! reconnect, and all its effects are discarded.
 
 use std::collections::VecDeque;
 use std::io;
@@ -28,49 +29,48 @@ use plurix_wire::{ClusterId, frame};
 use super::report::Report;
 use crate::world::Phase;
 
-/// More looks than this at one moment mean that the library never comes to rest.
+/// Maximum number of polls at one virtual instant. More polls indicate a busy loop in the library.
 const MAX_POLLS_PER_INSTANT: u32 = 100_000;
-/// The wait of a read that has nothing else to do.
+/// Timeout of a blocking read.
 const SHORT_WAIT: Duration = Duration::from_millis(20);
 
-/// Why the library hands the processor back.
+/// The reason why the library yields to the simulator.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Pause {
-    /// For input, or so long.
+    /// Waits for input, with this timeout.
     Input(Span),
-    /// For so long, whatever arrives.
+    /// Sleeps for this duration, even if input arrives.
     Sleep(Span),
 }
 
-/// Something that the process did, in order.
+/// An action of the process that the simulator must apply. Effects are applied in FIFO order.
 #[derive(Debug)]
 pub(super) enum Effect {
-    /// It made its connection with this number, of its own count.
+    /// The process opened a connection with this process-local id.
     Connect(u64),
     Send(u64, ToLeader),
     Close(u64),
-    /// The program says what it saw.
+    /// The program reported an observation.
     Report(Report),
 }
 
-/// The machine; shared by the process and the simulation.
+/// Handle to the simulated platform, shared by the process and the simulator.
 #[derive(Debug, Clone)]
 pub(super) struct Machine(Arc<Mutex<State>>);
 
 #[derive(Debug)]
 struct State {
-    /// What clocks show at virtual time zero; only differences mean anything.
+    /// The instant that corresponds to virtual time zero. Only differences are meaningful.
     origin: Instant,
     now: Time,
     polls_this_instant: u32,
-    /// The process was killed.
     is_killed: bool,
-    /// Whether somebody accepts connections.
+    /// Whether the page server accepts connections.
     server_is_up: bool,
     phase: Phase,
     cluster: ClusterId,
     connection_count: u64,
-    /// The connection that is open, if one is, and what has arrived on it.
+    /// The process-local id of the open connection, whose unread frames are in `input`.
     open: Option<u64>,
     input: VecDeque<Vec<u8>>,
     effects: VecDeque<Effect>,
@@ -79,7 +79,7 @@ struct State {
 
 #[allow(
     clippy::disallowed_methods,
-    reason = "an origin that virtual time is added to; what it is decides nothing"
+    reason = "only an origin for virtual time; its value does not affect the run"
 )]
 fn origin() -> Instant {
     Instant::now()
@@ -107,7 +107,7 @@ impl Machine {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The simulation tells the process how things are.
+    /// Updates the process's view of the simulation.
     pub(super) fn update(&self, now: Time, server_is_up: bool, phase: Phase) {
         let mut state = self.state();
         if now > state.now {
@@ -132,7 +132,7 @@ impl Machine {
         self.state().phase
     }
 
-    /// A frame has arrived on a connection.
+    /// Queues a received frame if `connection` is still open.
     pub(super) fn receive(&self, connection: u64, frame: Vec<u8>) {
         let mut state = self.state();
         if state.open == Some(connection) {
@@ -140,7 +140,7 @@ impl Machine {
         }
     }
 
-    /// The peer has closed a connection; what it said before is still there.
+    /// Records that the peer closed `connection`. Frames already received remain readable.
     pub(super) fn closed(&self, connection: u64) {
         let mut state = self.state();
         if state.open == Some(connection) {
@@ -152,7 +152,7 @@ impl Machine {
         self.state().effects.pop_front()
     }
 
-    /// Whoever looks after the session, once the station has one.
+    /// Takes the service that maintains the session, if the station has started one.
     pub(super) fn take_service(&self) -> Option<Service> {
         self.state().service.take()
     }
@@ -172,11 +172,11 @@ impl Machine {
         }
     }
 
-    /// Lets virtual time pass; the process is frozen meanwhile.
+    /// Suspends the process while virtual time passes.
     pub(super) fn pause(&self, pause: Pause) {
         let mut state = self.state();
         if state.is_killed {
-            // Who is dead waits for nothing; but to whom it ran out, time must run on.
+            // A killed process never yields, but its clock must advance so that timeouts expire.
             let (Pause::Input(span) | Pause::Sleep(span)) = pause;
             state.now = state.now + span;
             return;
@@ -186,15 +186,15 @@ impl Machine {
     }
 }
 
-/// Lets virtual time pass for a program that computes.
+/// Simulates a computation that takes `span` of virtual time.
 pub(super) fn compute(span: Span) {
     yield_to_simulator(Pause::Sleep(span));
 }
 
 #[expect(
     deprecated,
-    reason = "what the crate offers instead is lent to the body of the coroutine, and cannot be \
-              had by who waits deep inside the library"
+    reason = "the replacement API needs the coroutine's scope, which is not available to \
+              blocking calls deep inside the library"
 )]
 fn yield_to_simulator(pause: Pause) {
     generator::yield_with(pause);
@@ -217,7 +217,7 @@ impl Platform for Machine {
         let mut state = self.state();
         let address = "127.0.0.1:1".parse().expect("an address");
         if state.is_killed {
-            // An error that nobody tries to get over.
+            // The library does not retry after this error.
             let reason = Rejection::NotPlurix;
             return Err(ConnectError::Rejected { address, reason });
         }
@@ -254,7 +254,7 @@ impl Platform for Machine {
     }
 }
 
-/// One connection, as the process sees it.
+/// The process's end of a simulated connection.
 #[derive(Debug)]
 struct SimulatedLink {
     machine: Machine,
@@ -282,7 +282,7 @@ impl Link for SimulatedLink {
         state.polls_this_instant += 1;
         assert!(
             state.polls_this_instant < MAX_POLLS_PER_INSTANT,
-            "the library looks at its connection again and again, and never waits"
+            "the library busy-polls its connection without ever waiting"
         );
         if state.connection_count != self.connection {
             return Err(NetError::Closed);

@@ -1,6 +1,6 @@
-//! Stations that wait for each other: each has a letter box, a word in the heap, and waits for a while
-//! until somebody puts something in. In the end all meet, and wait without any limit: a wake-up that
-//! is lost is a run that does not end.
+//! Wake-up workload: each station has a mailbox in the heap and waits, with a timeout, for another
+//! station to write to it. At the end, all stations wait for each other without a timeout, so a
+//! lost wake-up shows as a run that never ends.
 
 use std::time::Duration;
 
@@ -13,16 +13,16 @@ use super::report::{Env, RecordedTx};
 const ORACLE: &str = "waiting";
 const MAILBOXES: &str = "letter boxes";
 const RENDEZVOUS: &str = "meeting";
-/// A box, with a neighbour in its line, for each number that a station can have.
+/// Number of mailboxes, one per possible station. Adjacent mailboxes share a cache line.
 const MAILBOXES_MAX: usize = 64;
-/// Letters put in, letters taken out.
+/// Words per mailbox: the counts of sent and of received messages.
 const WORDS: usize = 2;
 
-/// How long a station computes before it waits for the others: what arrives meanwhile is queued by
-/// the library's service, and must wake it too.
+/// Compute time before a station waits for the others. Updates that the library's service queues
+/// during this time must also wake the station.
 const DELAY_BEFORE_WAIT: Span = Span::from_millis(60);
 
-/// The program of one station.
+/// A program that sends messages through the heap and waits for them.
 #[derive(Debug)]
 pub(super) struct Mailbox {
     index: usize,
@@ -37,13 +37,13 @@ impl Mailbox {
         }
     }
 
-    /// The counts of letters put into a station's box, and taken out.
+    /// Returns the counters of messages sent to and received by `station`.
     fn counters(recorded: &mut RecordedTx<'_, '_>, station: usize) -> Result<[Ptr<u64>; WORDS]> {
         let boxes = recorded.root(MAILBOXES, &[0; MAILBOXES_MAX * WORDS])?;
         let word = |at| {
             boxes
                 .get(station * WORDS + at)
-                .expect("as many as stations")
+                .expect("one mailbox per station")
         };
         Ok([word(0), word(1)])
     }
@@ -63,13 +63,14 @@ impl Mailbox {
         if is_durable && station.durable() < commit {
             env.report_violation(
                 "durability",
-                format!("{commit} is answered, and not durable"),
+                format!("{commit} was acknowledged but is not durable"),
             );
         }
         Ok(())
     }
 
-    /// Counts its letters as of now: all that this station has sent to itself, or heard of.
+    /// Checks this station's mailbox, and requests the latest snapshot after reading it. With
+    /// `refresh_first`, also requests the latest snapshot before reading.
     fn check_latest(&self, station: &mut Station, env: &Env, refresh_first: bool) -> Result<()> {
         env.transaction(station, |recorded| {
             if refresh_first {
@@ -78,13 +79,13 @@ impl Mailbox {
             let [sent, taken] = Self::counters(recorded, self.index)?;
             let (sent, taken) = (recorded.get(sent)?, recorded.get(taken)?);
             if taken > sent {
-                env.report_violation(ORACLE, format!("{taken} of {sent} letters were taken"));
+                env.report_violation(ORACLE, format!("received {taken} of {sent} messages"));
             }
             recorded.latest()
         })
     }
 
-    /// Waits for letters, though not for ever: their sender may have died.
+    /// Waits for messages. The wait has a timeout because their sender may have failed.
     fn receive(
         &self,
         station: &mut Station,
@@ -95,13 +96,14 @@ impl Mailbox {
             let [sent, taken] = Self::counters(recorded, self.index)?;
             let (count, before) = (recorded.get(sent)?, recorded.get(taken)?);
             if before > count {
-                let message = format!("{before} of {count} letters were taken");
+                let message = format!("received {before} of {count} messages");
                 env.report_violation(ORACLE, message);
             }
             match count - before {
                 0 if recorded.tx.has_timed_out() => Ok(()),
                 0 => {
-                    // What arrives meanwhile is queued when the wait begins.
+                    // Updates that arrive during this delay are already queued when the wait
+                    // begins.
                     env.think(think);
                     Err(recorded.tx.wait_for_change_for(limit))
                 }
@@ -123,11 +125,11 @@ impl Program for Mailbox {
         }
     }
 
-    /// Says that it is there, and waits for everybody else.
+    /// Announces this station's arrival, and waits for all other stations.
     fn finish(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         env.transaction(station, |recorded| {
             let rendezvous = recorded.root(RENDEZVOUS, &[0; MAILBOXES_MAX])?;
-            let own = rendezvous.get(self.index).expect("as many as stations");
+            let own = rendezvous.get(self.index).expect("one word per station");
             recorded.set(own, 1)
         })?;
         env.transaction(station, |recorded| {
@@ -145,7 +147,7 @@ impl Program for Mailbox {
         let limited = self.receive(station, env, (Duration::ZERO, Span(0)));
         match limited {
             Err(error) if matches!(error.kind(), ErrorKind::TimedOut { .. }) => {
-                env.report_violation(ORACLE, "a wait was not told that its limit is over".into());
+                env.report_violation(ORACLE, "a transaction did not see its wait time out".into());
                 Ok(())
             }
             other => other,

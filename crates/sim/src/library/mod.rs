@@ -1,14 +1,14 @@
-//! Stations that run the real library, from its driver to the allocator and the activities, where the
-//! other stations of the simulation run scripts on the bare protocol.
+//! Simulated stations that run the real library, including its driver, allocator and tasks. The
+//! other simulated stations run scripts directly on the protocol state machine.
 //!
 //! ```text
-//!   World -- resume --> coroutine: program -> Station -> driver -> Machine (a simulated host)
+//!   World -- resume --> coroutine: program -> Station -> driver -> Machine (simulated platform)
 //!     ^                                                              |
-//!     +---- doings: frames, connects, reports <---- pauses ----------+
+//!     +---- effects: frames, connects, reports <---- pauses ---------+
 //! ```
 //!
-//! A program runs in no virtual time until it waits. It tells what it saw in [`report`]s, which are
-//! judged here, by the oracles that judge the scripts.
+//! A program consumes no virtual time until it waits. It describes its observations in [`report`]s,
+//! which this module checks with the same oracles as the scripts.
 
 mod allocator;
 mod bank;
@@ -40,32 +40,33 @@ pub(crate) use program::Kind;
 use report::{Report, range};
 
 const ORACLE: &str = "library";
-/// Words of a coroutine's stack.
+/// Size of a coroutine's stack, in words.
 const STACK_WORDS: usize = 32 << 10;
 
-/// The process of one station on the real library.
+/// The process of a station that runs the real library.
 pub(crate) struct Library {
     machine: Machine,
     coroutine: Generator<'static, (), Pause>,
     service: Option<Service>,
-    /// Its open connection, by its own count and by the network's.
+    /// The open connection, as its process-local id and its network id.
     connection: Option<(u64, ConnectionId)>,
-    /// Whether it waits for input, too.
+    /// Whether input ends the current pause.
     wakes_on_input: bool,
-    /// Names the wake-up that counts.
+    /// Identifies the current wake-up timer. Timers with other tokens are stale.
     token: u64,
     attempt: Attempt,
-    /// What had been answered to anybody when the transaction asked for the newest snapshot first.
+    /// The latest commit acknowledged to any station when the transaction first requested the
+    /// latest snapshot.
     latest_requested_at: Option<CommitPoint>,
-    /// The attempt has asked to commit.
+    /// Whether the current attempt has sent a commit request.
     commit_requested: bool,
     session_oracle: SessionTracker,
-    /// It has seen all that it was to see at the end.
+    /// Whether the program has finished its final checks.
     pub(crate) is_done: bool,
 }
 
 impl Library {
-    /// The commits of a life are lost, and its station may not have heard of that.
+    /// Records that the commits of `incarnation` are lost, which its station may not know yet.
     pub(crate) fn on_commits_lost(&mut self, incarnation: Incarnation) {
         let is_affected = self
             .attempt
@@ -74,7 +75,7 @@ impl Library {
         self.attempt.is_rolled_back |= is_affected;
     }
 
-    /// A process that runs a program of this kind, not yet begun.
+    /// Creates a process for the given program, without running it.
     fn new(start: program::ProgramConfig) -> Self {
         let machine = Machine::new(CLUSTER);
         let platform = machine.clone();
@@ -97,15 +98,16 @@ impl Library {
         }
     }
 
-    /// Lets it run until it waits again; `None` if it has come to its end.
+    /// Runs the process until its next pause. Returns `None` if it has exited.
     fn resume(&mut self) -> Option<Pause> {
         self.coroutine.resume()
     }
 
-    /// The running attempt asked for the newest snapshot, which is `at`.
+    /// Checks that the current attempt may advance to the latest snapshot, `at`, and records the
+    /// change.
     fn moved_to_latest(&mut self, at: CommitPoint, id: CommitId) -> Result<(), Violation> {
         let is_same = at.number == self.attempt.at.number || self.attempt.reads.is_empty();
-        demand!(is_same, "the snapshot moved to {at} beneath a read");
+        demand!(is_same, "the snapshot advanced to {at} after a read");
         self.session_oracle.on_begin(Incarnation(0), at)?;
         self.session_oracle
             .check_latest(at, self.latest_requested_at.unwrap_or(at))?;
@@ -116,7 +118,7 @@ impl Library {
 
 impl Drop for Library {
     fn drop(&mut self) {
-        // What it holds is on its stack, and only it can give that back.
+        // The process must run to completion to drop the resources on its stack.
         self.machine.kill();
         while !self.coroutine.is_done() && !std::thread::panicking() {
             self.resume();
@@ -167,13 +169,14 @@ impl World {
         options
     }
 
-    /// Kills the process; what it still does, nobody sees.
+    /// Kills the process and returns its open connection. Any further effects of the process are
+    /// discarded.
     pub(crate) fn kill_library(&mut self, index: usize) -> Option<ConnectionId> {
         let library = self.members[index].library.take()?;
         library.connection.map(|(_, connection)| connection)
     }
 
-    /// The process goes on until it waits again, and what it did meanwhile is carried out.
+    /// Runs the process until its next pause, and then applies its effects.
     pub(crate) fn resume_library(&mut self, index: usize) -> Result<(), Violation> {
         self.update_library_machine(index);
         let Some(library) = &mut self.members[index].library else {
@@ -182,7 +185,7 @@ impl World {
         let pause = library.resume();
         let ended = library.coroutine.is_done();
         self.apply_library_effects(index)?;
-        demand!(!ended, "the program of station {index} has ended");
+        demand!(!ended, "the program of station {index} exited");
         let (span, wakes_on_input) = match pause {
             Some(Pause::Input(span)) => (span, true),
             Some(Pause::Sleep(span)) => (span, false),
@@ -199,7 +202,7 @@ impl World {
         Ok(())
     }
 
-    /// The time that the process waited for has come.
+    /// Resumes the process when its timer expires, unless `token` is stale.
     pub(crate) fn wake_library(&mut self, index: usize, token: u64) -> Result<(), Violation> {
         match &self.members[index].library {
             Some(library) if library.token == token => self.resume_library(index),
@@ -207,7 +210,8 @@ impl World {
         }
     }
 
-    /// A frame has arrived, or the end of the connection: whoever waits for that goes on.
+    /// Delivers a frame, or a disconnect if `frame` is `None`. Resumes the process if it is waiting
+    /// for input.
     pub(crate) fn on_library_input(
         &mut self,
         index: usize,
@@ -233,7 +237,8 @@ impl World {
         Ok(())
     }
 
-    /// What the library's service thread does: looks after the session while the program computes.
+    /// Simulates the library's service thread, which maintains the session while the program
+    /// computes.
     pub(crate) fn poll_library_service(&mut self, index: usize) -> Result<(), Violation> {
         self.update_library_machine(index);
         let Some(library) = &mut self.members[index].library else {
@@ -266,7 +271,7 @@ impl World {
         }
     }
 
-    /// Carries out what the process did.
+    /// Applies the pending effects of the process to the network and the oracles.
     fn apply_library_effects(&mut self, index: usize) -> Result<(), Violation> {
         while let Some(library) = &mut self.members[index].library {
             let Some(effect) = library.machine.next_effect() else {
@@ -320,7 +325,7 @@ impl World {
         Ok(())
     }
 
-    /// A program begins an attempt at the snapshot `at`.
+    /// Records that a program began an attempt at snapshot `at`.
     fn on_attempt_began(
         &mut self,
         index: usize,
@@ -353,7 +358,7 @@ impl World {
         Ok(())
     }
 
-    /// A transaction has come to its end; what it sees is then as of `at`.
+    /// Checks a transaction that finished successfully. If it wrote anything, `at` is its commit.
     fn on_transaction_done(&mut self, index: usize, at: CommitPoint) -> Result<(), Violation> {
         let member = &mut self.members[index];
         let Some(library) = &mut member.library else {
@@ -377,7 +382,7 @@ impl World {
         Ok(())
     }
 
-    /// Judges what a program says that it saw.
+    /// Checks a program's report against the oracles.
     fn check_report(&mut self, index: usize, report: Report) -> Result<(), Violation> {
         let answered_before = self.oracles.last_acknowledged;
         let Some(library) = &mut self.members[index].library else {
@@ -439,7 +444,7 @@ impl World {
             Report::FinalCheckDone => library.is_done = true,
             Report::Violation(violation) => return Err(violation),
             Report::Note(message) => {
-                // What a program says is all that tells of it.
+                // Hash the note, because it is the only record of this event in the trace.
                 self.trace.hash_frame(message.as_bytes());
                 self.note_at(Lane::Station(index), format_args!("{message}"));
             }
@@ -455,7 +460,7 @@ impl World {
         self.record(kind, format_args!(""));
     }
 
-    /// What a station reads at the end is the heap of the log.
+    /// Checks that the bytes that a station reads at the end of the run match the reference model.
     fn check_heap_page(
         &self,
         index: usize,
@@ -469,7 +474,7 @@ impl World {
         if expected[start..start + bytes.len()] == *bytes {
             return Ok(());
         }
-        let message = format!("station {index} reads another page {page} at {at} than the log has");
+        let message = format!("station {index}: page {page} at {at} differs from the WAL");
         Err(Violation::new("convergence", message))
     }
 }

@@ -1,6 +1,7 @@
-//! Everybody pushes entries into one outbox and delivers it, in turn and on top of each other. Each
-//! entry is noted in a ledger by the transaction that pushes it, so that the heap that is there in
-//! the end says what must have been delivered.
+//! Outbox workload: all stations push entries into one outbox and compete to deliver them.
+//!
+//! The transaction that pushes an entry also records it in a ledger, so the final heap determines
+//! which entries must have been delivered.
 
 use std::io;
 
@@ -13,23 +14,23 @@ use super::report::{Env, Report};
 const ORACLE: &str = "outbox";
 const NAME: &str = "receipts";
 const LEDGER: &str = "ledger";
-/// Entries of a run; there is a word for each in the ledger.
+/// Maximum number of entries in a run. The ledger has one word for each.
 const ENTRIES_MAX: usize = 2048;
-/// The longest entry, in bytes.
+/// Upper bound of the padding of an entry, in bytes.
 const BYTES_MAX: u64 = 300;
 
-/// The program of one station.
+/// A program that pushes and delivers outbox entries.
 #[derive(Debug)]
 pub(super) struct Outbox;
 
-/// What is pushed for a value, which nobody else pushes.
+/// Encodes a unique `value` as an entry with `length` bytes of padding.
 fn content(value: u64, length: usize) -> Vec<u8> {
     let mut bytes = value.to_le_bytes().to_vec();
     bytes.resize(size_of::<u64>() + length, value as u8);
     bytes
 }
 
-/// The value that an entry was pushed for, if it is whole.
+/// Decodes the value of an entry, or returns `None` if the entry is corrupt.
 fn value(bytes: &[u8]) -> Option<u64> {
     let (first, rest) = bytes.split_first_chunk()?;
     let value = u64::from_le_bytes(*first);
@@ -51,21 +52,22 @@ fn push(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<
                 return Ok(());
             }
             let number = outbox.push(&content(value, length))?;
-            let word = ledger.get(number as usize - 1).expect("there is room");
+            let word = ledger
+                .get(number as usize - 1)
+                .expect("an index in the ledger");
             recorded.set(word, value)?;
         }
         if let Some(span) = think {
             env.think(span);
         }
         if aborts {
-            return Err(recorded.abort("the program has changed its mind"));
+            return Err(recorded.abort("deliberate abort"));
         }
         Ok(())
     })
 }
 
-/// Delivers what is there; `fails` says before which of the entries the sink fails, and `thinks` how
-/// long it takes for one.
+/// Delivers the pending entries to a sink that is sometimes slow and sometimes fails.
 fn deliver(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<Delivery> {
     let mut until_failure = if random.chance(10) {
         random.below(4)
@@ -89,7 +91,10 @@ fn report_delivery(env: &Env, entry: &Entry) {
     let number = entry.number;
     match value(&entry.content) {
         Some(value) => env.report(Report::Delivered(number, value)),
-        None => env.report_violation(ORACLE, format!("entry {number} is {:x?}", entry.content)),
+        None => env.report_violation(
+            ORACLE,
+            format!("entry {number} is corrupt: {:x?}", entry.content),
+        ),
     }
 }
 
@@ -102,7 +107,8 @@ impl Program for Outbox {
         }
     }
 
-    /// Delivers until nothing is left, and lets whoever pushes later deliver that.
+    /// Drains the outbox and releases it, so that stations that push later can deliver their
+    /// entries.
     fn finish(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         let delivery = station.deliver(NAME, |entry| {
             report_delivery(env, entry);
@@ -110,7 +116,7 @@ impl Program for Outbox {
         });
         match delivery? {
             Delivery::Done(_) => station.release_outbox(NAME),
-            // Its holder finishes too; until then this one tries again.
+            // The station that holds the claim is also finishing. Retry until it has released it.
             Delivery::Claimed => Err(ErrorKind::Aborted("the outbox is claimed".into()).into()),
         }
     }
@@ -125,7 +131,7 @@ impl Program for Outbox {
         if removed != pushed {
             env.report_violation(
                 ORACLE,
-                format!("{removed} of {pushed} entries were removed"),
+                format!("only {removed} of {pushed} entries were removed"),
             );
         }
         let entries = words.into_iter().take(pushed as usize);

@@ -1,6 +1,7 @@
-//! Stations that keep many transactions in flight, and get into each other's way. Every attempt looks
-//! whether the heap is as it was at one moment, also one that will come to nothing; and each submission
-//! happens once.
+//! Pipelining workload: stations keep many conflicting transactions in flight.
+//!
+//! Audit transactions check that they see a consistent snapshot, even in attempts that later abort.
+//! Each submission must take effect exactly once.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -15,12 +16,11 @@ const SLOTS: &str = "slots";
 const TALLIES: &str = "tallies";
 const SLOTS_MAX: usize = 6;
 const TALLIES_MAX: usize = 64;
-/// Words of a line.
 const WORDS_PER_CACHE_LINE: usize = 8;
-/// The most transactions submitted in one turn.
+/// Maximum number of transactions submitted in one iteration.
 const BURST_MAX: u64 = 12;
 
-/// The program of one station.
+/// A program that submits transactions without waiting for their outcomes.
 #[derive(Debug)]
 pub(super) struct Pipeline {
     index: usize,
@@ -28,21 +28,24 @@ pub(super) struct Pipeline {
     commits: Vec<Commit<()>>,
 }
 
-/// What one handle of the station has submitted.
+/// Bookkeeping for the transactions submitted through one `Station` handle.
 #[derive(Debug, Clone)]
 struct Submissions {
-    /// How many submissions are in the heap, and the number of the last.
+    /// Two words in the heap: the number of committed submissions, and the sequence number of the
+    /// last.
     counts: Ptr<[u64]>,
     submitted: u64,
     committed: Arc<AtomicU64>,
-    /// Some may have happened although they were answered with an error, or not at all.
+    /// Whether a submission may have committed although it returned an error or no result.
     has_unknown_outcomes: bool,
-    /// What an attempt saw that must not be.
+    /// The first inconsistency that an attempt observed.
     anomaly: Arc<Mutex<Option<String>>>,
 }
 
-/// The words that all share: each slot is written blindly in its first, and counted in its second, which
-/// the tally of whoever did it counts, too.
+/// The words that all stations share.
+///
+/// The first word of a slot receives blind writes. The second is a counter that is incremented
+/// together with the tally of the writing station, so the counters and the tallies have equal sums.
 #[derive(Debug, Clone, Copy)]
 struct Tables {
     slots: Ptr<[u64]>,
@@ -53,7 +56,7 @@ struct Tables {
 enum Op {
     Count(usize),
     Overwrite(usize, u64),
-    /// Reads what is overwritten blindly, and counts.
+    /// Reads the blindly written word of a slot, and increments its counter.
     ReadAndCount(usize),
     Audit,
     Abort(usize),
@@ -91,7 +94,7 @@ impl Tables {
         Ok(())
     }
 
-    /// Looks whether slots and tallies belong together.
+    /// Compares the sums of the slot counters and the tallies, and describes any mismatch.
     fn audit(self, tx: &Transaction<'_>) -> Result<Option<String>> {
         let counted: u64 = tx
             .get(self.slots)?
@@ -106,7 +109,7 @@ impl Tables {
             .sum();
         let at = tx.snapshot();
         Ok((counted != tallied)
-            .then(|| format!("slots have {counted}, tallies {tallied}, at {at}")))
+            .then(|| format!("slot sum {counted}, tally sum {tallied}, at {at}")))
     }
 }
 
@@ -121,7 +124,7 @@ impl Submissions {
         })
     }
 
-    /// What a submission does. It is number `number` of its handle.
+    /// Runs the body of the submission with sequence number `number`.
     fn execute(
         &self,
         tx: &mut Transaction<'_>,
@@ -137,7 +140,7 @@ impl Submissions {
             }
             Op::Abort(slot) => {
                 tables.count(tx, slot, station)?;
-                return Err(tx.abort("the program has changed its mind"));
+                return Err(tx.abort("deliberate abort"));
             }
             Op::Count(slot) => tables.count(tx, slot, station)?,
             Op::ReadAndCount(slot) => {
@@ -165,7 +168,7 @@ impl Submissions {
         let last = std::mem::replace(&mut counts[1], number);
         counts[0] += 1;
         self.record_anomaly(
-            (last >= number).then(|| format!("number {number} runs behind {last}")),
+            (last >= number).then(|| format!("submission {number} ran after {last}")),
         );
         Ok(())
     }
@@ -174,12 +177,12 @@ impl Submissions {
         if let Some(message) = message {
             self.anomaly
                 .lock()
-                .expect("nobody panics")
+                .expect("lock poisoned")
                 .get_or_insert(message);
         }
     }
 
-    /// Looks, with nothing in flight, whether each submission has happened once.
+    /// Checks that each submission took effect once. No transaction may be in flight.
     fn check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         let count = station.transaction(|tx| Ok(tx.get(self.counts)?[0]))?;
         let committed = self.committed.load(Ordering::Relaxed);
@@ -189,14 +192,14 @@ impl Submissions {
         {
             let submitted = self.submitted;
             let message =
-                format!("{committed} of {submitted} have happened, and the heap has {count}");
+                format!("{committed} of {submitted} committed, but the heap counts {count}");
             env.report_violation(ORACLE, message);
         }
         Ok(())
     }
 
     fn report_anomaly(&self, env: &Env) {
-        if let Some(message) = self.anomaly.lock().expect("nobody panics").take() {
+        if let Some(message) = self.anomaly.lock().expect("lock poisoned").take() {
             env.report_violation(ORACLE, message);
         }
     }
@@ -212,7 +215,7 @@ impl Pipeline {
     }
 
     fn submit(&mut self, station: &mut Station, random: &mut ProgramRandom) {
-        let submissions = self.submissions.as_mut().expect("made before");
+        let submissions = self.submissions.as_mut().expect("initialized");
         let slot = random.below(SLOTS_MAX as u64) as usize;
         let op = match random.below(10) {
             0..3 => Op::Count(slot),
@@ -231,7 +234,7 @@ impl Pipeline {
         }
     }
 
-    /// Waits for everything that is in flight.
+    /// Waits for all transactions in flight, and checks their effects.
     fn drain(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         let handles = self.commits.drain(..).map(|commit| commit.wait(station));
         let mut worst = Ok(());
@@ -244,7 +247,7 @@ impl Pipeline {
             .into_iter()
             .for_each(&mut on_result);
         on_result(station.flush());
-        let submissions = self.submissions.as_mut().expect("made before");
+        let submissions = self.submissions.as_mut().expect("initialized");
         submissions.has_unknown_outcomes |= worst.is_err();
         submissions.report_anomaly(env);
         submissions.check(station, env)?;
@@ -278,7 +281,7 @@ impl Program for Pipeline {
         }
         self.submissions
             .as_ref()
-            .expect("made above")
+            .expect("initialized")
             .report_anomaly(env);
         if random.chance(40) {
             return self.drain(station, env);

@@ -1,5 +1,5 @@
-//! What every program on the library has in common: it joins, does one thing after the other, joins
-//! again when its handle can do no more, and in the end reads the whole heap.
+//! The main loop of every workload that runs on the real library: join, run steps, rejoin when the
+//! `Station` handle becomes unusable, and finally read the whole heap.
 
 use std::ops::{Deref, DerefMut, Range};
 
@@ -15,30 +15,29 @@ use crate::oracle::CommitPoint;
 use crate::random::{Random, RandomStream};
 use crate::world::Phase;
 
-/// Where every station counts its duties.
+/// Root of the counter that every station must increment after the faults end.
 const FINAL_COMMITS: &str = "duties";
-/// What a turn takes at least, as it would in a real process: one that only reads takes no virtual
-/// time otherwise.
+/// Minimum duration of one iteration. Without it, a read-only iteration would take no virtual time.
 const MIN_ITERATION_TIME: Span = Span::from_micros(50);
-/// How long a program without anything to do waits.
+/// Sleep time of an idle program.
 const IDLE: Span = Span::from_millis(20);
 
-/// What the programs of a run do.
+/// The workload that the programs of a run execute.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Kind {
-    /// Transfers between accounts, whose sum stays.
+    /// Transfers between accounts, which preserve the total balance.
     Bank,
     /// Allocates, fills, checks and frees blocks.
     Allocator,
-    /// Spawns activities that spawn activities.
+    /// Spawns tasks that spawn further tasks.
     Tasks,
     /// Pushes entries into an outbox, and delivers them.
     Outbox,
-    /// Waits for letters, and for everybody in the end.
+    /// Waits for messages, and finally for all other stations.
     Mailbox,
     /// Keeps many transactions in flight.
     Pipeline,
-    /// A long transaction among short ones, which must get done.
+    /// A long transaction that must commit despite contention from short ones.
     Fairness,
     /// Random operations on vectors, maps, queues and registers.
     Collections,
@@ -57,12 +56,12 @@ impl Kind {
     ];
 }
 
-/// How a program starts.
+/// The parameters of one program instance.
 #[derive(Debug)]
 pub(super) struct ProgramConfig {
     pub(super) kind: Kind,
     pub(super) index: usize,
-    /// Which stations take part.
+    /// Indices of the participating stations.
     pub(super) participants: Vec<usize>,
     pub(super) incarnation: u64,
     pub(super) options: Options,
@@ -72,13 +71,13 @@ pub(super) struct ProgramConfig {
     pub(super) task_ms_max: u64,
 }
 
-/// What a program draws from and waits by.
+/// A program's source of random choices, delays and unique values.
 #[derive(Debug)]
 pub(super) struct ProgramRandom {
     random: Random,
     think_us: Range<u64>,
     pause_us: Range<u64>,
-    /// Unique values for what is written.
+    /// The last value returned by `unique`.
     unique: u64,
 }
 
@@ -106,7 +105,7 @@ impl ProgramRandom {
         }
     }
 
-    /// How long to compute in the middle of a transaction.
+    /// Returns a random compute time for the middle of a transaction.
     pub(super) fn think(&mut self) -> Span {
         self.random.micros(self.think_us.clone())
     }
@@ -115,27 +114,27 @@ impl ProgramRandom {
         Span(self.random.micros(self.pause_us.clone()).0 + MIN_ITERATION_TIME.0)
     }
 
-    /// A value that nobody else writes.
+    /// Returns a value that no other call on any station returns.
     pub(super) fn unique(&mut self) -> u64 {
         self.unique += 1;
         self.unique
     }
 }
 
-/// A program: what it does between joining and the end.
+/// A workload that runs on the real library.
 pub(super) trait Program {
-    /// Makes this station ready, once for each handle.
+    /// Prepares a new `Station` handle. Called after each join.
     fn open(&mut self, _: &mut Station) {}
 
-    /// Does one thing.
+    /// Performs one random operation.
     fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()>;
 
-    /// Brings what was begun to its end, after the faults.
+    /// Completes outstanding work after the faults have ended.
     fn finish(&mut self, _: &mut Station, _: &Env) -> Result<()> {
         Ok(())
     }
 
-    /// Looks at the end whether all is as it must be.
+    /// Checks the workload's invariants at the end of the run.
     fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()>;
 }
 
@@ -172,7 +171,7 @@ pub(super) fn run(machine: Machine, config: ProgramConfig) {
             Err(error) => {
                 env.report(Report::Note(format!("cannot join: {error}")));
                 if let ErrorKind::Refused(SessionRejection::StationTaken(_)) = error.kind() {
-                    // A stranger was given the number while this station was away.
+                    // Another process took this station id while this one was disconnected.
                     options.station = None;
                 }
             }
@@ -181,14 +180,14 @@ pub(super) fn run(machine: Machine, config: ProgramConfig) {
     }
 }
 
-/// How far the end has been seen to.
+/// A program's progress through the final stages of the run.
 #[derive(Debug, Default)]
 struct Progress {
     final_commits: u32,
     is_checked: bool,
 }
 
-/// Uses one handle as long as it goes.
+/// Runs the program until its `Station` handle becomes unusable or the process is killed.
 fn run_session(
     station: &mut Station,
     program: &mut dyn Program,
@@ -211,7 +210,7 @@ fn run_session(
         if let Err(error) = result {
             env.report(Report::Note(format!("{error}")));
             match error.kind() {
-                // Others were in the way, or the program itself wanted it so.
+                // Transient errors and deliberate aborts leave the handle usable.
                 ErrorKind::Aborted(_)
                 | ErrorKind::NotDelivered { .. }
                 | ErrorKind::OutcomeUnknown
@@ -219,23 +218,21 @@ fn run_session(
                 | ErrorKind::TooLong { .. }
                 | ErrorKind::OutOfMemory { .. }
                 | ErrorKind::LogFull => {}
-                // This handle can do no more.
+                // The handle is no longer usable.
                 ErrorKind::RolledBack { .. }
                 | ErrorKind::NotRun
                 | ErrorKind::Refused(_)
                 | ErrorKind::ServerUnreachable { .. }
                 | ErrorKind::Connect(_) => return,
                 _ if env.machine.is_killed() => return,
-                other => {
-                    env.report_violation("library", format!("an honest program is told: {other}"))
-                }
+                other => env.report_violation("library", format!("unexpected error: {other}")),
             }
         }
         env.think(random.pause());
     }
 }
 
-/// One commit that everybody must get done once the faults are over.
+/// Makes one of the commits that every station must complete after the faults end.
 fn final_commit(
     station: &mut Station,
     program: &mut dyn Program,
@@ -254,7 +251,7 @@ fn final_commit(
     Ok(())
 }
 
-/// Reads the whole heap as of now, and looks at what the program knows of it.
+/// Reports the whole heap at the latest snapshot, and runs the program's own final check.
 fn final_check(
     station: &mut Station,
     program: &mut dyn Program,
@@ -264,7 +261,7 @@ fn final_check(
     station.latest()?;
     let bytes = station.usage()?.heap_bytes;
     for page in 0..bytes / PAGE_BYTES as u64 {
-        // Nothing begins at offset zero, so that no pointer to anything is null.
+        // Skip offset zero, which is reserved for the null pointer.
         let config = (page * PAGE_BYTES as u64).max(1);
         let end = (page + 1) * PAGE_BYTES as u64;
         let (at, bytes) = station.transaction(|tx| {

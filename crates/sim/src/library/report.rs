@@ -1,6 +1,8 @@
-//! What a program on the real library tells the oracles: when an attempt began and at which commit,
-//! what it read and wrote, and how it ended. It judges nothing itself, but for what only it can
-//! know, such as the pattern that it left in its own block.
+//! Reports from a program on the real library to the oracles: the snapshot of each attempt, its
+//! reads and writes, and its outcome.
+//!
+//! A program itself checks only what the oracles cannot know, such as the pattern in its own
+//! blocks.
 
 use std::ops::Range;
 
@@ -14,52 +16,52 @@ use crate::oracle::collections::OpLog;
 use crate::oracle::{CommitPoint, Violation};
 use crate::world::Phase;
 
-/// One thing that a program tells.
+/// An event that a program reports to the oracles.
 #[derive(Debug)]
 pub(super) enum Report {
-    /// The handle is a new one.
+    /// The program joined with a new `Station` handle.
     Joined,
-    /// An attempt began, that will commit under this id if it does.
+    /// An attempt began at this snapshot, and will use this id if it commits.
     Began(CommitPoint, CommitId),
-    /// It asks for the newest snapshot.
+    /// The attempt requested the latest snapshot.
     LatestRequested,
-    /// It has that, which is here, and the id that it will commit under.
+    /// The attempt advanced to this snapshot, and will use this id if it commits.
     LatestObtained(CommitPoint, CommitId),
-    /// It read these bytes of the heap.
+    /// The attempt read these bytes at this heap offset.
     Read(u64, Vec<u8>),
-    /// It wrote these bytes.
+    /// The attempt wrote these bytes at this heap offset.
     Wrote(u64, Vec<u8>),
-    /// The transaction is done; if it changed anything, it is the last commit, which is this.
+    /// The transaction succeeded. If it wrote anything, this is its commit.
     Done(CommitPoint),
-    /// It has not happened, and will not.
+    /// The transaction did not commit and never will.
     Aborted,
-    /// Nobody here can say whether it happened.
+    /// The outcome of the transaction is unknown to the station.
     Unknown,
-    /// The heap as read from end to end at a commit, page by page.
+    /// One page of the final heap scan: snapshot, offset and contents.
     Heap(CommitPoint, u64, Vec<u8>),
-    /// An entry of the outbox, which stands for a value, has left the heap for the world.
+    /// The outbox entry with this number and value was delivered to the sink.
     Delivered(u64, u64),
-    /// The values of all entries that were pushed, in the end.
+    /// The values of all outbox entries, at the end of the run.
     Pushed(Vec<u64>),
-    /// What the operations of this attempt returned, that is about to commit.
+    /// The results of the collection operations of an attempt that is about to commit.
     Results(OpLog),
-    /// What all have said that they did is now to be done again.
+    /// Requests a replay of all reported collection operations on the reference model.
     Replay,
-    /// The program has seen all that it was to see at the end.
+    /// The program has finished its final checks.
     FinalCheckDone,
-    /// The program has found something that must not be.
+    /// The program detected an invariant violation.
     Violation(Violation),
-    /// For whoever reads the trace.
+    /// A message for the trace.
     Note(String),
 }
 
-/// What a program has at hand beside its station: time, and somebody to report to.
+/// A program's interface to the simulator: virtual time and reporting.
 #[derive(Debug)]
 pub(super) struct Env {
     pub(super) machine: Machine,
 }
 
-/// A transaction whose reads and writes of words are reported.
+/// A transaction that reports its reads and writes to the oracles.
 pub(super) struct RecordedTx<'a, 's> {
     pub(super) tx: &'a mut Transaction<'s>,
     machine: &'a Machine,
@@ -74,12 +76,12 @@ impl Env {
         self.machine.report(report);
     }
 
-    /// Computes for a while: nothing is heard meanwhile but by the service.
+    /// Simulates a computation, during which only the library's service receives messages.
     pub(super) fn think(&self, span: Span) {
         self.machine.pause(Pause::Sleep(span));
     }
 
-    /// Runs a transaction, and reports it.
+    /// Runs a transaction, and reports its attempts and its outcome.
     pub(super) fn transaction<R>(
         &self,
         station: &mut Station,
@@ -103,13 +105,13 @@ impl Env {
         result
     }
 
-    /// Something that must not be.
+    /// Reports an invariant violation.
     pub(super) fn report_violation(&self, oracle: &'static str, message: String) {
         self.report(Report::Violation(Violation::new(oracle, message)));
     }
 }
 
-/// Whether an error says for certain that nothing was committed.
+/// Returns whether the error guarantees that the transaction did not commit.
 fn is_definite_abort(kind: &ErrorKind) -> bool {
     matches!(
         kind,
@@ -126,7 +128,7 @@ fn is_definite_abort(kind: &ErrorKind) -> bool {
 }
 
 impl RecordedTx<'_, '_> {
-    /// Moves to the newest snapshot.
+    /// Advances to the latest snapshot.
     pub(super) fn latest(&mut self) -> Result<()> {
         self.machine.report(Report::LatestRequested);
         self.tx.latest()?;
@@ -152,14 +154,14 @@ impl RecordedTx<'_, '_> {
         Ok(values)
     }
 
-    /// Reads a word, which counts as read, and changes it.
+    /// Writes a word, and adds it to the read set.
     pub(super) fn set(&mut self, word: Ptr<u64>, value: u64) -> Result<()> {
         *self.tx.get_mut(word)? = value;
         self.wrote(word.offset(), &[value]);
         Ok(())
     }
 
-    /// Makes words of the heap that are found under `name`, if there are none yet.
+    /// Returns the words under the root `name`, creating them from `initial` on first use.
     pub(super) fn root(&mut self, name: &str, initial: &[u64]) -> Result<Ptr<[u64]>> {
         if let Some(words) = self.tx.find_root::<[u64]>(name)? {
             return Ok(words);
@@ -175,13 +177,13 @@ impl RecordedTx<'_, '_> {
         self.machine.report(Report::Wrote(offset, bytes.collect()));
     }
 
-    /// Gives the transaction up.
+    /// Returns the error that aborts the transaction.
     pub(super) fn abort(&self, reason: &'static str) -> Error {
         self.tx.abort(reason)
     }
 }
 
-/// The bytes that a report is about, as offsets of the heap.
+/// Returns the range of heap offsets that `bytes` at `offset` cover.
 pub(super) fn range(offset: u64, bytes: &[u8]) -> Range<u64> {
     offset..offset + bytes.len() as u64
 }

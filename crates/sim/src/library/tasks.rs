@@ -1,5 +1,5 @@
-//! Activities that spawn activities, some of them long, some of them with transactions of their own
-//! before the last one: each one's effects must be in the heap exactly once.
+//! Workload of tasks that spawn tasks. Some compute for a long time, and some run extra
+//! transactions before they complete. Each task must take effect exactly once.
 
 use plurix::task::{Done, Task, TaskContext};
 use plurix::{ErrorKind, Ptr, Result, Station};
@@ -9,20 +9,20 @@ use super::machine;
 use super::program::{Program, ProgramConfig, ProgramRandom};
 use super::report::{Env, Report};
 
-const ORACLE: &str = "activities";
+const ORACLE: &str = "tasks";
 const ROOT: &str = "activities";
-/// Counters of activities: each spawned one has two words of its own.
+/// Number of task ids. Each id has two counters: times spawned and times completed.
 const IDS: u64 = 1024;
-/// How deep a tree of activities is.
+/// Depth of a task tree.
 const DEPTH: u64 = 3;
-/// Activities of one tree.
+/// Number of tasks in a tree.
 const TREE: u64 = (1 << (DEPTH + 1)) - 1;
 
-/// One activity: counts itself, and spawns two more above the leaves of its tree.
+/// A task that counts its own completion and, unless it is a leaf, spawns two children.
 struct Node;
 
-/// What a node is told: where the counters are, the first id of its tree, its place in the tree, and
-/// for less than how many milliseconds it computes, if it does.
+/// The argument of a [`Node`]: the offset of the counter table, the first id of its tree, its
+/// position in the tree, and the exclusive upper bound of its compute time in milliseconds.
 type Argument = [u64; 4];
 
 fn spawned(table: u64, id: u64) -> Ptr<u64> {
@@ -45,7 +45,7 @@ impl Task for Node {
     ) -> Result<Done<Self>> {
         let id = tree + position;
         if id.is_multiple_of(3) {
-            // The station may die meanwhile, or be taken for dead.
+            // The station may crash or be falsely suspected during this computation.
             machine::compute(Span::from_millis(id * 7 % ms_max));
         }
         if id.is_multiple_of(5) {
@@ -64,11 +64,11 @@ impl Task for Node {
     }
 }
 
-/// The program of one station.
+/// A program that spawns and runs task trees.
 #[derive(Debug)]
 pub(super) struct Tasks {
     index: u64,
-    /// Trees that were to be planted by this process.
+    /// Number of trees that this process has tried to spawn.
     trees: u64,
     incarnation: u64,
     ms_max: u64,
@@ -84,14 +84,14 @@ impl Tasks {
         }
     }
 
-    /// The counters; made by whoever comes first.
+    /// Returns the offset of the counter table, creating the table on first use.
     fn table(station: &mut Station, env: &Env) -> Result<u64> {
         env.transaction(station, |recorded| {
             Ok(recorded.root(ROOT, &[0; 2 * IDS as usize])?.offset())
         })
     }
 
-    /// Plants a tree where there is room for one.
+    /// Spawns the root of a tree, unless the ids of that tree are already in use.
     fn spawn_tree(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         let table = Self::table(station, env)?;
         let slots = IDS / TREE;
@@ -108,8 +108,8 @@ impl Tasks {
     }
 }
 
-/// No activity is completed before it was spawned, nor more often; at the end all are completed but
-/// those that were given up.
+/// Checks that no task completed more often than it was spawned. With `on_shutdown`, also checks that
+/// every task has either completed or failed permanently.
 fn check(station: &mut Station, env: &Env, at_end: bool) -> Result<()> {
     let table = Tasks::table(station, env)?;
     let counts = env.transaction(station, |recorded| {
@@ -119,14 +119,15 @@ fn check(station: &mut Station, env: &Env, at_end: bool) -> Result<()> {
     for (id, pair) in counts.chunks(2).enumerate() {
         let [spawned, completed] = [pair[0], pair[1]];
         if spawned > 1 || completed > spawned {
-            let message = format!("activity {id}: {spawned} times spawned, {completed} completed");
+            let message =
+                format!("task {id}: spawned {spawned} times, completed {completed} times");
             env.report_violation(ORACLE, message);
         }
         missing += spawned.saturating_sub(completed);
     }
     let progress = station.task_counts()?;
     if at_end && (missing != progress.failed || progress.outstanding() > 0) {
-        let message = format!("{missing} activities have not been completed, of {progress:?}");
+        let message = format!("{missing} tasks did not complete; task counts: {progress:?}");
         env.report_violation(ORACLE, message);
     }
     Ok(())
@@ -147,7 +148,7 @@ impl Program for Tasks {
 
     fn finish(&mut self, station: &mut Station, env: &Env) -> Result<()> {
         match station.wait_all() {
-            // So many of its claimers have died that it was given up.
+            // The task was abandoned because too many stations failed while running it.
             Err(error) if matches!(error.kind(), ErrorKind::TaskFailed { .. }) => {
                 env.report(Report::Note(error.to_string()));
                 Ok(())

@@ -1,4 +1,4 @@
-//! What breaks on the leader's disk: it is full, fails, is slow, or decays.
+//! Faults of the leader's disk: exhausted space, I/O errors, slow syncs and bit rot.
 
 use plurix_protocol::Span;
 
@@ -42,7 +42,7 @@ impl World {
         }
     }
 
-    /// Leaves room for less than a segment, or for one or two.
+    /// Limits the free space to between zero and two and a half log segments.
     fn fill_disk(&mut self) {
         let segment = self.plan.disk.segment_bytes;
         let half_segments = self.rng.pick(&[0, 0, 1, 2, 5]);

@@ -1,5 +1,6 @@
-//! What breaks: each fault strikes again and again until faults end, and picks its victim when its
-//! time has come. Its strokes are beside, by what they hit.
+//! Fault injection. Each kind of fault in the plan recurs at random intervals until the chaos phase
+//! ends, and chooses its victim when it is due. The submodules implement the faults, grouped by the
+//! component that they affect.
 
 mod disk;
 mod network;
@@ -19,91 +20,92 @@ pub(crate) use network::ArmedFaults;
 pub(crate) use process::Slowdown;
 
 named! {
-/// A kind of fault, by the name under which the trace shows it.
+/// A kind of fault. Its name appears in the trace and the summary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Fault {
-    /// What breaks between stations and the leader.
+    /// Faults of the network between the stations and the leader.
     NETWORK {
-        /// A connection is lost with all that is under way.
+        /// A connection breaks, and the frames in flight are lost.
         CutLink = "cut-link",
-        /// Nothing arrives in one direction of a connection for a while.
+        /// One direction of a connection stalls temporarily.
         StallLink = "stall-link",
-        /// Nothing passes between some stations and the leader in one direction for a while.
-        PartitionLeaderOneWay = "part-one-way",
-        /// Nothing passes between some stations and the leader for a while.
-        PartitionLeader = "part-both-ways",
-        /// A connection accepts what is sent and never delivers it.
+        /// Some stations are temporarily partitioned from the leader in one direction.
+        PartitionLeaderOneWay = "partition-leader-one-way",
+        /// Some stations are temporarily partitioned from the leader in both directions.
+        PartitionLeader = "partition-leader",
+        /// A connection accepts frames but never delivers them.
         BlackHole = "black-hole",
-        /// A connection is cut when the answer to a commit is under way.
-        LoseReply = "lose-answer",
-        /// A connection is cut when a request to commit is under way.
+        /// A connection breaks while a commit reply is in flight.
+        LoseReply = "lose-reply",
+        /// A connection breaks while a commit request is in flight.
         LoseCommit = "lose-commit",
-        /// The delays of all links vary widely for a while, so that they overtake each other.
-        DelaySpike = "squall",
+        /// Latency temporarily varies widely, which reorders frames across connections.
+        DelaySpike = "delay-spike",
     }
-    /// What breaks in stations, or at several machines.
+    /// Faults of station processes, or of several machines together.
     PROCESS {
-        /// A station's process is killed; a successor takes its number.
+        /// A station's process is killed, and a successor takes over its station ID.
         CrashStation = "crash-station",
-        /// A station or the leader dies while a session is opened or resumed.
+        /// A station or the leader crashes while a session is being opened or resumed.
         CrashOpening = "crash-opening",
-        /// A station crashes several times in short order.
+        /// A station crashes several times in quick succession.
         CrashLoop = "crash-loop",
-        /// Several stations crash at once.
+        /// Several stations crash simultaneously.
         CrashMany = "crash-many",
-        /// The leader and some stations crash at once.
+        /// The leader and some stations crash simultaneously.
         CrashWithLeader = "crash-with-leader",
-        /// A station stops for a while and knows nothing of it.
+        /// A station is paused temporarily without being aware of it.
         FreezeStation = "freeze-station",
-        /// Each event at a station takes some time for a while.
+        /// A station temporarily handles every event slowly.
         SlowStation = "slow-station",
-        /// A clock runs too fast or too slow from now on, and may leap ahead.
+        /// A clock changes its rate and may jump forward.
         SkewClock = "skew-clock",
     }
-    /// What breaks in the leader, and who talks to it.
+    /// Faults of the leader's process and of its clients.
     LEADER {
-        /// The leader's process is killed; what it appended is there for the next one.
+        /// The leader's process is killed. The records that it appended survive.
         KillLeader = "kill-leader",
-        /// The leader's process is killed in the middle of what it writes.
+        /// The leader's process is killed in the middle of a disk write.
         KillLeaderWriting = "kill-leader-writing",
-        /// The leader's machine loses power, and what was not synced.
+        /// The leader's machine loses power, and with it any unsynced data.
         PowerCut = "power-cut",
-        /// The leader stops for a while and knows nothing of it.
+        /// The leader is paused temporarily without being aware of it.
         FreezeLeader = "freeze-leader",
-        /// Each event at the leader takes some time for a while.
+        /// The leader temporarily handles every event slowly.
         SlowLeader = "slow-leader",
-        /// The leader is asked to end in order.
+        /// The leader is shut down gracefully.
         StopLeader = "stop-leader",
-        /// An operator ends the leader and takes the heap back to a checkpoint, be it one of what was
-        /// abandoned before.
-        RollBack = "go-back",
-        /// Somebody who is no station says to the leader what no station would.
-        RogueClient = "stranger",
+        /// An operator stops the leader and rolls the heap back to a checkpoint, possibly one on a
+        /// previously abandoned timeline.
+        RollBack = "roll-back",
+        /// A rogue client sends invalid messages to the leader.
+        RogueClient = "rogue-client",
     }
-    /// What breaks on the leader's disk.
+    /// Faults of the leader's disk.
     DISK {
-        /// There is little or no room for further segments of the log for a while.
+        /// The disk temporarily has little or no space for new log segments.
         DiskFull = "disk-full",
         /// The leader is killed, and its successor finds the disk full.
         DiskFullAtStart = "disk-full-at-start",
-        /// Syncs of the log fail for a while.
+        /// Log syncs fail temporarily.
         SyncError = "sync-error",
         /// No file can be created or replaced for a while.
         WriteError = "write-error",
-        /// The next sync of the log takes long.
+        /// The next log sync is slow.
         SlowSync = "slow-sync",
         /// Bits of the log flip while the leader is down.
         FlipBits = "flip-bits",
     }
-    /// What breaks in teams alone.
+    /// Faults that apply only to teams.
     TEAM {
-        /// A connection between stations of a team breaks. They live, and the team does not.
-        CutTeamLink = "part-team",
-        /// The connection breaks on which a station of a team hands over its part of a line.
-        CutCheckpointLink = "break-line",
-        /// A station gives up, and tells its team.
+        /// A connection between two stations of a team breaks. Both survive, but the team must
+        /// re-form.
+        CutTeamLink = "cut-team-link",
+        /// The connection on which a station uploads its checkpoint shard breaks.
+        CutCheckpointLink = "cut-checkpoint-link",
+        /// A station aborts and notifies its team.
         GiveUp = "give-up",
-        /// Somebody says to a station of his team what nobody may say.
+        /// A station receives a message from a peer that violates the protocol.
         ForgeMessage = "forge-message",
     }
     /// Faults of teams that close no connection.
@@ -123,16 +125,16 @@ pub(crate) enum Fault {
         HalfOpen = "half-open",
         /// A station reaches neither the leader nor its peers for a while.
         IsolateHost = "isolate-host",
-        /// Two stations reach the leader but not each other, for a while or for good.
+        /// Two stations reach the leader but not each other, temporarily or permanently.
         PartitionPeers = "partition-peers",
-        /// Packets from one station to another are dropped, for a while or for good.
+        /// Packets from one station to another are dropped, temporarily or permanently.
         PartitionOneWay = "partition-peers-one-way",
     }
 }
 }
 
 impl Fault {
-    /// Those that any stations may meet.
+    /// Returns the faults that apply to every cluster, whether or not its stations form a team.
     pub(crate) fn cluster_faults() -> Vec<Self> {
         [Self::NETWORK, Self::PROCESS, Self::LEADER, Self::DISK].concat()
     }
@@ -147,8 +149,8 @@ impl World {
         }
     }
 
-    /// A fault's time has come. When strokes come, and what each draws, does not depend on which
-    /// of the others are masked out.
+    /// Injects a fault unless it is masked, and schedules the next one of its kind. The time and
+    /// the random parameters of a fault do not depend on which other faults are masked.
     pub(crate) fn on_fault_due(&mut self, fault: Fault) -> Result<(), Violation> {
         if !self.faults_enabled {
             return Ok(());
@@ -179,7 +181,7 @@ impl World {
         result
     }
 
-    /// Until when each process is frozen.
+    /// Returns the time until which each process is frozen.
     fn freeze_deadlines(&self) -> Vec<(Lane, Time)> {
         let members = self.members.iter().enumerate();
         members
@@ -212,7 +214,7 @@ impl World {
             }
             Fault::PowerCut => {
                 self.end_leader(server::ExitCause::PowerCut);
-                // What its stations have seen of the heap may be gone.
+                // The heap state that the team's stations have observed may have been lost.
                 if !self.has_silent_faults() {
                     self.end_team();
                 }
@@ -230,7 +232,8 @@ impl World {
         Ok(())
     }
 
-    /// Ends all faults: whatever is down comes back, whatever is slow is quick again.
+    /// Ends fault injection and repairs the network, the disk, the clocks, and frozen or slow
+    /// processes.
     pub(crate) fn heal(&mut self) {
         self.faults_enabled = false;
         self.begin_liveness_phase();

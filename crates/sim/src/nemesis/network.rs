@@ -1,4 +1,5 @@
-//! What breaks between stations and the leader: single connections, sets of them, and replies.
+//! Network faults between the stations and the leader: broken or stalled connections, partitions,
+//! and lost commit requests and replies.
 
 use plurix_protocol::{ConnectionId, Span};
 use plurix_wire::message::{Request, StreamItem, ToLeader, ToStation};
@@ -8,14 +9,14 @@ use crate::event_queue::Event;
 use crate::network::Side;
 use crate::world::World;
 
-/// Connections that will be cut at the worst moment.
+/// Pending faults that trigger at a critical point of the protocol.
 #[derive(Debug, Default)]
 pub(crate) struct ArmedFaults {
-    /// So many batches with an answer are lost together with their connection.
+    /// Number of upcoming commit replies to drop by breaking their connection.
     replies: u32,
-    /// So many commit requests are.
+    /// Number of upcoming commit requests to drop by breaking their connection.
     commits: u32,
-    /// So many sessions end in a crash while they are opened or resumed.
+    /// Number of upcoming session handshakes during which one side crashes.
     pub(crate) openings: u32,
 }
 
@@ -50,7 +51,8 @@ impl World {
         }
     }
 
-    /// A connection breaks with all that is under way; each end learns it in its own time.
+    /// Breaks a connection and drops its frames in flight. Each end detects this after its own
+    /// delay.
     pub(crate) fn break_connection(&mut self, connection: ConnectionId) {
         if let Some([leader, station]) = self.network.cut(self.now, connection) {
             self.queue
@@ -68,8 +70,7 @@ impl World {
         }
     }
 
-    /// Some stations and the leader do not hear each other for a while, which may be longer than
-    /// either of them bears.
+    /// Partitions some stations from the leader, possibly for longer than the failure timeout.
     fn partition_from_leader(&mut self, sides: &[Side]) {
         let percent = self.rng.pick(&[20, 50, 100]);
         let members = self.random_members(percent);
@@ -78,12 +79,14 @@ impl World {
             .rng
             .pick(&[Span(timeout.0 / 4), timeout, Span(timeout.0 * 2)]);
         let until = self.now + self.rng.around(mean);
-        self.note(format_args!("{members:?} parted, {sides:?} hears nothing"));
+        self.note(format_args!(
+            "{members:?} partitioned, {sides:?} receives nothing"
+        ));
         self.network.partition(self.now, members, sides, until);
         self.team.liveness.failure(until);
     }
 
-    /// At least one station, and each other one with this chance.
+    /// Selects one random station, and each of the others with a probability of `percent` percent.
     pub(super) fn random_members(&mut self, percent: u64) -> Vec<usize> {
         let count = self.members.len();
         let first = self.rng.below(count as u64) as usize;
@@ -101,8 +104,8 @@ impl World {
         }
     }
 
-    /// Whether the connection is cut instead of carrying the answer to a commit, so that the
-    /// station must ask again by its id.
+    /// Breaks the connection if `message` contains a commit reply and such a fault is armed, which
+    /// forces the station to resend the commit under the same ID. Returns whether it did.
     pub(crate) fn drop_commit_reply(
         &mut self,
         connection: ConnectionId,
@@ -121,12 +124,13 @@ impl World {
             return false;
         }
         self.armed_faults.replies -= 1;
-        self.note(format_args!("the answer on {connection:?} is lost"));
+        self.note(format_args!("the commit reply on {connection:?} is lost"));
         self.break_connection(connection);
         true
     }
 
-    /// Whether the connection is cut instead of carrying a request to commit.
+    /// Breaks the connection if `message` is a commit request and such a fault is armed. Returns
+    /// whether it did.
     pub(crate) fn drop_commit_request(
         &mut self,
         connection: ConnectionId,

@@ -1,5 +1,4 @@
-//! What breaks in processes: they die, alone or together, stop, or become slow, and their clocks
-//! disagree.
+//! Process faults: single and correlated crashes, freezes, slowdowns and clock skew.
 
 use plurix_protocol::{Span, Time};
 
@@ -9,25 +8,25 @@ use crate::server;
 use crate::trace::Lane;
 use crate::world::World;
 
-/// How far a clock may be off while faults last, in thousandths.
+/// Range of the rate of a skewed clock, in thousandths.
 const SKEWED_RATE_PERMILLE: std::ops::Range<u64> = 500..2001;
 
-/// How slow a process is: each event at it takes so long.
+/// A temporary slowdown of a process, during which every event takes a fixed time.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Slowdown {
     per_event: Span,
     until: Time,
-    /// The event under way takes until then.
+    /// When the process finishes handling its current event.
     busy_until: Time,
 }
 
 impl Slowdown {
-    /// When the process can take its next event, if not now.
+    /// Returns the earliest time at which the process can handle its next event.
     pub(crate) fn busy_until(&self) -> Time {
         self.busy_until
     }
 
-    /// The process takes an event.
+    /// Accounts for the time that the process spends on an event that starts at `now`.
     pub(crate) fn on_event(&mut self, now: Time) {
         if now < self.until {
             self.busy_until = now + self.per_event;
@@ -55,7 +54,8 @@ impl World {
         }
     }
 
-    /// How long a process is stopped: anything up to twice what silence is borne, or just that.
+    /// Returns a random freeze duration: up to twice the failure timeout, or very close to the
+    /// timeout. Teams use short freezes.
     pub(super) fn freeze_duration(&mut self) -> Span {
         if self.has_team() {
             return Span::from_micros(self.rng.log_uniform(10..50_000));
@@ -90,7 +90,7 @@ impl World {
         }
     }
 
-    /// A session is being opened; if that is what was waited for, one side of it dies soon.
+    /// Called when a session is being opened. If a crash is armed for that, one side crashes soon.
     pub(crate) fn on_session_opening(&mut self, member: usize) {
         if self.armed_faults.openings == 0 {
             return;
@@ -104,7 +104,7 @@ impl World {
         }
     }
 
-    /// A clock runs at another rate from now on, and may leap ahead.
+    /// Changes the rate of a clock, and sometimes makes it jump forward.
     fn skew_clock(&mut self, member: usize) {
         let now = self.now;
         let permille = self.clock_rng.within(SKEWED_RATE_PERMILLE);
@@ -124,12 +124,12 @@ impl World {
         self.reschedule_ticks();
         let station = if is_leader { None } else { Some(member) };
         self.note(format_args!(
-            "the clock of {station:?} runs at {permille} permille after a leap of {} us",
+            "the clock of {station:?} runs at {permille} permille after a jump of {} us",
             jump.0 / 1000
         ));
     }
 
-    /// Clocks go on as the plan has them, from what they show.
+    /// Resets all clock rates to the plan's range without changing the current readings.
     pub(super) fn restore_clock_rates(&mut self) {
         let (now, rates) = (self.now, self.plan.clock_permille.clone());
         let clocks = self.members.iter_mut().map(|member| &mut member.clock);
@@ -139,7 +139,8 @@ impl World {
         self.reschedule_ticks();
     }
 
-    /// What is due by a clock may be due sooner now.
+    /// Ticks all processes immediately, because a clock change may have moved their deadlines
+    /// forward.
     fn reschedule_ticks(&mut self) {
         for member in 0..self.members.len() {
             self.reschedule_station_tick(member);

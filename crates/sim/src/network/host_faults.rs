@@ -8,7 +8,7 @@ use crate::trace::Lane;
 const SIDES: [Side; 2] = [Side::Server, Side::Client];
 
 impl Network {
-    /// Drops the packets from one station to another until `until`. TCP retransmits them afterwards.
+    /// Drops the packets from one station to another until `until`. TCP retransmits them afterward.
     pub(crate) fn block(&mut self, from_to: [usize; 2], until: Time) {
         let end = self.blocks.entry(from_to).or_default();
         *end = until.max(*end);
@@ -25,7 +25,7 @@ impl Network {
         self.blocks.values().any(|until| *until > now)
     }
 
-    /// Whether two stations are partitioned for good.
+    /// Whether any two stations are partitioned permanently.
     pub(crate) fn has_permanent_partition(&self) -> bool {
         self.blocks.values().any(|until| *until == Time(u64::MAX))
     }
@@ -53,8 +53,8 @@ impl Network {
         links.map(|(id, _)| *id).collect()
     }
 
-    /// The station's host sends nothing more, not even the end of a connection. Frames that are
-    /// already on their way still arrive.
+    /// Silences a station's host: it sends nothing more, not even the close of a connection. Frames
+    /// that are already in flight still arrive.
     pub(crate) fn vanish(&mut self, station: usize) {
         for id in self.connections_of(station) {
             SIDES.into_iter().for_each(|side| self.black_hole(id, side));

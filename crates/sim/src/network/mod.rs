@@ -1,13 +1,14 @@
-//! All connections, between stations and the leader and within a team: ordered each on its own, slow, late,
-//! and lost at any moment together with what was under way.
+//! The simulated network, between the stations and the leader and within a team. Each connection is
+//! FIFO, has latency and limited bandwidth, and can break at any time, which drops its frames in
+//! flight.
 //!
 //! ```text
 //!   station                                leader
-//!     | ---- frames, in order ------------> |     arrival = departure + delay, never overtaking
-//!     | <--- frames, a bounded window ----- |     departure waits for the link's speed
-//!     X      cut: frames under way vanish   X     each end learns it after a time of its own
-//!     # ==== partition: frames are held ==== #     and arrive when it ends, as TCP sends them again
-//!     ( )    black hole: accepts, never gives     only silence tells
+//!     | ---- frames, in order ------------> |     arrival = departure + delay, never reordered
+//!     | <--- frames, a bounded window ----- |     departure is limited by the bandwidth
+//!     X      cut: frames in flight are lost X     each end detects it after its own delay
+//!     # ==== partition: frames are held ==== #     they arrive afterward, as TCP retransmits
+//!     ( )    black hole: nothing is delivered     only a timeout detects it
 //! ```
 
 mod host_faults;
@@ -22,13 +23,13 @@ use crate::random::{Random, RandomStream};
 use crate::trace::Lane;
 use shm_link::ShmLink;
 
-/// The longest that a frame travels in a squall, in microseconds.
+/// Maximum latency during a delay spike, in microseconds.
 const SPIKE_DELAY_US_MAX: u64 = 20_000;
 
 /// One end of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Side {
-    /// The leader, or the lower one of two stations.
+    /// The leader, or the lower-numbered of two stations.
     Server,
     Client,
 }
@@ -42,21 +43,21 @@ impl Side {
     }
 }
 
-/// Whom a connection joins.
+/// The endpoints and purpose of a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Endpoints {
-    /// A station has its session on it.
+    /// A station's session with the leader.
     Session(usize),
-    /// A station of a team speaks of recovery lines.
+    /// A team station's checkpoint connection to the leader.
     TeamCheckpoint(usize),
-    /// Two stations of a team.
+    /// A link between two stations of a team.
     Team([usize; 2]),
-    /// The leader, and one who is no member and not honest.
+    /// A rogue client's connection to the leader.
     RogueClient,
 }
 
 impl Endpoints {
-    /// Who has this end.
+    /// Returns the process at this end of the connection.
     pub(crate) fn at(self, side: Side) -> Lane {
         match (self, side) {
             (Self::Team(stations), side) => Lane::Station(stations[side as usize]),
@@ -68,7 +69,7 @@ impl Endpoints {
         }
     }
 
-    /// The station that the leader is joined with.
+    /// Returns the station if this is a connection between a station and the leader.
     fn member(self) -> Option<usize> {
         match self {
             Self::Session(member) | Self::TeamCheckpoint(member) => Some(member),
@@ -77,33 +78,33 @@ impl Endpoints {
     }
 }
 
-/// What connections are like.
+/// Latency, bandwidth and other parameters of the simulated connections.
 #[derive(Debug, Clone)]
 pub(crate) struct NetworkConditions {
-    /// Time that a frame travels, in microseconds,
+    /// Latency between a station and the leader, in microseconds.
     pub(crate) delay_us: Range<u64>,
-    /// and within a team.
+    /// Latency between the stations of a team, in microseconds.
     pub(crate) team_delay_us: Range<u64>,
-    /// How many of a hundred frames travel as in a squall.
+    /// Percentage of frames that are delayed as in a delay spike.
     pub(crate) late_percent: u64,
-    /// Time that a slow link takes for a byte, in nanoseconds.
+    /// Transmission time of a slow link, in nanoseconds per byte.
     pub(crate) slow_ns_per_byte: u64,
-    /// How many of a hundred links are slow.
+    /// Percentage of links that are slow.
     pub(crate) slow_percent: u64,
-    /// How many of a hundred sessions go through memory that both sides share.
+    /// Percentage of sessions that use the shared-memory transport.
     pub(crate) shm_percent: u64,
-    /// Bytes under way after which the leader must wait.
+    /// Number of bytes in flight at which the leader must stop sending.
     pub(crate) window_bytes: usize,
-    /// Time until an end notices that a connection was cut, in microseconds.
+    /// Time until an end detects a broken connection, in microseconds.
     pub(crate) detection_us: Range<u64>,
 }
 
 #[derive(Debug, Default)]
 struct Pipe {
-    /// Each with the number by which the trace knows it.
+    /// Frames in flight, each with its number in the trace.
     frames: VecDeque<(u64, Vec<u8>)>,
     bytes: usize,
-    /// The last frame's departure and arrival.
+    /// Departure time of the last frame.
     departed: Time,
     arrived: Time,
 }
@@ -113,28 +114,28 @@ struct Link {
     endpoints: Endpoints,
     /// Frames towards the server, and towards the client.
     pipes: [Pipe; 2],
-    /// Carries their bytes, if the two share memory.
+    /// The rings that carry the bytes, if the link uses the shared-memory transport.
     shm: Option<ShmLink>,
-    /// Whether the server's and the client's end believe in it.
+    /// Whether the server and the client consider the connection open.
     open: [bool; 2],
     severed: bool,
-    /// The station's process ended, and the leader's kernel knows.
+    /// Whether the leader's kernel knows that the station's process has exited.
     process_exited: bool,
     byte_ns: u64,
-    /// Whether frames towards the server's and the client's end vanish without a word.
+    /// Whether frames to the server and to the client are dropped silently.
     black_holed: [bool; 2],
 }
 
-/// Stations that are cut off from the leader for a while.
+/// A temporary partition between some stations and the leader.
 #[derive(Debug)]
 struct Partition {
     members: Vec<usize>,
-    /// The ends that hear nothing.
+    /// The ends that receive nothing.
     sides: Vec<Side>,
     until: Time,
 }
 
-/// All connections.
+/// All simulated connections and partitions.
 #[derive(Debug)]
 pub(crate) struct Network {
     conditions: NetworkConditions,
@@ -143,16 +144,17 @@ pub(crate) struct Network {
     partitions: Vec<Partition>,
     /// Until when packets from one station to another are dropped.
     blocks: BTreeMap<[usize; 2], Time>,
-    /// Until then frames take any time of a wide range, each its own.
+    /// End of the current delay spike, during which each frame's latency is drawn from a wide
+    /// range.
     delay_spike_until: Time,
     seed: u64,
-    /// For strangers; each station's links draw from a stream of their own.
+    /// Random stream for rogue clients. The links of each station have their own stream.
     random: Random,
     randoms: BTreeMap<usize, Random>,
     frames: u64,
-    /// Frames that were under way when their connection broke.
+    /// Numbers of the frames that were in flight when their connection broke.
     dropped: Vec<u64>,
-    /// Ends of shared memory with something to do.
+    /// Ends of shared-memory links that must be polled.
     woken: Vec<(ConnectionId, Side)>,
 }
 
@@ -174,8 +176,8 @@ impl Network {
         }
     }
 
-    /// Faults are over: links are quick, and connections that swallow frames are cut, as somebody
-    /// would in the end; returns which.
+    /// Ends all network faults and makes every link fast. Returns the black-holed connections,
+    /// which the caller must break.
     pub(crate) fn heal(&mut self) -> Vec<ConnectionId> {
         (self.conditions.slow_percent, self.conditions.late_percent) = (0, 0);
         self.conditions.delay_us = 20..200;
@@ -216,7 +218,7 @@ impl Network {
         })
     }
 
-    /// Until when a station cannot reach the leader, if a wall is between them.
+    /// Returns the end of the partition between a station and the leader, if there is one.
     pub(crate) fn leader_unreachable_until(&self, now: Time, member: usize) -> Option<Time> {
         let partitions = self
             .partitions
@@ -226,7 +228,7 @@ impl Network {
         own.map(|partition| partition.until).max()
     }
 
-    /// Until when a frame that is due at this end is held by a wall.
+    /// Returns the time until which a partition holds back frames for this end.
     pub(crate) fn held_until(&self, now: Time, id: ConnectionId, at: Side) -> Option<Time> {
         let link = self.links.get(&id).filter(|link| link.shm.is_none())?;
         let Some(member) = link.endpoints.member() else {
@@ -266,8 +268,8 @@ impl Network {
         id
     }
 
-    /// Puts a frame under way, whatever is in it; returns its number, and when it will arrive, if
-    /// ever.
+    /// Sends a frame without inspecting it. Returns its number and, if a delivery must be
+    /// scheduled, its arrival time.
     pub(crate) fn send(
         &mut self,
         now: Time,
@@ -287,14 +289,14 @@ impl Network {
         self.frames += 1;
         let mut arrival = (!link.black_holed[to as usize]).then_some(pipe.arrived);
         if let (Some(shared), Some(_)) = (&mut link.shm, arrival) {
-            // Who is awake sees it without being told.
+            // A receiver that is awake finds the frame without a wake-up.
             arrival = arrival.filter(|_| shared.send(to, &bytes));
         }
         pipe.frames.push_back((self.frames, bytes));
         Some((self.frames, arrival))
     }
 
-    /// The frame that has arrived, unless it was lost, and its number.
+    /// Returns the next frame at this end and its number, unless it was lost.
     pub(crate) fn receive(&mut self, id: ConnectionId, at: Side) -> Option<(u64, Vec<u8>)> {
         let link = self.links.get_mut(&id)?;
         let shared = link.shm.as_mut().map(|shared| shared.receive(at));
@@ -306,7 +308,7 @@ impl Network {
             Some((bytes, _)) => {
                 let bytes = bytes?;
                 let sent = pipe.frames.pop_front()?;
-                assert!(bytes == sent.1, "shared memory gives what was put in");
+                assert!(bytes == sent.1, "the shared-memory ring corrupted a frame");
                 sent
             }
             None => pipe.frames.pop_front()?,
@@ -319,24 +321,24 @@ impl Network {
         Some((frame, bytes))
     }
 
-    /// The frames that vanished since this was last asked.
+    /// Returns the numbers of the frames dropped since the last call.
     pub(crate) fn take_dropped(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.dropped)
     }
 
-    /// The ends of shared memory that have had a reason to look at it since this was last asked.
+    /// Returns the ends of shared-memory links that were woken since the last call.
     pub(crate) fn take_woken(&mut self) -> Vec<(ConnectionId, Side)> {
         std::mem::take(&mut self.woken)
     }
 
-    /// Whether this end has not seen yet all that shared memory has for it.
+    /// Returns whether this end has unread input in its shared-memory ring.
     pub(crate) fn has_input(&self, id: ConnectionId, at: Side) -> bool {
         let link = self.links.get(&id).filter(|link| link.open[at as usize]);
         let shared = link.and_then(|link| link.shm.as_ref());
         shared.is_some_and(|shared| shared.has_input(at))
     }
 
-    /// Whether the leader may put another batch on its way.
+    /// Returns whether the send window allows the leader to send another batch.
     pub(crate) fn has_capacity(&self, id: ConnectionId) -> bool {
         self.links.get(&id).is_none_or(|link| match &link.shm {
             Some(shared) => shared.is_flushed(Side::Server),
@@ -348,8 +350,8 @@ impl Network {
         self.links.get(&id).map(|link| link.endpoints)
     }
 
-    /// This end closes. Returns when the other one will know; what it had sent arrives before, unless
-    /// `lossy`.
+    /// Closes one end, and returns when the other end will detect it. Frames that were already sent
+    /// arrive first, unless `lossy` is set.
     pub(crate) fn close(
         &mut self,
         now: Time,
@@ -370,14 +372,14 @@ impl Network {
         when
     }
 
-    /// The station's process ended and its kernel says so.
+    /// Records that the leader's kernel reports the exit of the station's process.
     pub(crate) fn mark_process_exited(&mut self, id: ConnectionId) {
         if let Some(link) = self.links.get_mut(&id) {
             link.process_exited = true;
         }
     }
 
-    /// The connection breaks; returns when the server's and the client's end will know.
+    /// Breaks a connection. Returns when the server and the client will detect it.
     pub(crate) fn cut(&mut self, now: Time, id: ConnectionId) -> Option<[Time; 2]> {
         let detection = self.conditions.detection_us.clone();
         let endpoints = self.endpoints(id)?;
@@ -388,7 +390,8 @@ impl Network {
         Some(spans.map(|span| now + span))
     }
 
-    /// Frames in these directions are held until `until`, and the stations cannot connect.
+    /// Partitions `members` from the leader until `until`. Frames toward `sides` are held back, and
+    /// the stations cannot connect.
     pub(crate) fn partition(
         &mut self,
         now: Time,
@@ -414,19 +417,19 @@ impl Network {
         });
     }
 
-    /// From now on what is sent towards this end vanishes, and so does the news of a close.
+    /// Silently drops all further frames toward this end, as well as the notification of a close.
     pub(crate) fn black_hole(&mut self, id: ConnectionId, to: Side) {
         if let Some(link) = self.links.get_mut(&id) {
             link.black_holed[to as usize] = true;
         }
     }
 
-    /// Until `until` links overtake each other.
+    /// Varies latency widely until `until`, which reorders frames across connections.
     pub(crate) fn delay_spike(&mut self, until: Time) {
         self.delay_spike_until = until;
     }
 
-    /// Nothing arrives at this end before `until`.
+    /// Delays all further frames toward this end until `until`.
     pub(crate) fn stall(&mut self, id: ConnectionId, at: Side, until: Time) {
         if let Some(link) = self.links.get_mut(&id) {
             let pipe = &mut link.pipes[at as usize];
@@ -434,7 +437,8 @@ impl Network {
         }
     }
 
-    /// This end learns of the close; returns whether it did not know, and the station died.
+    /// Marks this end as closed. Returns whether the station's process exited, or `None` if the end
+    /// was already closed.
     pub(crate) fn observe_close(&mut self, id: ConnectionId, side: Side) -> Option<bool> {
         let link = self.links.get_mut(&id)?;
         let process_exited = link.process_exited;
@@ -443,7 +447,7 @@ impl Network {
         was_open.then_some(process_exited)
     }
 
-    /// The connections with the leader that this end believes in.
+    /// Returns the connections with the leader that `side` considers open.
     pub(crate) fn open_connections(&self, side: Side) -> Vec<ConnectionId> {
         let is_open = |link: &Link| link.open[side as usize] && !link.is_team_link();
         let links = self.links.iter();
@@ -452,13 +456,13 @@ impl Network {
             .collect()
     }
 
-    /// Whether anything is under way within a team.
+    /// Returns whether any frame is in flight between the stations of a team.
     pub(crate) fn has_team_traffic(&self) -> bool {
         let mut links = self.links.values().filter(|link| link.is_team_link());
         links.any(|link| link.pipes.iter().any(|pipe| !pipe.frames.is_empty()))
     }
 
-    /// A team has ended, and all connections in it with what was under way.
+    /// Removes all links of a team that has ended, and drops their frames in flight.
     pub(crate) fn remove_team_links(&mut self) {
         let removed = self.links.extract_if(.., |_, link| link.is_team_link());
         for (_, mut link) in removed {
@@ -483,7 +487,7 @@ impl Link {
     }
 }
 
-/// Breaks the link; returns the frames that were under way.
+/// Breaks the link and returns the numbers of the frames that were in flight.
 fn sever(link: &mut Link) -> Vec<u64> {
     link.severed = true;
     link.shm = None;

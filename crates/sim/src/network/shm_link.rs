@@ -1,24 +1,25 @@
-//! A link between processes of one host: the rings that real connections use carry its bytes. An end that sleeps is
-//! woken only if the rings say so, and a wake-up that gets lost is a run that stands still.
+//! A link between two processes on one host, built on the same shared-memory rings as real
+//! connections. A sleeping end is woken only when the rings request it, so a lost wake-up stalls
+//! the run.
 
 use plurix_memory::{Rings, WakeOn};
 use plurix_wire::frame;
 
 use super::Side;
 
-/// Bytes pulled at once.
+/// Number of bytes read from the ring per call.
 const PULL_BYTES: usize = 64 << 10;
 
-/// Both ends.
+/// Both ends of a shared-memory link.
 #[derive(Debug)]
 pub(super) struct ShmLink([End; 2]);
 
 #[derive(Debug)]
 struct End {
     rings: Rings,
-    /// What has found no room yet.
+    /// Bytes that did not fit into the ring yet.
     output: Vec<u8>,
-    /// What was pulled and is no whole frame yet, or one that nobody has taken.
+    /// Bytes read from the ring that have not been consumed as frames.
     input: Vec<u8>,
 }
 
@@ -30,26 +31,27 @@ impl End {
             output,
             input,
         };
-        assert!(end.try_sleep(), "nothing was said yet");
+        assert!(end.try_sleep(), "a new ring has no input");
         end
     }
 
-    /// Returns whether the other end must be woken.
+    /// Writes pending output to the ring. Returns whether the other end must be woken.
     fn push(&mut self) -> bool {
         let pushed = self.rings.push([&*self.output]);
-        let pushed = pushed.expect("both ends keep to the rules");
+        let pushed = pushed.expect("both ends follow the ring protocol");
         self.output.drain(..pushed);
         pushed > 0 && self.rings.should_wake(WakeOn::Input)
     }
 
-    /// Returns whether the other end must be woken, because it waits for room.
+    /// Reads all available input. Returns whether the other end must be woken because it waits for
+    /// space.
     fn pull(&mut self) -> bool {
         let before = self.input.len();
         loop {
             let filled = self.input.len();
             self.input.resize(filled + PULL_BYTES, 0);
             let pulled = self.rings.pull(&mut self.input[filled..]);
-            let pulled = pulled.expect("both ends keep to the rules");
+            let pulled = pulled.expect("both ends follow the ring protocol");
             self.input.truncate(filled + pulled);
             if pulled == 0 {
                 return filled > before && self.rings.should_wake(WakeOn::InputOrSpace);
@@ -57,7 +59,7 @@ impl End {
         }
     }
 
-    /// Returns whether this end may sleep.
+    /// Prepares to sleep. Returns `false` if there is work to do instead.
     fn try_sleep(&self) -> bool {
         self.rings.prepare_to_sleep(match self.output.is_empty() {
             true => WakeOn::Input,
@@ -65,7 +67,7 @@ impl End {
         })
     }
 
-    /// Bytes of the first frame, if all of it is there.
+    /// Returns the length of the first frame if it is complete.
     fn frame_length(&self) -> Option<usize> {
         let length = frame::length(&self.input, usize::MAX).expect("no frame is too long");
         length.filter(|length| *length <= self.input.len())
@@ -79,18 +81,19 @@ impl ShmLink {
         Self([End::new(host), End::new(guest)])
     }
 
-    /// An end that is awake sends a frame, and sleeps again; returns whether the other one, `to`, must be woken.
+    /// Sends a frame to `to`, after which the sender sleeps again. Returns whether `to` must be
+    /// woken.
     pub(super) fn send(&mut self, to: Side, frame: &[u8]) -> bool {
         let from = &mut self.0[to.other() as usize];
         from.output.extend_from_slice(frame);
         let must_wake = from.push();
-        // If there is input by now, it is about to be woken for that.
+        // If input has arrived in the meantime, a wake-up for it is already scheduled.
         from.try_sleep();
         must_wake
     }
 
-    /// An end that was woken takes the next frame, and sleeps again if there is none; returns with it which ends have
-    /// something to do now.
+    /// Takes the next frame at a woken end, which sleeps again if there is none. Also returns the
+    /// ends that must be polled next.
     pub(super) fn receive(&mut self, at: Side) -> (Option<Vec<u8>>, Vec<Side>) {
         let end = &mut self.0[at as usize];
         end.rings.mark_awake();
@@ -106,13 +109,13 @@ impl ShmLink {
         )
     }
 
-    /// Whether there is something that this end will take, even if the other one has closed.
+    /// Returns whether this end has input to consume, even if the other end has closed.
     pub(super) fn has_input(&self, at: Side) -> bool {
         let end = &self.0[at as usize];
         end.rings.has_input() || end.frame_length().is_some()
     }
 
-    /// Whether all that this end has sent has found room.
+    /// Returns whether all output of this end has been written to the ring.
     pub(super) fn is_flushed(&self, end: Side) -> bool {
         self.0[end as usize].output.is_empty()
     }

@@ -1,15 +1,15 @@
-//! A bit that flips on the disk of a page server that is down is noticed when it starts again, or
-//! is harmless: no wrong byte is ever loaded.
+//! A bit that flips on the disk of a stopped page server is either detected at the next start or
+//! harmless. Corrupt data is never loaded.
 //!
-//! | the bit is | the damaged disk gives |
+//! | Location of the bit | Allowed result |
 //! |---|---|
-//! | of a log written on this boot | an error that names the file, or every record |
-//! | of a log written on another boot | the same, or the first records and a report of what was cut off |
-//! | of an image or manifest | an error that names the file, or the same heap, perhaps from an older checkpoint |
-//! | of a file that the newest checkpoint alone needs | the same heap |
+//! | log written since the last boot | an error that names the file, or all records |
+//! | log written before that | the same, or a prefix of the records and a report of the truncation |
+//! | checkpoint file or manifest | an error that names the file, or the same heap, possibly from an older checkpoint |
+//! | file that only the newest checkpoint needs | the same heap |
 //!
-//! Source: docs/file-format.md, "Reading"; the failures are those of Bairavasundaram et al., "An
-//! analysis of data corruption in the storage stack", FAST 2008.
+//! Source: docs/file-format.md. The failure model is that of Bairavasundaram et al., "An analysis
+//! of data corruption in the storage stack", FAST 2008.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,9 +19,9 @@ use plurix_wire::{CheckpointId, PageBytes, PageNumber};
 
 use super::{Violation, demand};
 
-const ORACLE: &str = "decay";
+const ORACLE: &str = "bit rot";
 
-/// Why a page server did not start.
+/// The reason why a page server failed to start.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum StartError {
     #[error(transparent)]
@@ -32,29 +32,29 @@ pub(crate) enum StartError {
     Page(UnreadablePage),
 }
 
-/// The pages that are not all zero.
+/// The nonzero pages of a heap.
 pub(crate) type Heap = BTreeMap<PageNumber, Box<PageBytes>>;
 
-/// What a page server found when it started.
+/// The state that a page server recovered at startup.
 #[derive(Debug)]
 pub(crate) struct Loaded {
     pub(crate) checkpoint: Option<CheckpointId>,
-    /// Why checkpoints and manifests were passed over, those included that were mended since.
+    /// Why checkpoints and manifests were skipped, including those that have since been repaired.
     pub(crate) skip_reasons: Vec<String>,
-    /// Files that can be lost and nothing with them.
+    /// Files whose loss must not cause any loss of data.
     pub(crate) redundant_files: BTreeSet<String>,
     pub(crate) heap: Heap,
     pub(crate) recovered: Recovered,
-    /// Those behind the checkpoint.
+    /// The log records after the checkpoint.
     pub(crate) records: Vec<Record>,
 }
 
-/// A start of a page server as far as the end of its replay.
+/// The result of starting a page server, up to the end of log replay.
 pub(crate) type StartResult = Result<Loaded, StartError>;
 
-/// Judges a start on a disk on which a bit of `file` has flipped by the start on the sound one;
-/// returns whether the page server may go on as if nothing had happened. A bit of the file `before`
-/// had flipped already, and did no harm alone.
+/// Compares a start on a disk with a flipped bit in `file` against a start on the `healthy` disk.
+/// `before` names a file with an earlier flip that was harmless on its own. Returns whether the new
+/// flip is harmless.
 pub(crate) fn check(
     file: &str,
     before: Option<&str>,
@@ -62,25 +62,25 @@ pub(crate) fn check(
     damaged: &StartResult,
 ) -> Result<bool, Violation> {
     let Ok(healthy) = healthy else {
-        // Whatever kept it from starting before was no bit of this file.
+        // The server already failed to start without this flip.
         return Ok(false);
     };
     let damaged = match damaged {
         Ok(loaded) => loaded,
         Err(StartError::Replay(ReplayError::Apply { .. })) => {
-            let message = format!("a record of {file} was handed out with a flipped bit");
+            let message = format!("a corrupt record of {file} was replayed");
             return Err(Violation::new(ORACLE, message));
         }
         Err(error) => {
             demand!(
                 !healthy.redundant_files.contains(file),
-                "a bit of {file} has flipped, which could be done without, but: {error}"
+                "a bit flip in the redundant file {file} prevented the start: {error}"
             );
             let error = error.to_string();
             let is_named = |file: &str| error.contains(file);
             demand!(
                 is_named(file) || before.is_some_and(is_named),
-                "a bit of {file} has flipped, but the page server says: {error}"
+                "a bit flipped in {file}, but the error does not name that file: {error}"
             );
             return Ok(false);
         }
@@ -91,28 +91,28 @@ pub(crate) fn check(
                 .skip_reasons
                 .iter()
                 .any(|reason| reason.contains(file)),
-            "a bit of {file} has flipped, and a checkpoint was passed over without a word"
+            "a bit flipped in {file}, and a checkpoint was skipped silently"
         );
         let last = damaged.recovered.last;
         demand!(
             last == healthy.recovered.last && damaged.heap == healthy.heap,
-            "a bit of {file} has flipped, and an older checkpoint and the log give another heap"
+            "a bit flipped in {file}, and recovery from an older checkpoint yields a different heap"
         );
         return Ok(true);
     }
     demand!(
         healthy.records.starts_with(&damaged.records),
-        "a bit of {file} has flipped, and other records were loaded than were written"
+        "a bit flipped in {file}, and the loaded records differ from those written"
     );
     let is_complete = damaged.records.len() == healthy.records.len();
     demand!(
         !is_complete || damaged.heap == healthy.heap,
-        "a bit of {file} has flipped, and another heap was loaded"
+        "a bit flipped in {file}, and a different heap was loaded"
     );
     let is_reported = damaged.recovered.torn.is_some() && !damaged.recovered.same_boot;
     demand!(
         is_complete || is_reported,
-        "a bit of {file} has flipped, and {} of {} records are missing without a word",
+        "a bit flipped in {file}, and {} of {} records were dropped silently",
         healthy.records.len() - damaged.records.len(),
         healthy.records.len()
     );

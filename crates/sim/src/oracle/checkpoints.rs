@@ -1,7 +1,7 @@
-//! A checkpoint holds the heap as of its cut, byte for byte, and one that was taken on a disk that
-//! does what it says can be used.
+//! A checkpoint equals the heap at its position, byte for byte, and is usable if it was written to
+//! a healthy disk.
 //!
-//! Source: ARCHITECTURE.md, invariant 7, and docs/file-format.md, "Images".
+//! Source: ARCHITECTURE.md, invariant 7, and docs/file-format.md.
 
 use std::sync::Arc;
 
@@ -13,12 +13,12 @@ use super::{CommitPoint, Model, Violation, demand};
 
 const ORACLE: &str = "checkpoints";
 
-/// Judges what a page server starts from: nothing may be passed over unless bits have flipped.
+/// Checks that recovery skipped no checkpoint, unless bits were flipped on the disk.
 pub(crate) fn check_none_skipped(base: &RecoveryBase, has_bit_rot: bool) -> Result<(), Violation> {
     if let Some(skipped) = base.skipped.first() {
         demand!(
             has_bit_rot,
-            "{:?} is passed over: {}",
+            "recovery skipped {:?} on a healthy disk: {}",
             skipped.checkpoint,
             skipped.reason
         );
@@ -26,7 +26,7 @@ pub(crate) fn check_none_skipped(base: &RecoveryBase, has_bit_rot: bool) -> Resu
     Ok(())
 }
 
-/// Judges the pages of a checkpoint against the log.
+/// Checks the pages of a checkpoint against the log.
 pub(crate) fn check_contents(
     model: &Model,
     position: Stamp,
@@ -38,25 +38,26 @@ pub(crate) fn check_contents(
         let expected = model.page(page, at);
         let found = match stored.read(page) {
             Ok(found) => found,
-            // What decayed is noticed, and never taken for the heap.
+            // A read error means that corruption was detected, so no wrong data is used.
             Err(_) => continue,
         };
         let found = found.unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
         let differs = expected.iter().zip(found.iter()).position(|(a, b)| a != b);
         demand!(
             differs.is_none(),
-            "the checkpoint cut at {at} has another {page} from byte {differs:?} on than the log"
+            "the checkpoint at {at} differs from the log in {page}, first at byte {differs:?}"
         );
     }
     Ok(())
 }
 
-/// Judges why no checkpoint was taken, on a disk that `may_fail` or not.
+/// Checks that a checkpoint failed only because the disk was full, or because a disk fault is
+/// active (`may_fail`).
 pub(crate) fn check_failure(error: &CheckpointError, may_fail: bool) -> Result<(), Violation> {
     let is_full = matches!(error, CheckpointError::NoSpace { .. });
     demand!(
         is_full || may_fail,
-        "no checkpoint was taken on a sound disk: {error}"
+        "a checkpoint failed on a healthy disk: {error}"
     );
     Ok(())
 }

@@ -1,7 +1,7 @@
-//! Once faults have ended and everybody was told everything, all stations see the leader's heap,
-//! byte for byte.
+//! Convergence: after faults have ended and all updates have been delivered, every station sees the
+//! leader's heap, byte for byte.
 //!
-//! Source: the liveness half of a simulation in two phases, as TigerBeetle's VOPR has it.
+//! Source: the liveness phase of a two-phase simulation, as in TigerBeetle's VOPR.
 
 use std::sync::Arc;
 
@@ -13,10 +13,10 @@ use super::{Model, Violation, demand};
 
 const ORACLE: &str = "convergence";
 
-/// The newest bytes of each page of the leader's, in memory or on disk.
+/// Returns the leader's latest version of a page, from memory or disk.
 type Heap<'a> = &'a dyn Fn(PageNumber) -> Option<Arc<PageBytes>>;
 
-/// Judges the leader's heap against the log.
+/// Checks the leader's heap against the log.
 pub(crate) fn check_leader(
     model: &Model,
     leader: &Leader,
@@ -34,7 +34,7 @@ pub(crate) fn check_leader(
     let owned = leader.owned_pages().next();
     demand!(
         owned.is_none(),
-        "{owned:?} is still with a station, long after the last checkpoint was due"
+        "{owned:?} is still owned by a station long after the last checkpoint was due"
     );
     for page in (0..pages as u32).map(PageNumber) {
         let expected = model.page(page, model.newest());
@@ -47,7 +47,7 @@ pub(crate) fn check_leader(
     Ok(())
 }
 
-/// Judges one station, whose last transaction began at `snapshot`, against the leader.
+/// Checks the memory of a station, whose last transaction began at `snapshot`, against the leader.
 pub(crate) fn check_station(
     leader: &Leader,
     heap: Heap<'_>,
@@ -84,7 +84,7 @@ mod tests {
 
     const PAGES: u64 = 2;
 
-    /// A leader whose log holds these commits.
+    /// Returns a leader that has replayed these commits.
     fn leader_with(writes: &[(u64, u8)]) -> Leader {
         let settings = Settings::new(PAGES * PAGE_BYTES as u64, Durability::Memory);
         let mut leader = Leader::new(settings);
@@ -95,7 +95,7 @@ mod tests {
         leader
     }
 
-    /// The memory of a station that holds the first page, which begins with `value`.
+    /// Returns a station's memory that holds page 0, whose first eight bytes are `value`.
     fn memory(value: u8) -> HeapMemory {
         let heap = HeapMemory::emulated(PAGES * PAGE_BYTES as u64).expect("a small heap");
         let mut bytes = [0; PAGE_BYTES];

@@ -1,15 +1,14 @@
-//! What was shown to anybody is there after the failures that the promise covers, and where it is
-//! not, a new generation says so.
+//! Durability: a commit that was visible to any station survives the failures that the durability
+//! mode covers. If it is lost, a new generation starts.
 //!
-//! | | killed | power cut |
+//! | Mode | Process killed | Power failure |
 //! |---|---|---|
-//! | `memory` | every appended record is there | a new generation begins at what is left |
-//! | `durable` | every appended record is there | every synced record is there, same generation |
+//! | `memory` | all appended records survive | a new generation starts at the last surviving record |
+//! | `durable` | all appended records survive | all synced records survive, in the same generation |
 //!
-//! What a station is told to be durable is on disk, and what is on disk is there after a power cut, in
-//! either mode.
+//! In both modes, a commit that was reported as durable is on disk and survives a power failure.
 //!
-//! Source: docs/guide/failure.md, "What happens when something dies", and ARCHITECTURE.md, invariant 4.
+//! Source: docs/guide/failure.md, and ARCHITECTURE.md, invariant 4.
 
 use std::collections::BTreeMap;
 
@@ -21,61 +20,61 @@ use super::{Model, Violation, demand};
 
 const ORACLE: &str = "durability";
 
-/// How the last leadership ended.
+/// How the previous leader process ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Termination {
-    /// In order: everything is on disk.
+    /// A graceful shutdown. All records are on disk.
     Graceful,
-    /// Nothing may be missing but a record that was being written.
+    /// The process was killed. Only a record that was being written may be missing.
     Killed { writing: bool },
-    /// What was not synced may be missing.
+    /// A power failure. Unsynced records may be missing.
     PowerCut,
 }
 
-/// What the log has promised.
+/// Tracks which log records must survive a failure.
 #[derive(Debug, Default)]
 pub(crate) struct Durability {
     synced: CommitNumber,
-    /// What the leader appended, as far as no failure took it back.
+    /// The records that the leader appended and that no failure has discarded.
     appended: Vec<Record>,
-    /// The same, of what was abandoned when the heap went back to a checkpoint.
+    /// The records of each timeline that a rollback abandoned.
     abandoned_timelines: Vec<Vec<Record>>,
-    /// How much had been appended when each checkpoint began, and to which line: one of those that
-    /// are abandoned, or the one that comes after them.
+    /// The timeline and record count at the start of each checkpoint. The timeline is an index into
+    /// `abandoned_timelines`; the index past the end is the current timeline.
     checkpoint_positions: BTreeMap<CheckpointId, (usize, usize)>,
 }
 
 impl Durability {
-    /// The log said that it is on disk through this commit.
+    /// Records that the log is on disk through this commit.
     pub(crate) fn on_sync(&mut self, through: CommitNumber) {
         self.synced = self.synced.max(through);
     }
 
-    /// A station is told that no loss of power takes back anything through `number`.
+    /// Checks that commit `number`, which is being reported to a station as durable, is on disk.
     pub(crate) fn check_reported_durable(&self, number: CommitNumber) -> Result<(), Violation> {
         demand!(
             number <= self.synced,
-            "{number} was told to be durable while the disk held {}",
+            "{number} was reported to be durable, but the log is only synced through {}",
             self.synced
         );
         Ok(())
     }
 
-    /// The leader appends a record.
+    /// Records an append by the leader.
     pub(crate) fn on_append(&mut self, record: &Record) {
         if is_leader_record(record) {
             self.appended.push(record.clone());
         }
     }
 
-    /// A checkpoint begins.
+    /// Records the log position at which a checkpoint begins.
     pub(crate) fn on_checkpoint_begin(&mut self, id: CheckpointId) {
         let timeline = self.abandoned_timelines.len();
         self.checkpoint_positions
             .insert(id, (timeline, self.appended.len()));
     }
 
-    /// The records that a checkpoint covers.
+    /// Returns the records that checkpoint `id` covers.
     pub(crate) fn records_in_checkpoint(&self, id: CheckpointId) -> Vec<Record> {
         let (timeline, end) = self
             .checkpoint_positions
@@ -89,14 +88,14 @@ impl Durability {
         records[..end.min(records.len())].to_vec()
     }
 
-    /// Checkpoint `later` covers what `earlier` does.
+    /// Records that checkpoint `later` was restored from `earlier`, and so covers the same records.
     pub(crate) fn on_checkpoint_restored(&mut self, earlier: CheckpointId, later: CheckpointId) {
         if let Some(position) = self.checkpoint_positions.get(&earlier) {
             self.checkpoint_positions.insert(later, *position);
         }
     }
 
-    /// The heap went back to what checkpoint `id` covers, through commit `cut`.
+    /// Records a rollback to checkpoint `id`, whose last commit is `position`.
     pub(crate) fn on_rollback(&mut self, id: CheckpointId, position: CommitNumber) {
         let records = self.records_in_checkpoint(id);
         let abandoned = std::mem::replace(&mut self.appended, records);
@@ -104,7 +103,8 @@ impl Durability {
         self.synced = position;
     }
 
-    /// Something that tells of commits up to `through` leaves the leader.
+    /// Checks that the leader has logged the commits up to `through`, as `mode` requires, before a
+    /// message makes them visible.
     pub(crate) fn check_visible(
         &self,
         model: &Model,
@@ -117,12 +117,12 @@ impl Durability {
         };
         demand!(
             through <= logged,
-            "{through} was revealed while the log held {logged}"
+            "{through} was revealed to a station, but the log only held {logged}"
         );
         Ok(())
     }
 
-    /// A new process has read the log.
+    /// Checks the records that a restarted leader recovered. Returns the last commit among them.
     pub(crate) fn check_recovery(
         &mut self,
         model: &Model,
@@ -142,9 +142,10 @@ impl Durability {
         };
         demand!(
             (min_required..=newest.number).contains(&number),
-            "the log ends at {number} after {termination:?}; it must hold {min_required}, and was written up to {newest}"
+            "the log ends at {number} after {termination:?}; it must hold {min_required} \
+             and was written up to {newest}"
         );
-        // The mark of an orderly end, found behind everything else, says that nothing is missing.
+        // A clean-shutdown record at the end of the log proves that nothing is missing.
         let complete = number == newest.number
             && records
                 .last()
@@ -160,7 +161,7 @@ impl Durability {
         Ok(number)
     }
 
-    /// The log holds what was appended, record for record; only its end may be missing.
+    /// Checks that the recovered records are a long enough prefix of the appended records.
     fn check_records(
         &mut self,
         termination: Termination,
@@ -182,7 +183,7 @@ impl Durability {
         };
         demand!(
             found >= min_required,
-            "the log has {found} records after {termination:?}, and {} were appended",
+            "the log has {found} records after {termination:?}, but {} were appended",
             self.appended.len()
         );
         self.appended.truncate(found);
@@ -190,7 +191,7 @@ impl Durability {
     }
 }
 
-/// Whether the leader appends such records; the others are marks of the store's own.
+/// Returns whether the leader appends this kind of record. The store writes the others itself.
 fn is_leader_record(record: &Record) -> bool {
     !matches!(
         record.body,
@@ -205,7 +206,7 @@ mod tests {
     use plurix_wire::Incarnation;
     use plurix_wire::policy::Durability::{Durable, Memory};
 
-    /// The log of commits 1 to `last`.
+    /// Returns a log with the commits 1 to `last`.
     fn log(last: u64) -> Vec<Record> {
         let commits = (1..=last).map(|n| commit(at(0, n), n, write(0, n as u8)));
         commits.collect()
@@ -248,7 +249,7 @@ mod tests {
     fn detects_commit_reported_durable_before_sync() {
         let mut durability = Durability::default();
         durability.on_sync(CommitNumber(2));
-        // A sync that began earlier takes nothing back.
+        // An earlier sync that completes later does not lower the synced position.
         durability.on_sync(CommitNumber(1));
         assert_eq!(durability.check_reported_durable(CommitNumber(2)), Ok(()));
         assert_violation(
@@ -282,7 +283,7 @@ mod tests {
         };
         assert_eq!(power_cut(&log(2), Some(1)), Ok(CommitNumber(2)));
         assert_violation(power_cut(&log(2), None), "no new generation");
-        // The mark of an orderly end says that nothing is missing.
+        // A clean-shutdown record proves that nothing is missing.
         let mut complete = log(3);
         complete.push(record(at(0, 3), Body::CleanShutdown));
         assert_eq!(power_cut(&complete, None), Ok(CommitNumber(3)));

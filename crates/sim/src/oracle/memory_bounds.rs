@@ -1,5 +1,5 @@
-//! What the leader keeps for a station, what it remembers of the past, and what a station queues
-//! stay within their settings, however slow anybody is.
+//! Bounded memory: the leader's per-station state, its version store, and each station's cache and
+//! queue stay within their configured limits, however slow any process is.
 //!
 //! Source: ARCHITECTURE.md, invariant 6.
 
@@ -13,27 +13,27 @@ use super::{Violation, demand};
 use crate::plan::Plan;
 
 const ORACLE: &str = "bounded memory";
-/// What bookkeeping may cost beside the bytes, for each page of the heap and item in flight.
+/// Allowed bookkeeping overhead per heap page and per item in flight.
 const SLACK_BYTES: u64 = 256;
-/// The most that merged changes of one page take: every other byte, each with an offset and a length
-/// before it, and the header of the page.
+/// Worst-case size of the merged changes of one page: the page header and every other byte, each
+/// with its own offset and length.
 const MERGED_BYTES_MAX: u64 = 8 + PAGE_BYTES as u64 / 2 * (4 + 1);
 
-/// Judges what the leader says of itself.
+/// Checks the memory usage that the leader reports.
 pub(crate) fn check_leader(leader: &Leader, plan: &Plan) -> Result<(), Violation> {
     let settings = &plan.leader;
-    // The newest commit is remembered even if it is longer: its bytes, those before, and a version
-    // for each of its pages.
+    // The latest commit is always retained, even if it exceeds the limit: its new bytes, its old
+    // bytes, and one version per page.
     let commit = 2 * plan.disk.commit_bytes_max + SLACK_BYTES;
     let limit = commit.max(settings.version_store_bytes_max as u64);
     demand!(
         leader.version_store_bytes() as u64 <= limit,
-        "the history takes {} bytes, the settings allow {limit}",
+        "the version store holds {} bytes, but the limit is {limit}",
         leader.version_store_bytes()
     );
     demand!(
         leader.max_outcome_count() <= settings.outcomes_max,
-        "{} outcomes are kept for a station, the settings allow {}",
+        "{} commit outcomes are retained for a station, but the limit is {}",
         leader.max_outcome_count(),
         settings.outcomes_max
     );
@@ -42,10 +42,10 @@ pub(crate) fn check_leader(leader: &Leader, plan: &Plan) -> Result<(), Violation
 
 fn check_backlogs(status: &Status, settings: &leader::Settings) -> Result<(), Violation> {
     let pages = settings.heap_bytes / PAGE_BYTES as u64;
-    // One item may take a queue beyond its bound: a commit, or a page with its whole history.
+    // A single item may exceed a queue's limit: a commit, or a page with all of its versions.
     let largest_item =
         settings.version_store_bytes_max as u64 + (PAGE_BYTES as u64 + SLACK_BYTES) * 16;
-    // Deltas that wait, or lines that were copied instead, of which some may always be.
+    // Pending deltas, or the cache lines that replaced them, which have a minimum allowance.
     let limit = settings.backlog_bytes_max.max(leader::FROZEN_BYTES_MIN) as u64
         + settings.reply_bytes_max as u64
         + pages * SLACK_BYTES
@@ -53,13 +53,13 @@ fn check_backlogs(status: &Status, settings: &leader::Settings) -> Result<(), Vi
     for station in &status.stations {
         demand!(
             station.backlog_bytes <= limit,
-            "{} bytes wait for station {}, the settings allow {limit}",
+            "{} bytes are queued for station {}, but the limit is {limit}",
             station.backlog_bytes,
             station.station
         );
         demand!(
             station.pages <= pages,
-            "station {} holds {} pages of {pages}",
+            "station {} holds {} pages, but the heap has only {pages}",
             station.station,
             station.pages
         );
@@ -67,17 +67,17 @@ fn check_backlogs(status: &Status, settings: &leader::Settings) -> Result<(), Vi
     Ok(())
 }
 
-/// What a station had when its transaction began.
+/// A station's cache usage at the start of a transaction.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CacheUsage {
     /// Pages in memory.
     pub(crate) present: usize,
-    /// Pages held or arrived.
+    /// Pages that are held, or have arrived and are not installed yet.
     pub(crate) pages: usize,
 }
 
-/// Judges the pages of a station whose transaction begins: those that it holds are as many as it may
-/// have. Returns what the transaction begins with.
+/// Checks that a station is within its cache limit when a transaction begins. Returns the cache
+/// usage at that point.
 pub(crate) fn check_cache_at_begin(
     station: &Station,
     present: usize,
@@ -86,14 +86,14 @@ pub(crate) fn check_cache_at_begin(
     let (held, limit) = (station.pages_held(), settings.cache_pages_max);
     demand!(
         held <= limit,
-        "a station begins a transaction with {held} pages, the settings allow {limit}"
+        "a station begins a transaction with {held} pages, but the limit is {limit}"
     );
     let pages = held + station.pages_queued();
     Ok(CacheUsage { present, pages })
 }
 
-/// Judges the pages of a station that now has `present` in memory: more than it may have are those
-/// that came for the transaction, and some that were asked for ahead.
+/// Checks the cache of a station that has `present` pages in memory. Only pages fetched for the
+/// current transaction and some prefetched pages may exceed the limit.
 pub(crate) fn check_cache(
     station: &Station,
     present: usize,
@@ -108,14 +108,17 @@ pub(crate) fn check_cache(
         .saturating_add(fetched + 2 * settings.read_ahead as usize + 1);
     demand!(
         pages <= limit,
-        "a station has {pages} pages, of which {fetched} came for its transaction; the settings allow {limit}"
+        "a station has {pages} pages ({fetched} fetched by its transaction), but the limit is \
+         {limit}"
     );
     Ok(())
 }
 
-/// Judges what a station queues that has had at most `pages` pages so far. Changes are merged when
-/// they exceed the setting, but never below the newest bytes of each page; a page that has arrived brings its
-/// history with it, and what the leader sends as one group is taken as one.
+/// Checks the update queue of a station whose cache has peaked at `pages` pages.
+///
+/// Updates are merged when they exceed the limit, but the latest bytes of each page must remain. A
+/// fetched page also brings its recent versions, and a group of updates from the leader is queued
+/// as a whole.
 pub(crate) fn check_station(
     station: &Station,
     pages: usize,
@@ -126,11 +129,11 @@ pub(crate) fn check_station(
     let pages = pages as u64;
     demand!(
         pages <= 2 * heap,
-        "a station has {pages} pages of a heap of {heap}"
+        "a station has {pages} pages, but the heap has only {heap}"
     );
     demand!(
         station.dirty_pages() * PAGE_BYTES <= settings.queue_bytes_max,
-        "a station keeps what it has changed in {} pages, the settings allow {} bytes",
+        "a station retains {} dirty pages, but the limit is {} bytes",
         station.dirty_pages(),
         settings.queue_bytes_max
     );
@@ -140,7 +143,7 @@ pub(crate) fn check_station(
     let group = leader.backlog_bytes_max as u64 + whole;
     demand!(
         station.queued_bytes() as u64 <= merged + group,
-        "a station with {pages} pages queues {} bytes, the settings allow {}",
+        "a station with {pages} pages queues {} bytes, but the limit is {}",
         station.queued_bytes(),
         merged + group
     );
@@ -172,7 +175,7 @@ mod tests {
         assert_violation(check_backlogs(&status(5, 0), &settings), "holds 5 pages");
         assert_violation(
             check_backlogs(&status(4, u64::MAX), &settings),
-            "bytes wait",
+            "bytes are queued",
         );
     }
 }

@@ -1,17 +1,17 @@
-//! The oracles: each knows one property of the heap and watches the run for the first sign that it
-//! does not hold. What the leader appends to its log is the truth that programs are judged by;
-//! what the log holds after a crash is the truth that the leader is judged by.
+//! Test oracles. Each one checks one property of the heap and reports the first violation. Programs
+//! are checked against the records that the leader appends to its log, and the leader is checked
+//! against the contents of the log after a crash.
 //!
-//! A commit whose answer was lost is *unknown*: it is looked up in the log, never assumed to have
-//! happened or not.
+//! A commit whose reply was lost has an *unknown* outcome. The oracles look it up in the log
+//! instead of assuming either outcome.
 //!
-//! Those that are public judge any run whose log and attempts are known, for instance that of real
-//! processes. [`from_log`] reads the log; each [`Attempt`] of each station then goes through the
-//! functions that know it:
+//! The public oracles can check any run whose log and attempts are known, including a run of real
+//! processes. Build a model with [`from_log`], then pass each [`Attempt`] of each station to the
+//! checks:
 //!
 //! ```
 //! use plurix_sim::oracle::{self, Attempt, CommitPoint, opacity, serializability};
-//! use plurix_wire::record::{Body, Record, Stamp};
+//! use plurix_wire::wal_record::{Body, Record, Stamp};
 //! use plurix_wire::{CommitId, CommitNumber, PageNumber, WriteSet};
 //!
 //! let writes = WriteSet::single(PageNumber(0), 8, &[7; 8]);
@@ -22,12 +22,13 @@
 //! };
 //! let model = oracle::from_log([&record])?;
 //!
-//! // A program read 0..8 at the beginning, wrote 8..16, and was told that this is commit 1.
+//! // A program read 0..8 in the empty heap and wrote 8..16, acknowledged as commit 1.
 //! let mut attempt = Attempt { id: Some(id), ..Attempt::default() };
 //! opacity::check_read(&model, &attempt, 0..8, &[0; 8])?;
 //! attempt.reads.push(0..8);
-//! attempt.own.extend((8..16).map(|offset| (offset, 7)));
-//! serializability::check_commit(&model, &attempt, CommitPoint { number, ..CommitPoint::default() })?;
+//! attempt.writes.extend((8..16).map(|offset| (offset, 7)));
+//! let at = CommitPoint { number, ..CommitPoint::default() };
+//! serializability::check_commit(&model, &attempt, at)?;
 //! # Ok::<(), oracle::Violation>(())
 //! ```
 
@@ -61,18 +62,18 @@ use durability::Termination;
 
 pub use model::{CommitPoint, LoggedCommit, Model};
 
-/// A property that did not hold.
+/// A violation of a property that an oracle checks.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{oracle}: {what}")]
 pub struct Violation {
-    /// The oracle that noticed.
+    /// Name of the oracle that detected the violation.
     pub oracle: &'static str,
-    /// What it saw.
+    /// Description of the violation.
     pub what: String,
 }
 
 impl Violation {
-    /// What an oracle saw.
+    /// Creates a violation reported by `oracle`.
     #[must_use]
     pub fn new(oracle: &'static str, what: impl Display) -> Self {
         let what = what.to_string();
@@ -80,7 +81,7 @@ impl Violation {
     }
 }
 
-/// Fails with a violation, found by the module's `ORACLE`, unless the condition holds.
+/// Returns a violation attributed to the module's `ORACLE` unless the condition holds.
 macro_rules! demand {
     ($condition:expr, $($what:tt)+) => {
         if !$condition {
@@ -90,24 +91,25 @@ macro_rules! demand {
 }
 pub(crate) use demand;
 
-/// What a program did in one run of a transaction, as its oracles need it.
+/// The reads and writes of one transaction attempt.
 #[derive(Debug, Clone, Default)]
 pub struct Attempt {
-    /// The snapshot that it began at.
+    /// The snapshot at which the attempt began.
     pub at: CommitPoint,
-    /// The newest commit answered to anybody before it began.
+    /// The latest commit acknowledged to any station before the attempt began.
     pub acknowledged_before: CommitPoint,
-    /// The bytes it read from the heap, as half-open ranges of offsets.
+    /// The heap offsets that the attempt read, as half-open ranges.
     pub reads: Vec<std::ops::Range<u64>>,
-    /// The bytes it wrote, by offset.
+    /// The bytes that the attempt wrote, by heap offset.
     pub writes: BTreeMap<u64, u8>,
-    /// The id it asked to commit under, once it did.
+    /// The commit ID, once the attempt has requested a commit.
     pub id: Option<CommitId>,
-    /// Its station lives on from commits that were undone, and will hear of it: what it sees counts for nothing.
+    /// Set if the station's state depends on commits that were rolled back, and it has not been
+    /// notified yet. The attempt's reads are then not checked.
     pub is_rolled_back: bool,
 }
 
-/// The heap as the records of a whole log tell it, from the first record to the last.
+/// Builds the model of the heap from a complete log, and checks the order of its records.
 pub fn from_log<'a>(records: impl IntoIterator<Item = &'a Record>) -> Result<Model, Violation> {
     let mut model = Model::default();
     for record in records {
@@ -117,7 +119,7 @@ pub fn from_log<'a>(records: impl IntoIterator<Item = &'a Record>) -> Result<Mod
     Ok(model)
 }
 
-/// All oracles that watch while the run goes on, and the model they share.
+/// The stateful oracles of a run, and the model that they share.
 #[derive(Debug, Default)]
 pub(crate) struct Oracles {
     pub(crate) model: Model,
@@ -125,17 +127,17 @@ pub(crate) struct Oracles {
     pub(crate) durability: durability::Durability,
     pub(crate) outbox: outbox::Outbox,
     pub(crate) collections: collections::Collections,
-    /// The newest commit answered to anybody.
+    /// The latest commit acknowledged to any station.
     pub(crate) last_acknowledged: CommitPoint,
-    /// Lives whose last commits are as if they had never been.
+    /// Incarnations whose last commits were rolled back.
     pub(crate) rolled_back_incarnations: BTreeSet<Incarnation>,
-    /// What is found by way of the log counts for nothing, so that one sees what the black-box check
-    /// finds alone.
+    /// Ignore violations that are found by comparing a program's observations with the log, to test
+    /// what the black-box checker detects on its own.
     pub(crate) black_box_only: bool,
 }
 
 impl Oracles {
-    /// The leader appends a record.
+    /// Checks and applies a record that the leader appended.
     pub(crate) fn on_append(&mut self, record: &Record) -> Result<(), Violation> {
         let record = &self.numbering.with_write_set(record);
         self.numbering.on_append(&self.model, record)?;
@@ -144,7 +146,8 @@ impl Oracles {
         Ok(())
     }
 
-    /// A new process has read the log, which holds `records`; it will begin `generation`, if any.
+    /// Checks the `records` that a restarted leader recovered. `generation` is the new generation
+    /// that it will start, if any.
     pub(crate) fn on_recovery(
         &mut self,
         mode: Durability,
@@ -156,7 +159,7 @@ impl Oracles {
             self.durability
                 .check_recovery(&self.model, mode, loss, records, generation)?;
         self.numbering.on_replay(records);
-        // The generation counts from here, even if the process dies before it has logged it.
+        // The generation takes effect here, even if the process crashes before logging it.
         match generation.filter(|generation| *generation > self.model.newest().generation) {
             Some(generation) => self.model.begin_generation(generation, number),
             None => self.model.truncate_after(number),
@@ -164,7 +167,7 @@ impl Oracles {
         Ok(())
     }
 
-    /// A person took the heap back to what checkpoint `id` covers, cut at `position`; it goes on in
+    /// Records that the heap was rolled back to checkpoint `id` at `position`, and continues in
     /// `generation`.
     pub(crate) fn on_rollback(
         &mut self,
@@ -176,14 +179,14 @@ impl Oracles {
         self.model.roll_back(generation, position);
     }
 
-    /// The commits of a life from `first` on are lost with it, as if they had never been.
+    /// Discards the commits of a failed incarnation from `first` on.
     pub(crate) fn on_commits_lost(&mut self, incarnation: Incarnation, first: CommitNumber) {
         self.model.undo(incarnation, first);
         self.collections.on_commits_lost(incarnation, first);
         self.rolled_back_incarnations.insert(incarnation);
     }
 
-    /// A program's commit was answered.
+    /// Checks a commit that was acknowledged to a program.
     pub(crate) fn on_commit_acknowledged(
         &mut self,
         attempt: &Attempt,
@@ -197,8 +200,7 @@ impl Oracles {
         Ok(())
     }
 
-    /// A program's commit was answered; beside what the program wrote, it changed what the library
-    /// keeps in the heap for itself.
+    /// Checks an acknowledged commit that may also have changed the library's own data in the heap.
     pub(crate) fn on_library_commit_acknowledged(
         &mut self,
         attempt: &Attempt,
@@ -212,13 +214,13 @@ impl Oracles {
         Ok(())
     }
 
-    /// A program's commit was refused.
+    /// Checks that a rejected commit is not in the log.
     pub(crate) fn on_commit_rejected(&mut self, attempt: &Attempt) -> Result<(), Violation> {
         let verdict = self.numbering.on_commit_rejected(&self.model, attempt);
         self.unless_black_box_only(verdict)
     }
 
-    /// What counts of a verdict on what a program saw.
+    /// Returns `verdict`, or `Ok` if only the black-box checker is enabled.
     pub(crate) fn unless_black_box_only(
         &self,
         verdict: Result<(), Violation>,

@@ -1,10 +1,10 @@
-//! The heap as the log tells it, at every commit that anybody may still see: what a program reads
-//! is compared with this.
+//! The reference model: a multi-version heap built from the log. The oracles compare the reads of
+//! programs against it. Each rollback starts a new generation, which branches the timeline.
 //!
 //! ```text
-//!   generation 0   c1 c2 c3 c4 c5         generation 1 went back to c3: it does not see c4 and c5,
-//!   generation 1            c4' c5'       which a station of generation 0 still sees
-//!   generation 2                  c6"     went back to c5 of generation 0, and sees none of 1
+//!   generation 0   c1 c2 c3 c4 c5       a station in generation 0 still sees c4 and c5
+//!   generation 1            c4' c5'     rolled back to c3, so c4 and c5 are not visible
+//!   generation 2                  c6"   rolled back to c5 of generation 0; sees nothing of 1
 //! ```
 
 use std::collections::BTreeMap;
@@ -16,17 +16,17 @@ use plurix_wire::{
     CommitSequence, Generation, Incarnation, PageBytes, PageNumber, WriteSet, WriteSetBuilder,
 };
 
-/// A commit as seen by those who live in a generation; ordered by generation, then number.
+/// A commit number on the timeline of a generation. Ordered by generation, then by number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub struct CommitPoint {
-    /// Whose eyes it is seen with.
+    /// The generation whose timeline the number refers to.
     pub generation: Generation,
-    /// The commit; zero before the first.
+    /// The commit number, or zero before the first commit.
     pub number: CommitNumber,
 }
 
 impl CommitPoint {
-    /// Commit `number`, as `generation` sees it.
+    /// Creates the point of commit `number` on the timeline of `generation`.
     #[must_use]
     pub const fn new(generation: Generation, number: CommitNumber) -> Self {
         Self { generation, number }
@@ -41,47 +41,47 @@ impl std::fmt::Display for CommitPoint {
 
 type CacheLine = [u8; CACHE_LINE_BYTES];
 
-/// What a line held from a commit on.
+/// A version of a cache line: the commit that wrote it, and its contents.
 type Version = (CommitPoint, CacheLine);
 
 /// A commit in the log.
 #[derive(Debug)]
 pub struct LoggedCommit {
-    /// Who asked for it.
+    /// The ID under which the station requested the commit.
     pub id: CommitId,
-    /// The bytes changed.
+    /// The bytes that the commit changed.
     pub writes: WriteSet,
 }
 
-/// Every version of every line.
+/// A reference model of the heap that holds every version of every cache line.
 #[derive(Debug, Default)]
 pub struct Model {
-    /// By number, then by the generation that wrote it.
+    /// All commits, keyed by number and then by the generation that wrote them.
     commits: BTreeMap<(CommitNumber, Generation), LoggedCommit>,
     cache_lines: BTreeMap<CacheLineNumber, Vec<Version>>,
-    /// The ids that the log holds now.
+    /// The commit IDs on the current timeline.
     ids: BTreeMap<CommitId, CommitNumber>,
-    /// Through which commit each generation sees each of those that it goes back to.
+    /// For each generation, its ancestors and the last commit of each that it sees.
     ancestry: BTreeMap<Generation, BTreeMap<Generation, CommitNumber>>,
     newest: CommitPoint,
-    /// Pages of a recovery line that is not complete.
+    /// Pages of an incomplete team checkpoint.
     staged: StagedTeamCheckpoint,
 }
 
 impl Model {
-    /// The newest commit of the log.
+    /// Returns the latest commit in the log.
     #[must_use]
     pub fn newest(&self) -> CommitPoint {
         self.newest
     }
 
-    /// The number under which the log holds `id`.
+    /// Returns the commit number of `id`, if it is on the current timeline.
     #[must_use]
     pub fn number_of(&self, id: CommitId) -> Option<CommitNumber> {
         self.ids.get(&id).copied()
     }
 
-    /// The commits that the log holds now, in order.
+    /// Returns the commits on the current timeline, in commit order.
     pub(crate) fn ids(&self) -> Vec<(CommitNumber, CommitId)> {
         let ids = self.ids.iter();
         let mut ids: Vec<_> = ids.map(|(id, number)| (*number, *id)).collect();
@@ -89,12 +89,12 @@ impl Model {
         ids
     }
 
-    /// Whether what was there `at` a moment is behind what `generation` sees, or is just that.
+    /// Returns whether `at` is on the timeline of `generation`.
     pub(crate) fn is_visible(&self, generation: Generation, at: CommitPoint) -> bool {
         self.sees(generation, at)
     }
 
-    /// The commit that has number `at.number` in the eyes of `at.generation`.
+    /// Returns the commit with the number `at.number` on the timeline of `at.generation`.
     #[must_use]
     pub fn commit(&self, at: CommitPoint) -> Option<&LoggedCommit> {
         let written = self
@@ -108,13 +108,13 @@ impl Model {
         seen.map(|(_, logged)| logged)
     }
 
-    /// Whether what was `written` belongs to what `generation` sees.
+    /// Returns whether the commit `written` is visible in `generation`.
     fn sees(&self, generation: Generation, written: CommitPoint) -> bool {
         sees(&self.ancestry, generation, written)
     }
 
-    /// The next record of the log; see [`in_order`](super::numbering::check_order) for whether it may
-    /// be that.
+    /// Applies the next log record. Use [`check_order`](super::numbering::check_order) to validate
+    /// it first.
     pub fn replay(&mut self, record: &Record) {
         let at = CommitPoint::new(record.stamp.generation, record.stamp.number);
         match &record.body {
@@ -126,14 +126,14 @@ impl Model {
             } => self.staged.add(*team, *chunk, writes),
             Body::TeamCheckpoint { team, chunks, .. } => {
                 let pages = self.staged.take(*team, *chunks);
-                // Each station's part ascends for itself.
+                // Pages are only sorted within each station's shard.
                 let pages: BTreeMap<_, _> =
                     pages.iter().flat_map(TeamCheckpointPages::iter).collect();
                 let mut writes = WriteSetBuilder::new();
                 for (page, bytes) in pages {
                     writes.push(page, 0, &bytes);
                 }
-                // No member has asked for it, and it is the only one of its number.
+                // No station requested this commit, so make up an ID from its unique number.
                 let id = CommitId::new(Incarnation(0), CommitSequence(at.number.0));
                 self.append(at, id, writes.finish());
             }
@@ -144,7 +144,7 @@ impl Model {
         }
     }
 
-    /// A commit is appended to the log.
+    /// Adds a commit to the model.
     pub fn append(&mut self, at: CommitPoint, id: CommitId, writes: WriteSet) {
         for section in writes.sections() {
             for line in section.cache_lines().indices() {
@@ -173,7 +173,8 @@ impl Model {
         self.newest = at;
     }
 
-    /// `generation` begins at `rollback_point`: what came after it is seen by older generations only.
+    /// Starts `generation` at `rollback_point`. Later commits stay visible only to older
+    /// generations.
     pub fn begin_generation(&mut self, generation: Generation, rollback_point: CommitNumber) {
         let previous = self.newest.generation;
         self.branch(generation, previous, rollback_point);
@@ -187,8 +188,8 @@ impl Model {
         }
     }
 
-    /// `generation` begins at `rollback_point`, as its generation saw it: what others did since is not seen, and
-    /// what was taken back from it is seen again.
+    /// Starts `generation` at `rollback_point`, which may be on an abandoned timeline. Exactly the
+    /// commits that were visible at that point are visible in the new generation.
     pub fn roll_back(&mut self, generation: Generation, rollback_point: CommitPoint) {
         self.branch(generation, rollback_point.generation, rollback_point.number);
         let all = self.commits.iter();
@@ -201,7 +202,7 @@ impl Model {
             .collect();
     }
 
-    /// `generation` sees what `from` does, through commit `rollback_point`.
+    /// Makes `generation` inherit the timeline of `from` through `rollback_point`.
     fn branch(&mut self, generation: Generation, from: Generation, rollback_point: CommitNumber) {
         let mut ancestors = self.ancestry.get(&from).cloned().unwrap_or_default();
         ancestors
@@ -212,7 +213,8 @@ impl Model {
         self.newest = CommitPoint::new(generation, rollback_point);
     }
 
-    /// The commits of a life from `first` on are as if they had never been: nobody else has seen them.
+    /// Removes the commits of `incarnation` from `first` on. No other station may have observed
+    /// them.
     pub(crate) fn undo(&mut self, incarnation: Incarnation, first: CommitNumber) {
         let (ancestry, current) = (&self.ancestry, self.newest.generation);
         let later = self.commits.split_off(&(first, Generation(0)));
@@ -233,7 +235,8 @@ impl Model {
         }
     }
 
-    /// What came after `number` never happened: nobody can have seen it.
+    /// Removes the commits after `number` from the current timeline. No station may have observed
+    /// them.
     pub(crate) fn truncate_after(&mut self, number: CommitNumber) {
         let (ancestry, current) = (&self.ancestry, self.newest.generation);
         let later = self.commits.split_off(&(number.next(), Generation(0)));
@@ -246,8 +249,8 @@ impl Model {
             }
         }
         for versions in self.cache_lines.values_mut() {
-            // What nobody sees any more stands at the end of its generation, so this looks at what is
-            // cut off and little more.
+            // The removed versions are the last ones of their generation, so searching from the end
+            // examines few others.
             let last = versions.iter().rposition(|(written, _)| {
                 sees(ancestry, current, *written) && written.number <= number
             });
@@ -258,7 +261,7 @@ impl Model {
         self.newest.number = self.newest.number.min(number);
     }
 
-    /// The newest commit before `at` that wrote `line`; zero if there is none.
+    /// Returns the last commit before `at` that wrote `line`, or zero if there is none.
     #[must_use]
     pub fn last_writer(&self, line: CacheLineNumber, at: CommitPoint) -> CommitNumber {
         let before = CommitPoint {
@@ -269,8 +272,8 @@ impl Model {
         version.map_or(CommitNumber(0), |(written, _)| written.number)
     }
 
-    /// The newest version of `line` at `at`. Versions are in order of the moment they were written, so
-    /// only those of older generations behind their successors' beginning are looked at in vain.
+    /// Returns the version of `line` that is visible at `at`. Versions are sorted by commit point,
+    /// so the scan only skips versions that a rollback abandoned.
     fn version(&self, line: CacheLineNumber, at: CommitPoint) -> Option<&Version> {
         let versions = self.cache_lines.get(&line)?;
         let end = versions.partition_point(|(written, _)| *written <= at);
@@ -278,20 +281,20 @@ impl Model {
         seen.find(|(written, _)| written.number <= at.number && self.sees(at.generation, *written))
     }
 
-    /// The bytes of `line` after commit `at`.
+    /// Returns the contents of `line` after commit `at`.
     pub(crate) fn cache_line(&self, line: CacheLineNumber, at: CommitPoint) -> CacheLine {
         let version = self.version(line, at);
         version.map_or([0; CACHE_LINE_BYTES], |(_, bytes)| *bytes)
     }
 
-    /// The byte at `offset` of the heap after commit `at`.
+    /// Returns the byte at heap offset `offset` after commit `at`.
     #[must_use]
     pub fn byte(&self, offset: u64, at: CommitPoint) -> u8 {
         let line = self.cache_line(CacheLineNumber(offset / CACHE_LINE_BYTES as u64), at);
         line[(offset % CACHE_LINE_BYTES as u64) as usize]
     }
 
-    /// The bytes of `page` after commit `at`.
+    /// Returns the contents of `page` after commit `at`.
     #[must_use]
     pub fn page(&self, page: PageNumber, at: CommitPoint) -> Box<PageBytes> {
         let mut bytes = Box::new([0; plurix_wire::PAGE_BYTES]);

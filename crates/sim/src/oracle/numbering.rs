@@ -1,6 +1,9 @@
-//! Commit numbers are dense within a generation, records belong to the leadership that writes
-//! them, no id commits twice, and nothing commits that no program asked for, that was refused, or
-//! in a life that has ended.
+//! Log integrity:
+//!
+//! - Commit numbers have no gaps within a generation.
+//! - Every record carries the term of the leader that writes it.
+//! - No commit ID commits twice.
+//! - Every commit was requested by a live incarnation and was not rejected.
 //!
 //! Source: ARCHITECTURE.md, invariants 1, 2 and 5.
 
@@ -13,7 +16,7 @@ use super::{Attempt, Model, Violation, demand};
 
 const ORACLE: &str = "numbering";
 
-/// Judges whether a record may follow those that the model was built from.
+/// Checks that `record` may follow the records from which `model` was built.
 pub fn check_order(model: &Model, record: &Record) -> Result<(), Violation> {
     let (stamp, newest) = (record.stamp, model.newest());
     match &record.body {
@@ -43,11 +46,11 @@ pub fn check_order(model: &Model, record: &Record) -> Result<(), Violation> {
         }
         Body::TeamCheckpoint { .. } => demand!(
             stamp.generation == newest.generation && stamp.number == newest.number.next(),
-            "line {}{} follows {newest}",
+            "team checkpoint {}{} follows {newest}",
             stamp.generation,
             stamp.number
         ),
-        // Of its bytes nothing is known here.
+        // A retained commit is not checked here, because its write set is unknown.
         Body::RetainedCommit { .. }
         | Body::TeamCheckpointChunk { .. }
         | Body::Joined(_)
@@ -59,7 +62,7 @@ pub fn check_order(model: &Model, record: &Record) -> Result<(), Violation> {
     Ok(())
 }
 
-/// What was asked, answered and given out.
+/// Tracks commit requests, rejections, terms and incarnations, to check the log against them.
 #[derive(Debug, Default)]
 pub struct Numbering {
     term: Term,
@@ -70,7 +73,7 @@ pub struct Numbering {
 }
 
 impl Numbering {
-    /// A station asks to commit; asked again, it asks the same.
+    /// Records a commit request, and checks that a resent request has the same write set.
     pub fn on_commit_requested(
         &mut self,
         id: CommitId,
@@ -79,12 +82,13 @@ impl Numbering {
         let before = self.requested.insert(id, writes.clone());
         demand!(
             before.is_none_or(|before| before == *writes),
-            "{id} was asked for twice with different bytes"
+            "{id} was requested twice with different write sets"
         );
         Ok(())
     }
 
-    /// A record as it would be if the log had the bytes that are with a station.
+    /// Returns a copy of `record` in which a retained commit, whose data stayed at its station, has
+    /// the write set that the station requested.
     pub fn with_write_set(&self, record: &Record) -> Record {
         let mut record = record.clone();
         if let Body::RetainedCommit { id, acknowledged } = record.body {
@@ -97,14 +101,14 @@ impl Numbering {
         record
     }
 
-    /// A leadership begins.
+    /// Records the start of a term, and checks that terms increase.
     pub fn on_term_begin(&mut self, term: Term) -> Result<(), Violation> {
         demand!(term > self.term, "term {term} follows {}", self.term);
         self.term = term;
         Ok(())
     }
 
-    /// A log was replayed: these live.
+    /// Rebuilds the set of live incarnations from a replayed log.
     pub fn on_replay(&mut self, records: &[Record]) {
         self.live_members.clear();
         for record in records {
@@ -120,13 +124,13 @@ impl Numbering {
         }
     }
 
-    /// The leader appends a record.
+    /// Checks a record that the leader appends.
     pub fn on_append(&mut self, model: &Model, record: &Record) -> Result<(), Violation> {
         check_order(model, record)?;
         let stamp = record.stamp;
         demand!(
             stamp.term == self.term,
-            "a record of {} in {}",
+            "a record of {} was appended in {}",
             stamp.term,
             self.term
         );
@@ -134,17 +138,17 @@ impl Numbering {
             Body::Commit { id, writes, .. } => {
                 demand!(
                     !self.rejected.contains(id),
-                    "{id} commits at {}, but was refused",
+                    "{id} commits at {}, but was rejected",
                     stamp.number
                 );
                 demand!(
                     self.requested.get(id) == Some(writes),
-                    "{id} commits at {}, but not what was asked",
+                    "{id} commits at {} with writes that were not requested",
                     stamp.number
                 );
                 demand!(
                     self.live_members.contains_key(&id.incarnation),
-                    "{id} commits at {} in a life that has ended",
+                    "{id} commits at {} after its incarnation has ended",
                     stamp.number
                 );
             }
@@ -158,7 +162,7 @@ impl Numbering {
                     self.live_members
                         .values()
                         .all(|number| *number != member.station),
-                    "{} joins while its predecessor lives",
+                    "{} joins while its predecessor is alive",
                     member.station
                 );
                 self.live_members.insert(member.incarnation, member.station);
@@ -166,7 +170,7 @@ impl Numbering {
             Body::Left(incarnation) => {
                 demand!(
                     self.live_members.remove(incarnation).is_some(),
-                    "{incarnation} ends, but did not live"
+                    "{incarnation} leaves but is not a member"
                 );
             }
             _ => {}
@@ -174,7 +178,7 @@ impl Numbering {
         Ok(())
     }
 
-    /// A program was told that its commit did not happen.
+    /// Records that a commit was rejected, and checks that it is not in the log.
     pub fn on_commit_rejected(
         &mut self,
         model: &Model,
@@ -183,7 +187,7 @@ impl Numbering {
         if let Some(id) = attempt.id {
             demand!(
                 model.number_of(id).is_none(),
-                "{id} was refused, but the log has it at {:?}",
+                "{id} was rejected, but the log has it at {:?}",
                 model.number_of(id)
             );
             self.rejected.insert(id);
@@ -231,7 +235,8 @@ mod tests {
         let two = commit(at(0, 2), 2, write(0, 2));
         let rollback = record(at(1, 1), Body::Generation);
         let again = commit(at(1, 2), 2, write(0, 3));
-        let model = super::super::from_log([&one, &two, &rollback, &again]).expect("it is right");
+        let model =
+            super::super::from_log([&one, &two, &rollback, &again]).expect("the log is valid");
         assert_eq!(model.byte(0, at(1, 2)), 3);
         assert_eq!(model.byte(0, at(0, 2)), 2);
         assert_violation(super::super::from_log([&two]), "follows");
@@ -242,15 +247,15 @@ mod tests {
         let mut numbering = Numbering::default();
         let model = model(&[]);
         let first = commit(at(0, 1), 1, write(0, 1));
-        assert_violation(numbering.on_append(&model, &first), "not what was asked");
+        assert_violation(numbering.on_append(&model, &first), "not requested");
         numbering
             .on_commit_requested(id(1), &write(0, 1))
-            .expect("the first");
+            .expect("first request");
         let joined = record(at(0, 0), member(1, 1));
         assert_eq!(numbering.on_append(&model, &joined), Ok(()));
         assert_eq!(numbering.on_append(&model, &first), Ok(()));
         let other = commit(at(0, 1), 1, write(0, 2));
-        assert_violation(numbering.on_append(&model, &other), "not what was asked");
+        assert_violation(numbering.on_append(&model, &other), "not requested");
         assert_violation(numbering.on_commit_requested(id(1), &write(0, 2)), "twice");
     }
 
@@ -259,7 +264,7 @@ mod tests {
         let mut numbering = Numbering::default();
         numbering
             .on_commit_requested(id(1), &write(0, 1))
-            .expect("the first");
+            .expect("first request");
         let attempt = Attempt {
             id: Some(id(1)),
             ..Attempt::default()
@@ -270,7 +275,7 @@ mod tests {
         );
         assert_eq!(numbering.on_commit_rejected(&model(&[]), &attempt), Ok(()));
         let late = commit(at(0, 1), 1, write(0, 1));
-        assert_violation(numbering.on_append(&model(&[]), &late), "was refused");
+        assert_violation(numbering.on_append(&model(&[]), &late), "was rejected");
     }
 
     #[test]
@@ -279,7 +284,7 @@ mod tests {
         let model = model(&[]);
         numbering
             .on_commit_requested(id(1), &write(0, 1))
-            .expect("the first");
+            .expect("first request");
         let late = commit(at(0, 1), 1, write(0, 1));
         for body in [member(1, 1), Body::Left(Incarnation(1))] {
             let membership = record(at(0, 0), body);
@@ -295,9 +300,9 @@ mod tests {
         let mut log = |body| numbering.on_append(&model, &record(at(0, 0), body));
         assert_eq!(log(member(1, 1)), Ok(()));
         assert_violation(log(member(2, 1)), "joins twice");
-        assert_violation(log(member(1, 2)), "predecessor lives");
+        assert_violation(log(member(1, 2)), "predecessor is alive");
         assert_eq!(log(Body::Left(Incarnation(1))), Ok(()));
-        assert_violation(log(Body::Left(Incarnation(1))), "did not live");
+        assert_violation(log(Body::Left(Incarnation(1))), "not a member");
         assert_eq!(numbering.on_term_begin(Term(2)), Ok(()));
         assert_violation(numbering.on_term_begin(Term(2)), "follows");
         let old = record(at(0, 0), Body::CleanShutdown);

@@ -1,4 +1,5 @@
-//! Every attempt, also one that will abort, sees the heap at exactly one commit.
+//! Opacity: every transaction attempt, even one that aborts, sees the heap as of exactly one
+//! commit.
 //!
 //! Source: Guerraoui and Kapałka, "On the correctness of transactional memory", PPoPP 2008.
 
@@ -12,7 +13,7 @@ use super::{Attempt, CommitPoint, Model, Violation, demand};
 const ORACLE: &str = "opacity";
 const LINE: u64 = CACHE_LINE_BYTES as u64;
 
-/// Judges what an attempt has just read from `range` of the heap; `seen` has as many bytes.
+/// Checks the bytes `seen` that an attempt has just read from `range`. Both have the same length.
 pub fn check_read(
     model: &Model,
     attempt: &Attempt,
@@ -33,7 +34,8 @@ pub fn check_read(
         let expected = own.unwrap_or(bytes[within]);
         demand!(
             *byte == expected,
-            "offset {offset:#x} (page {}) is {byte} in an attempt at {}, where the log has {expected}",
+            "offset {offset:#x} (page {}) is {byte} in an attempt at {}, but the log has \
+             {expected}",
             PageNumber::containing(offset),
             attempt.at
         );
@@ -41,7 +43,7 @@ pub fn check_read(
     Ok(())
 }
 
-/// Judges all of a station's memory, when no transaction has changed it.
+/// Checks all pages of a station's memory, which must not contain uncommitted writes.
 pub(crate) fn check_memory(
     model: &Model,
     memory: &HeapMemory,

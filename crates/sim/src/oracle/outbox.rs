@@ -1,26 +1,27 @@
-//! What the world outside was told by way of an outbox: in order, without gaps, nothing of it taken
-//! back, and in the end all of it. An entry may come again.
+//! The entries of a transactional outbox are delivered at least once, in order and without gaps. A
+//! delivered entry is never rolled back.
 //!
-//! Who was taken for dead may deliver beside its successor for a moment. So what is told again need
-//! not follow what was told last; but nothing comes before all that precedes it.
+//! A station that was wrongly declared failed may briefly deliver concurrently with its successor.
+//! Duplicates may therefore arrive in any order, but no entry is delivered before all of its
+//! predecessors.
 //!
-//! Source: `plurix::outbox`, "What is promised".
+//! Source: the guarantees in the documentation of `plurix::outbox`.
 
 use super::{Violation, demand};
 
 const ORACLE: &str = "outbox";
 
-/// What was told, by the numbers of the entries, from 1.
+/// The values of the delivered entries, starting with entry 1.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox(Vec<u64>);
 
 impl Outbox {
-    /// An entry is delivered, which stands for `value` and no other does.
+    /// Checks the delivery of entry `number`, which `value` identifies uniquely.
     pub(crate) fn on_delivery(&mut self, number: u64, value: u64) -> Result<(), Violation> {
         let delivered = self.0.len() as u64;
         demand!(
             (1..=delivered + 1).contains(&number),
-            "entry {number} was delivered when {delivered} had been"
+            "entry {number} was delivered when {delivered} entries had been delivered"
         );
         if number > delivered {
             self.0.push(value);
@@ -33,18 +34,19 @@ impl Outbox {
         Ok(())
     }
 
-    /// In the end, these are the entries that were pushed, as the heap has it.
+    /// Checks at the end of the run that exactly the entries that the heap records as `pushed` were
+    /// delivered.
     pub(crate) fn check_complete(&self, pushed: &[u64]) -> Result<(), Violation> {
         let (delivered, count) = (self.0.len(), pushed.len());
         let differs = self.0.iter().zip(pushed).position(|(a, b)| a != b);
         demand!(
             differs.is_none(),
-            "entry {} was delivered and taken back",
+            "entry {} was delivered and then rolled back",
             differs.unwrap_or(0) + 1
         );
         demand!(
             delivered == count,
-            "{delivered} entries were delivered, and {count} were pushed in the end"
+            "{delivered} entries were delivered, but {count} were pushed"
         );
         Ok(())
     }
@@ -75,7 +77,7 @@ mod tests {
         assert_violation(deliver_all(&[(1, 7), (1, 8)]), "and again as");
         let outbox = deliver_all(&[(1, 7), (2, 8)]).expect("in order");
         assert_eq!(outbox.check_complete(&[7, 8]), Ok(()));
-        assert_violation(outbox.check_complete(&[7, 9]), "taken back");
+        assert_violation(outbox.check_complete(&[7, 9]), "rolled back");
         assert_violation(outbox.check_complete(&[7]), "were pushed");
     }
 

@@ -1,9 +1,9 @@
-//! Virtual time goes on, and once faults have ended everybody becomes a member again and gets work
-//! done, within bounded virtual time.
+//! Liveness: virtual time advances, and after faults have ended, every station rejoins and commits
+//! within a bounded virtual time.
 //!
-//! Source: the liveness half of a simulation in two phases, as TigerBeetle's VOPR has it; Alpern and
-//! Schneider, "Defining liveness", 1985: that something good happens can be refuted by a run only if
-//! it must happen within a bound.
+//! Source: the liveness phase of a two-phase simulation, as in TigerBeetle's VOPR. A finite run can
+//! refute a liveness property only if the property has a time bound (Alpern and Schneider,
+//! "Defining liveness", 1985).
 
 use std::fmt;
 
@@ -13,43 +13,42 @@ use plurix_protocol::station::State;
 use super::{Violation, demand};
 
 const ORACLE: &str = "progress";
-/// More events than this at one moment mean that time stands still.
+/// Number of events at one virtual time that counts as a livelock.
 const EVENTS_PER_INSTANT_MAX: u32 = 100_000;
 
-/// Judges how many events there were at one moment, `event` the last of them.
+/// Checks the number of events at the current virtual time. `event` is the latest one.
 pub(crate) fn check_time_advances(
     events_at_instant: u32,
     event: &impl fmt::Debug,
 ) -> Result<(), Violation> {
     demand!(
         events_at_instant < EVENTS_PER_INSTANT_MAX,
-        "time stands still at {event:?}: somebody asks again and again to be called now"
+        "livelock at {event:?}: events keep being scheduled without time advancing"
     );
     Ok(())
 }
 
-/// A run that has not come to its end has no event left.
+/// Returns the violation for a run whose event queue is empty before the run is complete.
 pub(crate) fn deadlock() -> Violation {
-    Violation::new(ORACLE, "nothing will ever happen again")
+    Violation::new(ORACLE, "deadlock: no events are pending")
 }
 
-/// Judges the commits `done` by each station, `required` of each, when `span` has passed since the faults.
+/// Checks that every station has completed `required` commits within `span` after faults ended.
 pub(crate) fn check_commits(done: &[u32], required: u32, span: Span) -> Result<(), Violation> {
     demand!(
         done.iter().all(|done| *done >= required),
-        "{} ms after the faults, the stations have done {done:?} of {required} commits",
+        "{} ms after the faults, the stations have completed {done:?} of {required} commits",
         span.as_millis()
     );
     Ok(())
 }
 
-/// There is no leader although everything has come to rest.
+/// Returns the violation for a cluster that has no leader after it has quiesced.
 pub(crate) fn no_leader() -> Violation {
     Violation::new(ORACLE, "the leader is down long after the faults")
 }
 
-/// Judges whether a station, if its process is up, is a member and waits for nothing, when everything
-/// has come to rest.
+/// Checks that a station is running, has a session and is idle after the cluster has quiesced.
 pub(crate) fn check_idle(
     index: usize,
     state: Option<State>,
@@ -62,11 +61,11 @@ pub(crate) fn check_idle(
     Ok(())
 }
 
-/// Judges whether a library's program, whose last act it is, has seen the whole heap.
+/// Checks that a library program has completed its final read of the whole heap.
 pub(crate) fn check_final_read(index: usize, is_done: bool) -> Result<(), Violation> {
     demand!(
         is_done,
-        "station {index} has not seen the whole heap long after the faults"
+        "station {index} has not completed its final read long after the faults"
     );
     Ok(())
 }
@@ -96,7 +95,7 @@ mod tests {
         );
         assert_violation(
             check_time_advances(EVENTS_PER_INSTANT_MAX, &"tick"),
-            "stands still",
+            "livelock",
         );
     }
 }

@@ -1,5 +1,5 @@
-//! A second page server that starts from the same checkpoint, and then reads nothing but the log, holds the same
-//! heap as the first. Whoever changes the heap must say in the log how.
+//! The log describes every change to the heap: a shadow page server that starts from the same
+//! checkpoint and only replays the log must have the same heap as the leader.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,18 +15,19 @@ use super::{Violation, demand};
 
 const ORACLE: &str = "replica";
 
-/// The second page server.
+/// The shadow page server.
 #[derive(Debug)]
 pub(crate) struct Replica {
     leader: Leader,
-    /// The pages of the checkpoint; what later ones write is not seen.
+    /// The pages of the initial checkpoint. Later checkpoints do not affect them.
     checkpoint_pages: BTreeMap<PageNumber, Arc<PageBytes>>,
-    /// Why it cannot follow the log.
+    /// The first error that occurred while replaying the log.
     replay_error: Option<ReplayError>,
 }
 
 impl Replica {
-    /// Stands where a page server starts on `store`; `None` if not all pages there can be read.
+    /// Starts from the checkpoint that a page server would recover from `store`. Returns `None` if
+    /// any of its pages is unreadable.
     pub(crate) fn new(settings: Settings, store: &mut Store<SimulatedDisk>) -> Option<Self> {
         let base = store.base().clone();
         let stored = store.stored_pages();
@@ -47,7 +48,7 @@ impl Replica {
         })
     }
 
-    /// The log has one more record.
+    /// Replays a record that the leader appended.
     pub(crate) fn on_append(&mut self, record: &Record) {
         if self.replay_error.is_none() {
             let read = |page| Ok::<_, ReplayError>(Arc::clone(&self.checkpoint_pages[&page]));
@@ -55,20 +56,20 @@ impl Replica {
         }
     }
 
-    /// Compares it with the first page server, all of whose records it has.
+    /// Compares `pages` with those of `primary`, all of whose records must have been replayed.
     pub(crate) fn check(
         &self,
         primary: &Core<SimulatedDisk>,
         pages: impl IntoIterator<Item = PageNumber>,
     ) -> Result<(), Violation> {
         if let Some(error) = &self.replay_error {
-            let message = format!("a second page server cannot follow the log: {error}");
+            let message = format!("a replica cannot replay the log: {error}");
             return Err(Violation::new(ORACLE, message));
         }
         let (number, newest) = (self.leader.last_commit(), primary.leader().last_commit());
         demand!(
             number == newest,
-            "the log leads to commit {number}, and the newest is {newest}"
+            "replaying the log reaches commit {number}, but the leader is at {newest}"
         );
         let read = |page| Arc::clone(&self.checkpoint_pages[&page]);
         let all = |bytes: Option<Arc<PageBytes>>| bytes.map_or([0; PAGE_BYTES], |it| *it);
@@ -77,7 +78,7 @@ impl Replica {
             pages.find(|page| all(self.leader.page_with(*page, read)) != all(primary.page(*page)));
         demand!(
             differs.is_none(),
-            "who reads the log has other bytes in {differs:?} at commit {number}"
+            "replaying the log yields different bytes in {differs:?} at commit {number}"
         );
         Ok(())
     }

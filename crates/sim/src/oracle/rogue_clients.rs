@@ -1,5 +1,5 @@
-//! Who breaks the protocol is told so in the right words, and nobody else suffers: no other member
-//! ends or loses its connection, and nothing commits.
+//! A client that violates the protocol receives the correct error and does no harm: no other member
+//! loses its incarnation or its connection, and nothing commits.
 //!
 //! Source: ARCHITECTURE.md, invariant 5.
 
@@ -8,9 +8,9 @@ use plurix_wire::message::{Join, SessionRejection, Status, ToStation, Violation 
 
 use super::{Violation, demand};
 
-pub(crate) const ORACLE: &str = "strangers";
+pub(crate) const ORACLE: &str = "rogue clients";
 
-/// What the leader says to a stranger at once.
+/// The leader's immediate reply to a rogue client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reply {
     NoReply,
@@ -24,7 +24,8 @@ pub(crate) enum Reply {
     RolledBack,
 }
 
-/// The answer that a message is; a batch is none.
+/// Classifies a message from the leader. Returns `None` for batches and other messages that are not
+/// immediate replies.
 pub(crate) fn classify(message: &ToStation) -> Option<Reply> {
     Some(match message {
         ToStation::Welcome(_) => Reply::Welcome,
@@ -46,8 +47,8 @@ pub(crate) fn classify(message: &ToStation) -> Option<Reply> {
     })
 }
 
-/// What becomes of a join, and the life that it ends, if any: that of a station which has its
-/// number and is away.
+/// Returns the expected reply to `join`, and the incarnation that the join ends, if any: that of a
+/// disconnected station with the requested ID.
 pub(crate) fn expected_join_reply(
     before: &Status,
     join: &Join,
@@ -68,17 +69,17 @@ pub(crate) fn expected_join_reply(
     }
 }
 
-/// Judges what the leader said.
+/// Checks the leader's reply.
 pub(crate) fn check_reply(expected: Reply, actual: Reply) -> Result<(), Violation> {
     demand!(
         actual == expected,
-        "a stranger was told {actual:?}, where {expected:?} was due"
+        "a rogue client received {actual:?}, expected {expected:?}"
     );
     Ok(())
 }
 
-/// Judges what the leader did: `before` and `after` it heard the stranger, of whose `own` lives it
-/// may have ended any.
+/// Compares the leader's status `before` and `after` a rogue client's message. Only the
+/// incarnations in `own` may have ended.
 pub(crate) fn check_others_unaffected(
     before: &Status,
     after: &Status,
@@ -86,7 +87,7 @@ pub(crate) fn check_others_unaffected(
 ) -> Result<(), Violation> {
     demand!(
         before.commit == after.commit && before.generation == after.generation,
-        "a stranger took the heap from commit {} to {}",
+        "a rogue client moved the heap from commit {} to {}",
         before.commit,
         after.commit
     );
@@ -98,7 +99,7 @@ pub(crate) fn check_others_unaffected(
             .find(|now| now.incarnation == station.incarnation);
         demand!(
             is_own || still.is_some_and(|now| now.connected == station.connected),
-            "station {} suffered from what a stranger said",
+            "a rogue client's message affected station {}",
             station.station
         );
     }

@@ -1,9 +1,10 @@
-//! Update transactions are strictly serializable, in the order of their commit numbers: each could
-//! have run as a whole at its number, and none comes before one that was answered before it began.
+//! Update transactions are strictly serializable in commit-number order. Each could have run
+//! atomically at its commit number, and none precedes a commit that was acknowledged before it
+//! began.
 //!
 //! Source: Papadimitriou, "The serializability of concurrent database updates", JACM 1979; Herlihy
-//! and Wing, "Linearizability", TOPLAS 1990. The order is given by the numbers, so one pass over
-//! the reads decides.
+//! and Wing, "Linearizability", TOPLAS 1990. The commit numbers fix the order, so one pass over the
+//! reads suffices.
 
 use plurix_wire::{CACHE_LINE_BYTES, CacheLineNumber, CommitNumber};
 
@@ -11,14 +12,14 @@ use super::{Attempt, CommitPoint, Model, Violation, demand};
 
 const ORACLE: &str = "strict serializability";
 
-/// Judges an attempt that was answered `Committed`, as seen by the station's generation.
+/// Checks an attempt that was acknowledged as commit `at` in its station's generation.
 pub fn check_commit(model: &Model, attempt: &Attempt, at: CommitPoint) -> Result<(), Violation> {
     check_serial_position(model, attempt, at)?;
     check_no_extra_writes(model, attempt, at)
 }
 
-/// As [`check_commit`], for an attempt that may have written more than is told of it, such as what the
-/// library keeps in the heap for itself.
+/// Like [`check_commit`], but allows the commit to contain writes that `attempt` does not list,
+/// such as the library's own data in the heap.
 pub fn check_serial_position(
     model: &Model,
     attempt: &Attempt,
@@ -26,13 +27,13 @@ pub fn check_serial_position(
 ) -> Result<(), Violation> {
     demand!(
         at > attempt.acknowledged_before,
-        "commit {at} was begun after {} was answered",
+        "commit {at} began after {} was acknowledged",
         attempt.acknowledged_before
     );
     let logged = model.commit(at);
     demand!(
         logged.is_some_and(|logged| Some(logged.id) == attempt.id),
-        "{:?} was answered {at}, where the log has {:?}",
+        "{:?} was acknowledged as {at}, where the log has {:?}",
         attempt.id,
         logged.map(|logged| logged.id)
     );
@@ -58,7 +59,7 @@ pub fn check_serial_position(
     Ok(())
 }
 
-/// Whatever the commit says it changed beyond what the program wrote must be as it was.
+/// Checks that every logged byte that the program did not write has its previous value.
 fn check_no_extra_writes(
     model: &Model,
     attempt: &Attempt,
@@ -88,7 +89,8 @@ mod tests {
     use super::super::testing::{assert_violation, at, id, model};
     use super::*;
 
-    /// An attempt that read the first line at commit 1 and became commit 3, which wrote offset 128.
+    /// Returns an attempt that read the first cache line at commit 1 and wrote offset 128 as commit
+    /// 3.
     fn attempt() -> Attempt {
         Attempt {
             at: at(0, 1),
@@ -122,7 +124,7 @@ mod tests {
             acknowledged_before: at(0, 3),
             ..attempt()
         };
-        assert_violation(check_commit(&model, &late, at(0, 3)), "begun after");
+        assert_violation(check_commit(&model, &late, at(0, 3)), "began after");
     }
 
     #[test]

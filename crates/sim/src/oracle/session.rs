@@ -1,5 +1,8 @@
-//! A station's snapshots never go back, and are never older than its own answered commits. Whoever has seen the heap before
-//! commits were lost begins anew, even if it has seen none of these: another station of its process may have.
+//! Session guarantees: a station's snapshots are monotonic and include its own acknowledged
+//! commits.
+//!
+//! A station that observed the heap before a rollback must restart its session even if it observed
+//! none of the lost commits, because another station in its process may have.
 //!
 //! Source: Terry et al., "Session guarantees for weakly consistent replicated data", PDIS 1994
 //! (read your writes, monotonic reads).
@@ -10,8 +13,8 @@ use super::{CommitPoint, Violation, demand};
 
 const ORACLE: &str = "session";
 
-/// What one station's handle has seen, over all its incarnations: a new one may hide nothing. Only
-/// when the handle was told that the heap was rolled back does it begin anew.
+/// Tracks what one station handle has observed across all of its incarnations. It is reset only
+/// when the handle is notified of a rollback.
 #[derive(Debug, Default)]
 pub struct SessionTracker {
     own_commit: CommitNumber,
@@ -20,7 +23,7 @@ pub struct SessionTracker {
 }
 
 impl SessionTracker {
-    /// A transaction begins.
+    /// Checks the snapshot at which a transaction begins.
     pub fn on_begin(&mut self, incarnation: Incarnation, at: CommitPoint) -> Result<(), Violation> {
         demand!(
             at.number >= self.own_commit,
@@ -34,24 +37,25 @@ impl SessionTracker {
         );
         demand!(
             at.generation == self.generation || self.snapshot == CommitNumber(0),
-            "{incarnation} goes on at {at} with what it has seen in generation {}",
+            "{incarnation} continues at {at} with state observed in generation {}",
             self.generation
         );
         (self.snapshot, self.generation) = (at.number, at.generation);
         Ok(())
     }
 
-    /// A transaction begins that asked for the newest snapshot after `required` was answered to
-    /// somebody (Herlihy and Wing's real-time order, for reads).
+    /// Checks that a transaction that requested the latest snapshot sees `required`, the last
+    /// commit acknowledged to any station before that request. This is Herlihy and Wing's real-time
+    /// order, applied to reads.
     pub fn check_latest(&self, at: CommitPoint, required: CommitPoint) -> Result<(), Violation> {
         demand!(
             at >= required,
-            "a transaction begins at {at} although it asked for the newest after {required}"
+            "a transaction begins at {at} but requested the latest snapshot after {required}"
         );
         Ok(())
     }
 
-    /// A commit of the handle was answered.
+    /// Records that a commit of this handle was acknowledged.
     pub fn on_commit(&mut self, at: CommitPoint) {
         self.own_commit = at.number;
     }
@@ -70,7 +74,7 @@ mod tests {
         assert_eq!(tracker.on_begin(INCARNATION, at(0, 5)), Ok(()));
         assert_eq!(tracker.on_begin(INCARNATION, at(0, 5)), Ok(()));
         assert_violation(tracker.on_begin(INCARNATION, at(0, 4)), "after it has seen");
-        // A new life of the handle does not make it forget.
+        // A new incarnation does not reset the guarantee.
         assert_violation(
             tracker.on_begin(Incarnation(2), at(0, 4)),
             "after it has seen",
@@ -80,7 +84,9 @@ mod tests {
     #[test]
     fn detects_snapshot_before_own_commit() {
         let mut tracker = SessionTracker::default();
-        tracker.on_begin(INCARNATION, at(0, 1)).expect("the first");
+        tracker
+            .on_begin(INCARNATION, at(0, 1))
+            .expect("first transaction");
         tracker.on_commit(at(0, 3));
         assert_violation(
             tracker.on_begin(INCARNATION, at(0, 2)),
@@ -98,7 +104,7 @@ mod tests {
             Ok(()),
             "it had seen nothing"
         );
-        assert_violation(tracker.on_begin(INCARNATION, at(2, 1)), "goes on");
+        assert_violation(tracker.on_begin(INCARNATION, at(2, 1)), "continues at");
     }
 
     #[test]
@@ -107,7 +113,7 @@ mod tests {
         assert_eq!(tracker.check_latest(at(0, 3), at(0, 3)), Ok(()));
         assert_violation(
             tracker.check_latest(at(0, 2), at(0, 3)),
-            "asked for the newest",
+            "requested the latest",
         );
     }
 }

@@ -1,5 +1,4 @@
-//! What the oracles' tests are made of: each feeds an oracle one good and one bad input, and sees
-//! the violation.
+//! Helpers for the oracles' unit tests, which pass valid and invalid inputs to each oracle.
 
 use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
@@ -9,23 +8,23 @@ use plurix_wire::{
 
 use super::{CommitPoint, Model, Violation};
 
-/// A commit as seen by a generation.
+/// Returns the point of commit `number` in `generation`.
 pub(super) fn at(generation: u32, number: u64) -> CommitPoint {
     CommitPoint::new(Generation(generation), CommitNumber(number))
 }
 
-/// The commit id that a test calls `name`.
+/// Returns a commit ID with the sequence number `name`.
 pub(super) fn id(name: u64) -> CommitId {
     CommitId::new(Incarnation(1), CommitSequence(name))
 }
 
-/// Eight bytes of `value` at `offset` of the heap.
+/// Returns a write of eight bytes of `value` at heap offset `offset`.
 pub(super) fn write(offset: u64, value: u8) -> WriteSet {
     let within = offset as usize % PAGE_BYTES;
     WriteSet::single(PageNumber::containing(offset), within, &[value; 8])
 }
 
-/// Commits 1, 2, ... of generation 0, each with its eight bytes.
+/// Returns a model with one commit in generation 0 per `(offset, value)`, numbered from 1.
 pub(super) fn model(writes: &[(u64, u8)]) -> Model {
     let mut model = Model::default();
     for (&(offset, value), number) in writes.iter().zip(1..) {
@@ -34,7 +33,7 @@ pub(super) fn model(writes: &[(u64, u8)]) -> Model {
     model
 }
 
-/// The record of a commit.
+/// Returns a commit record.
 pub(super) fn commit(point: CommitPoint, name: u64, writes: WriteSet) -> Record {
     let body = Body::Commit {
         id: id(name),
@@ -44,15 +43,15 @@ pub(super) fn commit(point: CommitPoint, name: u64, writes: WriteSet) -> Record 
     record(point, body)
 }
 
-/// A record of the first term.
+/// Returns a record of the first term.
 pub(super) fn record(point: CommitPoint, body: Body) -> Record {
     let stamp = Stamp::new(point.generation, Term(0), point.number);
     Record { stamp, body }
 }
 
-/// Sees that an oracle objects, and to what.
+/// Asserts that `verdict` is a violation whose message contains `expected`.
 #[track_caller]
 pub(super) fn assert_violation<T: std::fmt::Debug>(verdict: Result<T, Violation>, expected: &str) {
-    let violation = verdict.expect_err("the oracle says nothing");
+    let violation = verdict.expect_err("the oracle reported no violation");
     assert!(violation.what.contains(expected), "{violation}");
 }

@@ -1,4 +1,4 @@
-//! A plan in few words, for the first line of a trace; all of it is in the second.
+//! One-line summary of a plan, for the first line of a trace. The second line has the full plan.
 
 use std::fmt;
 
@@ -12,12 +12,12 @@ impl fmt::Display for Plan {
             let (regions, intervals) = (team.regions.len(), team.intervals);
             let race = if team.has_race { ", with a race" } else { "" };
             let memory = if team.share_host_memory {
-                ", with the same memory"
+                ", with host-shared memory"
             } else {
                 ""
             };
             let logs = if team.message_logging {
-                ", with logs"
+                ", with message logging"
             } else {
                 ""
             };

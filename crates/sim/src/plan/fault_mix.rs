@@ -1,21 +1,21 @@
-//! The mixes that a seed draws from: what is tried in one run is not tried in another, since faults
-//! of one kind hide those of another.
+//! The fault mixes that a seed chooses from. Each run enables only some kinds of faults, because
+//! one kind can mask the effects of another.
 
 use plurix_protocol::Span;
 
 use crate::nemesis::Fault;
 use crate::random::Random;
 
-/// What kind of a run it is.
+/// The overall profile of a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum FaultMix {
-    /// Some faults of many kinds.
+    /// A random subset of all kinds of faults.
     Standard,
-    /// No fault at all, for long.
+    /// A long run without faults.
     NoFaults,
-    /// One kind of fault alone, often.
+    /// A single kind of fault, injected frequently.
     Single(Fault),
-    /// Many stations.
+    /// A short run with many stations and the standard faults.
     ManyStations,
 }
 
@@ -36,7 +36,7 @@ impl FaultMix {
         }
     }
 
-    /// How long faults go on.
+    /// Draws the duration of the fault injection phase.
     pub(super) fn chaos_duration(self, random: &mut Random) -> Span {
         Span::from_millis(match self {
             Self::NoFaults => random.within(3000..9000),
@@ -45,8 +45,8 @@ impl FaultMix {
         })
     }
 
-    /// The faults tried, and the mean time from one of a kind to the next. More kinds strike more
-    /// rarely each: between faults there must be time for something to go wrong.
+    /// Draws the enabled faults, each with its mean interval. The interval grows with the number of
+    /// kinds, to leave time between faults for a bug to show.
     pub(super) fn faults(self, random: &mut Random) -> Vec<(Fault, Span)> {
         let chosen: Vec<Fault> = match self {
             Self::NoFaults => Vec::new(),

@@ -1,5 +1,5 @@
-//! What one seed tries: each seed draws its own mix of sizes, limits, faults and contention, so
-//! that together they reach edges that no single mix would.
+//! The randomized configuration of a run. Each seed draws its own sizes, limits, faults and
+//! contention, so that many seeds together reach edge cases that no single configuration would.
 //!
 //! Source: Groce, Zhang, Eide, Chen, Regehr, "Swarm Testing", ISSTA 2012.
 
@@ -31,116 +31,117 @@ use fault_mix::FaultMix;
 use scenario::Scenario;
 pub(crate) use team::{SnoopPlan, TeamPlan};
 
-/// Pages of the heap; a script touches the first few of them.
+/// Heap size in pages for runs with scripts.
 const HEAP_PAGES: u64 = 64;
-/// Pages of the heap that the library manages.
+/// Heap size in pages for runs with the library.
 const LIBRARY_HEAP_PAGES: u64 = 512;
 
-/// The library looks after its session every 20 ms while a program computes; a leader that bears
-/// little more silence than that would drop it now and then.
+/// Minimum failure timeout for runs with the library. The library services its session every 20 ms
+/// while a program computes, so a timeout close to that would expire spuriously.
 const LIBRARY_FAILURE_TIMEOUT_MIN: Span = Span::from_millis(100);
-/// Activities that compute do so for less than this, in milliseconds.
+/// Upper bound on the compute time of a task, in milliseconds.
 const TASK_MS_MAX: u64 = 40;
-/// How long a process that has died is away.
+/// Mean delay before a crashed process restarts.
 const RESTART_DELAY: Span = Span::from_millis(30);
-/// Mean time between two faults of a kind in a long run.
+/// Minimum mean time between two faults of the same kind in a long run.
 const LONG_RUN_FAULT_INTERVAL: Span = Span::from_millis(400);
 
-/// How many of a hundred seeds collect what programs saw.
+/// Percentage of seeds that collect a history for the black-box checker.
 const HISTORY_PERCENT: u64 = 25;
-/// And in how many the bytes of commits stay with their stations.
+/// Percentage of seeds that use invalidate mode.
 const INVALIDATE_PERCENT: u64 = 25;
-/// So many may write the same pages then, and all get on.
+/// Maximum number of scripted stations in invalidate mode. With more, some would starve.
 const INVALIDATE_STATIONS_MAX: usize = 5;
 
-/// Everything that a seed decides before the run begins.
+/// All parameters that a seed determines before the run starts.
 #[derive(Debug, Clone)]
 pub(crate) struct Plan {
     mix: FaultMix,
     scenario: Option<Scenario>,
     pub(crate) stations: usize,
-    /// So many of them, the last ones, are observers; every other one of these never writes.
+    /// Number of observers, which are the last stations. Every second observer never writes.
     observers: usize,
-    /// The stations run the library with these programs, rather than scripts.
+    /// If set, the stations run this program on the real library instead of running scripts.
     pub(crate) library: Option<library::Kind>,
-    /// Activities that compute do so for less than this, in milliseconds.
+    /// Upper bound on the compute time of a task, in milliseconds.
     pub(crate) task_ms_max: u64,
-    /// Stations ask for their number from the first join on.
+    /// Whether stations request a fixed station ID when they first join.
     pub(crate) fixed_station_ids: bool,
     pub(crate) leader: leader::Settings,
     pub(crate) station: station::Settings,
     pub(crate) network: NetworkConditions,
     pub(crate) workload: Workload,
     pub(crate) disk: DiskPlan,
-    /// The faults tried, and the mean time from one of a kind to the next.
+    /// The enabled faults, each with the mean time between two injections.
     pub(crate) faults: Vec<(Fault, Span)>,
-    /// How long faults go on.
+    /// Duration of the fault injection phase.
     pub(crate) chaos_duration: Span,
-    /// How long a process that has died is away, in the mean.
+    /// Mean delay before a crashed process restarts.
     pub(crate) restart_delay: Span,
-    /// How many of a hundred transactions begin with a look at every page.
+    /// Percentage of transactions at which all cached pages are checked against the model.
     pub(crate) audit_percent: u64,
-    /// Some of those that come after a crash ask for no number, and may be given that of a station
-    /// which is only away.
+    /// Whether some restarted stations request no ID. They may then receive the ID of a station
+    /// that is only temporarily down.
     pub(crate) anonymous_restarts: bool,
-    /// The rates of clocks that nothing disturbs, in thousandths. They differ so little that a
-    /// member that says something in time, by its own clock, is heard in time by every other.
+    /// Range of clock rates without clock faults, in thousandths. It is narrow enough that a
+    /// message sent on time by one clock arrives before the timeout by any other.
     pub(crate) clock_permille: Range<u64>,
-    /// In memory mode, a sync follows so many of a hundred occasions: the more of them, the less a
-    /// power cut takes back, and the sooner others have new commits under the same numbers.
+    /// In memory mode, the percentage of leader iterations that sync the log. More syncs mean that
+    /// a power failure loses fewer commits, and that the lost commit numbers are reused sooner.
     pub(crate) sync_percent: u64,
-    /// Scripts want to hear when so many of a hundred of their commits are durable.
+    /// Percentage of commits for which a script requests a durability notification.
     pub(crate) durable_percent: u64,
     pub(crate) team: TeamPlan,
 }
 
-/// The log's disk.
+/// Parameters of the page server's disk and store.
 #[derive(Debug, Clone)]
 pub(crate) struct DiskPlan {
     pub(crate) segment_bytes: u64,
     pub(crate) commit_bytes_max: u64,
     pub(crate) sync_us: Range<u64>,
-    /// How long a piece of background work takes.
+    /// Duration of one unit of background work, in microseconds.
     pub(crate) job_us: Range<u64>,
-    /// Pages collected for a checkpoint in one turn.
+    /// Number of pages collected for a checkpoint per event-loop iteration.
     pub(crate) pages_per_iteration: usize,
-    /// Checkpoints that are kept.
+    /// Number of checkpoints to retain.
     pub(crate) checkpoints_kept: usize,
     pub(crate) compression: Compression,
-    /// Pages are loaded before they are asked for.
+    /// Whether the server preloads pages from the checkpoint before they are requested.
     pub(crate) preloads: bool,
 }
 
 impl DiskPlan {
-    /// The shortest segment that takes the largest commit.
+    /// Returns the smallest segment size that fits the largest commit.
     fn segment_bytes_min(&self) -> u64 {
         segment_bytes(self.commit_bytes_max, 1)
     }
 }
 
-/// A segment for some of the largest commits.
+/// Returns a segment size that fits `commits` commits of the maximum size.
 fn segment_bytes(commit_bytes_max: u64, commits: u64) -> u64 {
     let min_bytes = (commit_bytes_max + 1024) * 16 / 15;
     (min_bytes * commits).next_multiple_of(4096)
 }
 
-/// What programs do.
+/// Parameters of the stations' scripts.
 #[derive(Debug, Clone)]
 pub(crate) struct Workload {
-    /// Ranges consist of whole registers, so that each value tells who wrote it.
+    /// Whether ranges consist of whole registers, so that each value identifies its writer.
     pub(crate) aligned: bool,
-    /// The kinds of scripts, and how likely each is, relative to the others.
+    /// The kinds of scripts, with their relative weights.
     pub(crate) scripts: Vec<(ScriptKind, u64)>,
     pub(crate) accounts: u64,
-    /// Bytes from one account to the next.
+    /// Distance between two accounts, in bytes.
     pub(crate) account_stride: u64,
     pub(crate) pages: u64,
-    /// Registers lie in so many lines of each page.
+    /// Number of cache lines per page that contain registers.
     pub(crate) lines: u64,
-    /// Registers in one line.
+    /// Number of registers per cache line.
     pub(crate) registers: u64,
     pub(crate) steps_max: u64,
-    /// How likely each kind of step is, relative to the others.
+    /// Relative weight of read steps. The next five fields are the weights of the other kinds of
+    /// steps.
     pub(crate) read: u64,
     pub(crate) modify: u64,
     pub(crate) silent: u64,
@@ -149,28 +150,28 @@ pub(crate) struct Workload {
     pub(crate) think: u64,
     pub(crate) read_only_percent: u64,
     pub(crate) abort_percent: u64,
-    /// How many of a hundred transactions ask for the newest snapshot before they begin.
+    /// Percentage of transactions that request the latest snapshot before they begin.
     pub(crate) latest_percent: u64,
     pub(crate) evict_percent: u64,
     pub(crate) prefetch_percent: u64,
-    /// How many of a thousand transactions are preceded by the station's end in order.
+    /// Probability that a station shuts down gracefully before a transaction, in thousandths.
     pub(crate) leave_permille: u64,
-    /// How many of a thousand commits are given up if they are not answered in time, and that time
-    /// in microseconds.
+    /// Probability that a commit is abandoned if its reply takes longer than `commit_timeout_us`,
+    /// in thousandths.
     pub(crate) abandon_permille: u64,
     pub(crate) commit_timeout_us: Range<u64>,
-    /// Between the steps of a slow transaction, in microseconds.
+    /// Think time between the steps of a slow transaction, in microseconds.
     pub(crate) think_us: Range<u64>,
-    /// Between transactions that are refused, in microseconds,
+    /// Backoff per failed attempt before a retry, in microseconds.
     pub(crate) backoff_us: Range<u64>,
-    /// and between any two.
+    /// Minimum pause between any two transactions, in microseconds.
     pub(crate) idle_us: Range<u64>,
-    /// Stations have pages of their own, and do nothing but transactions there.
+    /// If set, stations only run the scalability workload on this partitioned heap.
     pub(crate) partitioned_heap: Option<scale::PartitionedHeap>,
 }
 
 impl Plan {
-    /// What this seed tries.
+    /// Draws the plan of `seed`.
     pub(crate) fn from_seed(seed: u64, target: Target) -> Self {
         let mut scenario_rng = Random::new(seed, RandomStream::Scenario);
         let mut plan = Self::draw(
@@ -194,14 +195,16 @@ impl Plan {
         plan
     }
 
-    /// In some seeds the bytes of commits stay with their stations; the heap goes back to a checkpoint if those die.
+    /// Enables invalidate mode in some seeds. Committed data then stays at the stations, and a
+    /// station failure can roll the heap back to a checkpoint.
     fn draw_coherence(&mut self, random: &mut Random) {
         let strategy = random.pick(&[
             CheckpointStrategy::Blocking,
             CheckpointStrategy::NonBlocking,
         ]);
         let interval = Span::from_micros(random.log_uniform(1_000..200_000));
-        // Whoever is overtaken again and again needs the token, for which scripts do not ask.
+        // A station that keeps losing conflicts needs the commit token, which scripts do not
+        // request.
         let is_crowded = self.library.is_none() && self.stations > INVALIDATE_STATIONS_MAX;
         if !random.chance(INVALIDATE_PERCENT) || self.scenario.is_some() || is_crowded {
             return;
@@ -214,25 +217,27 @@ impl Plan {
             interval,
             changed_bytes: u64::MAX,
         });
-        // An older checkpoint would not do: its log has no bytes. And what a stranger asks for may be with a station.
+        // Exclude bit flips, because recovery cannot fall back to an older checkpoint when the log
+        // has no data. Exclude rogue clients, because the pages that they request may be dirty at a
+        // station.
         let is_possible = |fault| !matches!(fault, Fault::FlipBits | Fault::RogueClient);
         self.faults.retain(|(fault, _)| is_possible(*fault));
     }
 
-    /// Whether the bytes of commits stay with their stations.
+    /// Returns whether committed data stays at the stations instead of being sent to the leader.
     pub(crate) fn is_invalidate_mode(&self) -> bool {
         self.leader.coherence == Coherence::Invalidate
     }
 
-    /// Some stations have memory for a few pages only, so that pages are given up all the time.
+    /// In some seeds, limits the stations' caches to a few pages to force frequent evictions.
     fn draw_caches(&mut self, random: &mut Random) {
         if random.chance(40) {
             self.station.cache_pages_max = random.pick(&[1, 2, 3, 5, 8, 16]);
         }
     }
 
-    /// Draws everything but checkpoints, caches and history from `random`, and from `scenario_rng` the situation, if
-    /// any, that the seed is made for.
+    /// Draws the scenario from `scenario_rng`, and the rest of the plan, except for checkpoints,
+    /// caches and history, from `random`.
     fn draw(random: &mut Random, scenario_rng: &mut Random) -> Self {
         let mix = FaultMix::draw(random);
         let stations = mix.stations(random);
@@ -288,7 +293,7 @@ impl Plan {
         }
     }
 
-    /// What a station is for.
+    /// Returns the role of the station with this index.
     pub(crate) fn role(&self, index: usize) -> Role {
         match self.stations - index {
             rest if rest > self.observers => Role::Worker,
@@ -311,15 +316,15 @@ fn draw_leader_settings(
     };
     let heap_bytes = heap_pages * PAGE_BYTES as u64;
     let mut leader = leader::Settings::new(heap_bytes, durability);
-    // Where it is full, who comes back must wait until its predecessor is given up. The library
-    // does not wait: its user is told.
+    // In a full cluster, a restarted station must wait until its predecessor times out. The library
+    // returns an error instead of waiting, so it gets no tight limit.
     if !is_library {
         leader.stations_max = stations as u32 + random.pick(&[0, 1, 2, 1000]);
     }
     leader.recent_pages = random.log_uniform(1..64) as usize;
     leader.version_store_bytes_max = random.log_uniform(1..1 << 20) as usize;
     leader.backlog_bytes_max = random.log_uniform(256..1 << 20) as usize;
-    // Each page of the heap may be under way to a station, with all that happened to it since.
+    // Every heap page may be in flight to a station, together with all of its later versions.
     leader.reply_bytes_max =
         2 * (heap_bytes as usize + leader.version_store_bytes_max) + (64 << 10);
     leader.batch_bytes = random.log_uniform(1..1 << 18) as usize;
@@ -340,8 +345,8 @@ fn draw_leader_settings(
 }
 
 impl Plan {
-    /// Makes a seed fit for a long run, which few are as they are drawn: scripts without pauses, quick
-    /// links and syncs, and faults so rare that most of the time something gets done.
+    /// Tunes the plan for throughput: scripts without pauses, fast links and syncs, and faults that
+    /// are rare enough for the cluster to make progress most of the time.
     pub(crate) fn tune_for_long_run(&mut self) {
         self.library = None;
         self.network.delay_us = 10..50;
@@ -354,15 +359,15 @@ impl Plan {
         }
     }
 
-    /// Makes the plan one of stations that run transactions at their leisure, in a heap that is shared out
-    /// among them, and of nothing that breaks.
+    /// Converts the plan into the scalability experiment: no faults, and stations that run
+    /// transactions at a low rate on a partitioned heap.
     pub(crate) fn for_scale(mut self, heap: scale::PartitionedHeap) -> Self {
         (self.library, self.scenario) = (None, None);
         (self.stations, self.observers) = (heap.stations(), 0);
         self.leader = leader::Settings::new(heap.bytes(), Durability::Memory);
         self.leader.stations_max = self.stations as u32;
         self.station = station::Settings {
-            // Reading ahead would make it a holder of its neighbour's pages.
+            // Read-ahead would make a station a holder of its neighbor's pages.
             read_ahead: 1,
             ..station::Settings::default()
         };
@@ -387,7 +392,8 @@ impl Plan {
         self
     }
 
-    /// Makes the seed collect a history, for which it must run scripts whose values are unique.
+    /// Enables history collection, which restricts the workload to scripts that write unique
+    /// values.
     pub(crate) fn collect_history(&mut self) {
         self.library = None;
         self.workload.aligned = true;
@@ -396,7 +402,7 @@ impl Plan {
             .retain(|(kind, _)| kind.writes_unique_values());
     }
 
-    /// Decides how checkpoints are taken, if any; drawn apart from everything else.
+    /// Draws the checkpoint settings, from their own random stream.
     fn draw_checkpoints(&mut self, random: &mut Random) {
         use plurix_wire::CheckpointStrategy::{Blocking, Log, NonBlocking};
         let strategy = random.pick(&[
@@ -427,14 +433,14 @@ impl Plan {
         self.disk.preloads = random.chance(20);
     }
 
-    /// Lets a fault strike so often, whatever was drawn for it.
+    /// Enables `fault` with the mean interval `mean`, replacing any earlier setting.
     fn set_fault(&mut self, fault: Fault, mean: Span) {
         self.faults.retain(|(drawn, _)| *drawn != fault);
         self.faults.push((fault, mean));
     }
 
-    /// Decides whether the seed collects a history; drawn apart from everything else, which stays as
-    /// it is. Some of these programs are slow, so that a short history reaches far into the run.
+    /// Decides whether the seed collects a history, using a separate random stream. Some such seeds
+    /// get long pauses, so that the bounded history covers more of the run.
     fn draw_history(&mut self, random: &mut Random) {
         if self.library.is_none() && random.chance(HISTORY_PERCENT) {
             self.collect_history();
@@ -445,7 +451,7 @@ impl Plan {
     }
 }
 
-/// From half of `mean` to twice as much.
+/// Returns the range from half of `mean` to twice `mean`.
 fn range_around(mean: u64) -> Range<u64> {
     mean / 2..2 * mean
 }
@@ -471,7 +477,7 @@ fn draw_workload(random: &mut Random) -> Workload {
             random.within(1..max + 1)
         }
     };
-    // Accounts lie in one line, in several, or on several pages.
+    // The accounts share one cache line, or span several cache lines or pages.
     let (account_stride, accounts_max) = random.pick(&[(8, 64), (64, 64), (512, 32), (4096, 8)]);
     Workload {
         aligned: false,
@@ -503,7 +509,7 @@ fn draw_workload(random: &mut Random) -> Workload {
     }
 }
 
-/// One kind of script alone, or some of them side by side.
+/// Draws a single kind of script or a weighted mix of several.
 fn draw_scripts(random: &mut Random) -> Vec<(ScriptKind, u64)> {
     if random.chance(30) {
         return vec![(ScriptKind::Registers, 1)];
@@ -530,7 +536,7 @@ mod tests {
         (1..400).map(|seed| Plan::from_seed(seed, Target::Cluster))
     }
 
-    /// How many different ones there are of what the seeds draw.
+    /// Returns the number of distinct values of `property` over all plans.
     fn distinct_values<T: Ord>(property: impl Fn(&Plan) -> T) -> usize {
         plans()
             .map(|plan| property(&plan))

@@ -1,6 +1,5 @@
-//! Situations that need several things at once, each of which a seed draws by itself, and all of
-//! them together hardly ever: some seeds are made for them. Everything that a situation does not need
-//! stays as the seed has drawn it.
+//! Targeted scenarios. Each needs a combination of parameters that independent random choices
+//! rarely produce, so some seeds are adjusted to it. All other parameters keep their drawn values.
 
 use plurix_protocol::Span;
 use plurix_protocol::leader::CheckpointSettings;
@@ -12,31 +11,32 @@ use crate::nemesis::Fault;
 use crate::random::Random;
 use crate::workload::ScriptKind;
 
-/// What a seed is made for.
+/// A rare failure scenario that a plan is biased toward.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scenario {
-    /// Commits that everybody has seen are lost with the machine's power, while somebody who has
-    /// seen them may be away: little syncs the log.
+    /// The log is rarely synced, so a power failure loses commits that stations have observed,
+    /// possibly while one of those stations is disconnected.
     LostLogTail,
-    /// Stations are given up while they run activities, and know nothing of it.
+    /// Stations are declared failed while they run tasks, without being aware of it.
     FalseSuspicion,
-    /// The page server dies when answers are under way, and its successor hears the same requests
-    /// again.
+    /// The page server crashes while commit replies are in flight, and its successor receives the
+    /// same requests again.
     ResentCommit,
-    /// Power fails in the middle of writing checkpoints.
+    /// Power fails while checkpoints are being written.
     TornCheckpoint,
-    /// The newest checkpoint decays, and the log behind the one before it is in more than one segment.
+    /// The newest checkpoint is corrupted, and the log after the previous one spans several
+    /// segments.
     CheckpointFallback,
 }
 
 impl Scenario {
-    /// The situation of a seed, if it is made for one. What its stations run decides which fit it, and is
-    /// drawn before: so no situation makes some kind of program more frequent than the others.
+    /// Draws the scenario of a seed, if any. The stations' program is drawn first and determines
+    /// the eligible scenarios, so scenarios do not skew the distribution of programs.
     pub(super) fn draw(library: Option<library::Kind>, random: &mut Random) -> Option<Self> {
         match (library, random.below(100)) {
             (_, 24..30) => Some(Self::TornCheckpoint),
             (Some(library::Kind::Tasks), 0..65) => Some(Self::FalseSuspicion),
-            // What has left the heap by an outbox, no new generation can take back.
+            // A rollback cannot undo an outbox delivery, so losing commits matters most here.
             (Some(library::Kind::Outbox), 0..50) => Some(Self::LostLogTail),
             (_, 0..12) => Some(Self::LostLogTail),
             (None, 12..24) => Some(Self::ResentCommit),
@@ -45,7 +45,7 @@ impl Scenario {
         }
     }
 
-    /// Makes a plan that is drawn to its end fit for the situation.
+    /// Adjusts a complete plan for this scenario.
     pub(super) fn apply(self, plan: &mut Plan, random: &mut Random) {
         match self {
             Self::LostLogTail => lost_log_tail(plan, random),
@@ -57,7 +57,7 @@ impl Scenario {
     }
 }
 
-/// The plan's checkpoints; whoever asks says how often they are taken.
+/// Enables checkpoints if necessary and returns their settings. The caller must set the interval.
 fn checkpoints(plan: &mut Plan) -> &mut CheckpointSettings {
     plan.leader.checkpoint.get_or_insert(CheckpointSettings {
         strategy: CheckpointStrategy::NonBlocking,
@@ -66,7 +66,7 @@ fn checkpoints(plan: &mut Plan) -> &mut CheckpointSettings {
     })
 }
 
-/// Half of the plans have no checkpoints, and the others fewer than there are ends of the page server.
+/// Disables checkpoints in half of the plans, and otherwise makes them rarer than server crashes.
 fn thin_out_checkpoints(plan: &mut Plan, random: &mut Random) {
     if random.chance(50) {
         plan.leader.checkpoint = None;
@@ -75,12 +75,12 @@ fn thin_out_checkpoints(plan: &mut Plan, random: &mut Random) {
         checkpoint.interval = Span::from_millis(random.within(200..2_000));
         checkpoint.changed_bytes = u64::MAX;
     }
-    // A leader that may keep few pages in memory takes checkpoints to be rid of them.
+    // A limit on resident pages would trigger additional checkpoints.
     plan.leader.resident_pages_max = usize::MAX;
 }
 
-/// Only a leader in memory mode shows what is not on disk. Whoever starts on a log syncs what is left
-/// of it, and so does a checkpoint, so that there must be none of either between showing and losing.
+/// Only a leader in memory mode exposes unsynced commits. A restart and a checkpoint both sync the
+/// log, so neither may occur between exposing the commits and losing them.
 fn lost_log_tail(plan: &mut Plan, random: &mut Random) {
     plan.leader.durability = Durability::Memory;
     plan.sync_percent = 0;
@@ -91,15 +91,14 @@ fn lost_log_tail(plan: &mut Plan, random: &mut Random) {
     let mean = Span::from_millis(random.within(50..300));
     plan.set_fault(Fault::PowerCut, mean);
     if random.chance(50) {
-        // Whoever is away then comes back when others have used the lost numbers again.
+        // A partitioned station then returns after the lost commit numbers have been reused.
         plan.set_fault(Fault::PartitionLeader, Span(mean.0 / 2));
     }
 }
 
-/// Activities compute for longer than silence is borne, so that a station which is given up meanwhile
-/// may begin a new life before it comes to their end. A freeze lasts at most twice as long as silence
-/// is borne, so the leader must not wait much longer for who comes back; and there must be somebody to
-/// take over.
+/// Tasks run longer than the failure timeout, so a station that is declared failed may start a new
+/// incarnation before its task ends. A freeze lasts at most twice the failure timeout, so the
+/// resume timeout must be short. A second station is needed to take over the task.
 fn false_suspicion(plan: &mut Plan, random: &mut Random) {
     let timeout = plan.leader.failure_timeout;
     plan.stations = plan.stations.clamp(2, 8);
@@ -118,12 +117,12 @@ fn false_suspicion(plan: &mut Plan, random: &mut Random) {
     }
 }
 
-/// Outcomes must come from the log, for a checkpoint has them, too; and what is asked again must not be
-/// refused for its own writes, as it is where it has read what it wrote.
+/// Checkpoints are made rare, so that commit outcomes must be recovered from the log. Blind writes
+/// are added, because a resent commit that also reads would conflict with its own writes.
 fn resent_commit(plan: &mut Plan, random: &mut Random) {
     thin_out_checkpoints(plan, random);
     plan.network.delay_us = random.pick(&[20..500, 100..3_000]);
-    // A history needs values that are unique.
+    // A history requires unique values, which these blind writes do not have.
     if !plan.workload.aligned {
         plan.workload.scripts.push((ScriptKind::BlindLines, 4));
     }
@@ -134,8 +133,8 @@ fn resent_commit(plan: &mut Plan, random: &mut Random) {
     plan.set_fault(Fault::KillLeader, Span::from_millis(random.within(50..200)));
 }
 
-/// A process that is killed leaves what it wrote, synced or not; it is lost if power fails before the
-/// next one starts. Both happen so often that some of it was part of a checkpoint.
+/// The unsynced writes of a killed process survive, unless power fails before the next process
+/// starts. Both faults are frequent enough that some of those writes belong to a checkpoint.
 fn torn_checkpoint(plan: &mut Plan, random: &mut Random) {
     let checkpoint = checkpoints(plan);
     checkpoint.interval = Span::from_micros(random.log_uniform(500..8_000));
@@ -146,9 +145,9 @@ fn torn_checkpoint(plan: &mut Plan, random: &mut Random) {
     plan.set_fault(Fault::PowerCut, mean);
 }
 
-/// What is behind the older of two checkpoints must be read when the newer one has decayed. That it is
-/// in more than one segment takes small segments, and so many commits that one is full between two
-/// checkpoints: quick stations on a quick network.
+/// When the newer of two checkpoints is corrupted, recovery replays the log from the older one. For
+/// that log to span several segments, segments must be small, and stations and network must be fast
+/// enough to fill one between two checkpoints.
 fn checkpoint_fallback(plan: &mut Plan, random: &mut Random) {
     let checkpoint = checkpoints(plan);
     checkpoint.interval = Span::from_millis(random.within(20..60));

@@ -21,7 +21,7 @@ const SLOW_NS_MAX: u64 = 200;
 pub(crate) struct SilentPlan {
     pub(crate) failure_timeout: Span,
     /// Mean time that workers compute after each barrier. If it is not zero, the job lasts several
-    /// failure timeouts, so that it goes on while a fault is being detected.
+    /// failure timeouts, so that it is still running while a fault is being detected.
     pub(crate) phase: Span,
     /// The remaining faults, last one first. Each comes this long after the previous one, or after
     /// the team has formed again.
@@ -76,7 +76,8 @@ impl Plan {
         };
         let faults = (0..count).map(fault).collect();
 
-        // The other faults end a team by fiat, or stall it for a time that the oracles do not know.
+        // The other faults end a team directly, or stall it for a time that the oracles do not
+        // know.
         let is_compatible = |fault: Fault| {
             use Fault::{CrashStation, CutCheckpointLink, CutTeamLink, KillLeader, PowerCut};
             !is_single

@@ -1,4 +1,4 @@
-//! What a seed decides of a team: how large everything is, how slow, and what breaks.
+//! The randomized parameters of a team run: sizes, timing and faults.
 
 use std::ops::Range;
 
@@ -14,22 +14,22 @@ use crate::nemesis::Fault;
 use crate::network::NetworkConditions;
 use crate::random::{Random, RandomStream};
 
-/// Regions begin so many pages apart, so that some pages belong to none.
+/// Distance between the starts of two regions, in pages. It leaves gaps between the regions.
 const REGION_STRIDE: u64 = 24;
-/// Nobody is silent or away for so long.
+/// A timeout so long that it never expires.
 const LONG_TIMEOUT: Span = Span::from_millis(60_000);
-/// How long whatever has died is away: nearly as long as a team needs for its work.
+/// Mean delay before a crashed process restarts. It is close to the run time of a team.
 const RESTART_DELAY: Span = Span::from_micros(2_500);
-/// Faults strike for as long as there is a team.
+/// Keeps fault injection enabled for the whole lifetime of a team.
 pub(super) const UNLIMITED_CHAOS: Span = Span::from_millis(1 << 40);
 
-/// Of so many of a hundred teams all stations have the same memory.
+/// Percentage of teams whose stations use host-shared memory.
 const HOST_MEMORY_PERCENT: u64 = 20;
 
-/// A team that keeps logs has so many more deaths.
+/// Number of additional station crashes for a team with message logging.
 const EXTRA_CRASHES_WITH_LOGGING: usize = 4;
 
-/// Sizes and faults of a team. If stations run transactions instead, nobody works in it.
+/// Sizes and faults of a team. Has no workers if the stations run transactions instead.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TeamPlan {
     pub(crate) stations: usize,
@@ -39,40 +39,40 @@ pub(crate) struct TeamPlan {
     pub(crate) settings: Settings,
     pub(crate) intervals: usize,
     pub(crate) locks: u64,
-    /// Phrases of a worker in an interval, at most.
+    /// Maximum number of generated step sequences per worker and interval.
     pub(crate) sequences_max: u64,
-    /// How many of a hundred pages have one writer alone for some intervals.
+    /// Percentage of pages that have a single writer for several intervals.
     pub(crate) sole_writer_percent: u64,
-    /// How many of a hundred intervals end with a reduction.
+    /// Percentage of intervals that end with a reduction.
     pub(crate) reduction_percent: u64,
-    /// Between two steps of a worker, in nanoseconds.
+    /// Think time between two steps of a worker, in nanoseconds.
     pub(crate) think_ns: Range<u64>,
-    /// What breaks, and how long after the first team has begun.
+    /// The faults to inject, each with its delay after the team first forms.
     pub(crate) timed_faults: Vec<(Span, Fault)>,
     pub(crate) checkpoints: TeamCheckpointPlan,
-    /// The page server hears what stations send each other.
+    /// If set, the page server snoops the pages that stations send to each other.
     pub(crate) snoop: Option<SnoopPlan>,
-    /// Stations keep what their workers have stored, for when the team begins again.
+    /// Whether stations log their workers' writes for replay during recovery.
     pub(crate) message_logging: bool,
-    /// Two workers race, on purpose.
+    /// Whether two workers have a deliberate data race.
     pub(crate) has_race: bool,
-    /// All stations are on one host, and have the same memory.
+    /// Whether all stations run on one host and use host-shared memory.
     pub(crate) share_host_memory: bool,
-    /// Hosts and links fail silently, and stations must detect that by themselves.
+    /// If set, hosts and links fail silently, and stations rely on their failure detectors.
     pub(crate) silent: Option<SilentPlan>,
 }
 
-/// What becomes of datagrams.
+/// Loss and latency of page datagrams.
 #[derive(Debug, Clone)]
 pub(crate) struct SnoopPlan {
-    /// How many of a hundred are lost.
+    /// Percentage of datagrams that are lost.
     pub(crate) lost_percent: u64,
-    /// How long the others take, in microseconds.
+    /// Latency of the delivered datagrams, in microseconds.
     pub(crate) delay_us: Range<u64>,
 }
 
 impl Plan {
-    /// Makes the stations a team, which runs no transactions.
+    /// Converts the plan into one for a team, whose stations run no transactions.
     pub(super) fn form_team(&mut self, seed: u64) {
         let random = &mut Random::new(seed, RandomStream::Team(0));
         self.team = TeamPlan::draw(random);
@@ -98,12 +98,12 @@ impl Plan {
         self.team.snoop = SnoopPlan::draw(&mut Random::new(seed, RandomStream::Team(10)));
         self.team.share_host_memory =
             Random::new(seed, RandomStream::Team(9)).chance(HOST_MEMORY_PERCENT);
-        // What a race leaves may be otherwise the next time.
+        // A data race may have a different result on replay.
         let can_log = !self.team.has_race && !self.team.share_host_memory;
         let random = &mut Random::new(seed, RandomStream::Team(12));
         self.team.message_logging = can_log && random.chance(45);
         if self.team.message_logging {
-            // Each death finds workers somewhere else.
+            // Several crashes catch the workers at different points.
             let crash = |_| {
                 (
                     Span::from_micros(random.log_uniform(100..100_000)),
@@ -163,14 +163,15 @@ impl TeamPlan {
         }
     }
 
-    /// The region of a page, counted from 0, and the page's place in it.
+    /// Returns the index of the region that contains `page`, and the page's index within the
+    /// region.
     pub(crate) fn locate(&self, page: PageNumber) -> (usize, u32) {
         let is_before = |region: &Region| region.range.first <= page;
         let region = self.regions.partition_point(is_before).saturating_sub(1);
         (region, page.0 - self.regions[region].range.first.0)
     }
 
-    /// All pages of its regions.
+    /// Returns all pages of all regions.
     pub(crate) fn pages(&self) -> impl Iterator<Item = PageNumber> {
         self.regions.iter().flat_map(|region| region.range.pages())
     }
@@ -218,7 +219,8 @@ fn draw_network(random: &mut Random) -> NetworkConditions {
     }
 }
 
-/// Faults come early or late; a run of which nothing is left to break is not lengthened by them.
+/// Draws faults with widely varying delays. A fault that is due after the team has finished does
+/// not extend the run.
 fn draw_timed_faults(random: &mut Random) -> Vec<(Span, Fault)> {
     use Fault::{CrashStation, ForgeMessage, FreezeStation, GiveUp};
     let freeze = [FreezeStation; 3];

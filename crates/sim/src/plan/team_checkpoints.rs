@@ -1,5 +1,5 @@
-//! What a seed decides of a team's recovery lines: whether there are any, how often, how fast they are handed
-//! over, what the page server keeps, and what of it breaks.
+//! The checkpoint parameters of a team run: whether and how often the team checkpoints, how fast
+//! shards are uploaded, the page server's settings, and the faults that hit checkpoints.
 
 use std::ops::Range;
 
@@ -11,35 +11,36 @@ use super::Plan;
 use crate::nemesis::Fault;
 use crate::random::Random;
 
-/// See the module's text.
+/// The checkpoint parameters of a team.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct TeamCheckpointPlan {
-    /// Whether the barrier of an interval ends a phase.
+    /// For each interval, whether its barrier ends a phase.
     pub(crate) phase_ends: Vec<bool>,
-    /// How many of a hundred of these shall be cuts.
+    /// Percentage of phase ends at which a checkpoint is requested.
     pub(crate) request_percent: u64,
-    /// Pages that are collected at a time,
+    /// Number of pages collected per batch.
     pub(crate) pages_per_batch: usize,
-    /// and time between two of them, in microseconds.
+    /// Time between two batches of collected pages, in microseconds.
     pub(crate) collect_us: Range<u64>,
-    /// Workers wait until a line is on disk.
+    /// Whether workers wait until a checkpoint is on disk.
     pub(crate) is_blocking: bool,
-    /// What breaks when keepers have sent so many messages, ascending.
+    /// Faults to inject after the checkpoint clients have sent a given number of messages, in
+    /// ascending order.
     pub(crate) triggers: Vec<(u64, Fault)>,
 }
 
-/// What the faults of a plan make likely.
+/// The failure scenario that a plan is biased toward.
 #[derive(Debug, Clone, Copy)]
 enum CheckpointScenario {
-    /// Everything.
+    /// No bias.
     Any,
-    /// Parts of a line are still under way when the next formation begins, with the same lives.
+    /// Shards are still in flight when the same incarnations start the next membership epoch.
     SlowShards,
-    /// The page server's machine loses power while lines are on their way to its disk.
+    /// The page server loses power while checkpoints are being written to disk.
     PowerFailure,
 }
 
-/// Most of what can go wrong does so while a line is being handed over.
+/// The faults to inject around checkpoint uploads, where most failure cases arise.
 const CHECKPOINT_FAULTS: [Fault; 10] = [
     Fault::PowerCut,
     Fault::CrashStation,
@@ -54,13 +55,13 @@ const CHECKPOINT_FAULTS: [Fault; 10] = [
 ];
 
 impl Plan {
-    /// Decides whether the team has recovery lines, and all that belongs to them.
+    /// Decides whether the team takes checkpoints, and draws the related parameters.
     pub(super) fn draw_team_checkpoints(&mut self, random: &mut Random) {
         let Some(scenario) = CheckpointScenario::from_percentile(random.below(100)) else {
             return;
         };
         let ends_percent = random.pick(&[50, 100, 100]);
-        // In the end all is read, and nobody goes on from there.
+        // The final verification reads everything, and the team never resumes from that point.
         let barriers = self.team.intervals + random.pick(&[0, 2, 6]);
         self.leader.checkpoint = random.chance(75).then(|| CheckpointSettings {
             strategy: random.pick(&[
@@ -106,7 +107,7 @@ impl Plan {
 }
 
 impl CheckpointScenario {
-    /// The story of a team, of each hundred; for some there are no lines at all.
+    /// Maps a number below 100 to a scenario, or to `None` for a team without checkpoints.
     fn from_percentile(percent: u64) -> Option<Self> {
         match percent {
             0..55 => Some(Self::Any),
@@ -116,7 +117,7 @@ impl CheckpointScenario {
         }
     }
 
-    /// How much breaks while lines are being handed over,
+    /// Returns the possible numbers of faults to inject during checkpoint uploads.
     fn trigger_counts(self) -> &'static [usize] {
         match self {
             Self::Any => &[0, 1, 3, 8],
@@ -125,7 +126,7 @@ impl CheckpointScenario {
         }
     }
 
-    /// and what.
+    /// Returns the kinds of faults to inject during checkpoint uploads.
     fn fault_kinds(self) -> &'static [Fault] {
         use Fault::{CrashStation, CutTeamLink, KillLeader, PowerCut};
         match self {
@@ -135,7 +136,7 @@ impl CheckpointScenario {
         }
     }
 
-    /// Makes a plan that is drawn to its end fit for the story.
+    /// Adjusts a complete plan for this scenario.
     fn apply(self, plan: &mut Plan) {
         let checkpoints = &mut plan.team.checkpoints;
         match self {

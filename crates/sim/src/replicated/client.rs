@@ -1,4 +1,5 @@
-//! A client: it writes ever greater numbers into a line of its own, and reads those of others.
+//! A client of the replicated page servers. It writes increasing numbers to its own cache line and
+//! reads the cache lines of the other clients.
 
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::{
@@ -14,44 +15,44 @@ use crate::oracle::{Violation, demand};
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
 
-/// An answer that takes longer is not waited for: the client tries another server.
+/// Time after which a client stops waiting for a reply and reconnects to a random server.
 const REQUEST_TIMEOUT: Span = Span::from_millis(250);
 
-/// What a client waits for.
+/// The reply that a client is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Pending {
     Nothing,
-    /// This number is to be written.
+    /// The acknowledgment of a write of this value.
     Write(u64),
-    /// The newest snapshot, to read the line of this client, in which there is at least this number.
+    /// The latest snapshot, before a read: `(writing client, minimum expected value)`.
     Latest(usize, u64),
-    /// The page with it.
+    /// The page to read: `(writing client, minimum expected value)`.
     Page(usize, u64),
-    /// Its bytes, which another server than the leader has.
+    /// The page's contents from a follower: `(writing client, minimum expected value)`.
     FollowerRead(usize, u64),
 }
 
-/// See the module's text.
+/// The state of one simulated client.
 pub(super) struct Client {
     index: usize,
     random: Random,
-    /// The server, its life, and the connection there.
+    /// The server's index, its process ID, and the connection.
     pub(super) connection: Option<(usize, u64, ConnectionId)>,
-    /// Which server it does not reach, and until when.
+    /// A server that this client cannot reach, and the end of that partition.
     unreachable_server: Option<(usize, Time)>,
-    /// Its life, once it has joined.
+    /// The client's incarnation, once it has joined.
     incarnation: Option<IncarnationTag>,
     has_session: bool,
     term: Term,
     generation: Generation,
     through: CommitNumber,
-    /// It can ask others than the leader for pages.
+    /// Whether the current fetch may be redirected to a follower.
     allow_follower_read: bool,
     sequence: u64,
     value: u64,
     pending: Pending,
     since: Time,
-    /// What it has done since nothing breaks any more.
+    /// Number of operations completed since fault injection ended.
     pub(super) completed_operations: u32,
 }
 
@@ -81,7 +82,7 @@ impl Client {
         }
     }
 
-    /// It does not reach a server until then.
+    /// Partitions the client from `server` until `until`.
     pub(super) fn partition_from(&mut self, server: usize, until: Time) {
         self.unreachable_server = Some((server, until));
         if self.connection.is_some_and(|(at, ..)| at == server) {
@@ -95,7 +96,8 @@ impl Client {
         }
     }
 
-    /// A majority has lost power: what was answered before may be gone.
+    /// Drops the expectation of the pending read, because a majority has lost power and
+    /// acknowledged writes may be lost.
     pub(super) fn allow_data_loss(&mut self) {
         match &mut self.pending {
             Pending::Latest(_, min_value)
@@ -105,13 +107,13 @@ impl Client {
         }
     }
 
-    /// Its session is over, and so is what it waited for; whether that has happened is unknown.
+    /// Discards the session and the pending operation, whose outcome remains unknown.
     fn reset_session(&mut self) {
         (self.incarnation, self.connection, self.has_session) = (None, None, false);
         (self.sequence, self.pending) = (0, Pending::Nothing);
     }
 
-    /// The first words on a connection.
+    /// Returns the first message of a connection, which joins or resumes the session.
     fn hello(&self) -> ToLeader {
         match self.incarnation {
             Some(tag) => ToLeader::Resume(Resume {
@@ -131,7 +133,7 @@ impl Client {
         }
     }
 
-    /// What it says, or says again.
+    /// Returns the request to send or resend for the pending operation.
     fn request(&self) -> Option<ToLeader> {
         let request = match self.pending {
             Pending::Nothing => return None,
@@ -160,7 +162,7 @@ impl Client {
 }
 
 impl World {
-    /// A client does the next thing, or looks after what it waits for.
+    /// Starts a client's next operation, or reconnects if its pending operation has timed out.
     pub(super) fn tick_client(&mut self, index: usize) {
         let pause = Span::from_micros(self.clients[index].random.log_uniform(200..50_000));
         self.schedule_after(pause, Event::ClientTick(index));
@@ -182,7 +184,7 @@ impl World {
             return;
         }
         client.since = self.now;
-        // Who hardly writes notices late that its server does not lead any more.
+        // Some clients rarely write, so that they are slow to notice that their server was deposed.
         let writes_percent = if index.is_multiple_of(2) { 60 } else { 2 };
         client.pending = match client.random.chance(writes_percent) {
             true => {
@@ -200,7 +202,7 @@ impl World {
 
     fn connect(&mut self, index: usize) {
         let client = &mut self.clients[index];
-        // It may have a connection to one that is cut off, and does not know.
+        // The chosen server may be partitioned from the others without the client knowing.
         let server = client.random.below(self.hosts.len() as u64) as usize;
         self.connections += 1;
         let connection = ConnectionId(self.connections);
@@ -276,7 +278,7 @@ impl World {
                 if let SessionRejection::RolledBack { generation, .. } = rejection {
                     demand!(
                         self.data_loss_allowed,
-                        "client {index} is told of a loss, though no majority has lost power"
+                        "client {index} was notified of a rollback, but no majority has lost power"
                     );
                     let client = &mut self.clients[index];
                     (client.generation, client.through) = (*generation, CommitNumber(0));
@@ -332,7 +334,7 @@ impl World {
         Ok(())
     }
 
-    /// A client has the page that it waits for.
+    /// Completes a read, and checks that it observes every write acknowledged before it began.
     fn check_read(
         &mut self,
         index: usize,
@@ -345,10 +347,12 @@ impl World {
         let tag = client.incarnation;
         self.stats.read_only += 1;
         let found = value(page, writer);
-        self.note(format_args!("client {index} reads {found} of {writer}"));
+        self.note(format_args!(
+            "client {index} reads {found} from client {writer}"
+        ));
         demand!(
             found >= min_value,
-            "client {index} reads {found} where client {writer} had written {min_value} before"
+            "stale read: client {index} reads {found} after client {writer} wrote {min_value}"
         );
         let pages = vec![page.page.into()];
         if let Some(tag) = tag {
@@ -357,7 +361,7 @@ impl World {
         Ok(())
     }
 
-    /// A client asks some server for the bytes of a page that the leader has not sent.
+    /// Requests a page from a random server, after the leader redirected the fetch to a follower.
     fn request_follower_read(&mut self, index: usize, page: &FetchedPage) {
         let Some((.., connection)) = self.clients[index].connection else {
             return;
@@ -374,7 +378,8 @@ impl World {
         self.schedule_after(span, event);
     }
 
-    /// A client gets the page with the bytes that another server has, or asks the leader again if they do not fit.
+    /// Completes a read with a follower's page, or fetches from the leader again if that page is
+    /// not valid.
     pub(super) fn on_follower_read_reply(
         &mut self,
         index: usize,
@@ -411,7 +416,7 @@ impl World {
     }
 }
 
-/// What a client has written, as of a page that was served.
+/// Returns the value of client `writer` in a fetched page, after applying the page's deltas.
 fn value(page: &FetchedPage, writer: usize) -> u64 {
     let mut bytes = page.content.to_page();
     for delta in &page.deltas {

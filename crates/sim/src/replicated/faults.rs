@@ -1,4 +1,5 @@
-//! What breaks among page servers.
+//! Fault injection for replicated page servers: kills, power failures, pauses, partitions, disk
+//! corruption and membership changes.
 
 use plurix_protocol::Span;
 use plurix_wire::server_membership::Role;
@@ -8,7 +9,8 @@ use crate::oracle::Violation;
 use crate::random::{Random, RandomStream};
 
 impl World {
-    /// A fault's time has come. What each draws does not depend on which of the others are masked out.
+    /// Injects a fault unless it is masked, and schedules the next one. The random parameters of a
+    /// fault do not depend on which other faults are masked.
     pub(super) fn on_fault_due(&mut self) -> Result<(), Violation> {
         if !self.faults_enabled {
             return Ok(());
@@ -32,7 +34,7 @@ impl World {
         let count = self.hosts.len();
         let victim = match self.rng.chance(50) {
             true => self.rng.below(count as u64) as usize,
-            // Who leads is the most interesting one.
+            // Half of the faults target the leader.
             false => {
                 let is_leader =
                     |host: &super::Host| host.core.as_ref().is_some_and(|it| it.is_leader());
@@ -73,7 +75,7 @@ impl World {
                 let host = &mut self.hosts[victim];
                 host.frozen_until = self.now + span;
                 host.unavailable_until = host.unavailable_until.max(self.now + span);
-                self.note(format_args!("server {victim} is stopped for {span:?}"));
+                self.note(format_args!("server {victim} is paused for {span:?}"));
                 "freeze"
             }
             64..90 => {
@@ -92,8 +94,8 @@ impl World {
         *self.stats.faults_by_kind.entry(name).or_default() += 1;
     }
 
-    /// Whether all servers count and have a heap. One can be done without then, and whoever has no heap needs others
-    /// that can elect a leader.
+    /// Returns whether every server is a voter with an intact heap. Only then may a server be
+    /// removed or corrupted, because a server without a heap needs the others to elect a leader.
     pub(super) fn is_fully_replicated(&self) -> bool {
         let is_missing = |host: &super::Host| host.is_damaged || host.is_removed;
         let leader = self.hosts.iter().find(|host| host.is_open());
@@ -101,7 +103,7 @@ impl World {
         let all_are_voters = replica.is_some_and(|replica| {
             let servers = replica.committed_servers();
             let voters = servers.all.iter().filter(|it| it.role == Role::Voter);
-            // Nor does anybody's log end with a change that did not come about.
+            // No server's log may end with an uncommitted membership change.
             let agrees = |host: &super::Host| {
                 let replica = host.core.as_ref().and_then(|core| core.replica());
                 replica.is_some_and(|replica| replica.servers() == servers)
@@ -112,9 +114,9 @@ impl World {
         all_are_voters && !self.hosts.iter().any(is_missing)
     }
 
-    /// A server's heap cannot be read any more.
+    /// Kills a server and marks its heap as unreadable, if the cluster can tolerate that.
     fn corrupt_heap(&mut self, victim: usize) {
-        // Beside a witness there is one other heap, whose machine may lose its power next.
+        // With a witness, only one other heap would remain, and its machine may lose power next.
         let has_witness = self.hosts.iter().any(super::Host::is_witness);
         if self.hosts.len() > 2 && !has_witness && self.is_fully_replicated() {
             self.note(format_args!("the heap of server {victim} is damaged"));
@@ -123,10 +125,10 @@ impl World {
         }
     }
 
-    /// Whoever leads is told that a server may join, or is to leave.
+    /// Asks the leader to add (`joins`) or remove a server.
     pub(super) fn change_membership(&mut self, server: usize, joins: bool) {
         if joins && !self.faults_enabled && !self.is_quiescing {
-            // Whoever leads may have been deposed without knowing, and forgets it.
+            // Repeat the request, because the leader may have been deposed and would then drop it.
             self.schedule_after(
                 Span::from_millis(500),
                 Event::ChangeMembership(server, joins),
@@ -142,16 +144,19 @@ impl World {
             }
             return;
         };
-        self.note(format_args!("server {server} is to join: {joins}"));
+        self.note(format_args!(
+            "membership change for server {server}, joins: {joins}"
+        ));
         self.hosts[server].is_removed = !joins;
         if let Some(core) = &mut self.hosts[leader].core {
             core.change_servers(super::address(server), joins);
         }
     }
 
-    /// A server is cut off from some others, perhaps in one direction alone.
+    /// Partitions a server from some or all of the others, possibly in one direction only.
     fn partition(&mut self, victim: usize) {
-        // Long enough, in some runs, that clients work with a new leader while others still ask the old one.
+        // In some runs, long enough that some clients use a new leader while others still use the
+        // old one.
         let mean_ms = if self.network_faults_only {
             3_000
         } else {
@@ -164,10 +169,10 @@ impl World {
             .pick(&[[true, true], [true, true], [true, false], [false, true]]);
         let percent = self.rng.pick(&[100, 100, 60]);
         self.note(format_args!(
-            "server {victim} is cut off for {span:?}, {directions:?}"
+            "server {victim} is partitioned for {span:?}, {directions:?}"
         ));
         for client in 0..self.clients.len() {
-            // What it has asked there is not waited for by those who stay.
+            // Also partition some clients, so that they move to another server instead of waiting.
             if self.rng.chance(50) {
                 self.clients[client].partition_from(victim, until);
             }

@@ -1,4 +1,4 @@
-//! A page server's machine: its disk, and the process on it.
+//! The simulated machine of one replicated page server: its disk and its process.
 
 use std::hash::{Hash, Hasher};
 
@@ -24,32 +24,32 @@ use crate::random::Random;
 use crate::server::CLUSTER;
 use crate::stats::CoveragePoint;
 
-/// A server that was away so lately may not have voted yet.
+/// A server that was unavailable within this time may not have voted yet.
 const REJOIN_GRACE: Span = Span::from_millis(2_000);
 
-/// See the module's text.
+/// The machine of one replicated page server.
 pub(super) struct Host {
     machine: Machine,
     options: Options,
     settings: leader::Settings,
     config: ReplicaConfig,
     pub(super) core: Option<Core<SimulatedDisk>>,
-    /// Counts processes.
+    /// Incremented when a process starts or ends, so that events for earlier processes are ignored.
     pub(super) current_process: u64,
     pub(super) frozen_until: Time,
-    /// Its heap is to be replaced by a copy of another server's.
+    /// Whether the heap is corrupted and must be replaced by a snapshot from another server.
     pub(super) is_damaged: bool,
-    /// It is to leave the others, or has left them.
+    /// Whether the server's removal from the cluster has been requested or completed.
     pub(super) is_removed: bool,
-    /// It is down, stopped or cut off until then, or was.
+    /// End of the server's current or most recent outage, pause or partition.
     pub(super) unavailable_until: Time,
     tick_at: Option<Time>,
-    /// Its clock's rate, in thousandths.
+    /// Rate of the machine's clock, in thousandths.
     clock_rate_permille: u64,
     boots: u64,
-    /// What the records of its log are.
+    /// Digests of the records in the server's log.
     log: Vec<u64>,
-    /// How many of them were compared.
+    /// Number of records that have been compared with the committed log.
     checked_records: usize,
 }
 
@@ -62,7 +62,7 @@ impl Host {
         self.config.is_witness
     }
 
-    /// What it has of a page for a client that the leader has sent elsewhere.
+    /// Serves a follower read of `page`. The reply is empty if the server is down.
     pub(super) fn follower_read(&mut self, page: PageNumber) -> Result<FollowerPages, Violation> {
         let pages = self
             .core
@@ -85,13 +85,13 @@ impl Host {
         Time(now.0 / 1000 * self.clock_rate_permille + 1)
     }
 
-    /// When the clock of the world shows what this one shows at `time`.
+    /// Converts a time on this machine's clock into virtual time.
     fn virtual_time_of(&self, time: Time) -> Time {
         Time(time.0.saturating_sub(1).saturating_mul(1000) / self.clock_rate_permille + 1_000)
     }
 }
 
-/// So many machines, whose servers have the same settings.
+/// Creates `count` machines that share randomly drawn settings.
 pub(super) fn draw(count: usize, random: &mut Random) -> Vec<Host> {
     let durability = random.pick(&[Durability::Memory, Durability::Memory, Durability::Durable]);
     let heap_bytes = u64::from(PAGES + 13) * PAGE_BYTES as u64;
@@ -117,13 +117,13 @@ pub(super) fn draw(count: usize, random: &mut Random) -> Vec<Host> {
     options.durability = durability;
     options.is_replicated = true;
     let servers: Vec<_> = (0..count).map(address).collect();
-    // Two with a heap are the fewest beside one.
+    // A witness needs at least two servers that store the heap.
     let has_witness = count == 3 && random.chance(20);
     let hosts = (0..count).map(|index| Host {
         machine: Machine::new(),
         options: options.clone(),
         settings: leader::Settings {
-            // A witness keeps nothing.
+            // A witness takes no checkpoints.
             checkpoint: settings.checkpoint.filter(|_| !has_witness || index != 2),
             ..settings.clone()
         },
@@ -150,7 +150,7 @@ pub(super) fn draw(count: usize, random: &mut Random) -> Vec<Host> {
     hosts.collect()
 }
 
-/// What a record is, in a number.
+/// Returns a hash of `record`.
 fn digest(record: &Record) -> u64 {
     let mut hasher = FxHasher::default();
     record.hash(&mut hasher);
@@ -206,7 +206,7 @@ impl World {
         self.run_iteration(index)
     }
 
-    /// Ends a process. With its power a machine loses what was not on disk.
+    /// Kills a server's process and schedules a restart. A power failure also loses unsynced data.
     pub(super) fn stop_server(&mut self, index: usize, loses_power: bool) {
         self.note(format_args!(
             "server {index} ends, loses power: {loses_power}"
@@ -241,7 +241,7 @@ impl World {
         self.schedule_after(span, Event::Start(index));
     }
 
-    /// All clients of a server lose their connections.
+    /// Disconnects all clients of a server.
     pub(super) fn disconnect_clients(&mut self, index: usize) {
         for client in 0..self.clients.len() {
             if let Some((server, _, connection)) = self.clients[client].connection
@@ -263,7 +263,7 @@ impl World {
         self.run_iteration(index)
     }
 
-    /// A server hears what has happened between the servers.
+    /// Delivers a replication event to a server.
     pub(super) fn on_replication_event(
         &mut self,
         index: usize,
@@ -277,7 +277,8 @@ impl World {
         self.run_iteration(index)
     }
 
-    /// A client has said something.
+    /// Delivers a client's message to a server, which closes the connection unless it is the
+    /// leader.
     pub(super) fn on_client_request(
         &mut self,
         index: usize,
@@ -307,7 +308,7 @@ impl World {
         }
     }
 
-    /// Does what a driver does in one turn of its loop.
+    /// Runs one iteration of the server's event loop, as the real driver does.
     fn run_iteration(&mut self, index: usize) -> Result<(), Violation> {
         if !self.drain_server_outputs(index)? {
             return Ok(());
@@ -333,11 +334,11 @@ impl World {
                     CheckpointProgress::Idle => break,
                     CheckpointProgress::Finished(Ok(taken)) => {
                         self.stats.cover(CoveragePoint::CheckpointTaken);
-                        let replica = core.replica().expect("it is one of several");
+                        let replica = core.replica().expect("the server is replicated");
                         let (position, known) = (taken.stamp.number, replica.committed_number());
                         demand!(
                             position <= known,
-                            "server {index} has a checkpoint of {position}, and knows {known} to be on a majority"
+                            "server {index} checkpointed {position}, but only {known} is committed"
                         );
                     }
                     CheckpointProgress::Finished(Err(_)) | CheckpointProgress::Blocking => {}
@@ -372,7 +373,8 @@ impl World {
         }
     }
 
-    /// Carries out what a core wants; returns whether the process goes on as it is.
+    /// Executes all pending outputs of a server's core. Returns `false` if the server is down or
+    /// its core was replaced.
     fn drain_server_outputs(&mut self, index: usize) -> Result<bool, Violation> {
         let now = self.hosts[index].local_time(self.now);
         loop {
@@ -395,7 +397,8 @@ impl World {
                             .unwrap_or_default();
                         demand!(
                             (hard_state.term, hard_state.voted_for) == (vote.term, Some(server)),
-                            "server {index} votes for {server} in {}, and has {hard_state:?} on disk",
+                            "server {index} votes for {server} in {}, but has {hard_state:?} \
+                             on disk",
                             vote.term
                         );
                     }
@@ -411,7 +414,7 @@ impl World {
                     self.note(format_args!("server {index} leads in {term}"));
                 }
                 Output::Restart => {
-                    self.note(format_args!("server {index} begins anew"));
+                    self.note(format_args!("server {index} restarts its core"));
                     let records = self.hosts[index].log.len();
                     self.restart(index)?;
                     let is_truncated = self.hosts[index].log.len() < records;
@@ -428,7 +431,9 @@ impl World {
                     return Ok(false);
                 }
                 Output::RollBack | Output::CommitsDiscarded { .. } => {
-                    return Err(violation("several page servers have all bytes"));
+                    return Err(violation(
+                        "replicated servers never roll back or lose retained commits",
+                    ));
                 }
                 Output::CheckpointStarted { .. }
                 | Output::SendStatus { .. }
@@ -437,12 +442,12 @@ impl World {
         }
     }
 
-    /// The process goes on with another core, and keeps its connections to the other servers.
+    /// Replaces a server's core without closing its connections to the other servers.
     fn restart(&mut self, index: usize) -> Result<(), Violation> {
         self.disconnect_clients(index);
         let host = &mut self.hosts[index];
         host.core = None;
-        // Its lock goes with it.
+        // Release the old core's lock on the data directory.
         host.machine.kill();
         host.tick_at = None;
         self.start_server(index)?;
@@ -456,7 +461,8 @@ impl World {
         Ok(())
     }
 
-    /// Takes a copy of the leader's heap in the place of a damaged one, if there is a leader.
+    /// Replaces a corrupted heap with a snapshot from the leader. Returns `false` if there is no
+    /// leader.
     fn repair(&mut self, index: usize) -> bool {
         let leader = self.hosts.iter().position(Host::is_open);
         if let Some(leader) = leader {
@@ -466,12 +472,15 @@ impl World {
         leader.is_some()
     }
 
-    /// A server that is too far behind is given the files of another one.
+    /// Transfers a snapshot from the server `from` to a server that is too far behind.
     fn install_snapshot(&mut self, index: usize, from: ServerId) -> Result<(), Violation> {
-        self.note(format_args!("server {index} takes a copy of {from}"));
+        self.note(format_args!(
+            "server {index} installs a snapshot from {from}"
+        ));
         self.stats.cover(CoveragePoint::SnapshotTransferred);
         let from = self.hosts.iter().position(|host| host.id() == from);
-        let from = from.ok_or_else(|| violation("nobody has this number"))?;
+        let from =
+            from.ok_or_else(|| violation("the source of a snapshot has an unknown server ID"))?;
         self.hosts[index].core = None;
         self.hosts[index].machine.kill();
         self.copy_files(index, from);
@@ -510,13 +519,13 @@ impl World {
             self.stats.cover(CoveragePoint::GenerationRaised);
             demand!(
                 self.data_loss_allowed,
-                "generation {} begins, though no majority has lost power",
+                "generation {} starts, but no majority has lost power",
                 record.stamp.generation
             );
             if record.stamp.term < self.generation_term {
-                return Ok(()); // It was elected long ago, and stopped: nobody follows it.
+                return Ok(()); // A stale leader, paused since its election, has no followers.
             }
-            // What was answered may be gone, and is not looked for.
+            // Acknowledged writes may be lost now, so stop expecting them.
             let log = &self.hosts[index].log;
             let common = self
                 .committed_log
@@ -537,17 +546,17 @@ impl World {
         Ok(())
     }
 
-    /// What a server knows to be on a majority is the same everywhere.
+    /// Checks that the committed prefix of a server's log matches that of all other servers.
     fn check_committed_prefix(&mut self, index: usize) -> Result<(), Violation> {
         let is_recovering = |host: &&Host| {
             let replica = host.core.as_ref().and_then(Core::replica);
             host.boots > 1 && replica.is_none_or(|replica| replica.is_recovering())
         };
         let recovering = self.hosts.iter().filter(is_recovering).count();
-        // Those that were away a moment ago may have missed the election.
+        // Servers that were recently unavailable may have missed the election.
         let is_available =
             |host: &&Host| !is_recovering(host) && host.unavailable_until + REJOIN_GRACE < self.now;
-        // Who is to leave counts until the others have agreed to that.
+        // A server that is being removed counts toward the quorum until its removal commits.
         let lacks_quorum = |counts: fn(&&Host) -> bool| {
             let counting = || self.hosts.iter().filter(counts);
             2 * counting().filter(is_available).count() < counting().count()
@@ -559,7 +568,7 @@ impl World {
             return Ok(());
         };
         if replica.last_position().term < self.generation_term {
-            return Ok(()); // It does not know yet that what it has was given up.
+            return Ok(()); // The server has not learned yet that its log tail was discarded.
         }
         let committed = replica.committed() as usize;
         while host.checked_records < committed {
@@ -568,7 +577,7 @@ impl World {
                 None => self.committed_log.push(host.log[at]),
                 Some(known) => demand!(
                     *known == host.log[at],
-                    "server {index} has another record {} than a majority had",
+                    "record {} of server {index} differs from the one committed on a quorum",
                     at + 1
                 ),
             }

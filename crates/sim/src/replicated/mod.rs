@@ -1,15 +1,19 @@
-//! Several page servers in one thread: the real core of each on a disk of its own, under kills, power cuts, stops and
-//! partitions, and clients that write and read.
+//! Simulation of replicated page servers. Each runs the real core on its own simulated disk, under
+//! kills, power failures, pauses and partitions, while clients read and write.
 //!
 //! ```text
-//!   client ── writes 17 to its line ──► whoever leads ── records ──► the others
-//!          ◄── answered ───────────────        │
-//!   client ── reads that line ────────► must find 17 or more, whoever leads by then
+//!   client ── writes 17 to its cache line ──► leader ── log records ──► followers
+//!          ◄── acknowledged ─────────────────
+//!   client ── reads that cache line ────────► must see 17 or more, even under a new leader
 //! ```
 //!
-//! Oracles: one server writes in a term; what one server knows to be on a majority, every log has at that place; what was
-//! answered is found by whoever reads later; no generation begins unless a majority has lost power; and in the end all
-//! heaps are equal.
+//! The oracles check that:
+//!
+//! - only one server writes in each term;
+//! - a record that is committed on a quorum has the same position in every log;
+//! - every later read observes an acknowledged write;
+//! - no new generation starts unless a majority has lost power;
+//! - all heaps are equal at the end.
 
 mod client;
 mod faults;
@@ -32,85 +36,85 @@ use client::Client;
 use host::Host;
 
 const ORACLE: &str = "page servers";
-/// How long faults go on.
+/// Duration of the fault injection phase.
 const CHAOS_DURATION: Span = Span::from_millis(8_000);
-/// How long clients may take for their duties after that, and how many these are.
+/// Time after faults end within which each client must complete `LIVENESS_OPERATIONS` operations.
 const LIVENESS_TIMEOUT: Span = Span::from_millis(30_000);
 const LIVENESS_OPERATIONS: u32 = 4;
-/// How long everything rests before heaps are compared.
+/// Idle time before the heaps are compared.
 const QUIESCE_TIME: Span = Span::from_millis(2_000);
-/// How long a record that is written at the end of that, like the end of a session, may take to reach all.
+/// Additional time for a late record, such as the end of a session, to reach all servers.
 const REPLICATION_GRACE: Span = Span::from_millis(500);
-/// Pages that clients use.
+/// Number of pages that the clients use.
 const PAGES: u32 = 3;
 
-/// One thing that will happen.
+/// A scheduled simulation event.
 #[derive(Debug, Clone)]
 enum Event {
-    /// A server's process begins.
+    /// A server's process starts.
     Start(usize),
-    /// Something is due in this life of a server.
+    /// The timer of the server process with this ID expires.
     Tick(usize, u64),
-    /// Two servers get a connection, if there is none.
+    /// Two servers connect, unless they are connected already.
     Connect(usize, usize),
-    /// A server learns that a connection with another one is gone.
+    /// A server detects that its connection to another server has closed.
     Disconnected {
         at: usize,
         process_id: u64,
         other: usize,
         process_exited: bool,
     },
-    /// What one server has said on a connection reaches another one.
+    /// A replication message arrives at a server.
     ServerMessage {
         from: usize,
         to: usize,
         link: u64,
         message: Box<ToServer>,
     },
-    /// What a client has said.
+    /// A client's message arrives at a server.
     ClientRequest {
         server: usize,
         process_id: u64,
         connection: ConnectionId,
         message: Box<ToLeader>,
     },
-    /// What a client is answered.
+    /// A server's message arrives at a client.
     ClientReply {
         client: usize,
         connection: ConnectionId,
         message: Box<ToStation>,
     },
-    /// A client wants the bytes of a page from a server that need not lead,
+    /// A follower read request arrives at a server.
     FollowerReadRequest {
         server: usize,
         client: usize,
         connection: ConnectionId,
         page: Box<FetchedPage>,
     },
-    /// and gets what that has.
+    /// The reply to a follower read arrives at a client.
     FollowerReadReply {
         client: usize,
         connection: ConnectionId,
         page: Box<FetchedPage>,
         follower_pages: Box<FollowerPages>,
     },
-    /// A client's connection is gone.
+    /// A client detects that its connection has closed.
     ClientDisconnected {
         client: usize,
         connection: ConnectionId,
     },
-    /// A client goes on.
+    /// A client takes its next action.
     ClientTick(usize),
-    /// A server may join, or is to leave.
+    /// An operator adds (`true`) or removes (`false`) a server.
     ChangeMembership(usize, bool),
     Fault,
     Heal,
 }
 
-/// The connection of two servers.
+/// The connection between two servers.
 #[derive(Debug, Clone, Copy, Default)]
 struct Link {
-    /// Counts connections; what was said on an earlier one is lost.
+    /// Incremented for each new connection. Messages sent on an earlier one are dropped.
     number: u64,
     is_open: bool,
 }
@@ -125,9 +129,9 @@ pub(super) struct World {
     hosts: Vec<Host>,
     clients: Vec<Client>,
     links: BTreeMap<(usize, usize), Link>,
-    /// When the last thing that one server has said to another arrives.
+    /// Arrival time of the last message from one server to another, which keeps links FIFO.
     arrivals: BTreeMap<(usize, usize), Time>,
-    /// Until when what one server says does not reach another.
+    /// End time of the partition from one server to another.
     partitions: BTreeMap<(usize, usize), Time>,
     connections: u64,
     network_rng: Random,
@@ -135,16 +139,16 @@ pub(super) struct World {
     fault_schedule_rng: Random,
     fault_count: u64,
     faults_enabled: bool,
-    /// Only connections break, and mostly those of who leads.
+    /// Whether the run injects only partitions and broken connections, mostly at the leader.
     network_faults_only: bool,
-    /// What the records are that a majority is known to have.
+    /// Digests of the records that are known to be committed on a quorum.
     committed_log: Vec<u64>,
-    /// In which term the last generation has begun.
+    /// The term in which the latest generation started.
     generation_term: Term,
     term_writers: BTreeMap<Term, usize>,
-    /// There was a time when no majority could be had without servers that had lost power.
+    /// Set once a quorum could only be formed with servers that had lost power.
     data_loss_allowed: bool,
-    /// The newest value that each client was told to have written.
+    /// The latest value whose write was acknowledged to each client.
     acknowledged: Vec<u64>,
     deadline: Option<Time>,
     is_quiescing: bool,
@@ -233,7 +237,7 @@ impl World {
                 return self.check_final_state();
             }
         }
-        Err(violation("nothing happens any more"))
+        Err(violation("deadlock: no events are pending"))
     }
 
     fn schedule_after(&mut self, span: Span, event: Event) {
@@ -251,7 +255,7 @@ impl World {
 
     fn handle_event(&mut self, event: Event) -> Result<(), Violation> {
         if let Some(until) = self.frozen_until(&event) {
-            // The process notices nothing before.
+            // A frozen process handles the event when it resumes.
             self.schedule_at(until, event);
             return Ok(());
         }
@@ -363,7 +367,7 @@ impl World {
         }
     }
 
-    /// Until when the process that the event happens to is stopped.
+    /// Returns the end of the freeze, if the process that handles `event` is frozen.
     fn frozen_until(&self, event: &Event) -> Option<Time> {
         let host = match event {
             Event::Tick(host, _) => *host,
@@ -378,7 +382,7 @@ impl World {
         (until > self.now).then_some(until)
     }
 
-    /// Two servers find each other, if both live and hear each other.
+    /// Connects two servers if both are running. A partition postpones the attempt.
     fn connect_servers(&mut self, one: usize, other: usize) -> Result<(), Violation> {
         let blocked =
             [(one, other), (other, one)].map(|direction| self.partitions.get(&direction).copied());
@@ -401,7 +405,7 @@ impl World {
         Ok(())
     }
 
-    /// What is told of a server that is connected.
+    /// Returns the replication event that announces a connection to `host`.
     fn connected_event(&self, host: usize) -> replication::Event {
         replication::Event::Connected {
             server: self.hosts[host].id(),
@@ -410,7 +414,8 @@ impl World {
         }
     }
 
-    /// A connection is gone, with all that was under way; each end learns it some time later.
+    /// Breaks the connection between two servers and drops its messages in flight. Each end detects
+    /// this after a delay.
     fn disconnect_servers(&mut self, one: usize, other: usize, process_exited: bool) {
         let link = self.links.entry(pair(one, other)).or_default();
         if !std::mem::take(&mut link.is_open) {
@@ -453,18 +458,18 @@ impl World {
         self.schedule_at(arrival, event);
     }
 
-    /// Faults are over: all that is down comes back.
+    /// Ends fault injection and restores all servers and connections.
     fn heal(&mut self) {
         if !std::mem::take(&mut self.faults_enabled) {
             return;
         }
-        self.note(format_args!("nothing breaks any more"));
+        self.note(format_args!("fault injection ends"));
         self.partitions.clear();
         for host in 0..self.hosts.len() {
             self.schedule_after(Span::from_millis(100), Event::ChangeMembership(host, true));
             self.hosts[host].frozen_until = Time(0);
             for other in 0..host {
-                // What is still held up is lost with its connection.
+                // Drop the messages that a partition still delays, by breaking their connection.
                 self.disconnect_servers(host, other, false);
                 self.schedule_after(Span::from_millis(5), Event::Connect(host, other));
             }
@@ -497,13 +502,13 @@ impl World {
         }
         demand!(
             self.now < deadline,
-            "after {LIVENESS_TIMEOUT:?} without faults, clients have done {done:?} of {LIVENESS_OPERATIONS}, and all servers count: \
-             {is_fully_replicated}"
+            "after {LIVENESS_TIMEOUT:?} without faults, clients have completed {done:?} of \
+             {LIVENESS_OPERATIONS} operations; all servers are voters: {is_fully_replicated}"
         );
         Ok(false)
     }
 
-    /// Where the log of each server that runs ends.
+    /// Returns the last log position of each running server.
     fn log_ends(&self) -> Vec<Option<LogId>> {
         let cores = self.hosts.iter().filter_map(|it| it.core.as_ref());
         cores
@@ -511,16 +516,19 @@ impl World {
             .collect()
     }
 
-    /// All servers have the same log and the same heap.
+    /// Checks that there is one leader, and that all servers have the same log position and heap.
     fn check_final_state(&mut self) -> Result<(), Violation> {
         let cores: Vec<_> = self
             .hosts
             .iter()
             .filter_map(|it| it.core.as_ref())
             .collect();
-        demand!(cores.len() == self.hosts.len(), "a server is not back");
+        demand!(
+            cores.len() == self.hosts.len(),
+            "a server has not restarted"
+        );
         let open = cores.iter().filter(|core| core.is_ready()).count();
-        demand!(open == 1, "{open} servers lead in the end");
+        demand!(open == 1, "{open} servers are leader at the end of the run");
         let ends = self.log_ends();
         demand!(
             ends.windows(2).all(|ends| ends[0] == ends[1]),
@@ -543,7 +551,7 @@ fn pair(one: usize, other: usize) -> (usize, usize) {
     (one.min(other), one.max(other))
 }
 
-/// A message in a few words.
+/// Summarizes a replication message for the trace.
 fn summarize(message: &ToServer) -> String {
     match message {
         ToServer::Append(append) => format!(

@@ -1,4 +1,4 @@
-//! Counters at the leader's door.
+//! Counts the leader's traffic and records its inputs for replay.
 
 use plurix_protocol::Time;
 use plurix_wire::message::{StreamItem, ToStation};
@@ -6,7 +6,7 @@ use plurix_wire::message::{StreamItem, ToStation};
 use super::{Input, ScaleMetrics};
 use crate::network::Side;
 
-/// What went through, and what the leader took.
+/// The traffic counters and the recorded inputs of the leader.
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
     pub(super) metrics: ScaleMetrics,
@@ -14,7 +14,7 @@ pub(crate) struct Meter {
 }
 
 impl Meter {
-    /// A frame leaves for the leader or a station.
+    /// Counts a frame sent to the leader or to a station.
     pub(crate) fn on_frame_sent(&mut self, to: Side, bytes: usize) {
         let traffic = match to {
             Side::Server => &mut self.metrics.to_leader,
@@ -24,7 +24,7 @@ impl Meter {
         traffic.bytes += bytes as u64;
     }
 
-    /// The leader tells a station what is new.
+    /// Counts the batches and deltas that the leader sends.
     pub(crate) fn on_message_to_station(&mut self, message: &ToStation) {
         if let ToStation::Batch(batch) = message {
             let is_delta = |item: &&StreamItem| matches!(item, StreamItem::Delta(_));
@@ -33,7 +33,7 @@ impl Meter {
         }
     }
 
-    /// The leader takes something, by its own clock.
+    /// Records an input of the leader, with the time on the leader's clock.
     pub(crate) fn on_leader_input(&mut self, now: Time, input: Input) {
         self.inputs.push((now, input));
     }

@@ -1,13 +1,14 @@
-//! What a commit costs as stations become more: messages, bytes, deltas, and the leader's own work,
-//! with the real leader and the real stations in virtual time, without faults.
+//! Scalability experiment. Measures the messages, bytes, deltas and leader CPU time per commit as
+//! the number of stations grows. It runs the real leader and stations in virtual time, without
+//! faults.
 //!
-//! Each station has pages of its own, which nobody else holds; one page in a hundred is shared, and
-//! every station holds it. A transaction reads and writes a few lines; each access goes to a shared
-//! page with the shared pages' part of the heap, one in a hundred. So what one commit sets in motion
-//! grows with the number of holders of what it wrote, which is where a single sequencer ends.
+//! Each station has private pages. One percent of the heap is shared and cached by every station. A
+//! transaction reads and writes a few cache lines, and one percent of the accesses go to a shared
+//! page. The work per commit therefore grows with the number of holders of the written pages, which
+//! is what limits a single sequencer.
 //!
-//! The leader's work is measured alone, without the log behind it: what that costs does not depend on the
-//! number of stations, and the laboratory measures it.
+//! The leader's CPU time excludes the write-ahead log. Its cost does not depend on the number of
+//! stations, and `plurix-bench` measures it.
 
 mod meter;
 mod replay;
@@ -28,71 +29,72 @@ pub(crate) use meter::Meter;
 pub(crate) use replay::Input;
 use replay::replay;
 
-/// Pages that a station has for itself.
+/// Number of private pages per station.
 const PRIVATE_PAGES: u32 = 100;
-/// One page in so many is shared.
+/// Ratio of all pages to shared pages.
 const SHARED_ONE_IN: u32 = 100;
-/// Lines that a transaction reads, and how many of them it writes.
+/// Number of cache lines that a transaction reads. It also writes `WRITES` of them.
 const READS: usize = 4;
 const WRITES: usize = 2;
 /// Mean pause of a program between two transactions, in microseconds.
 pub(crate) const PAUSE_US: u64 = 10_000;
-/// Time that a frame travels.
+/// One-way network latency, in microseconds.
 pub(crate) const DELAY_US: u64 = 50;
-/// Nothing but pauses, and which lines are touched, is left to chance.
+/// The seed affects only the pauses and the choice of cache lines.
 const SEED: u64 = 1;
 
-/// Reads the processor time of this thread, which only the caller may ask for.
+/// Returns the CPU time of this thread. The caller supplies it, because the simulator itself must
+/// not read real clocks.
 pub type Clock<'a> = &'a dyn Fn() -> Duration;
 
-/// What was counted.
+/// The results of one scalability measurement.
 #[derive(Debug, Clone, Default, Serialize)]
 pub struct ScaleMetrics {
-    /// Stations.
+    /// Number of stations.
     pub stations: usize,
-    /// Pages of the heap.
+    /// Heap size in pages.
     pub pages: u64,
-    /// Commits measured.
+    /// Number of commits measured.
     pub commits: u64,
-    /// Transactions refused for a conflict in the same time.
+    /// Number of transactions rejected because of a conflict during the measurement.
     pub conflicts: u64,
-    /// Virtual time that they took, in nanoseconds.
+    /// Duration of the measurement in virtual nanoseconds.
     pub virtual_ns: u64,
     /// Messages from stations to the leader, and their bytes.
     pub to_leader: Traffic,
     /// Messages from the leader to stations, and their bytes.
     pub to_stations: Traffic,
-    /// Batches among them.
+    /// Number of batches among the messages to stations.
     pub batches: u64,
-    /// Changes told to a holder, one for each commit and holder.
+    /// Number of deltas sent, which is one per commit and holder.
     pub deltas: u64,
-    /// Processor time inside of the leader's state machine, in nanoseconds.
+    /// CPU time of the leader's state machine, in nanoseconds.
     pub leader_ns: u64,
-    /// Processor time that the leader's side took to decode and encode frames, in nanoseconds.
+    /// CPU time that the leader spent decoding and encoding frames, in nanoseconds.
     pub codec_ns: u64,
 }
 
-/// Messages one way.
+/// Network traffic in one direction.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
 pub struct Traffic {
-    /// How many.
+    /// Number of messages.
     pub messages: u64,
-    /// Their bytes, headers included.
+    /// Number of bytes, including headers.
     pub bytes: u64,
 }
 
 impl ScaleMetrics {
-    /// A count for each commit.
+    /// Divides `count` by the number of commits.
     #[must_use]
     pub fn per_commit(&self, count: u64) -> f64 {
         count as f64 / self.commits.max(1) as f64
     }
 }
 
-/// Counts what `commits` commits of so many stations cost, once all hold their pages.
+/// Measures the cost of `commits` commits with `stations` stations, after all caches are warm.
 ///
 /// # Panics
-/// If an oracle objects to what happens.
+/// If an oracle reports a violation.
 #[must_use]
 pub fn measure_scale(stations: usize, commits: u64, clock: Clock<'_>) -> ScaleMetrics {
     let heap = PartitionedHeap::new(stations);
@@ -114,7 +116,7 @@ pub fn measure_scale(stations: usize, commits: u64, clock: Clock<'_>) -> ScaleMe
     let cost = replay(settings, &inputs, skip, clock);
     assert_eq!(
         cost.messages, metrics.to_stations.messages,
-        "a leader repeats itself"
+        "the leader must be deterministic"
     );
     ScaleMetrics {
         stations,
@@ -130,11 +132,13 @@ pub fn measure_scale(stations: usize, commits: u64, clock: Clock<'_>) -> ScaleMe
 
 fn run_until(world: &mut World, is_done: impl Fn(&RunStats) -> bool) {
     while !is_done(&world.stats) {
-        world.advance_time().expect("nothing breaks");
+        world
+            .advance_time()
+            .expect("a run without faults has no violations");
     }
 }
 
-/// Who has which pages: first the shared ones, then those of each station.
+/// The heap layout: the shared pages, followed by the private pages of each station.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct PartitionedHeap {
     stations: u32,
@@ -163,7 +167,8 @@ impl PartitionedHeap {
         self.pages() * PAGE_BYTES as u64
     }
 
-    /// What a station does in a transaction. In its first one it reads all pages that it will ever need.
+    /// Returns the steps of one transaction. A station's first transaction reads all pages that it
+    /// will use.
     pub(crate) fn steps(self, author: Author, random: &mut Random) -> Vec<Step> {
         let own = self.shared + author.index as u32 * PRIVATE_PAGES;
         let read = |at| Step::Read(at..at + REGISTER_BYTES);
@@ -210,7 +215,8 @@ mod tests {
         assert_eq!(metrics.stations, 20);
         assert_eq!(metrics.pages, 2000 + 21);
         assert!(metrics.commits >= 2000);
-        // Of two lines written, each is shared once in a hundred times, and then has 19 holders.
+        // Each of the two written cache lines is shared 1% of the time, and then has 19 other
+        // holders.
         let expected = 19.0 * 2.0 / 100.0;
         let deltas = metrics.per_commit(metrics.deltas);
         assert!((deltas - expected).abs() < expected / 2.0, "{deltas}");

@@ -1,5 +1,6 @@
-//! Measures the leader alone: gives a second one everything that the first one took, at the same
-//! times, in pieces that are long against a look at the clock.
+//! Measures the leader's CPU time in isolation, by replaying its recorded inputs and their
+//! timestamps on a second leader. Inputs are timed in chunks, to amortize the cost of reading the
+//! clock.
 //!
 //! ```text
 //!   frames --decode--> events --handle, poll, batch--> messages --encode--> frames
@@ -16,12 +17,12 @@ use plurix_wire::message::{ToLeader, ToStation};
 
 use super::Clock;
 
-/// Room in a log that is never full.
+/// Free log space to report, large enough that the log never fills.
 const LOG_SPACE: u64 = 1 << 40;
-/// Inputs measured at a time.
+/// Number of inputs timed together.
 const CHUNK_LEN: usize = 2048;
 
-/// What a leader takes.
+/// An input of the leader.
 #[derive(Debug)]
 pub(crate) enum Input {
     /// A frame on a connection.
@@ -29,10 +30,10 @@ pub(crate) enum Input {
     Tick,
 }
 
-/// A message from the leader, and to whom.
+/// Messages from the leader, each with its destination.
 type Outgoing = Vec<(ConnectionId, ToStation)>;
 
-/// A leader that has just begun, of an empty heap.
+/// Returns a newly started leader of an empty heap.
 fn start_leader(settings: leader::Settings) -> Leader {
     let mut leader = Leader::new(settings);
     leader.start(Time(0), Term(1), None);
@@ -40,25 +41,25 @@ fn start_leader(settings: leader::Settings) -> Leader {
     leader
 }
 
-/// The event that an input is.
+/// Decodes an input into a leader event.
 fn event(input: &Input) -> leader::Event {
     match input {
         Input::Frame(connection, bytes) => leader::Event::Message(
             *connection,
-            frame::decode::<ToLeader>(bytes).expect("a frame of ours"),
+            frame::decode::<ToLeader>(bytes).expect("the simulator encoded this frame"),
         ),
         Input::Tick => leader::Event::Tick,
     }
 }
 
-/// The leader takes an event and says everything that it has to say.
+/// Passes an event to the leader and collects all resulting messages.
 fn feed(leader: &mut Leader, now: Time, event: leader::Event, outgoing: &mut Outgoing) {
     leader.handle(now, event);
     while let Some(command) = leader.poll() {
         match command {
             Command::Append(_) => leader.handle(now, leader::Event::LogSpace(LOG_SPACE)),
             Command::Send(connection, message) => outgoing.push((connection, message)),
-            other => panic!("without faults, the leader does not say {other:?}"),
+            other => panic!("unexpected leader command in a run without faults: {other:?}"),
         }
     }
     while let Some(connection) = leader.flushable(now) {
@@ -67,23 +68,23 @@ fn feed(leader: &mut Leader, now: Time, event: leader::Event, outgoing: &mut Out
     }
 }
 
-/// The frame of a message.
+/// Encodes a message as a frame.
 fn encode(message: &ToStation) -> Vec<u8> {
     let mut bytes = Vec::new();
     frame::encode(message, &mut bytes).expect("the protocol bounds its messages");
     bytes
 }
 
-/// What the replay counted.
+/// The measurements of a replay.
 #[derive(Debug, Default)]
 pub(super) struct Cost {
     pub(super) leader: Duration,
     pub(super) codec: Duration,
-    /// Messages that the leader said.
+    /// Number of messages that the leader sent.
     pub(super) messages: u64,
 }
 
-/// Replays `inputs`; the first `skip` of them only bring the leader to where the measurement began.
+/// Replays `inputs` and measures them, except for the first `skip`, which only warm up the leader.
 pub(super) fn replay(
     settings: leader::Settings,
     inputs: &[(Time, Input)],

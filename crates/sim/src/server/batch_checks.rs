@@ -1,4 +1,4 @@
-//! What a batch tells of, judged before it leaves.
+//! Checks each outgoing batch before the leader sends it.
 
 use plurix_wire::message::{StreamItem, ToStation};
 
@@ -8,7 +8,7 @@ use crate::stats::CoveragePoint;
 use crate::world::World;
 
 impl World {
-    /// Checks that nothing of a batch tells of a commit that is not logged as promised.
+    /// Checks that a batch only exposes commits that are logged as the durability mode requires.
     pub(super) fn check_batch(&mut self, message: &ToStation) -> Result<(), Violation> {
         let ToStation::Batch(batch) = message else {
             return Ok(());
@@ -46,7 +46,7 @@ impl World {
             };
             demand!(
                 commit <= batch.through,
-                "an item tells of {commit} in a batch through {}",
+                "an item refers to {commit} in a batch through {}",
                 batch.through
             );
         }

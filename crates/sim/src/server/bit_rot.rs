@@ -1,6 +1,7 @@
-//! Bits that flip on the disk while no page server runs: one starts on a damaged copy of the disk,
-//! and its oracle compares what it says with a start on the sound one. What it refuses, an operator
-//! restores; what it does not mind stays on the disk.
+//! Injects bit rot while the page server is down. A server is started on a damaged copy of the
+//! disk, and the oracle compares the result with a start on the healthy disk. Harmless flips may
+//! stay on the disk. Flips that prevent the start are reverted, as an operator would do by
+//! restoring the file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -14,19 +15,20 @@ use crate::oracle::Violation;
 use crate::oracle::bit_rot::{self, Heap, Loaded, StartError, StartResult};
 use crate::world::World;
 
-/// So many flips are tried, each alone, in a disk that decays.
+/// Maximum number of independent bit flips to test per fault.
 const FLIPS_MAX: u64 = 4;
 
-/// A bit that has flipped in an image or manifest, and did no harm alone.
+/// A persistent bit flip in a checkpoint file or manifest that is harmless on its own.
 pub(crate) struct BitFlip {
     file: String,
     bit: u64,
-    /// The whole file with that bit. One of the same name with other bytes was written since.
+    /// The contents of the file after the flip. Different contents mean that the file was
+    /// rewritten.
     bytes: Vec<u8>,
 }
 
 impl World {
-    /// Flips bits; returns whether the page server refuses to start until they are restored.
+    /// Tests random bit flips. Returns whether one of them prevents the page server from starting.
     pub(super) fn inject_bit_rot(&mut self) -> Result<bool, Violation> {
         let names = self.server.machine.names();
         if names.is_empty() {
@@ -36,7 +38,7 @@ impl World {
         if let Ok(healthy) = &mut healthy
             && self.server.flipped.is_some()
         {
-            // What could be done without is used up.
+            // The earlier flip has used up the redundancy.
             healthy.redundant_files.clear();
         }
         let mut start_fails = false;
@@ -79,8 +81,9 @@ impl World {
         Ok(start_fails)
     }
 
-    /// Whether a flip that does no harm stays. One that uses up what could be done without is the only
-    /// one; and of a log that goes back behind a checkpoint, what is needed is not seen from outside.
+    /// Returns whether a harmless flip stays on the disk. At most one flip may use up the
+    /// redundancy of checkpoints and manifests. A flip in the log stays only if there is no
+    /// checkpoint, because it is otherwise unknown which records a later recovery needs.
     fn should_persist_flip(&self, file: &str, healthy: &StartResult) -> bool {
         match file.starts_with("log/") {
             true => healthy
@@ -90,15 +93,15 @@ impl World {
         }
     }
 
-    /// An operator puts a damaged image back in order, if that is what keeps the page server from
-    /// starting; returns whether it was.
+    /// Repairs the damaged checkpoint file, as an operator would. Returns whether a file was
+    /// repaired.
     pub(crate) fn restore_file(&mut self) -> bool {
         let is_checkpoint_file = |flipped: &&BitFlip| flipped.file.starts_with("images/");
         let Some(flipped) = self.server.flipped.as_ref().filter(is_checkpoint_file) else {
             return false;
         };
         let Some(bytes) = self.server.machine.bytes(&flipped.file) else {
-            // It was collected; a manifest may still name it.
+            // The file was garbage-collected, although a manifest may still refer to it.
             return false;
         };
         let is_damaged = bytes == flipped.bytes;
@@ -109,7 +112,8 @@ impl World {
         is_damaged
     }
 
-    /// A file, often the newest image: of all files it is the one that there is a substitute for.
+    /// Picks a random file, with a bias toward the newest checkpoint file, for which a fallback
+    /// exists.
     fn random_file<'n>(&mut self, names: &'n [String]) -> &'n String {
         let newest = names.iter().rfind(|name| name.starts_with("images/"));
         match newest.filter(|_| self.bit_rot_rng.chance(40)) {
@@ -118,7 +122,7 @@ impl World {
         }
     }
 
-    /// A bit of a file, mostly one of the bytes that somebody wrote.
+    /// Picks a random bit of `file`, usually before its trailing zeros.
     fn random_bit(&mut self, file: &str) -> Option<u64> {
         let bytes = self.server.machine.bytes(file)?;
         let written = bytes.iter().rposition(|byte| *byte != 0);
@@ -130,7 +134,7 @@ impl World {
     }
 }
 
-/// The same files on another machine, as a process finds them.
+/// Returns a new machine with copies of the files as a process would read them.
 fn clone_disk(machine: &Machine) -> Machine {
     let copy = Machine::new();
     for name in machine.names() {
@@ -139,8 +143,8 @@ fn clone_disk(machine: &Machine) -> Machine {
     copy
 }
 
-/// Starts a page server on the machine as far as the end of its replay, and reads all of the heap. An
-/// image of which a page cannot be read is condemned, and the next process starts without it.
+/// Runs recovery on `machine` and reads the whole heap. If a page is unreadable, marks its
+/// checkpoint file as damaged and retries without that file.
 fn start(machine: &Machine, options: &Options) -> StartResult {
     let mut repaired = Vec::new();
     loop {
@@ -149,7 +153,8 @@ fn start(machine: &Machine, options: &Options) -> StartResult {
                 machine.kill();
                 let mut store = Store::create_or_open(machine.disk(), options.clone())?;
                 let skipped = &store.base().skipped;
-                // Whoever condemns an image writes a manifest, in the place of a damaged one.
+                // Marking a file as damaged writes a new manifest, which may overwrite a damaged
+                // one.
                 repaired.extend(skipped.iter().map(|entry| entry.reason.clone()));
                 if store.mark_damaged(unreadable.file_id).is_err() {
                     return Err(StartError::Page(unreadable));
@@ -206,8 +211,8 @@ fn apply(heap: &mut Heap, record: &Record) {
     }
 }
 
-/// The files without which the heap can be restored all the same: those of the newest checkpoint
-/// alone, and one of two manifests.
+/// Returns the files that recovery can do without: those that only the newest checkpoint uses, and
+/// either of the two manifests.
 fn redundant_files(machine: &Machine, store: &Store<SimulatedDisk>) -> BTreeSet<String> {
     let mut users = BTreeMap::<u32, u32>::new();
     for checkpoint in store.checkpoints() {
@@ -224,7 +229,7 @@ fn redundant_files(machine: &Machine, store: &Store<SimulatedDisk>) -> BTreeSet<
         .collect();
     let has_first_segment = machine.bytes("log/0000000000000001.log").is_some();
     let has_no_fallback = store.checkpoints().len() < 2 && !has_first_segment;
-    // What is older leads elsewhere than the log behind it.
+    // After a rollback, the older checkpoints are on a different timeline than the log.
     let begins_log = newest.is_some_and(|newest| newest.origin == Origin::Restored);
     if has_no_fallback || begins_log {
         redundant.clear();

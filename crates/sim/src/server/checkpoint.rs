@@ -1,4 +1,5 @@
-//! Checkpoints of the simulated page server: what it starts from is judged, and they take their time.
+//! Checkpoints of the simulated page server: checks the checkpoint that recovery starts from, and
+//! simulates the time that writing a checkpoint takes.
 
 use plurix_server::core::CheckpointProgress;
 use plurix_store::simulated::SimulatedDisk;
@@ -13,11 +14,11 @@ use crate::stats::CoveragePoint;
 use crate::trace::Lane;
 use crate::world::World;
 
-/// More steps than this at one moment mean that a checkpoint never ends.
+/// Number of checkpoint steps at one virtual time that counts as a livelock.
 const STEPS_MAX: u32 = 100_000;
 
 impl World {
-    /// Judges the checkpoint that a page server starts from; returns the records up to its cut.
+    /// Checks the checkpoint that recovery starts from. Returns the log records that it covers.
     pub(super) fn check_recovery_base(
         &mut self,
         store: &Store<SimulatedDisk>,
@@ -26,7 +27,7 @@ impl World {
         self.record_restored_checkpoints(store);
         for skipped in &base.skipped {
             let (id, reason) = (skipped.checkpoint, &skipped.reason);
-            self.note(format_args!("{id:?} is passed over: {reason}"));
+            self.note(format_args!("{id:?} is skipped: {reason}"));
         }
         checkpoints::check_none_skipped(base, self.server.flipped.is_some())?;
         let Some(checkpoint) = &base.checkpoint else {
@@ -39,7 +40,7 @@ impl World {
         Ok(self.oracles.durability.records_in_checkpoint(checkpoint.id))
     }
 
-    /// Lets the running checkpoint go on: at once to its end, if everybody waits for it.
+    /// Advances the running checkpoint. A blocking checkpoint runs to completion immediately.
     pub(super) fn advance_checkpoint(&mut self) -> Result<(), Violation> {
         let is_critical = |it: &Process| it.core.store().pressure() == DiskPressure::Critical;
         if self.server.process.as_ref().is_some_and(is_critical) {
@@ -61,7 +62,7 @@ impl World {
                 }
             }
         }
-        Err(violation("a checkpoint never ends"))
+        Err(violation("livelock: a checkpoint never completes"))
     }
 
     fn on_heap_checkpoint_ended(
@@ -74,7 +75,7 @@ impl World {
                     (checkpoint.id, checkpoint.changed, checkpoint.compacted);
                 self.note_at(
                     Lane::Leader,
-                    format_args!("has {id} on disk: {changed} pages, {relocated} carried"),
+                    format_args!("has {id} on disk: {changed} pages, {relocated} relocated"),
                 );
                 self.stats.cover(CoveragePoint::CheckpointTaken);
                 if relocated > 0 {
@@ -82,7 +83,7 @@ impl World {
                 }
             }
             Err(error) => {
-                self.note_at(Lane::Leader, format_args!("takes no checkpoint: {error}"));
+                self.note_at(Lane::Leader, format_args!("fails to checkpoint: {error}"));
                 checkpoints::check_failure(
                     &error,
                     self.disk_fails || self.server.flipped.is_some(),
@@ -93,7 +94,7 @@ impl World {
         Ok(())
     }
 
-    /// The disk does its next piece of work after a while.
+    /// Schedules the next unit of background work, if there is any.
     fn schedule_background_job(&mut self) {
         let Some(process) = &mut self.server.process else {
             return;
@@ -106,7 +107,7 @@ impl World {
         }
     }
 
-    /// The disk has done a piece of work.
+    /// Handles the completion of a unit of background work.
     pub(crate) fn on_background_job(&mut self) -> Result<(), Violation> {
         if let Some(process) = &mut self.server.process {
             process.job_scheduled = false;

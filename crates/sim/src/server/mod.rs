@@ -1,9 +1,10 @@
-//! The leader's machine: its disk, and the process that drives the core of the real page server.
+//! The leader's simulated machine: its disk, and a process that drives the core of the real page
+//! server.
 //!
 //! ```text
-//!   none --start--> replay --> lead --> leading --+--> killed, power cut, stopped in order
-//!    ^                |             | no room           |
-//!    +---- later -----+-------------+-------------------+
+//!   down --start--> replay --> lead --> leading --+--> killed, power failure, graceful shutdown
+//!    ^                |          | disk full               |
+//!    +---- later -----+----------+-------------------------+
 //! ```
 
 mod batch_checks;
@@ -41,9 +42,9 @@ use crate::world::World;
 use recovery::last_durable_commit;
 
 const ORACLE: &str = "page server";
-/// The only cluster there is.
+/// The ID of the simulated cluster.
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
-/// More batches than this at one moment mean that the leader never comes to rest.
+/// Number of batches at one virtual time that counts as a livelock of the leader.
 const FLUSHES_MAX: u32 = 50_000;
 
 /// How the leader's process ends.
@@ -51,7 +52,7 @@ const FLUSHES_MAX: u32 = 50_000;
 pub(crate) enum ExitCause {
     Kill,
     PowerCut,
-    /// It ended by itself: in order, or because its disk failed.
+    /// The process exited on its own, gracefully or after a disk error.
     Exit,
 }
 
@@ -60,42 +61,45 @@ pub(crate) struct Server {
     pub(crate) machine: Machine,
     options: Options,
     pub(crate) process: Option<Process>,
-    /// Counts processes, to tell a dead one's events.
+    /// Incremented when a process starts or ends, so that the timers of earlier processes are
+    /// ignored.
     pub(crate) process_id: u64,
     pub(crate) frozen_until: Time,
     pub(crate) slowdown: Slowdown,
     pub(crate) clock: Clock,
-    /// The next sync takes so long.
+    /// If set, the duration of the next sync.
     pub(crate) slow_sync: Option<Span>,
-    /// The next process takes the heap back to a checkpoint, which this number chooses.
+    /// If set, the next process rolls the heap back to the checkpoint that this random number
+    /// selects.
     pub(crate) pending_rollback: Option<u64>,
-    /// The log goes on with commits whose bytes are lost: the next process takes the heap back to the newest
-    /// checkpoint.
+    /// Set if the log contains commits whose data is lost. The next process then rolls the heap
+    /// back to the newest checkpoint.
     must_roll_back: bool,
-    /// The newest checkpoint that repeats an earlier one, as far as is known.
+    /// The newest checkpoint created by a rollback that the oracles know about.
     restored: CheckpointId,
-    /// Bits have flipped when the next process starts.
+    /// Set if bits are to be flipped on the disk before the next process starts.
     pub(crate) pending_bit_rot: bool,
-    /// What has flipped in an image or manifest.
+    /// The bit flip that persists in a checkpoint file or manifest, if any.
     pub(crate) flipped: Option<bit_rot::BitFlip>,
     last_termination: Termination,
-    /// How often the disk had been used when it will let go of its process.
+    /// The disk's operation count at which the process is killed.
     kill_at_step: Option<u64>,
 }
 
 /// The running page server.
 pub(crate) struct Process {
     core: Core<SimulatedDisk>,
-    /// Who reads the log alone.
+    /// The shadow replica that only replays the log.
     replica: Option<Replica>,
-    /// Connections whose window was full when there was something to send.
+    /// Connections that have pending output but a full send window.
     blocked: BTreeSet<ConnectionId>,
     pub(crate) tick_at: Option<Time>,
-    /// A sync is under way. If it has reached the disk already, that is what the leader will hear of it.
+    /// `Some` while a sync is in progress. The inner value is the completion event for the leader,
+    /// if the data has already reached the disk.
     syncing: Option<Option<leader::Event>>,
-    /// A sync in the background will have ended.
+    /// Whether the completion of a background sync is scheduled.
     sync_scheduled: bool,
-    /// The disk will have done a piece of work.
+    /// Whether the completion of a unit of background work is scheduled.
     job_scheduled: bool,
 }
 
@@ -108,7 +112,7 @@ impl Process {
         self.core.page(page)
     }
 
-    /// Judges whether the log says all that there is in the heap.
+    /// Checks that replaying the log reproduces `pages` of the heap.
     pub(crate) fn compare_replica(
         &self,
         pages: impl Iterator<Item = PageNumber>,
@@ -147,7 +151,7 @@ impl Server {
         }
     }
 
-    /// Ends the process after so many more uses of the disk, be it in the middle of a record.
+    /// Kills the process after `steps` more disk operations, possibly in the middle of a record.
     pub(crate) fn kill_after(&mut self, steps: u64) {
         if self.process.is_some() && self.kill_at_step.is_none() {
             self.machine.kill_after(steps);
@@ -155,7 +159,7 @@ impl Server {
         }
     }
 
-    /// Takes back what [`kill_after`](Self::kill_after) ordered, if it has not come to pass.
+    /// Cancels a pending [`kill_after`](Self::kill_after) that has not triggered yet.
     pub(crate) fn cancel_kill(&mut self) {
         if self.kill_at_step.is_some() && !self.is_killed() {
             self.machine.cancel_kill();
@@ -163,7 +167,7 @@ impl Server {
         }
     }
 
-    /// Whether the process has used up what [`kill_after`](Self::kill_after) left it.
+    /// Returns whether a [`kill_after`](Self::kill_after) has triggered.
     fn is_killed(&self) -> bool {
         self.kill_at_step
             .is_some_and(|kill_at_step| self.machine.steps() >= kill_at_step)
@@ -186,7 +190,8 @@ fn violation(message: impl std::fmt::Display) -> Violation {
 }
 
 impl World {
-    /// Starts a page server on what is on the disk; tries again later if the disk is full.
+    /// Starts a page server from the contents of the disk. Retries later if the disk is full or
+    /// failing.
     pub(crate) fn start_leader(&mut self) -> Result<(), Violation> {
         if self.server.process.is_some() {
             return Ok(());
@@ -232,13 +237,13 @@ impl World {
         Ok(())
     }
 
-    /// Another process is started later.
+    /// Schedules the start of a new leader process.
     fn restart_leader(&mut self) {
         let span = self.rng.around(self.plan.restart_delay);
         self.queue.push(self.now + span, Event::StartLeader);
     }
 
-    /// Ends the leader's process; another one is started later.
+    /// Ends the leader's process and schedules a restart.
     pub(crate) fn end_leader(&mut self, cause: ExitCause) {
         if self.server.process.is_none() && cause != ExitCause::PowerCut {
             return;
@@ -280,14 +285,14 @@ impl World {
         self.restart_leader();
     }
 
-    /// Asks the leader to end in order.
+    /// Requests a graceful shutdown of the leader.
     pub(crate) fn stop_leader(&mut self) -> Result<(), Violation> {
         let connection = ConnectionId(u64::MAX);
         let message = ToLeader::Shutdown;
         self.dispatch_to_leader(leader::Event::Message(connection, message))
     }
 
-    /// Hands an event to the leader and carries out what it wants.
+    /// Passes an event to the leader and executes the resulting commands.
     pub(crate) fn dispatch_to_leader(&mut self, event: leader::Event) -> Result<(), Violation> {
         let now = self.server.clock.read(self.now);
         if let Some(process) = &mut self.server.process {
@@ -297,7 +302,7 @@ impl World {
         Ok(())
     }
 
-    /// A frame has arrived at the leader's end.
+    /// Handles a frame that arrived at the leader.
     pub(crate) fn on_leader_frame(
         &mut self,
         connection: ConnectionId,
@@ -314,7 +319,7 @@ impl World {
         self.dispatch_to_leader(leader::Event::Message(connection, message))
     }
 
-    /// The leader's end of a connection can take more.
+    /// Unblocks a connection of the leader if its send window has space again.
     pub(crate) fn leader_writable(&mut self, connection: ConnectionId) -> Result<(), Violation> {
         let has_capacity = self.network.has_capacity(connection);
         if let Some(process) = &mut self.server.process
@@ -333,7 +338,7 @@ impl World {
             return Ok(());
         };
         if process.tick_at.is_some_and(|tick| tick > self.now) {
-            return Ok(()); // Another one was scheduled since.
+            return Ok(()); // A later tick supersedes this one.
         }
         process.tick_at = None;
         if let Some(meter) = &mut self.meter {
@@ -344,7 +349,7 @@ impl World {
         self.pump_leader()
     }
 
-    /// The page server does what is due by now.
+    /// Ticks the page server immediately, even if its timer is not due.
     pub(crate) fn tick_leader_now(&mut self) -> Result<(), Violation> {
         if let Some(process) = &mut self.server.process {
             process.tick_at = None;
@@ -352,8 +357,8 @@ impl World {
         self.tick_leader()
     }
 
-    /// One turn of the page server: what its leader wants, then what can be sent, and then what nobody waits
-    /// for.
+    /// Runs one event-loop iteration of the page server: executes the leader's commands, sends
+    /// batches, and then does background work.
     pub(crate) fn pump_leader(&mut self) -> Result<(), Violation> {
         self.drain_outputs()?;
         self.flush_batches()?;
@@ -371,7 +376,8 @@ impl World {
         Ok(())
     }
 
-    /// Has the page server do something, and ends it if it cannot go on then.
+    /// Calls `action` on the page server's core, and ends the process on a fatal error. Returns
+    /// `None` if the server is down or the action failed.
     fn with_core<T>(
         &mut self,
         action: impl FnOnce(&mut Core<SimulatedDisk>, Time) -> Result<T, ServerError>,
@@ -390,7 +396,8 @@ impl World {
         }
     }
 
-    /// Whether the page server has ended, be it just now in the middle of what it did.
+    /// Ends the leader's process if a scheduled kill has triggered. Returns whether the server is
+    /// down.
     fn reap_leader(&mut self) -> bool {
         if self.server.is_killed() {
             self.end_leader(ExitCause::Kill);
@@ -398,7 +405,7 @@ impl World {
         self.server.process.is_none()
     }
 
-    /// When the page server goes on by itself.
+    /// Schedules the page server's next tick and the completion of its background sync.
     fn schedule_leader_timers(&mut self) {
         let Some(process) = &mut self.server.process else {
             return;
@@ -421,14 +428,14 @@ impl World {
         }
     }
 
-    /// What the page server says of itself, if there is one.
+    /// Returns the status of the page server, or `None` if it is down.
     pub(crate) fn status(&self) -> Option<Status> {
         let now = self.server.clock.read(self.now);
         let process = self.server.process.as_ref();
         process.map(|process| process.core.status(now))
     }
 
-    /// Carries out the leader's commands.
+    /// Executes all pending outputs of the core.
     fn drain_outputs(&mut self) -> Result<(), Violation> {
         while let Some(output) = self.with_core(Core::poll)?.flatten() {
             self.handle_output(output)?;
@@ -479,7 +486,7 @@ impl World {
         Ok(())
     }
 
-    /// Sends what is no batch.
+    /// Checks and sends a message other than a batch.
     fn send_reply(
         &mut self,
         connection: ConnectionId,
@@ -497,7 +504,7 @@ impl World {
                 let requested_at = self.rogue_clients.checkpoint_requested_at(connection);
                 demand!(
                     requested_at.is_none_or(|number| number.0 <= newest.commit),
-                    "who asked for a checkpoint at {requested_at:?} was told of one of {}",
+                    "a checkpoint requested at {requested_at:?} only covers commit {}",
                     newest.commit
                 );
             }
@@ -511,7 +518,7 @@ impl World {
         Ok(())
     }
 
-    /// The page server takes a last checkpoint, marks its log, and ends.
+    /// Shuts the page server down gracefully, with a final checkpoint and a clean-shutdown record.
     fn shut_down_leader(&mut self) -> Result<(), Violation> {
         let now = self.server.clock.read(self.now);
         while let Some(process) = &mut self.server.process
@@ -524,8 +531,8 @@ impl World {
             return Ok(());
         };
         let closed = process.core.close(now);
-        let clean = if closed.is_ok() { "" } else { ", not" };
-        let text = format_args!("{clean} in order");
+        let clean = if closed.is_ok() { "" } else { " not" };
+        let text = format_args!("{clean} cleanly");
         self.record(EntryKind::Ended(Lane::Leader), text);
         for connection in self.network.open_connections(Side::Server) {
             self.close(connection, Side::Server, false);
@@ -541,7 +548,7 @@ impl World {
         Ok(())
     }
 
-    /// Sends batches as far as the windows of the connections reach.
+    /// Sends batches until none is pending or the send windows are full.
     fn flush_batches(&mut self) -> Result<(), Violation> {
         let now = self.server.clock.read(self.now);
         for _ in 0..FLUSHES_MAX {
@@ -568,6 +575,8 @@ impl World {
                 self.send(connection, Side::Client, &message);
             }
         }
-        Err(violation("the leader has ever more to send at one moment"))
+        Err(violation(
+            "livelock: the leader keeps sending batches without time advancing",
+        ))
     }
 }

@@ -1,4 +1,4 @@
-//! What a simulated page server begins with: what it finds on its disk is judged.
+//! Startup of the simulated page server, which checks the state recovered from disk.
 
 use std::io::ErrorKind;
 
@@ -16,12 +16,12 @@ use crate::stats::CoveragePoint;
 use crate::trace::{EntryKind, Lane};
 use crate::world::World;
 
-/// What a page server begins with: itself, and who reads its log alone.
+/// A recovered page server core, and its shadow replica.
 type Recovered = (Core<SimulatedDisk>, Option<Replica>);
 
 impl World {
-    /// Reads checkpoint and log, judges what they hold, and begins to lead; `None` if something keeps the
-    /// page server from it.
+    /// Recovers from the checkpoint and the log, checks the result, and starts a term. Returns
+    /// `None` if an expected error prevents the start.
     pub(super) fn recover(
         &mut self,
         mut store: Store<SimulatedDisk>,
@@ -59,7 +59,8 @@ impl World {
         self.record_rollback(base.checkpoint.as_ref(), generation)?;
         self.oracles
             .on_recovery(mode, self.server.last_termination, &records, generation)?;
-        // From here on the log is what it is; it ends in order until a term is begun.
+        // The recovered log is the new baseline. A clean shutdown stays valid until a new term
+        // starts.
         if self.server.last_termination != Termination::Graceful {
             self.server.last_termination = Termination::Killed { writing: false };
         }
@@ -101,7 +102,8 @@ impl World {
     }
 }
 
-/// Through which commit nothing can be lost. The log is of no use where it `is_invalidate_mode` no bytes.
+/// Returns the last commit that cannot be lost. In invalidate mode the log contains no data, so
+/// only checkpoints count.
 pub(super) fn last_durable_commit(
     core: &Core<SimulatedDisk>,
     is_invalidate_mode: bool,

@@ -1,5 +1,5 @@
-//! An operator takes the heap back to a checkpoint. Whether that has happened is only known when the
-//! next page server starts: it may die in the middle of it.
+//! Rollback of the heap to a checkpoint. The process may be killed during the rollback, so whether
+//! it succeeded is only known when the next page server starts.
 
 use std::io::ErrorKind;
 
@@ -14,14 +14,16 @@ use crate::stats::CoveragePoint;
 use crate::trace::Lane;
 use crate::world::World;
 
-/// It takes no more steps than this to go back.
+/// Range of disk operations after which a rollback may be killed. A rollback takes no more than
+/// these.
 const KILL_STEPS: std::ops::Range<u64> = 1..40;
 
 impl World {
-    /// The page server ends, in order or not, and the next one takes the heap back.
+    /// Stops or kills the page server, and makes the next process roll the heap back.
     pub(crate) fn request_rollback(&mut self) -> Result<(), Violation> {
         if self.plan.library == Some(library::Kind::Outbox) {
-            // What was delivered cannot be taken back: who restores a checkpoint answers for that.
+            // Outbox deliveries cannot be undone, so after a manual rollback the guarantee does not
+            // hold.
             return Ok(());
         }
         self.server.pending_rollback = Some(self.rng.below(1 << 32));
@@ -32,12 +34,13 @@ impl World {
         Ok(())
     }
 
-    /// Commits are lost with their station. It may be alive, and lives on from them until it is told.
+    /// Records that the commits of `incarnation` from `first` on are lost. The station may still be
+    /// running, and depends on those commits until it is notified.
     pub(super) fn on_commits_lost(&mut self, incarnation: Incarnation, first: CommitNumber) {
         self.stats.cover(CoveragePoint::UnobservedCommitsLost);
         self.note_at(
             Lane::Leader,
-            format_args!("{incarnation} is lost with its commits from {first} on"),
+            format_args!("{incarnation} failed and its commits from {first} on are lost"),
         );
         self.oracles.on_commits_lost(incarnation, first);
         for member in &mut self.members {
@@ -55,7 +58,8 @@ impl World {
         }
     }
 
-    /// Takes the heap back to the checkpoint that `choice` leads to, or the newest; returns whether this process goes on.
+    /// Rolls the heap back to the checkpoint that `choice` selects, or to the newest usable one.
+    /// Returns `false` if the process was killed during the rollback.
     pub(super) fn roll_back_store(
         &mut self,
         store: &mut Store<SimulatedDisk>,
@@ -76,13 +80,13 @@ impl World {
             None => store.roll_back_to_newest_usable(),
         };
         if self.server.machine.is_killed() {
-            self.note(format_args!("dies while the heap goes back to {chosen:?}"));
+            self.note(format_args!("killed during the rollback to {chosen:?}"));
             self.server.machine.kill();
             return Ok(false);
         }
         self.server.machine.cancel_kill();
         match result {
-            Ok(_) => self.note(format_args!("the heap goes back to {chosen:?}")),
+            Ok(_) => self.note(format_args!("the heap is rolled back to {chosen:?}")),
             Err(RestoreError::NotFound(_)) => {}
             Err(RestoreError::Unusable { .. }) if self.server.flipped.is_some() => {}
             Err(RestoreError::Write(CheckpointError::NoSpace { .. })) => {}
@@ -95,7 +99,8 @@ impl World {
         Ok(true)
     }
 
-    /// Looks which checkpoints repeat earlier ones: a process that has died may have made them.
+    /// Reports to the durability oracle which checkpoints were restored from earlier ones. A
+    /// process that has since crashed may have created them.
     pub(super) fn record_restored_checkpoints(&mut self, store: &Store<SimulatedDisk>) {
         for checkpoint in store.checkpoints() {
             if checkpoint.origin == Origin::Restored
@@ -107,8 +112,8 @@ impl World {
         }
     }
 
-    /// A page server has started from `base`, and will begin `generation`: tells the oracles if the
-    /// heap went back.
+    /// Notifies the oracles if `base`, from which the page server recovered, is the result of a new
+    /// rollback. `generation` is the generation that the server will start.
     pub(super) fn record_rollback(
         &mut self,
         base: Option<&Checkpoint>,
@@ -119,7 +124,7 @@ impl World {
             return Ok(());
         }
         let generation =
-            generation.ok_or_else(|| violation("no new generation after going back"))?;
+            generation.ok_or_else(|| violation("no new generation after a rollback"))?;
         let position = CommitPoint::new(base.stamp.generation, base.stamp.number);
         self.oracles.on_rollback(base.id, position, generation);
         self.server.restored = base.id;

@@ -1,5 +1,5 @@
-//! The log of the simulated page server: what is appended is the truth that all are judged by, and syncs take
-//! their time or fail.
+//! The write-ahead log of the simulated page server. Passes appended records to the oracles, and
+//! simulates the latency and failure of syncs.
 
 use plurix_protocol::leader;
 use plurix_server::ServerError;
@@ -15,7 +15,7 @@ use crate::trace::{EntryKind, Lane, ShortIncarnation};
 use crate::world::World;
 
 impl World {
-    /// The log has one more record.
+    /// Passes an appended record to the oracles and the trace.
     pub(super) fn on_wal_append(&mut self, record: &Record) -> Result<(), Violation> {
         let is_team_checkpoint = matches!(
             record.body,
@@ -23,7 +23,7 @@ impl World {
         );
         demand!(
             !is_team_checkpoint || self.has_team(),
-            "there is a recovery line, and no team"
+            "a team checkpoint was logged in a run without a team"
         );
         self.oracles.on_append(record)?;
         let process = self.server.process.as_mut();
@@ -60,12 +60,12 @@ impl World {
         Ok(())
     }
 
-    /// In durable mode: has the log brought to disk while commits wait for it.
+    /// Starts a log sync if commits are waiting for one, or at random in memory mode.
     pub(super) fn begin_sync(&mut self) -> Result<(), Violation> {
         let Some(process) = &self.server.process else {
             return Ok(());
         };
-        // In memory mode a sync now and then costs nobody time, and must lose nothing either.
+        // In memory mode, an occasional sync delays no commit and must not lose data.
         let wanted = match self.plan.leader.durability {
             Durability::Durable => process.core.awaits_log(),
             Durability::Memory => self.disk_rng.chance(self.plan.sync_percent),
@@ -88,7 +88,7 @@ impl World {
         if let Some(slow) = self.server.slow_sync.take() {
             span = slow;
             if self.disk_rng.chance(50) {
-                // The process waits in the system call, as the real page server does.
+                // The process blocks in the system call, as the real page server does.
                 self.server.frozen_until = self.server.frozen_until.max(self.now + span);
             }
         }
@@ -96,7 +96,7 @@ impl World {
         Ok(())
     }
 
-    /// The sync returns.
+    /// Handles the completion of a sync.
     pub(crate) fn on_sync_complete(&mut self) -> Result<(), Violation> {
         let syncing = self.server.process.as_mut().map(|it| it.syncing.take());
         let synced: Option<leader::Event> = match syncing.flatten() {
@@ -110,7 +110,7 @@ impl World {
         }
     }
 
-    /// A sync in the background has ended.
+    /// Handles the completion of a background sync.
     pub(crate) fn on_background_sync_complete(&mut self) -> Result<(), Violation> {
         if let Some(process) = &mut self.server.process {
             process.sync_scheduled = false;
@@ -121,9 +121,9 @@ impl World {
         self.pump_leader()
     }
 
-    /// The page server cannot go on, and ends: there must be a reason.
+    /// Ends the page server after a fatal error. Fails unless an injected fault explains the error.
     pub(super) fn fail_leader(&mut self, error: ServerError) -> Result<(), Violation> {
-        self.note_at(Lane::Leader, format_args!("cannot go on: {error}"));
+        self.note_at(Lane::Leader, format_args!("fatal error: {error}"));
         let point = match error {
             ServerError::Append(AppendError::NoSpace { .. }) => CoveragePoint::NoSpaceForMembership,
             ServerError::Append(AppendError::Failed(_)) => {
@@ -131,7 +131,7 @@ impl World {
                 CoveragePoint::LogFailed
             }
             ServerError::Append(_) => CoveragePoint::LogFailed,
-            // If it could not be noted that the image is damaged, the next process finds the same page.
+            // If the file could not be marked as damaged, the next process will hit the same page.
             ServerError::Unreadable(_) | ServerError::System { .. }
                 if self.server.flipped.is_some() =>
             {
@@ -144,8 +144,8 @@ impl World {
         Ok(())
     }
 
-    /// What a sync that has failed should have brought on disk is unknown. The log must take nothing more,
-    /// even if the next sync would succeed, as that of Linux does.
+    /// Checks that the log stays failed after a failed sync. The state of the unsynced data is
+    /// unknown, even if the next `fsync` succeeds, as it does on Linux.
     fn check_sync_failure_is_permanent(&mut self) -> Result<(), Violation> {
         self.server.machine.fail_syncs(false);
         if let Some(process) = &mut self.server.process {

@@ -1,6 +1,6 @@
-//! Drives a station's keeper, which is the protocol's, as the library's thread does: carries its messages,
-//! collects pages for it, and lets the oracles see what it hands over and what it gets. How long sockets take
-//! is left out.
+//! Drives each station's `CheckpointClient` as the library's checkpoint thread does: transports its
+//! messages, collects pages for it, and passes all uploaded and loaded pages to the oracles. The
+//! time spent in socket calls is not modeled.
 
 use std::collections::VecDeque;
 
@@ -30,26 +30,26 @@ use crate::stats::CoveragePoint;
 use crate::trace::Lane;
 use crate::world::World;
 
-/// Until a keeper looks again, in nanoseconds,
+/// Delay until a checkpoint client is polled, in nanoseconds.
 const POLL_DELAY_NS: std::ops::Range<u64> = 100..20_000;
-/// and until it tries again to reach the page server.
+/// Delay until a checkpoint client retries its connection to the page server.
 const RECONNECT_DELAY: Span = Span::from_micros(500);
-/// What breaks a while behind a message does so after so long, in microseconds.
+/// Delay of a late fault after the message that triggered it, in microseconds.
 const LATE_FAULT_DELAY_US: std::ops::Range<u64> = 500..30_000;
 
-/// What a station knows of lines, and its keeper.
+/// A station's checkpoint client and checkpoint state.
 #[derive(Debug)]
 pub(super) struct Checkpointing {
     chain: CheckpointChain,
     client: CheckpointClient,
-    /// What the keeper has not seen yet.
+    /// Requests that have not been submitted to the client yet.
     requests: VecDeque<CheckpointRequest>,
     pub(super) connection: Option<ConnectionId>,
-    /// The last cut, and the interval behind it.
+    /// The last checkpoint barrier, and the interval that follows it.
     last_barrier: Option<(CheckpointBarrier, usize)>,
     /// When the last checkpoint began.
     started: Time,
-    /// Workers wait behind the barrier of this interval for the line under way.
+    /// The interval at whose barrier the workers wait for the checkpoint in progress.
     pub(super) blocked_interval: Option<usize>,
 }
 
@@ -87,7 +87,7 @@ impl World {
         &mut self.team.epoch.stations[station].checkpointing
     }
 
-    /// What the barrier of an interval is, as far as a station has a say.
+    /// Returns the kind of barrier that `station` proposes for the end of `interval`.
     pub(super) fn barrier_kind(&mut self, station: usize, interval: usize) -> BarrierKind {
         let plan = &self.plan.team.checkpoints;
         if plan.phase_ends.get(interval) != Some(&true) {
@@ -102,14 +102,14 @@ impl World {
         chain.barrier_kind(interval as u64 + 1, is_requested)
     }
 
-    /// Whether a station's workers stay where they are until the line under way has ended.
+    /// Returns whether a station's workers must wait until the checkpoint in progress has finished.
     pub(super) fn blocks_on_checkpoint(&self, station: usize, is_last: bool) -> bool {
         let is_blocking = self.plan.team.checkpoints.is_blocking || is_last && station == 0;
         let checkpointing = &self.team.epoch.stations[station].checkpointing;
         is_blocking && checkpointing.chain.is_in_progress()
     }
 
-    /// A barrier that is a cut has opened.
+    /// Starts a station's shard of a checkpoint after a checkpoint barrier has opened.
     pub(super) fn begin_team_checkpoint(
         &mut self,
         station: usize,
@@ -128,7 +128,7 @@ impl World {
         self.schedule_client_poll(station);
     }
 
-    /// Pages of the team's line are wanted.
+    /// Requests `range` from the checkpoint that the team was restored from.
     pub(super) fn load_from_checkpoint(&mut self, station: usize, range: PageRange) {
         let local = self.checkpointing(station);
         local.requests.push_back(local.chain.load(range));
@@ -145,7 +145,8 @@ impl World {
         self.schedule_timer(self.now + span, Lane::Station(station), poll);
     }
 
-    /// The keeper of a station looks what there is to be done.
+    /// Polls a station's checkpoint client: submits requests, connects if necessary, and collects
+    /// pages.
     pub(crate) fn poll_checkpoint_client(
         &mut self,
         epoch: u64,
@@ -186,7 +187,7 @@ impl World {
         Ok(())
     }
 
-    /// Does what a keeper wants.
+    /// Executes the pending commands of a station's checkpoint client.
     fn run_client_commands(&mut self, station: usize) -> Result<(), Violation> {
         while let Some(command) = self.checkpointing(station).client.poll() {
             match command {
@@ -206,11 +207,11 @@ impl World {
                     ..
                 } => self.finish_team_checkpoint(station, barrier, number)?,
                 CheckpointCommand::Unavailable(reason) if self.has_silent_faults() => {
-                    return self.leave_team(station, &format!("the page server refuses: {reason}"));
+                    return self
+                        .leave_team(station, &format!("rejected by the page server: {reason}"));
                 }
                 CheckpointCommand::Unavailable(reason) => {
-                    let message =
-                        format!("station {station} is told that its line is lost: {reason}");
+                    let message = format!("station {station}: checkpoint is unavailable: {reason}");
                     return Err(Violation::new(ORACLE, message));
                 }
             }
@@ -218,7 +219,7 @@ impl World {
         Ok(())
     }
 
-    /// Sends a message of a keeper: something may break soon.
+    /// Sends a message of a checkpoint client, and schedules the faults that the message triggers.
     fn send_from_client(&mut self, station: usize, message: &ToLeader) {
         let Some(connection) = self.checkpointing(station).connection else {
             return;
@@ -229,7 +230,8 @@ impl World {
         let triggers = &mut self.plan.team.checkpoints.triggers;
         let due = triggers.partition_point(|(messages, _)| *messages <= sent);
         for (_, fault) in triggers.drain(..due) {
-            // At once, or when the line is taken.
+            // Inject the fault either while the message is in flight or after the checkpoint
+            // commits.
             let span = match self.team.timing.chance(60) {
                 true => self.team.timing.micros(self.plan.network.delay_us.clone()),
                 false => self.team.timing.micros(LATE_FAULT_DELAY_US),
@@ -238,7 +240,7 @@ impl World {
         }
     }
 
-    /// Takes some more pages of the part; returns whether there may be more to do.
+    /// Collects the next pages of a station's shard. Returns whether more work may remain.
     fn collect_shard_pages(&mut self, station: usize) -> Result<bool, Violation> {
         let local = &mut self.team.epoch.stations[station];
         let Some(barrier) = local.checkpointing.client.wants_pages() else {
@@ -259,7 +261,7 @@ impl World {
         Ok(true)
     }
 
-    /// The page server says something about lines.
+    /// Handles a frame from the page server on a checkpoint connection.
     pub(crate) fn on_checkpoint_response(
         &mut self,
         connection: ConnectionId,
@@ -269,20 +271,20 @@ impl World {
         self.team.last_active = self.now;
         let response: ToStation = expect_accepted(
             frame::decode(bytes),
-            format_args!("keeper {station} cannot read"),
+            format_args!("checkpoint client {station} cannot decode a response"),
         )?;
         if self.handle_restore_response(connection, &response)? {
             return Ok(());
         }
         if self.has_silent_faults() && self.checkpointing(station).connection != Some(connection) {
-            // The answer to a zombie.
+            // This is the response to a zombie's request.
             return Ok(());
         }
         self.record_server_traffic(station);
         if let ToStation::TeamCheckpoint(TeamCheckpointResponse::Rejected(reason)) = &response {
             demand!(
                 *reason != TeamCheckpointError::NotAMember,
-                "station {station} is refused: {reason}"
+                "station {station} was rejected: {reason}"
             );
             self.stats.cover(CoveragePoint::ShardRejected);
         }
@@ -292,13 +294,13 @@ impl World {
             self.stats.cover(CoveragePoint::PagesSnooped);
         }
         let result = self.checkpointing(station).client.handle(response);
-        expect_accepted(result, format_args!("keeper {station} refuses an answer"))?;
+        expect_accepted(result, format_args!("checkpoint client {station} failed"))?;
         self.run_client_commands(station)?;
         self.schedule_client_poll(station);
         Ok(())
     }
 
-    /// Pages of the line that the team went on from are there.
+    /// Checks and installs pages that were loaded from the checkpoint.
     fn on_checkpoint_pages_loaded(
         &mut self,
         station: usize,
@@ -308,19 +310,19 @@ impl World {
         let raced = self.team.scripts.race.map(|race| race.address);
         let epoch = &mut self.team.epoch;
         for (page, bytes) in pages.iter() {
-            epoch.start.check(page, bytes, raced, "what is loaded")?;
+            epoch.start.check(page, bytes, raced, "loaded page")?;
         }
         let result = epoch.stations[station].peer.on_pages_loaded(pages);
         expect_accepted(
             result,
-            format_args!("station {station} refuses pages of a line"),
+            format_args!("station {station} rejected checkpoint pages"),
         )?;
         self.flush_peer(station)?;
         self.wake_workers(station);
         self.check_coherence()
     }
 
-    /// The line of this cut is in the heap as this commit; or nowhere.
+    /// Finishes the checkpoint of `barrier`. `number` is its commit, or `None` if it failed.
     fn finish_team_checkpoint(
         &mut self,
         station: usize,
@@ -352,7 +354,7 @@ impl World {
         }
     }
 
-    /// A keeper learns that its connection has ended.
+    /// Notifies a checkpoint client that its connection has closed.
     pub(crate) fn on_checkpoint_connection_closed(
         &mut self,
         connection: ConnectionId,
@@ -370,8 +372,8 @@ impl World {
         }
     }
 
-    /// All keepers end, and close their connections behind what they have said; it may be lost if the
-    /// process has died.
+    /// Closes the connections of all checkpoint clients. Messages in flight are still delivered,
+    /// unless their process has crashed, in which case they may be lost.
     pub(super) fn stop_checkpoint_clients(&mut self) {
         for station in 0..self.team.epoch.stations.len() {
             if let Some(connection) = self.checkpointing(station).connection.take() {
@@ -382,7 +384,7 @@ impl World {
         }
     }
 
-    /// The connection of some keeper breaks.
+    /// Breaks the connection of a random checkpoint client.
     pub(super) fn break_checkpoint_connection(&mut self) {
         let stations = self.team.epoch.stations.iter();
         let open = stations.filter_map(|station| station.checkpointing.connection);

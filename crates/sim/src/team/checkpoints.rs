@@ -1,9 +1,9 @@
-//! Recovery lines of a team at the page server: the first station asks there what the team goes on from, and
-//! each line that is taken must be the barrier that it says.
+//! Team checkpoints at the page server. The first station queries the checkpoint to restart from,
+//! and every committed checkpoint must match the team's memory at its barrier.
 //!
 //! ```text
-//!   Peer ----Cut, Load--> Keeper --Offer, Pages, Complete--> network --> page server
-//!          <--collect, loaded--- <--Taken, Refused, Pages--- network <--
+//!   Peer --Checkpoint, Load--> CheckpointClient --BeginShard, Pages, EndShard--> page server
+//!        <--collect, loaded---                  <--Committed, Rejected, Pages---
 //! ```
 
 use std::collections::BTreeMap;
@@ -24,21 +24,21 @@ use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
 use crate::world::World;
 
-/// The only team there is.
+/// The id of the only simulated team.
 pub(super) const TEAM: TeamId = TeamId(1);
-/// An answer that has not come after so long was lost with its question.
+/// Time after which a query for the latest checkpoint is considered lost and is repeated.
 const REQUEST_TIMEOUT: Span = Span::from_millis(100);
 
-/// What is known of lines, however often the team begins.
+/// Checkpoint state that persists across the team's epochs.
 pub(super) struct Checkpoints {
     pub(super) model: CheckpointModel,
-    /// Of which line a part was offered last, on each connection.
+    /// For each connection, the checkpoint whose shard was last started on it.
     last_shard: BTreeMap<ConnectionId, CheckpointId>,
-    /// Where it was asked what the next team begins from.
+    /// The connection of the pending query for the checkpoint to restart from.
     restore_connection: Option<ConnectionId>,
-    /// Whether a line is wanted.
+    /// Decides whether a station requests a checkpoint at a barrier.
     pub(super) request_random: Random,
-    /// Messages of keepers so far.
+    /// Total number of messages that the checkpoint clients have sent.
     pub(super) sent: u64,
 }
 
@@ -55,8 +55,8 @@ impl Checkpoints {
 }
 
 impl World {
-    /// Once all stations are members, the first of them asks what the team begins from; until it has begun,
-    /// it is looked again.
+    /// Queries the latest checkpoint from the first station, provided that all stations have
+    /// joined. Reschedules itself until epoch `number` has started.
     pub(crate) fn try_restart_team(&mut self, number: u64) -> Result<(), Violation> {
         let epoch = &self.team.epoch;
         if !epoch.has_ended || epoch.number != number {
@@ -79,8 +79,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether all stations have sessions, and the page server knows of them: a station may not have noticed
-    /// that its own is over.
+    /// Returns whether every station has a session that the page server also knows. A station may
+    /// not have noticed that its session has expired.
     fn all_stations_joined(&self) -> bool {
         let Some(status) = self.status() else {
             return false;
@@ -96,7 +96,7 @@ impl World {
         })
     }
 
-    /// What a station says of lines.
+    /// Tags a checkpoint request with the incarnation of `station`.
     pub(super) fn team_checkpoint_request(
         &self,
         station: usize,
@@ -128,8 +128,8 @@ impl World {
         )
     }
 
-    /// Whether it was asked on this connection what the team begins from. It has been answered then, and the
-    /// team begins.
+    /// Starts the next epoch if `response` answers the pending query for the latest checkpoint.
+    /// Returns whether it did answer that query.
     pub(super) fn handle_restore_response(
         &mut self,
         connection: ConnectionId,
@@ -149,14 +149,14 @@ impl World {
         let ToStation::TeamCheckpoint(TeamCheckpointResponse::Latest { epoch, checkpoint }) =
             response
         else {
-            let message = format!("asked for the newest line, the page server says {response:?}");
+            let message = format!("expected the latest checkpoint, but received {response:?}");
             return Err(Violation::new(ORACLE, message));
         };
         let model = &self.team.checkpoints.model;
         let number = checkpoint.as_ref().map(|checkpoint| checkpoint.number);
         demand!(
             number == model.latest(),
-            "the newest line is {number:?}, and should be {:?}",
+            "the latest checkpoint is {number:?}, expected {:?}",
             model.latest()
         );
         let state = checkpoint
@@ -165,7 +165,7 @@ impl World {
         let state = state.transpose().map_err(|error| {
             Violation::new(
                 ORACLE,
-                format_args!("a line's state cannot be read: {error}"),
+                format_args!("cannot decode the checkpoint state: {error}"),
             )
         })?;
         let start = model.restore_point(state)?;
@@ -174,7 +174,7 @@ impl World {
         Ok(true)
     }
 
-    /// The leader hears something on a connection: it may be offered a part of a line.
+    /// Records which checkpoint is being uploaded on `connection`, if `message` starts a shard.
     pub(crate) fn observe_shard_header(&mut self, connection: ConnectionId, message: &ToLeader) {
         if let ToLeader::TeamCheckpoint(_, TeamCheckpointRequest::BeginShard(header)) = message {
             let id = (header.epoch, header.ordinal);
@@ -182,7 +182,7 @@ impl World {
         }
     }
 
-    /// The leader is about to hear what a part holds: it has heard before what has passed between stations.
+    /// Delivers the snooped pages to the leader before it handles the digests of a shard.
     pub(crate) fn observe_digests(&mut self, message: &ToLeader) -> Result<(), Violation> {
         match message {
             ToLeader::TeamCheckpoint(_, TeamCheckpointRequest::Digests(_)) => {
@@ -192,7 +192,8 @@ impl World {
         }
     }
 
-    /// Somebody who has handed over a part hears that the line is in the heap: it is the barrier that it says.
+    /// Checks a committed checkpoint against the team's memory at its barrier. Called when the page
+    /// server confirms the commit on `connection`.
     pub(crate) fn on_team_checkpoint_committed(
         &mut self,
         connection: ConnectionId,
@@ -205,17 +206,17 @@ impl World {
         let id = checkpoints.last_shard.get(&connection).copied();
         demand!(
             id.is_some(),
-            "line {number} is taken, and nobody has handed over a part"
+            "checkpoint {number} committed, but no shard was uploaded"
         );
         checkpoints
             .model
             .on_committed(number, id.unwrap_or_default())?;
         self.stats.cover(CoveragePoint::TeamCheckpointTaken);
-        self.note(format_args!("line {number} is taken"));
+        self.note(format_args!("checkpoint {number} committed"));
         self.check_latest_team_checkpoint()
     }
 
-    /// A page server has started, whose log ends with the commit that it has come to.
+    /// Updates the model to the last commit of a restarted page server, and checks its heap.
     pub(crate) fn check_checkpoints_after_restart(&mut self) -> Result<(), Violation> {
         if let Some(process) = &self.server.process {
             let number = process.leader().last_commit();
@@ -224,7 +225,8 @@ impl World {
         self.check_latest_team_checkpoint()
     }
 
-    /// The heap has the newest line, byte for byte, and so has who reads the log alone.
+    /// Checks that the heap matches the latest checkpoint byte for byte, as does a replica that is
+    /// built only from the WAL.
     fn check_latest_team_checkpoint(&self) -> Result<(), Violation> {
         let Some(process) = self.server.process.as_ref().filter(|_| self.has_team()) else {
             return Ok(());

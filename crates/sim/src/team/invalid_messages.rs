@@ -1,5 +1,5 @@
-//! What a station says that has gone mad, or is of another version. Each of these must be refused by
-//! whoever hears it, whatever it was about to do.
+//! Messages that a faulty or incompatible station could send. The receiver must reject each of them
+//! in every state.
 
 use plurix_wire::diff::{Diffs, DiffsBuilder};
 use plurix_wire::message::PageRange;
@@ -11,16 +11,17 @@ use plurix_wire::{CACHE_LINE_BYTES, Interval, PageNumber, Rank, SyncId};
 
 use crate::random::Random;
 
-/// Nobody is ever so far.
+/// An interval that no run reaches.
 const INVALID_INTERVAL: Interval = Interval(1 << 40);
 const UNKNOWN_LOCK: SyncId = SyncId(999);
-/// Belong to no region, and are too many to be looked at one by one.
+/// Pages outside every region, and too many to iterate over.
 const INVALID_RANGE: PageRange = PageRange {
     first: PageNumber(1 << 20),
     count: u32::MAX,
 };
 
-/// A message that nobody may send in `interval` to a team of `size`, and what is wrong with it.
+/// Returns a random message that is invalid in `interval` for a team of `size` stations, and a
+/// description of it.
 pub(super) fn generate(
     random: &mut Random,
     interval: Interval,
@@ -28,38 +29,44 @@ pub(super) fn generate(
 ) -> (ToPeer, &'static str) {
     let (locks, write_notices) = (vec![UNKNOWN_LOCK], Vec::new());
     match random.below(11) {
-        0 => (release(), "a release of another interval"),
-        1 => (arrive(interval, 0), "an arrival that counts no changes"),
+        0 => (release(), "a release for the wrong interval"),
+        1 => (arrive(interval, 0), "an arrival without diff counts"),
         2 => (
             arrive(INVALID_INTERVAL, size),
-            "an arrival in another interval",
+            "an arrival for the wrong interval",
         ),
         3 => (
             fetch(INVALID_INTERVAL, INVALID_RANGE),
-            "a fetch of another interval",
+            "a fetch for the wrong interval",
         ),
-        4 => (fetch(interval, INVALID_RANGE), "a fetch of no weak page"),
+        4 => (
+            fetch(interval, INVALID_RANGE),
+            "a fetch outside all weak regions",
+        ),
         5 => {
             let ack = WeakMessage::DiffAck(1 << 60);
-            (ack.into(), "an acknowledgement of nothing")
+            (ack.into(), "an acknowledgment of diffs that were not sent")
         }
         6 => {
             let grant = FromCoordinator::Grant {
                 locks,
                 write_notices,
             };
-            (grant.into(), "a lock that nobody asked for")
+            (grant.into(), "a grant of a lock that was not requested")
         }
         7 => {
             let returned = ToCoordinator::ReturnLocks {
                 locks,
                 write_notices,
             };
-            (returned.into(), "a lock that it does not have")
+            (
+                returned.into(),
+                "a return of a lock that the sender does not hold",
+            )
         }
-        8 => (claimed(), "homes that nobody asked for"),
-        9 => (pages(interval), "pages of no region"),
-        _ => (diff_batch(interval), "changes of no weak page"),
+        8 => (claimed(), "a home assignment that was not requested"),
+        9 => (pages(interval), "pages outside all regions"),
+        _ => (diff_batch(interval), "diffs outside all weak regions"),
     }
 }
 

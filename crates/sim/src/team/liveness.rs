@@ -1,9 +1,9 @@
 //! Drives the protocol's failure detection in the seeds with silent faults.
 //!
-//! In the other seeds, the world ends a team at the moment of a failure. Here each station leaves
-//! by itself, as the library does, and only for what it can observe: a verdict of its
-//! `FailureDetector`, a closed link, or a refusal by the page server. The next team forms when
-//! every station has left or died.
+//! In the other seeds, the simulator ends an epoch at the moment of a failure. Here each station
+//! leaves on its own, as in the library, and only because of something that it can observe: a
+//! verdict of its `FailureDetector`, a closed link, or a rejection by the page server. The next
+//! epoch starts when every station has left or crashed.
 //!
 //! ```text
 //!   tick ──► session's ClusterView ─┬─► FailureDetector ──► heartbeat, probe, or leave the team
@@ -30,7 +30,7 @@ use crate::world::World;
 
 const TICKS_PER_TIMEOUT: u64 = 8;
 
-/// One station's failure detection, for one formation of the team.
+/// One station's failure detection for one membership epoch.
 #[derive(Debug)]
 pub(super) struct Detection {
     /// The incarnation with which the station entered the team. Its session may have a newer one.
@@ -42,7 +42,7 @@ pub(super) struct Detection {
 }
 
 impl World {
-    /// Whether stations must detect failures by themselves.
+    /// Returns whether stations must detect failures on their own.
     pub(crate) fn has_silent_faults(&self) -> bool {
         self.plan.team.silent.is_some()
     }
@@ -51,7 +51,7 @@ impl World {
         self.team.epoch.stations[station].detection.as_mut()
     }
 
-    /// Whether a station has left the current team, or died.
+    /// Returns whether `station` has left the current epoch or crashed.
     pub(super) fn has_left_team(&self, station: usize) -> bool {
         self.team.epoch.stations[station].has_left
     }
@@ -127,7 +127,7 @@ impl World {
         }
     }
 
-    /// Injects the next planned fault, unless the team it was scheduled for has ended.
+    /// Injects the next planned fault, unless the epoch that it was scheduled for has ended.
     pub(crate) fn next_silent_fault(&mut self, epoch: u64) -> Result<(), Violation> {
         let plan = self.plan.team.silent.as_mut();
         let plan = plan.filter(|_| epoch == self.team.epoch.number);
@@ -214,14 +214,14 @@ impl World {
         Ok(())
     }
 
-    /// A station gives the team up because of something that it has observed.
+    /// Makes `station` leave the team because of a failure that it has observed.
     pub(crate) fn leave_team(&mut self, station: usize, reason: &str) -> Result<(), Violation> {
         if self.team.epoch.has_ended || self.has_left_team(station) {
             return Ok(());
         }
         let lane = Lane::Station(station);
         self.note_at(lane, format_args!("leaves the team: {reason}"));
-        // A session may outlive a power cut of the page server. Its team learns of the new
+        // A session may outlive a power loss of the page server. Its team learns of the new
         // generation only with its next checkpoint request, however late that is.
         let generation = self
             .detection(station)
@@ -279,7 +279,7 @@ impl World {
         }
     }
 
-    /// Bytes from a peer have arrived.
+    /// Notifies the failure detector of station `to` that bytes from `from` have arrived.
     pub(super) fn record_peer_traffic(&mut self, from: usize, to: usize) {
         let now = self.clock_of(to);
         if let Some(detection) = self.detection(to) {
@@ -287,7 +287,7 @@ impl World {
         }
     }
 
-    /// The checkpoint client has opened or lost its connection.
+    /// Starts or stops monitoring the connection of a station's checkpoint client.
     pub(super) fn monitor_connection(&mut self, station: usize, is_open: bool) {
         if !self.has_silent_faults() {
             return;
@@ -299,7 +299,7 @@ impl World {
         }
     }
 
-    /// Bytes have arrived on the checkpoint client's connection.
+    /// Notifies the connection monitor that bytes from the page server have arrived.
     pub(super) fn record_server_traffic(&mut self, station: usize) {
         let now = self.clock_of(station);
         if let Some(monitor) = self.detection(station).and_then(|it| it.monitor.as_mut()) {
@@ -335,7 +335,7 @@ impl World {
         }
     }
 
-    /// Shows a message that reaches the page server to the fencing oracle.
+    /// Passes a request that reaches the page server to the fencing oracle.
     pub(crate) fn observe_requester(&mut self, connection: ConnectionId, message: &ToLeader) {
         if let (ToLeader::TeamCheckpoint(tag, _), true) = (message, self.has_silent_faults()) {
             let mut liveness = std::mem::take(&mut self.team.liveness);
@@ -344,7 +344,7 @@ impl World {
         }
     }
 
-    /// Shows an answer of the page server to the fencing oracle.
+    /// Passes a response of the page server to the fencing oracle.
     pub(crate) fn check_fencing(
         &mut self,
         connection: ConnectionId,

@@ -1,23 +1,25 @@
-//! What a station's program has of its memory: the real view on its emulated back end, where nothing faults,
-//! so that whoever loads or stores asks the protocol first, as the handler of a fault would.
+//! A worker's access to team memory, through the real view on its emulated back end.
+//!
+//! The emulated back end raises no page faults, so a worker calls the protocol before each load or
+//! store, as the fault handler would.
 
 use plurix_memory::{HostMemory, Mechanism, View, ViewHandle};
 
 use super::script::Address;
 use crate::oracle::Violation;
 
-/// See the module's text.
+/// The application's mapping of a station's view.
 pub(super) struct Memory(ViewHandle);
 
-/// The protocol's side of so many bytes.
+/// Creates an emulated view of `bytes` bytes.
 pub(super) fn view(bytes: u64) -> View {
     let view = View::reserve(bytes, Some(Mechanism::Emulated));
-    view.expect("an emulated view asks nothing of the kernel")
+    view.expect("an emulated view needs no system calls")
 }
 
-/// The protocol's sides of so many views of the same memory, and that.
+/// Creates emulated host-shared memory of `bytes` bytes, and `views` views of it.
 pub(super) fn host_shared(bytes: u64, views: usize) -> (HostMemory, Vec<View>) {
-    const REASON: &str = "emulated memory asks nothing of the kernel";
+    const REASON: &str = "emulated memory needs no system calls";
     let memory = HostMemory::emulated(bytes).expect(REASON);
     let views = (0..views).map(|_| View::emulated_on(&memory).expect(REASON));
     let views = views.collect();
@@ -25,12 +27,12 @@ pub(super) fn host_shared(bytes: u64, views: usize) -> (HostMemory, Vec<View>) {
 }
 
 impl Memory {
-    /// The program's side of a view.
+    /// Returns the application's mapping of `view`.
     pub(super) fn of(view: &View) -> Self {
         Self(view.handle())
     }
 
-    /// Loads a byte of a page that the protocol says is open.
+    /// Loads a byte from a page to which the protocol has granted read access.
     pub(super) fn load(&self, address: Address) -> Result<u8, Violation> {
         match self.0.slice::<u8>(offset(address), 1) {
             Ok(bytes) => Ok(bytes[0]),
@@ -38,7 +40,7 @@ impl Memory {
         }
     }
 
-    /// Stores to a byte of a page that the protocol says is open to stores.
+    /// Stores a byte to a page to which the protocol has granted write access.
     pub(super) fn store(&self, address: Address, value: u8) -> Result<(), Violation> {
         match self.0.slice_mut::<u8>(offset(address), 1) {
             Ok(mut bytes) => bytes[0] = value,
@@ -55,6 +57,6 @@ fn offset(address: Address) -> u64 {
 fn access_violation(address: Address, error: &dyn std::error::Error) -> Violation {
     Violation::new(
         "memory",
-        format!("the protocol says that {address} is open, and it is not: {error}"),
+        format!("the protocol granted access to {address}, but the access failed: {error}"),
     )
 }

@@ -1,11 +1,12 @@
-//! Stations that keep a log: when the team begins again, the workers of those that live stay where they are, and their history is
-//! played. The oracles of the new team judge that as they judge all that workers do, and the end must be the same.
+//! Message logging in the simulated team. When the team restarts, the workers of surviving stations
+//! keep their position and their logs are replayed. The oracles of the new epoch check replayed
+//! events like any others, and the final result must be unchanged.
 //!
 //! ```text
-//!   a worker's turn ──► step_log: history, or its wish ──► oracles
-//!                          │ nothing is left, and its memory is open
-//!                          ▼
-//!                       the script's next step ──with others──► wish
+//!   worker runs ──► advance_message_log: replayed or pending event ──► oracles
+//!                      │ no event left, and memory is accessible
+//!                      ▼
+//!                   next step of the script ──if it synchronizes──► submit_to_message_log
 //! ```
 
 use std::collections::BTreeSet;
@@ -25,16 +26,16 @@ use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
 use crate::world::World;
 
-/// Of so many of a hundred stations that live, workers begin anew all the same, as where they spread.
+/// Percentage of surviving stations that roll back anyway, as in shrinking recovery.
 const ROLLBACK_PERCENT: u64 = 15;
 
-/// What is known of logs, however often the team begins.
+/// Message logging state that persists across the team's epochs.
 pub(super) struct MessageLogs {
-    /// Bytes that each may have: some runs exceed that.
+    /// Size limit of each station's log, in bytes. Some runs exceed it.
     max_bytes: u64,
-    /// Stations whose workers are suspended,
+    /// Stations whose workers are suspended for replay.
     suspended: BTreeSet<usize>,
-    /// and those whose process is gone, and its log with it.
+    /// Stations whose log was lost with their process.
     lost: BTreeSet<usize>,
     chance: Random,
     oracle: Determinants,
@@ -59,13 +60,13 @@ impl MessageLogs {
     }
 }
 
-/// Whether another phase begins behind an interval. A team without recovery lines has one for each.
+/// Returns whether a phase ends with `interval`. Without checkpoints, every interval is a phase.
 fn ends_phase(plan: &TeamPlan, interval: usize) -> bool {
     let ends = plan.checkpoints.phase_ends.get(interval).copied();
     ends.unwrap_or(interval < plan.intervals)
 }
 
-/// The phase that an interval is of.
+/// Returns the phase that contains `interval`.
 pub(super) fn phase_of(plan: &TeamPlan, interval: usize) -> u64 {
     (0..interval).filter(|it| ends_phase(plan, *it)).count() as u64
 }
@@ -75,7 +76,7 @@ fn local_workers(plan: &TeamPlan, station: usize) -> Range<usize> {
     first_of(station)..first_of(station + 1)
 }
 
-/// What others notice of a step, beside stores.
+/// Returns the synchronization event that `step` causes, if any.
 fn event(step: Step) -> Option<Event> {
     Some(match step {
         Step::Acquire(lock) => Event::Lock(lock),
@@ -95,7 +96,7 @@ fn address_of(offset: u64) -> Address {
 }
 
 impl World {
-    /// The team has ended: workers stay where they can.
+    /// Suspends the workers that need not roll back at the end of an epoch.
     pub(super) fn suspend_workers(&mut self) {
         let (epoch, logs) = (&mut self.team.epoch, &mut self.team.message_logs);
         logs.suspended.clear();
@@ -111,8 +112,8 @@ impl World {
         }
     }
 
-    /// A team begins, and takes over what stations have kept of the one `before`. Returns `false` if some workers cannot stay after
-    /// all.
+    /// Carries the message logs and suspended workers of the `previous` epoch over into the new
+    /// one. Returns `false` if some suspended workers must roll back after all.
     pub(super) fn resume_logs(&mut self, mut previous: Epoch) -> bool {
         let (plan, epoch, logs) = (
             &self.plan.team,
@@ -161,7 +162,8 @@ impl World {
         can_resume
     }
 
-    /// Has the log do what a worker has done, or wishes. Returns whether nothing is left of that, so that it goes on with its script.
+    /// Executes the next replayed or pending event of a worker. Returns whether none is left, so
+    /// that the worker can continue its script.
     pub(super) fn advance_message_log(&mut self, index: usize) -> Result<bool, Violation> {
         let station = self.team.epoch.workers[index].station;
         let peer = self.peer(station);
@@ -175,7 +177,7 @@ impl World {
             replay::check_hidden(peer.view(), self.plan.team.pages())?;
         }
         if was_suspended && !is_suspended {
-            self.note(format_args!("the workers of station {station} go on"));
+            self.note(format_args!("the workers of station {station} resume"));
             self.wake_workers(station);
         }
         match action {
@@ -189,7 +191,7 @@ impl World {
             }
             message_log::ReplayAction::ArriveAtBarrier { .. } => self.arrive_at_barrier(index)?,
             message_log::ReplayAction::Completed(event, result) => {
-                let how = if is_replay { "once more" } else { "now" };
+                let how = if is_replay { "replayed" } else { "live" };
                 self.note(format_args!(
                     "station {station} worker {index}, {how}: {event:?}"
                 ));
@@ -202,7 +204,8 @@ impl World {
         Ok(false)
     }
 
-    /// A worker is about to take a step, or to come to the barrier if there is none. Returns whether the log does that first.
+    /// Submits a worker's next step, or the barrier if `step` is `None`, to the message log.
+    /// Returns whether this queued an event that the log must execute first.
     pub(super) fn submit_to_message_log(&mut self, index: usize, step: Option<Step>) -> bool {
         let epoch = &mut self.team.epoch;
         let worker = &mut epoch.workers[index];
@@ -236,7 +239,7 @@ impl World {
         true
     }
 
-    /// Tells the oracles what has happened.
+    /// Passes an event that the message log has executed to the oracles.
     fn check_logged_event(
         &mut self,
         index: usize,

@@ -1,4 +1,5 @@
-//! What the stations of a team say to each other, and who goes on when something was heard.
+//! Message delivery between the stations of a team, and the wake-ups of workers that result from
+//! it.
 
 use plurix_memory::View;
 use plurix_protocol::team::{Command, Error, Peer};
@@ -16,7 +17,7 @@ use crate::stats::CoveragePoint;
 use crate::trace::Lane;
 use crate::world::World;
 
-/// Until a worker that was woken looks again, in nanoseconds.
+/// Delay until a woken worker runs, in nanoseconds.
 const WAKE_NS: std::ops::Range<u64> = 100..3_000;
 
 impl World {
@@ -31,7 +32,7 @@ impl World {
         self.schedule_step(worker, span);
     }
 
-    /// Whoever waits at a station looks again.
+    /// Wakes all blocked workers of `station`, so that they retry their steps.
     pub(crate) fn wake_workers(&mut self, station: usize) {
         for worker in 0..self.team.epoch.workers.len() {
             let it = &mut self.team.epoch.workers[worker];
@@ -42,15 +43,15 @@ impl World {
         }
     }
 
-    /// A station of the team, which knows how late it is.
+    /// Returns the peer of `station`, after advancing its clock to the current time.
     pub(super) fn peer(&mut self, station: usize) -> &mut Peer<View> {
         let peer = &mut self.team.epoch.stations[station].peer;
         peer.tick(self.now)
-            .expect("a station may say to itself what it says");
+            .expect("a station accepts its own messages");
         peer
     }
 
-    /// What a station had put off is due.
+    /// Handles the expiry of a peer's timer, which serves the remote requests that it had deferred.
     pub(crate) fn on_peer_timeout(&mut self, epoch: u64, station: usize) -> Result<(), Violation> {
         if epoch != self.team.epoch.number
             || self.is_team_restarting()
@@ -67,7 +68,7 @@ impl World {
         self.flush_peer(station)
     }
 
-    /// Has a station look again in time at what others want of it.
+    /// Schedules a timer for the peer's next timeout, unless an earlier one is pending.
     fn schedule_peer_timeout(&mut self, station: usize) {
         let local = &mut self.team.epoch.stations[station];
         let due = local.peer.next_timeout();
@@ -78,7 +79,8 @@ impl World {
         }
     }
 
-    /// Sends what a station wants to say, and sees whether its barrier has opened.
+    /// Executes the pending commands of a peer, and releases its workers if their barrier has
+    /// opened.
     pub(super) fn flush_peer(&mut self, station: usize) -> Result<(), Violation> {
         while let Some(command) = self.team.epoch.stations[station].peer.poll() {
             match command {
@@ -87,7 +89,10 @@ impl World {
                 }
                 Command::OpenBarrier => {
                     let opened = self.team.epoch.stations[station].peer.open_barrier();
-                    expect_accepted(opened, format_args!("station {station} stays at a barrier"))?;
+                    expect_accepted(
+                        opened,
+                        format_args!("station {station} cannot open a barrier"),
+                    )?;
                 }
                 Command::Load(range) => self.load_from_checkpoint(station, range),
                 Command::Checkpoint {
@@ -167,7 +172,7 @@ impl World {
         self.send(self.team.epoch.connections[&pair], side, message);
     }
 
-    /// A message reaches a station of the team.
+    /// Handles a frame that station `to` receives from station `from`.
     pub(crate) fn on_peer_frame(
         &mut self,
         from: usize,
@@ -177,7 +182,7 @@ impl World {
         self.team.last_active = self.now;
         let message: ToPeer = expect_accepted(
             frame::decode(bytes),
-            format_args!("station {to} cannot read {from}"),
+            format_args!("station {to} cannot decode a frame from {from}"),
         )?;
         self.record_peer_traffic(from, to);
         if self.has_left_team(to) {
@@ -213,13 +218,16 @@ impl World {
             (&result, self.team.epoch.aborted_by)
         {
             let is_right = usize::from(aborter.0) == expected;
-            demand!(is_right, "station {to} thinks that {aborter} gave up");
+            demand!(
+                is_right,
+                "station {to} wrongly blames {aborter} for the abort"
+            );
             self.on_abort_received(to);
             return Ok(());
         }
         expect_accepted(
             result,
-            format_args!("station {to} refuses what {from} says"),
+            format_args!("station {to} rejected a message from {from}"),
         )?;
         self.flush_peer(to)?;
         self.wake_workers(to);
@@ -258,7 +266,7 @@ impl World {
         interval + 1 == self.team.scripts.contributions.len()
     }
 
-    /// Workers of a station go on behind a barrier.
+    /// Resumes the workers of `station` after the barrier that ends `interval`.
     pub(super) fn leave_barrier(
         &mut self,
         station: usize,
@@ -293,7 +301,7 @@ impl World {
 
     pub(super) fn check_coherence(&self) -> Result<(), Violation> {
         if self.plan.team.share_host_memory {
-            // There are none.
+            // Host-shared memory has no cached copies.
             return Ok(());
         }
         let peers = self.team.epoch.stations.iter().map(|station| &station.peer);

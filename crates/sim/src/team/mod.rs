@@ -1,21 +1,22 @@
-//! A team on weak and sequential memory: the real `Peer`s and the real view on its emulated back end, with workers that run
-//! scripts. Its stations have sessions with the page server, as all others have.
+//! Simulation of a team on weak and sequential memory: the real `Peer`s and the real view on its
+//! emulated back end, driven by workers that run scripts. Like all simulated stations, those of a
+//! team have sessions with the page server.
 //!
 //! ```text
-//!   plan: sizes, delays, faults        scripts: free of races, but for one that is planted
+//!   plan: sizes, delays, faults        scripts: race-free, except for one injected race
 //!               |                                  |
 //!               v                                  v
-//!   world: queue of events in virtual time --> worker: load, store, lock, count --> memory
+//!   world: event queue in virtual time --> worker: load, store, lock, add --> memory
 //!     | network                                    |              protocol: Peer
-//!     | page server: keeps recovery lines          v
-//!     | forgery: what must be refused       races: is it free of races?
-//!     v                                     oracles: values, locks, barriers, counters, copies, results
-//!   a station dies --> the team ends --all are members--> the next one begins, from the newest line
+//!     | page server: stores checkpoints            v
+//!     | invalid messages: must be rejected   race detector
+//!     v                                      oracles: values, locks, barriers, counters, ...
+//!   a station fails --> epoch ends --all rejoined--> next epoch, from the latest checkpoint
 //! ```
 //!
-//! The protocol sends nothing twice, and has no state that outlives a team but its logs: so a fault is the end of
-//! the team, or only time. What a team computed in the end must not depend on either. In the seeds with
-//! silent faults, the stations must find out by themselves that the team has ended: see `liveness`.
+//! The protocol never retransmits, and only its message logs outlive a membership epoch. A fault
+//! therefore either ends the epoch or causes a delay, and neither may change the final result. In
+//! seeds with silent faults, the stations must detect failures on their own: see `liveness`.
 
 mod checkpoint_client;
 mod checkpoints;
@@ -63,10 +64,11 @@ use script::{Address, Scripts};
 use snoop::Snoop;
 use worker::{State, Worker};
 
-/// Until a team that has ended begins again, in microseconds.
+/// Delay between the end of an epoch and the team's restart, in microseconds.
 const RESTART_DELAY_US: std::ops::Range<u64> = 10..5_000;
 
-/// What the stations work at together, however often they begin. Nobody works in it if they run transactions.
+/// The state of the simulated team across all its epochs. It has no workers in runs whose stations
+/// execute transactions.
 pub(crate) struct Team {
     scripts: Scripts,
     expected_memory: BTreeMap<Address, u8>,
@@ -76,42 +78,42 @@ pub(crate) struct Team {
     snoop: Snoop,
     timing: Random,
     pub(crate) liveness: Liveness,
-    /// When it did anything last.
+    /// Time of the team's most recent event.
     last_active: Time,
 }
 
-/// One team, from its beginning to its end.
+/// One membership epoch of the team, from its start until a failure or the end of the job.
 struct Epoch {
-    /// How many there were before.
+    /// Number of earlier epochs.
     number: u64,
-    /// What it began from.
+    /// The checkpoint from which the epoch started.
     start: RestorePoint,
     stations: Vec<Station>,
     connections: BTreeMap<[usize; 2], ConnectionId>,
     workers: Vec<Worker>,
     oracles: Oracles,
     race_detector: RaceDetector,
-    /// Who has given up.
+    /// The station that aborted the team, if any.
     aborted_by: Option<usize>,
     has_ended: bool,
-    /// Its stations keep logs.
+    /// Whether message logging is enabled.
     is_logged: bool,
-    /// Two of its stations have been partitioned from each other.
+    /// Whether two stations were partitioned from each other during this epoch.
     was_partitioned: bool,
 }
 
-/// A station's part of a team, and what its program has of its memory.
+/// The state of one station in one epoch.
 struct Station {
     peer: Peer<View>,
     memory: Memory,
     checkpointing: Checkpointing,
-    /// When it looks again at what others want, if that is due some time.
+    /// The time for which the peer's timer is scheduled, if any.
     next_timeout: Option<Time>,
-    /// It has been told that the team has ended.
+    /// Whether the station knows that the team was aborted.
     knows_abort: bool,
-    /// Its failure detection, in the seeds with silent faults.
+    /// Failure detection, only in seeds with silent faults.
     detection: Option<Detection>,
-    /// It takes no further part in this team, although the others may not know that yet.
+    /// Whether the station has left this epoch. The others may not know that yet.
     has_left: bool,
     has_crashed: bool,
 }
@@ -146,7 +148,7 @@ impl Team {
         self.epoch.was_partitioned = true;
     }
 
-    /// The process of a station is gone.
+    /// Records that the process of `station` has exited, and its message log is lost.
     pub(crate) fn forget_log(&mut self, station: usize) {
         self.message_logs.forget(station);
     }
@@ -212,28 +214,29 @@ impl Epoch {
     }
 }
 
-/// Tells a station of its team's regions, and what they begin as.
+/// Adds the team's regions to `peer`, and restores its state if the epoch starts from a checkpoint.
 fn add_regions(peer: &mut Peer<View>, plan: &TeamPlan, start: &RestorePoint) {
     if let Some(sync_state) = &start.sync_state {
         peer.restore(sync_state.clone());
     }
     let mut regions = plan.regions.iter().cloned();
-    assert!(regions.all(|it| peer.add_region(it)), "regions are apart");
+    assert!(regions.all(|it| peer.add_region(it)), "regions overlap");
 }
 
 impl World {
-    /// Whether the stations are a team, rather than run transactions.
+    /// Returns whether the stations run a team rather than transactions.
     pub(crate) fn has_team(&self) -> bool {
         !self.plan.team.worker_stations.is_empty()
     }
 
-    /// Whether a team has ended or is about to, and the next one has not begun: nothing breaks meanwhile.
+    /// Returns whether the epoch has ended or is being aborted, and the next has not begun. No
+    /// faults are injected during that time.
     pub(crate) fn is_team_restarting(&self) -> bool {
         let epoch = &self.team.epoch;
         self.has_team() && (epoch.has_ended || epoch.aborted_by.is_some())
     }
 
-    /// Whether the team has done its work, which is judged then.
+    /// Returns whether the team has finished. Checks the result if it has, and liveness otherwise.
     pub(crate) fn is_team_done(&mut self) -> Result<bool, Violation> {
         let epoch = &self.team.epoch;
         let mut workers = epoch.workers.iter();
@@ -253,7 +256,7 @@ impl World {
         Ok(false)
     }
 
-    /// All have left.
+    /// Runs the final checks after all workers have finished.
     fn check_team_result(&mut self) -> Result<(), Violation> {
         let epoch = &mut self.team.epoch;
         for station in epoch.stations.iter().filter(|it| it.detection.is_none()) {
@@ -285,7 +288,8 @@ impl World {
             self.stats.cover(CoveragePoint::TeamCheckpointRestored);
         }
         let (checkpoint, phase) = (start.number, start.phase);
-        let text = format_args!("team {number} begins from line {checkpoint} in interval {phase}");
+        let text =
+            format_args!("epoch {number} starts from checkpoint {checkpoint} in interval {phase}");
         self.record(EntryKind::Note, text);
         let (plan, heap_bytes) = (&self.plan.team, self.plan.leader.heap_bytes);
         let epoch = Epoch::new(number, plan, heap_bytes, &self.team.scripts, start);
@@ -299,7 +303,7 @@ impl World {
         }
         self.team.epoch.was_partitioned = self.network.has_partition(self.now);
         self.start_detectors();
-        // Workers whose steps are left out do not do the same again.
+        // Message logs cannot be replayed once a mask skips the workers' steps.
         if self.plan.team.message_logging && self.faults_enabled && !self.resume_logs(previous) {
             return self.end_team();
         }
@@ -308,7 +312,7 @@ impl World {
         }
     }
 
-    /// The team ends, if there is one, with all that its stations know; another one begins later.
+    /// Ends the current epoch, if there is one, and schedules the start of the next.
     pub(crate) fn end_team(&mut self) {
         let epoch = &mut self.team.epoch;
         if std::mem::replace(&mut epoch.has_ended, true) {
@@ -323,12 +327,12 @@ impl World {
         self.queue.push(self.now + span, restart);
     }
 
-    /// The program has failed, and is started afresh at all stations.
+    /// Simulates a failure of the program, which restarts from scratch on all stations.
     fn fail_team(&mut self) {
         (0..self.members.len()).for_each(|member| self.crash_member(member));
     }
 
-    /// What breaks in teams alone.
+    /// Injects a team-specific fault.
     pub(crate) fn inject_team_fault(&mut self, fault: Fault) -> Result<(), Violation> {
         let station = self.rng.below(self.members.len() as u64) as usize;
         match fault {
@@ -346,7 +350,7 @@ impl World {
         Ok(())
     }
 
-    /// A station hears what nobody may say. It cannot go on, and so the team cannot.
+    /// Delivers an invalid message to `station`, checks that it is rejected, and fails the team.
     fn inject_invalid_message(&mut self, station: usize) -> Result<(), Violation> {
         let size = self.plan.stations as u64;
         if size < 2 {
@@ -358,7 +362,7 @@ impl World {
             invalid_messages::generate(&mut self.rng, interval, size as u16);
         let result = self.peer(station).handle(from, message);
         self.note(format_args!(
-            "station {station} hears from {from}: {description}: {result:?}"
+            "station {station} receives from {from}: {description}: {result:?}"
         ));
         rejections::expect_rejected(from, description, &result)?;
         self.fail_team();

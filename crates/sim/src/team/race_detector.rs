@@ -1,17 +1,19 @@
-//! Finds data races: two workers touch a byte, one of them stores to it, and neither a barrier nor the
-//! hand-over of a lock orders the two. What such a program loads is anything, so that nothing else that
-//! is found in it counts.
+//! Happens-before data race detector.
+//!
+//! Two workers race if they access the same byte, at least one of them stores, and neither a
+//! barrier nor a lock transfer orders the accesses. The loads of a racy program may return any
+//! value, so other violations found in such a program are meaningless.
 //!
 //! ```text
 //!   worker's clock --release--> lock's clock --acquire--> next worker's clock
 //!          |                                                     |
-//!       store b at 5                              load b: is 5 in my clock? else they race
+//!       store b at 5                              load b: races unless its clock covers 5
 //! ```
 //!
-//! Source: vector clocks (Mattern 1989; Fidge 1988), and an entry for each worker and byte as in Djit+
-//! (Pozniansky and Schuster, "Efficient on-the-fly data race detection in multithreaded C++ programs",
-//! PPoPP 2003). It knows the order in which locks went round in this run: two accesses that they
-//! ordered by chance are not reported.
+//! Source: vector clocks (Mattern 1989; Fidge 1988), with an entry per worker and byte as in Djit+
+//! (Pozniansky and Schuster, "Efficient on-the-fly data race detection in multithreaded C++
+//! programs", PPoPP 2003). The detector sees only the lock order of this run, and does not report
+//! accesses that this order happened to serialize.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -20,7 +22,7 @@ use plurix_wire::SyncId;
 
 use super::script::Address;
 
-/// One access of two that race.
+/// One of the two accesses of a race.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Access {
     pub(super) worker: usize,
@@ -28,11 +30,11 @@ pub(super) struct Access {
     pub(super) is_store: bool,
 }
 
-/// Two accesses that nothing orders.
+/// Two conflicting accesses that are not ordered by happens-before.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Race {
     pub(super) address: Address,
-    /// The region, counted from 0, and the byte's place in it.
+    /// Index of the region that contains the byte. `offset` is relative to this region.
     pub(super) region: usize,
     pub(super) offset: u64,
     pub(super) one: Access,
@@ -61,23 +63,23 @@ impl fmt::Display for Race {
         } = self;
         write!(
             f,
-            "byte {offset} of region {region} ({address}): {one}, {other}, and no barrier or lock is \
+            "byte {offset} of region {region} ({address}): {one}, {other}, with no barrier or lock \
              between them"
         )
     }
 }
 
-/// A clock for each worker.
+/// A vector clock, with one entry per worker.
 type VectorClock = Vec<u64>;
 
-/// When a worker last loaded and stored a byte, by its own clock, and in which interval.
+/// A worker's last load and last store of a byte, each as its own clock value and the interval.
 #[derive(Debug, Clone, Copy, Default)]
 struct LastAccess {
     load: Option<(u64, usize)>,
     store: Option<(u64, usize)>,
 }
 
-/// Watches all accesses of a run.
+/// Tracks all accesses of an epoch.
 #[derive(Debug)]
 pub(super) struct RaceDetector {
     workers: Vec<VectorClock>,
@@ -99,7 +101,7 @@ impl RaceDetector {
         }
     }
 
-    /// A worker has a lock, or sees a flag: what was done before its release was done before now.
+    /// Records a lock acquire or a completed flag wait, which happens after the matching release.
     pub(super) fn acquire(&mut self, worker: usize, lock: SyncId) {
         if let Some(clocks) = self.locks.get(&lock) {
             join(&mut self.workers[worker], clocks);
@@ -111,7 +113,7 @@ impl RaceDetector {
         self.workers[worker][worker] += 1;
     }
 
-    /// All workers have come to a barrier.
+    /// Records that all workers have arrived at a barrier.
     pub(super) fn barrier(&mut self) {
         let mut all = vec![0; self.workers.len()];
         self.workers
@@ -123,7 +125,8 @@ impl RaceDetector {
         }
     }
 
-    /// A worker touches a byte, which is byte `offset` of its region; returns the race that this makes.
+    /// Records an access to the byte at `offset` in `region`. Returns the race that it causes, if
+    /// any.
     pub(super) fn access(
         &mut self,
         access: Access,
@@ -226,7 +229,7 @@ mod tests {
         detector.acquire(1, LOCK);
         assert_eq!(touch(&mut detector, 1, true), None);
         detector.release(1, LOCK);
-        // Behind the release, and before the acquire of another lock.
+        // Acquiring a different lock does not order the access after the release.
         detector.acquire(2, SyncId(1));
         assert!(touch(&mut detector, 2, false).is_some());
         detector.acquire(2, LOCK);

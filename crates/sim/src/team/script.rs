@@ -1,10 +1,11 @@
-//! What the workers of a team do: scripts that are free of races by construction, so that what each
-//! load must find does not depend on who is fast.
+//! Generates the scripts that the workers of a team run. Scripts are race-free by construction, so
+//! the expected result does not depend on the schedule.
 //!
-//! In an interval each byte of a page has a [`Role`]: it belongs to one worker, neighbours to different
-//! ones (false sharing is the rule), or nobody stores to it, or a lock guards it for good. Some pages
-//! have one writer alone for several intervals, and so move to him. Bytes behind these are for
-//! announcements: stored without a lock, and read by others who learn of it under one, or by a flag.
+//! In each interval, every byte of a page has a [`Role`]: it is owned by one worker, read-only, or
+//! permanently guarded by a lock. Adjacent bytes have different owners, so false sharing is the
+//! norm. Some pages have a single writer for several intervals, which triggers home migration. A
+//! separate range of each page carries messages: a producer stores a byte outside any lock, and
+//! publishes it to consumers through a lock or a flag.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,7 @@ use plurix_wire::{PageNumber, SyncId};
 use crate::plan::TeamPlan;
 use crate::random::{Random, RandomStream};
 
-/// A byte of the heap.
+/// The address of a byte in the heap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(super) struct Address {
     pub(super) page: PageNumber,
@@ -29,39 +30,39 @@ impl std::fmt::Display for Address {
     }
 }
 
-/// What a worker does next.
+/// One instruction of a worker's script.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Step {
     Store(Address, u8),
     Load(Address),
-    /// Is lent a byte to be changed, and does not touch it.
+    /// Borrows a byte mutably without accessing it.
     Borrow(Address),
-    /// Loads and adds; under the lock that guards the byte.
+    /// Adds to a byte while holding the lock that guards it.
     Add(Address, u8),
-    /// Adds to a byte of a sequential page, at once, as others may do at the same time.
+    /// Atomically adds to a byte of a sequential page, without a lock.
     RacyAdd(Address, u8),
-    /// Adds to two of them by one instruction.
+    /// Atomically adds to two bytes of sequential pages in one instruction.
     RacyAddPair([Address; 2], u8),
-    /// Loads such a byte.
+    /// Loads a byte that other workers may be adding to concurrently.
     RacyLoad(Address),
     Acquire(SyncId),
     Release(SyncId),
-    /// Loads what says whether something was announced; under its lock.
+    /// Loads the ready byte of a message while holding its lock.
     LoadReady(Address),
-    /// Loads what was announced, if it was.
+    /// Loads a message if the preceding `LoadReady` found it published.
     LoadIfReady(Address),
-    /// Raises a flag, for others to go on.
+    /// Sets a flag, which releases the workers that wait for it.
     SetFlag(SyncId),
-    /// Waits for a flag that this worker raises.
+    /// Waits for a flag that the given worker sets.
     WaitFlag(SyncId, usize),
     FetchAdd(SyncId, u64),
     Prefetch(PageRange),
-    /// Does nothing that others could see.
+    /// Computes locally for the given time.
     Compute(Span),
 }
 
 impl Step {
-    /// Whether it may find what others do at the same time.
+    /// Returns whether the step may race with steps of other workers.
     pub(super) fn is_racy(self) -> bool {
         matches!(
             self,
@@ -75,44 +76,45 @@ impl Step {
             Self::Load(_) => "load",
             Self::Borrow(_) => "borrow",
             Self::Add(..) => "add",
-            Self::RacyAdd(..) => "add freely",
-            Self::RacyAddPair(..) => "add to both",
-            Self::RacyLoad(_) => "load freely",
+            Self::RacyAdd(..) => "racy add",
+            Self::RacyAddPair(..) => "racy add pair",
+            Self::RacyLoad(_) => "racy load",
             Self::Acquire(_) => "acquire",
             Self::Release(_) => "release",
-            Self::LoadReady(_) => "ask",
-            Self::LoadIfReady(_) => "heed",
-            Self::SetFlag(_) => "raise",
-            Self::WaitFlag(..) => "await",
-            Self::FetchAdd(..) => "count",
+            Self::LoadReady(_) => "load ready",
+            Self::LoadIfReady(_) => "load if ready",
+            Self::SetFlag(_) => "set flag",
+            Self::WaitFlag(..) => "wait flag",
+            Self::FetchAdd(..) => "fetch add",
             Self::Prefetch(_) => "prefetch",
             Self::Compute(_) => "compute",
         }
     }
 }
 
-/// Two workers that touch a byte in one interval, with nothing that orders them.
+/// A deliberate data race: two workers access one byte in the same interval without
+/// synchronization.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct InjectedRace {
     pub(super) interval: usize,
     pub(super) address: Address,
-    /// Stores.
+    /// The worker that stores.
     pub(super) one: usize,
-    /// Stores, too, or loads.
+    /// The worker that either stores or loads.
     pub(super) other: usize,
 }
 
-/// What all workers do, in all intervals, and what comes of it.
+/// The scripts of all workers for all intervals.
 #[derive(Debug)]
 pub(super) struct Scripts {
-    /// By worker and interval. In the last one everything is read.
+    /// Indexed by worker and interval. The last interval reads back all written bytes.
     pub(super) steps: Vec<Vec<Vec<Step>>>,
-    /// What each station brings to the barrier at the end of an interval.
+    /// Each station's contribution to the barrier, indexed by interval and station.
     pub(super) contributions: Vec<Vec<Option<Vec<u8>>>>,
     pub(super) race: Option<InjectedRace>,
 }
 
-/// Who may do what with a byte in an interval.
+/// The access rule of a byte during one interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Role {
     Guarded(SyncId),
@@ -120,17 +122,18 @@ enum Role {
     Constant,
 }
 
-/// How a page is shared out in an interval.
+/// How the bytes of a page are divided among the workers during one interval.
 #[derive(Debug, Clone, Copy)]
 enum SharingPattern {
-    /// Neighbouring bytes are different workers'.
+    /// Adjacent bytes belong to different workers.
     Interleaved(usize),
-    /// One worker stores, others load what it does not store.
+    /// One worker writes, and the others read the bytes that it does not write.
     SingleWriter(usize),
     Constant,
 }
 
-/// Offsets that are used: some lines from the beginning, and the end.
+/// Maps an index to one of the page offsets in use: the start of the page, the first cache line
+/// boundary, and the end of the page.
 fn nth_offset(index: u64) -> u16 {
     (match index {
         0..24 => index,
@@ -139,16 +142,16 @@ fn nth_offset(index: u64) -> u16 {
     }) as u16
 }
 const OFFSETS: u64 = 48;
-/// Announcements are here, each with what says so behind it.
+/// Page offset of the messages. Each message byte is followed by a slot for its ready byte.
 const MESSAGES_OFFSET: u16 = 2048;
 const INJECTED_RACE_OFFSET: u16 = 3000;
-/// Bytes of sequential pages that all may add to at any time.
+/// Page offset of the bytes of sequential pages that any worker may add to at any time.
 const RACY_OFFSET: u16 = 3200;
 const RACY_BYTES: u64 = 3;
 const COUNTERS: u64 = 2;
-/// Where stations keep logs, so many of a hundred intervals have no races.
+/// Percentage of intervals that have no racy steps when message logging is enabled.
 const RACE_FREE_PERCENT: u64 = 80;
-/// The first flag.
+/// Id of the first flag.
 const FIRST_FLAG: u32 = 1000;
 
 impl Scripts {
@@ -156,7 +159,8 @@ impl Scripts {
         Generator::new(seed, plan).generate()
     }
 
-    /// What is in memory in the end, whoever was fast: the workers of an interval one after the other.
+    /// Computes the schedule-independent final memory by running the workers of each interval
+    /// serially.
     pub(super) fn expected_memory(
         &self,
         takes_part: impl Fn(usize) -> bool,
@@ -199,13 +203,13 @@ struct Generator<'a> {
     patterns: Vec<SharingPattern>,
     message_count: u16,
     scripts: Scripts,
-    /// Workers do not race in this interval.
+    /// Whether the current interval has no racy steps.
     is_race_free: bool,
-    /// Told in this interval: where, by what byte, under which lock.
+    /// Messages published under a lock in this interval: message, ready byte and lock.
     lock_messages: Vec<(Address, Address, SyncId)>,
-    /// Told in this interval: where, by which flag, by whom.
+    /// Messages published with a flag in this interval: message, flag and producer.
     flag_messages: Vec<(Address, SyncId, usize)>,
-    /// The same, of the intervals before.
+    /// Messages published with a flag in earlier intervals.
     earlier_flag_messages: Vec<(Address, SyncId, usize)>,
 }
 
@@ -291,8 +295,8 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// Whether a page has bytes that locks guard, and announcements; such a page has seldom one writer
-    /// alone.
+    /// Returns whether `page` has lock-guarded bytes and messages. Such a page rarely has a single
+    /// writer.
     fn is_guarded(page: PageNumber) -> bool {
         page.0.is_multiple_of(3)
     }
@@ -314,7 +318,7 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// A byte that is fit for something, near a random one, if there is one in its page.
+    /// Picks a byte of a random page whose role satisfies `accepts`, if that page has one.
     fn pick_address(&mut self, accepts: impl Fn(Role) -> bool) -> Option<Address> {
         let page = self.random.below(self.pages.len() as u64) as usize;
         let start = self.random.below(OFFSETS);
@@ -342,7 +346,7 @@ impl<'a> Generator<'a> {
                 self.push_sequence(worker, race.is_none(), &mut steps);
             }
         }
-        // Whoever has a page alone mostly stores to it, so that it moves.
+        // The single writer of a page usually stores to it, so that its home migrates.
         for page in 0..self.pages.len() {
             let is_sole =
                 matches!(self.patterns[page], SharingPattern::SingleWriter(sole) if sole == worker);
@@ -369,7 +373,7 @@ impl<'a> Generator<'a> {
         steps
     }
 
-    /// Some steps that belong together; without locks unless the worker `may_sync`.
+    /// Appends a random sequence of related steps, which synchronize only if `may_sync` is set.
     fn push_sequence(&mut self, worker: usize, may_sync: bool, steps: &mut Vec<Step>) {
         match self.random.below(100) {
             0..30 => {
@@ -410,7 +414,7 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// What only sequential pages allow: to race.
+    /// Returns a racy step, which is allowed only on sequential pages.
     fn racy_step(&mut self) -> Step {
         let [one, other] = [(); 2].map(|()| Address {
             page: self.random.pick(&self.sequential),
@@ -424,7 +428,7 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// Additions under a lock, or under two of which the lower one is taken first.
+    /// Appends additions under one lock, or under two locks that are acquired in ascending order.
     fn push_critical_section(&mut self, steps: &mut Vec<Step>) {
         let mut locks = vec![self.random.below(self.plan.locks) as u32];
         if self.random.chance(30) {
@@ -444,7 +448,7 @@ impl<'a> Generator<'a> {
         steps.extend(releases.map(|lock| Step::Release(SyncId(*lock))));
     }
 
-    /// Stores, and says so under a lock.
+    /// Appends steps that store a message and then set its ready byte under a lock.
     fn publish_under_lock(&mut self, steps: &mut Vec<Step>) {
         let pages = self.pages.iter().copied();
         let pages: Vec<_> = pages.filter(|page| Self::is_guarded(*page)).collect();
@@ -470,7 +474,7 @@ impl<'a> Generator<'a> {
         ]);
     }
 
-    /// Stores, and raises a flag.
+    /// Appends steps that store a message and then set a flag.
     fn publish_with_flag(&mut self, worker: usize, steps: &mut Vec<Step>) {
         if self.message_count >= 200 {
             return;
@@ -485,8 +489,8 @@ impl<'a> Generator<'a> {
         steps.extend([Step::Store(address, value), Step::SetFlag(flag)]);
     }
 
-    /// Waits for a flag. Its worker comes before this one or is this one, so that none wait for each
-    /// other.
+    /// Appends steps that wait for a flag and load its message. The producer is this worker or one
+    /// that was generated earlier, which rules out deadlock.
     fn consume_with_flag(&mut self, steps: &mut Vec<Step>) {
         let is_old = self.flag_messages.is_empty() || self.random.chance(20);
         let flag_messages = if is_old {
@@ -514,7 +518,7 @@ impl<'a> Generator<'a> {
         ]);
     }
 
-    /// Loads from one page after the other.
+    /// Appends one load from each page, in ascending order.
     fn scan_pages(&mut self, worker: usize, steps: &mut Vec<Step>) {
         for page in 0..self.pages.len() {
             let mut offsets = (0..OFFSETS).map(nth_offset);
@@ -529,7 +533,7 @@ impl<'a> Generator<'a> {
         }
     }
 
-    /// In the end the first worker of each station loads whatever anybody stored to.
+    /// Appends a final interval in which the first worker of each station loads every written byte.
     fn read_all(&mut self) {
         let addresses: BTreeSet<Address> =
             self.scripts.expected_memory(|_| true).into_keys().collect();

@@ -1,8 +1,8 @@
-//! A page server that hears what stations send each other: pages go as datagrams, which reach whom they are for, the page
-//! server, both or nobody, soon or late.
+//! Simulates a page server that snoops on the traffic between stations. Pages travel as datagrams,
+//! and each is independently delayed or lost on its way to the destination and to the page server.
 //!
-//! What is lost must make no difference but in time. The oracles of lines see whether a page was taken that had been heard
-//! before it changed.
+//! Loss may affect only timing. The checkpoint oracles detect a snooped page that is used in a
+//! checkpoint although it has changed since.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -21,7 +21,7 @@ use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
 use crate::world::World;
 
-/// A digest that nobody forges here.
+/// Computes a non-cryptographic page digest, which suffices because the simulation has no attacker.
 pub(super) fn digest(bytes: &PageBytes) -> Digest {
     let mut hasher = DefaultHasher::new();
     bytes.hash(&mut hasher);
@@ -30,16 +30,16 @@ pub(super) fn digest(bytes: &PageBytes) -> Digest {
     Digest(digest)
 }
 
-/// What is under way as datagrams.
+/// The page datagrams in flight.
 pub(super) struct Snoop {
     chance: Random,
-    /// What the page server will have heard, and when.
+    /// Datagrams for the page server, with their arrival times.
     snooped: Vec<(Time, SnoopedPage)>,
-    /// The team that the rest is of.
+    /// The epoch to which `framings` and `received` belong.
     epoch: u64,
-    /// By station, and the other one.
+    /// Framing state, keyed by local and remote station.
     framings: BTreeMap<[usize; 2], SnoopFraming>,
-    /// What a station will have heard, and when.
+    /// Datagrams for each station, with their arrival times.
     received: BTreeMap<(usize, PageNumber, Digest), (Time, Bytes)>,
 }
 
@@ -63,14 +63,14 @@ impl Snoop {
         self.framings.entry(pair).or_default()
     }
 
-    /// When a datagram arrives, if it does.
+    /// Returns the arrival time of a datagram, or `None` if it is lost.
     fn arrival(&mut self, now: Time, plan: &SnoopPlan) -> Option<Time> {
         let is_lost = self.chance.chance(plan.lost_percent);
         let delay = self.chance.micros(plan.delay_us.clone());
         (!is_lost).then(|| now + delay)
     }
 
-    /// The pages of a message leave as datagrams.
+    /// Sends `pages` as datagrams to station `to` and to the page server.
     fn multicast(&mut self, now: Time, plan: &SnoopPlan, to: usize, pages: &Pages) {
         for (page, bytes) in pages.iter() {
             let Some(bytes) = bytes else { continue };
@@ -93,7 +93,7 @@ impl Snoop {
 }
 
 impl World {
-    /// Sends a message from one station to another, and its pages as datagrams if the page server listens.
+    /// Sends a message between stations. If snooping is enabled, its pages travel as datagrams.
     pub(super) fn send_with_datagrams(&mut self, [from, to]: [usize; 2], message: &ToPeer) {
         let (now, epoch) = (self.now, self.team.epoch.number);
         let Some(plan) = &self.plan.team.snoop else {
@@ -109,7 +109,8 @@ impl World {
         self.send_to_peer([from, to], &message);
     }
 
-    /// The messages that a station can take now that something has come from another one.
+    /// Passes a received message through the snoop framing, and returns the messages that are now
+    /// complete.
     pub(super) fn reassemble(
         &mut self,
         [from, to]: [usize; 2],
@@ -128,7 +129,7 @@ impl World {
         let retransmits = framing.handle(Rank(from as u16), message);
         let retransmits = expect_accepted(
             retransmits,
-            format_args!("station {to} refuses a parcel of {from}"),
+            format_args!("station {to} rejected a snoop message from {from}"),
         )?;
         let complete = std::iter::from_fn(|| {
             framing.next_message(|page, digest| {
@@ -154,7 +155,7 @@ impl World {
         Ok(complete)
     }
 
-    /// The page server has heard what has arrived by now.
+    /// Passes all datagrams that have reached the page server by now to the leader.
     pub(super) fn deliver_snooped_pages(&mut self) -> Result<(), Violation> {
         let now = self.now;
         let snooped = &mut self.team.snoop.snooped;

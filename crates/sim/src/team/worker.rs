@@ -1,12 +1,12 @@
-//! One step of a worker: what a thread of the program would do, with the protocol asked first wherever
-//! a page could be closed.
+//! Executes a worker's script one step at a time, as an application thread would. The worker calls
+//! the protocol before every access that could cause a page fault.
 //!
 //! ```text
-//!   Runs ──step──► Runs      (later: it thinks)
+//!   Runnable ──step──► Runnable      (after a think time)
 //!    │ ▲
-//!    │ └── a message was handled here, or somebody here gave a lock back or raised a flag
-//!    └── the protocol says: not now ──► Waits
-//!   end of the script ──► AtBarrier ──released──► Runs the next one
+//!    │ └── the station handled a message, or a local worker released a lock or set a flag
+//!    └── the protocol cannot complete the step yet ──► Blocked
+//!   end of the interval ──► AtBarrier ──released──► Runnable in the next interval
 //! ```
 
 use std::fmt;
@@ -26,21 +26,22 @@ use crate::world::World;
 
 const ORACLE: &str = "script";
 
-/// Where a worker stands.
+/// The execution state of a worker.
 #[derive(Debug)]
 pub(super) struct Worker {
     pub(super) station: usize,
     pub(super) interval: usize,
-    /// How many steps of the interval it has done.
+    /// Index of the next step in the current interval.
     pc: usize,
     pub(super) state: State,
     held: Vec<SyncId>,
     ticket: Option<Ticket>,
-    /// What it last asked for was announced.
+    /// Whether the last `LoadReady` found its message published.
     saw_ready: bool,
-    /// What it may have stored to since its last release or acquire, if its station keeps a log.
+    /// With message logging, the ranges that the worker may have written since its last release or
+    /// acquire.
     pub(super) borrowed: BorrowedRanges,
-    /// The log is told that the step which it is about to take is a race.
+    /// Whether the next step has already been reported to the message log as a race.
     pub(super) is_racing: bool,
 }
 
@@ -52,19 +53,19 @@ pub(super) enum State {
     Done,
 }
 
-/// What came of a step.
+/// The result of executing a step.
 enum StepResult {
     Done,
-    /// Done, after so long.
+    /// The step completes after this duration.
     DoneAfter(Span),
-    /// Not now.
+    /// The step cannot complete yet, and must be retried.
     Blocked,
-    /// Whoever waits here for a lock or a flag must look again.
+    /// The step completed, and may have unblocked local workers that wait for a lock or a flag.
     DoneAndWake,
 }
 
 impl Worker {
-    /// This worker, which begins with this interval.
+    /// Creates a worker on `station` that starts in `interval`.
     pub(super) fn new(station: usize, interval: usize) -> Self {
         Self {
             station,
@@ -79,13 +80,15 @@ impl Worker {
         }
     }
 
-    /// Is where a worker of the team before was in its script. Its history brings the team there.
+    /// Adopts the script position of `old`, a suspended worker of the previous epoch. Replaying its
+    /// log brings the team up to that position.
     pub(super) fn restore_position(&mut self, old: &mut Self) {
         (self.pc, self.saw_ready, self.is_racing) = (old.pc, old.saw_ready, old.is_racing);
         self.borrowed = std::mem::take(&mut old.borrowed);
     }
 
-    /// The team's next interval begins. With a log that may be history to this worker, which goes by answers.
+    /// Enters the next interval. With message logging, the barrier may be a replayed one, so only
+    /// [`Self::apply_event_result`] resets the script position.
     pub(super) fn next_interval(&mut self, is_logged: bool) {
         self.interval += 1;
         self.state = State::Runnable;
@@ -94,7 +97,7 @@ impl Worker {
         }
     }
 
-    /// The log has done what it wished, if anything.
+    /// Advances the script position if the message log has completed this worker's pending event.
     pub(super) fn apply_event_result(&mut self, result: Option<EventResult>) {
         match result {
             Some(EventResult::Gathered(_)) => self.pc = 0,
@@ -116,13 +119,13 @@ impl fmt::Display for Worker {
         } = self;
         write!(
             f,
-            "station {station} interval {interval} step {pc} {state:?} with {held:?}"
+            "station {station} interval {interval} step {pc} {state:?} holding {held:?}"
         )
     }
 }
 
 impl World {
-    /// A worker does its next step, if it can.
+    /// Executes the next step of a worker if it is runnable.
     pub(crate) fn run_worker(&mut self, epoch: u64, index: usize) -> Result<(), Violation> {
         if epoch != self.team.epoch.number || self.is_team_restarting() {
             return Ok(());
@@ -134,7 +137,7 @@ impl World {
         }
         let is_logged = self.team.epoch.is_logged;
         if is_logged && !self.faults_enabled {
-            // Steps are left out from here on, which no log could follow.
+            // The mask skips all further steps, which a message log could not replay.
             self.end_team();
             return Ok(());
         }
@@ -186,13 +189,13 @@ impl World {
         self.flush_peer(self.team.epoch.workers[index].station)
     }
 
-    /// Whether a worker's script is run at all.
+    /// Returns whether the mask includes the station of `worker`.
     fn takes_part(&self, worker: usize) -> bool {
         self.mask
             .has_station(self.plan.team.worker_stations[worker])
     }
 
-    /// Steps that a mask leaves out; what a worker holds it gives back nevertheless.
+    /// Returns whether the mask skips `step`. A worker always releases the locks that it holds.
     fn is_step_skipped(&self, index: usize, step: Step) -> bool {
         let worker = &self.team.epoch.workers[index];
         match step {
@@ -259,7 +262,7 @@ impl World {
         }
     }
 
-    /// A worker asks something of its station, which that may not refuse.
+    /// Calls the worker's peer, and treats any error as a violation.
     fn call_peer<R>(
         &mut self,
         index: usize,
@@ -270,11 +273,11 @@ impl World {
         let result = call(self.peer(station));
         expect_accepted(
             result,
-            format_args!("worker {index} may not {}", step.name()),
+            format_args!("worker {index}: {} failed", step.name()),
         )
     }
 
-    /// Whether a page is open to a worker; asks for it if it is not.
+    /// Returns whether the page has the required access, and requests it from the protocol if not.
     fn ensure_access(
         &mut self,
         index: usize,
@@ -303,7 +306,7 @@ impl World {
         self.load_and_check(index, address).map(Some)
     }
 
-    /// Loads from a page that is open.
+    /// Loads a byte from an accessible page, and checks it against the value oracle.
     fn load_and_check(&self, index: usize, address: Address) -> Result<u8, Violation> {
         let station = &self.team.epoch.stations[self.team.epoch.workers[index].station];
         let found = station.memory.load(address)?;
@@ -318,8 +321,8 @@ impl World {
         Ok(found)
     }
 
-    /// Adds to bytes, once all of their pages are open to stores at one time: what the processor does with one
-    /// instruction, it begins anew after each fault.
+    /// Adds to all `addresses` once their pages are writable simultaneously, as a processor
+    /// restarts an instruction after each page fault.
     fn racy_add(
         &mut self,
         index: usize,
@@ -373,7 +376,7 @@ impl World {
         Ok(StepResult::Done)
     }
 
-    /// Tells the detector of races.
+    /// Passes an access to the race detector, and checks any race that it reports.
     fn detect_race(
         &mut self,
         index: usize,
@@ -405,7 +408,7 @@ impl World {
         Ok(())
     }
 
-    /// Of bytes that are raced for, anything may be found.
+    /// Returns `false` for the byte of the injected race, which may hold any value.
     fn has_defined_value(&self, address: Address) -> bool {
         self.team
             .scripts
@@ -507,10 +510,10 @@ impl World {
         Ok(StepResult::Done)
     }
 
-    /// A worker has come to the end of its interval; the last one of a station makes it arrive.
+    /// Moves a worker to the barrier. A station arrives when the last of its workers has.
     pub(super) fn arrive_at_barrier(&mut self, index: usize) -> Result<(), Violation> {
         let worker = &mut self.team.epoch.workers[index];
-        demand!(worker.held.is_empty(), "{worker} at a barrier");
+        demand!(worker.held.is_empty(), "{worker} holds locks at a barrier");
         worker.state = State::AtBarrier;
         let (station, interval) = (worker.station, worker.interval);
         if self.team.epoch.oracles.barriers.arrived(index) {
@@ -537,7 +540,7 @@ impl World {
         let arrived = self.team.epoch.stations[station]
             .peer
             .arrive(contribution, kind);
-        expect_accepted(arrived, format_args!("station {station} may not arrive"))?;
+        expect_accepted(arrived, format_args!("station {station} cannot arrive"))?;
         self.flush_peer(station)
     }
 }

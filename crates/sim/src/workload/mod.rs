@@ -1,10 +1,12 @@
-//! What a station's program does: scripts of reads and writes. Registers get values that are unique
-//! in the run, so that what was read tells who wrote it; accounts and counters get sums.
+//! The workload of a station's program: random scripts of reads and writes.
+//!
+//! A register is an 8-byte word. Each write to a register stores a value that is unique in the run,
+//! so every read identifies its writer. Accounts and counters hold sums instead.
 //!
 //! ```text
-//!   pages 0..40       44..52     56        57               58
-//!   registers         accounts   counter   a line for each  few lines,
-//!                                          station          overwritten
+//!   pages 0..40    44..52     56        57               58
+//!   registers      accounts   counter   one cache line   cache lines for
+//!                                       per station      blind writes
 //! ```
 
 mod scripts;
@@ -18,21 +20,21 @@ use crate::plan::Workload;
 use crate::random::Random;
 pub(crate) use scripts::ScriptKind;
 
-/// Bytes of a register.
+/// Size of a register.
 pub(crate) const REGISTER_BYTES: u64 = 8;
-/// The longest blind write or read of a range, in bytes.
+/// Maximum length of a range read or a blind write.
 const RANGE_BYTES_MAX: u64 = 200;
 
-/// One step of a transaction. Offsets are those of the heap, in bytes.
+/// One step of a transaction. Offsets are heap offsets in bytes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Reads a range.
     Read(Range<u64>),
     /// Reads a register and writes a new value.
     Modify(u64),
-    /// Opens a register for writing and writes what is there.
+    /// Opens a register for writing and writes back its current value.
     SilentStore(u64),
-    /// Writes a new value into a register, then the old one again.
+    /// Writes a new value to a register and then restores the old one.
     WriteAndRestore(u64),
     /// Overwrites a range without reading it.
     BlindWrite(Range<u64>),
@@ -40,31 +42,31 @@ pub(crate) enum Step {
     Add(u64, i64),
     /// Adds the number in a register to the total of this attempt.
     AddToTotal(u64),
-    /// The total must be that of all accounts.
+    /// Checks the total of this attempt against the bank invariant.
     CheckTotal,
-    /// Does nothing for a while.
+    /// Pauses for the given time.
     Think(Span),
-    /// Asks for so many pages from one on.
+    /// Prefetches pages: `(first, count)`.
     Prefetch(PageNumber, u32),
 }
 
-/// Whose script it is.
+/// The station for which a script is generated.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Author {
     /// The index of the station.
     pub(crate) index: usize,
-    /// Whether it may write.
+    /// Whether the station may write.
     pub(crate) writes: bool,
-    /// Whether it has never run any.
+    /// Whether this is the station's first transaction.
     pub(crate) is_first: bool,
 }
 
-/// One transaction; run again with new values when it is refused.
+/// The steps of one transaction. If it is rejected, it is retried with new values.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Script {
     pub(crate) kind: ScriptKind,
     pub(crate) steps: Vec<Step>,
-    /// The program changes its mind at the end.
+    /// Whether the program aborts the transaction after the last step.
     pub(crate) abort: bool,
 }
 
@@ -86,8 +88,8 @@ impl Script {
         }
     }
 
-    /// One increment, for the time after the faults: everybody must get it done. Who never writes
-    /// reads.
+    /// Returns the minimal transaction that every station must complete after faults have ended:
+    /// one register update, or one read if the station never writes.
     pub(crate) fn liveness_probe(workload: &Workload, author: Author, random: &mut Random) -> Self {
         let at = random_register(workload, random);
         let step = match author.writes {
@@ -129,7 +131,8 @@ fn random_register(workload: &Workload, random: &mut Random) -> u64 {
     page + line + random.below(workload.registers) * REGISTER_BYTES
 }
 
-/// A register, or sometimes a longer range that begins there and may leave its page.
+/// Returns the range of a register, or sometimes a longer range that starts within it and may cross
+/// a page boundary.
 fn random_range(workload: &Workload, random: &mut Random) -> Range<u64> {
     let start = random_register(workload, random);
     if random.chance(70) {
@@ -145,13 +148,13 @@ fn random_range(workload: &Workload, random: &mut Random) -> Range<u64> {
     range
 }
 
-/// The value that a step writes: unique in the run.
+/// Returns the value that a step writes, which is unique in the run.
 pub(crate) fn unique_value(member: usize, attempt: u64, step: usize) -> [u8; 8] {
     let number = (member as u64 + 1) << 48 | attempt << 8 | step as u64;
     number.to_le_bytes()
 }
 
-/// The bytes of a blind write of `length`: the value, over and over.
+/// Returns the data of a blind write: `value` repeated to `length` bytes.
 pub(crate) fn fill(value: [u8; 8], length: usize) -> Vec<u8> {
     value.iter().copied().cycle().take(length).collect()
 }

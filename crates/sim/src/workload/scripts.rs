@@ -1,4 +1,4 @@
-//! The kinds of scripts, each a small program of its own. A seed runs a few of them side by side.
+//! The kinds of transaction scripts. A seed runs one kind or a mix of several.
 
 use plurix_wire::{CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, PAGE_BYTES};
 
@@ -7,12 +7,12 @@ use crate::named_enum::named;
 use crate::plan::Workload;
 use crate::random::Random;
 
-/// Where the accounts begin, the counter is, each station has a line, and few lines are overwritten.
+/// Heap offset of the first account. The following constants locate the data of the other scripts.
 const BANK_OFFSET: u64 = 44 * PAGE_BYTES as u64;
 const COUNTER_OFFSET: u64 = 56 * PAGE_BYTES as u64;
 const STATION_LINES_OFFSET: u64 = 57 * PAGE_BYTES as u64;
 const BLIND_OFFSET: u64 = 58 * PAGE_BYTES as u64;
-/// The lines that blind writers share.
+/// Number of cache lines that the blind writers share.
 const BLIND_LINES: u64 = 3;
 
 named! {
@@ -20,34 +20,34 @@ named! {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
 pub(crate) enum ScriptKind {
     ALL {
-        /// Anything on random registers.
+        /// Random reads and writes of random registers.
         #[default]
         Registers = "registers",
-        /// Transfers between accounts, and readers of all of them.
+        /// Transfers between accounts, and audits that read all accounts.
         Bank = "bank",
-        /// Half of the stations read much and slowly, the others write little and often.
+        /// Half of the stations run long, slow reads, and the others run short, frequent updates.
         LongReaders = "long-readers",
-        /// Few lines are overwritten without being read.
+        /// Blind writes to a few shared cache lines.
         BlindLines = "blind-lines",
-        /// What is written is what was there.
+        /// Writes that leave the value unchanged.
         SilentStores = "silent-stores",
-        /// Each station writes a line of its own, all of one page.
+        /// Each station writes its own cache line of one shared page.
         MergingWriters = "merging-writers",
-        /// Everybody counts in one place.
+        /// All stations increment one counter.
         HotCounter = "hot-counter",
-        /// One in ten writes.
+        /// One transaction in ten writes.
         ReadMostly = "read-mostly",
     }
 }
 }
 
 impl ScriptKind {
-    /// Whether every value in whole registers tells who wrote it.
+    /// Returns whether every register value that the script writes identifies its writer.
     pub(crate) fn writes_unique_values(self) -> bool {
         !matches!(self, Self::Bank | Self::BlindLines | Self::HotCounter)
     }
 
-    /// The steps of one transaction.
+    /// Generates the steps of one transaction.
     pub(super) fn steps(
         self,
         workload: &Workload,
@@ -91,7 +91,7 @@ fn account(workload: &Workload, number: u64) -> u64 {
     BANK_OFFSET + number * workload.account_stride
 }
 
-/// Moves money between pairs of accounts; sometimes looks at all of them afterwards.
+/// Transfers money between pairs of accounts, and sometimes audits all accounts afterward.
 fn transfers(workload: &Workload, random: &mut Random) -> Vec<Step> {
     let mut steps = Vec::new();
     for _ in 0..random.within(1..4) {
@@ -120,7 +120,7 @@ fn audit(workload: &Workload, random: &mut Random) -> Vec<Step> {
     steps
 }
 
-/// Sometimes a pause, the more likely the higher the weight.
+/// Returns a think step with a probability of `10 * weight` percent.
 fn pause(workload: &Workload, weight: u64, random: &mut Random) -> Option<Step> {
     let thinks = random.chance(10 * weight);
     thinks.then(|| Step::Think(random.micros(workload.think_us.clone())))
@@ -140,7 +140,7 @@ fn blind_cache_line(line: u64) -> std::ops::Range<u64> {
     at..at + CACHE_LINE_BYTES as u64
 }
 
-/// Overwrites parts of the lines, whoever else does.
+/// Generates blind writes to random ranges of the shared cache lines.
 fn blind_writes(random: &mut Random) -> Vec<Step> {
     let end = BLIND_LINES * CACHE_LINE_BYTES as u64;
     let one = |random: &mut Random| {
@@ -164,7 +164,7 @@ fn silent_stores(workload: &Workload, random: &mut Random) -> Vec<Step> {
     (0..random.within(1..6)).map(|_| one(random)).collect()
 }
 
-/// Writes into the station's own line.
+/// Generates writes to the station's own cache line.
 fn write_own_cache_line(index: usize, random: &mut Random) -> Vec<Step> {
     let line = index as u64 % CACHE_LINES_PER_PAGE as u64;
     let at = STATION_LINES_OFFSET + line * CACHE_LINE_BYTES as u64;

@@ -1,12 +1,14 @@
-//! Keeps the chain of images short: pages that an old image still serves are carried into the new
-//! one, until nothing needs the old one and it is removed.
+//! Compacts the chain of incremental checkpoint files. Live pages of an old file are copied into
+//! the file being written, until the old file is unused and can be removed.
 //!
-//! As the cleaner of a log-structured file system (Rosenblum and Ousterhout 1992), it empties the
-//! image with the smallest share of live pages. It begins when the chain has twice as many pages as
-//! the heap, so that what it carries is no more than what it frees, or when there are too many images.
-//! A large image that is mostly dead is emptied in any case: discarded pages stay live as entries
-//! without bytes, so counting pages would never free their old contents.
-//! One checkpoint carries a bounded number of pages: nobody waits for a large image to be emptied.
+//! Like the cleaner of a log-structured file system (Rosenblum and Ousterhout 1992), compaction
+//! picks the file with the lowest fraction of live pages. It starts when the chain holds twice as
+//! many pages as the heap, so it never copies more than it frees, or when the chain has too many
+//! files.
+//!
+//! A large file that is mostly dead is always compacted: discarded pages remain live as entries
+//! without data, so page counts alone would never free their old contents. Each checkpoint copies a
+//! bounded number of pages, so compacting a large file does not delay it.
 
 use std::sync::RwLock;
 
@@ -20,16 +22,16 @@ use crate::disk::Files;
 use crate::error::CheckpointError;
 use crate::manifest::{FileRecord, Manifest};
 
-/// Images of a chain beyond which the smallest are merged.
+/// Chain length at which the smallest files are merged.
 const FILES_MAX: usize = 32;
-/// Pages that a chain may have beyond twice those of the heap.
+/// Number of pages by which the chain may exceed twice its live pages.
 const SLACK_PAGES: u64 = 4096;
-/// Bytes that an image may have beyond four times those of its live pages.
+/// Number of bytes by which a file may exceed four times its live bytes.
 const SLACK_BYTES: u64 = 16 << 20;
-/// Pages that a checkpoint may carry beyond twice those that changed.
+/// One checkpoint may relocate this many pages plus twice the number of changed pages.
 const BUDGET_PAGES: u64 = 1024;
 
-/// Carries pages into the image being written; returns how many.
+/// Copies live pages from old files into `writer`. Returns the number of pages copied.
 pub(super) fn compact(
     files: &mut dyn Files,
     writer: &mut CheckpointFileWriter,
@@ -41,7 +43,7 @@ pub(super) fn compact(
         return Ok(0);
     };
     let mut chain: Vec<FileUsage<'_>> = {
-        let locations = locations.read().expect("nothing panics while it is held");
+        let locations = locations.read().expect("the lock is not poisoned");
         let records = newest.files.iter().filter_map(|id| manifest.file(*id));
         records
             .map(|file| FileUsage {
@@ -74,20 +76,20 @@ pub(super) fn compact(
     Ok(compacted)
 }
 
-/// An image of the chain, and how many pages it serves.
+/// A file of the chain and the amount of live data in it.
 struct FileUsage<'a> {
     file: &'a FileRecord,
     live_pages: u64,
     live_bytes: u64,
 }
 
-/// The image to be emptied next, by its place in the chain.
+/// Returns the index in `chain` of the next file to compact, if compaction is due.
 fn pick_victim(chain: &[FileUsage<'_>]) -> Option<usize> {
     let total_pages: u64 = chain.iter().map(|usage| usage.file.entries).sum();
     let live_pages: u64 = chain.iter().map(|usage| usage.live_pages).sum();
     let indices = 0..chain.len();
     if total_pages > 2 * live_pages + SLACK_PAGES {
-        // The smallest share of live pages; shares are compared without dividing.
+        // Pick the lowest fraction of live pages. Cross-multiply to avoid division.
         let by_live_ratio = |a: &usize, b: &usize| {
             let (a, b) = (&chain[*a], &chain[*b]);
             (a.live_pages * b.file.entries).cmp(&(b.live_pages * a.file.entries))
@@ -99,20 +101,20 @@ fn pick_victim(chain: &[FileUsage<'_>]) -> Option<usize> {
     if let Some(index) = chain.iter().position(is_mostly_dead) {
         return Some(index);
     }
-    // The image being written is one more.
+    // The file being written will add one to the chain.
     (chain.len() >= FILES_MAX)
         .then(|| indices.min_by_key(|index| chain[*index].live_pages))
         .flatten()
 }
 
-/// The pages that `image` serves and that did not change.
+/// Returns the live entries of `file`, excluding the pages in `changed`.
 fn live_entries(
     file: &CheckpointFile<'_>,
     locations: &RwLock<Locations>,
     changed: &[PageNumber],
 ) -> Result<Vec<Entry>, CheckpointError> {
     let mut entries = file.entries()?;
-    let locations = locations.read().expect("nothing panics while it is held");
+    let locations = locations.read().expect("the lock is not poisoned");
     entries.retain(|entry| {
         let served_by = locations.get(entry.page).map(|(id, _)| id);
         served_by == Some(file.footer.id) && changed.binary_search(&entry.page).is_err()

@@ -1,7 +1,8 @@
-//! Folds the log between two cuts into pages, so that a checkpoint needs none from the leader.
+//! Builds a checkpoint from the WAL records since the previous checkpoint, so that the leader does
+//! not have to supply any pages.
 //!
-//! The log is read in pieces, and what it writes is kept by page. Then the pages come one after the
-//! other: each is loaded, brought up to date and written, and none of them stays in memory.
+//! The WAL is read in chunks, and its writes are grouped by page. The pages are then loaded,
+//! updated and written one at a time, so they do not accumulate in memory.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, RwLock};
@@ -22,14 +23,15 @@ use crate::fields::array;
 use crate::manifest::LogPosition;
 use crate::segment::{self, SEGMENT_HEADER_BYTES};
 
-/// Bytes of the log that are read together.
+/// Number of WAL bytes per read.
 const CHUNK_BYTES: u64 = 1 << 20;
-/// As many if one record is longer.
+/// Read size used when a single record exceeds `CHUNK_BYTES`.
 const LONG_CHUNK_BYTES: u64 = CHUNK_BYTES + RECORD_BYTES_MAX as u64;
-/// Bytes of writes that are kept. Pages for which there is no room stay in memory instead.
+/// Maximum bytes of buffered writes. Beyond this limit, the affected pages are materialized in
+/// memory instead.
 const REDO_BYTES_MAX: usize = 64 << 20;
 
-/// Writes the pages that the log changes between `from` and `to`; returns how many.
+/// Writes the pages that the WAL changes between `from` and `to`. Returns their number.
 pub(super) fn write_changed_pages(
     files: &mut dyn Files,
     writer: &mut CheckpointFileWriter,
@@ -54,7 +56,7 @@ pub(super) fn write_changed_pages(
         let end = (index == to.segment).then_some(to.offset);
         pages.apply_segment(index, begin, end)?;
     }
-    // An image is read in the order of its pages.
+    // Sort by page number, the order in which checkpoint files are read.
     let changed: BTreeMap<_, _> = std::mem::take(&mut pages.changed).into_iter().collect();
     for (page, changed) in &changed {
         let bytes = pages.materialize(*page, changed)?;
@@ -63,27 +65,27 @@ pub(super) fn write_changed_pages(
     Ok(changed.len() as u64)
 }
 
-/// The pages changed so far, on top of the images.
+/// Accumulates WAL changes on top of the existing checkpoint files.
 struct PageBuilder<'a> {
     directory: &'a dyn Directory,
     locations: &'a RwLock<Locations>,
     redo: RedoBuffer,
     changed: FxHashMap<PageNumber, ChangedPage>,
-    /// Of a recovery line that is not complete.
+    /// Pages of a team checkpoint whose final record has not been read yet.
     staged: StagedTeamCheckpoint,
 }
 
-/// A page that was changed.
+/// Accumulated changes to one page.
 #[derive(Default)]
 struct ChangedPage {
-    /// Its bytes, if it was brought up to date before the end.
+    /// Contents of the page, if it was materialized early.
     bytes: Option<Arc<PageBytes>>,
-    /// What it needs, beside them or those of the images.
+    /// Writes still to apply on top of `bytes`, or on top of the stored page if `bytes` is `None`.
     chain: RedoChain,
 }
 
 impl PageBuilder<'_> {
-    /// Applies the records of a segment from `begin` on, to `end` or to its seal.
+    /// Applies the records of segment `index` from offset `begin` up to `end`, or up to the seal.
     fn apply_segment(
         &mut self,
         index: u64,
@@ -112,11 +114,14 @@ impl PageBuilder<'_> {
                     Decoded::Record { record, next, .. } => {
                         let is_complete = self.apply_record(&record.body)?;
                         if !is_complete {
-                            return Err(damaged(offset, "pages that it names are missing"));
+                            return Err(damaged(
+                                offset,
+                                "the record refers to pages that are not in the log",
+                            ));
                         }
                         offset = next;
                     }
-                    // The log is sealed here, or the cut was taken here.
+                    // Reached the seal or the checkpoint position.
                     Decoded::End if end.is_none_or(|end| end == from + offset as u64) => {
                         return Ok(());
                     }
@@ -133,11 +138,11 @@ impl PageBuilder<'_> {
         }
     }
 
-    /// Applies a record; returns whether all that it needs was there.
+    /// Applies a record. Returns `false` if data that the record refers to is not in the WAL.
     fn apply_record(&mut self, body: &Body) -> Result<bool, CheckpointError> {
         match body {
             Body::Commit { writes, .. } => self.apply_writes(writes)?,
-            // Only stations have what it changed.
+            // Only stations hold the data of this commit.
             Body::RetainedCommit { .. } => return Ok(false),
             Body::TeamCheckpointChunk {
                 team,
@@ -180,7 +185,7 @@ impl PageBuilder<'_> {
         Ok(())
     }
 
-    /// The bytes of a page with all that was written so far.
+    /// Returns the contents of `page` with all accumulated writes applied.
     fn materialize(
         &self,
         page: PageNumber,
@@ -197,10 +202,7 @@ impl PageBuilder<'_> {
     }
 
     fn load(&self, page: PageNumber) -> Result<Arc<PageBytes>, CheckpointError> {
-        let locations = self
-            .locations
-            .read()
-            .expect("nothing panics while it is held");
+        let locations = self.locations.read().expect("the lock is not poisoned");
         let location = locations.get(page);
         drop(locations);
         match location {
@@ -210,7 +212,7 @@ impl PageBuilder<'_> {
     }
 }
 
-/// Whether all of the record at `offset` is in `piece`.
+/// Returns whether `chunk` contains the entire record at `offset`.
 fn contains_record(chunk: &[u8], offset: usize) -> bool {
     offset + wal_record::ALIGN <= chunk.len() && {
         let length = u32::from_le_bytes(array(chunk, offset)) as usize;

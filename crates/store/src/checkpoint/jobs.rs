@@ -1,4 +1,4 @@
-//! The steps of a checkpoint, as the jobs that carry them out in the background.
+//! The background jobs that perform the stages of a checkpoint.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -17,10 +17,11 @@ use crate::error::{CheckpointError, FileError};
 use crate::manifest::{Checkpoint, LogPosition, Manifest, Origin};
 use crate::segment;
 
-/// Locations that are changed before somebody else may read some.
+/// Number of page locations updated per acquisition of the write lock, so that readers can
+/// interleave.
 const LOCATIONS_PER_LOCK: usize = 256;
 
-/// Begins the image.
+/// Returns a job that creates the checkpoint file.
 pub(super) fn create(
     progress: Arc<JobState>,
     id: CheckpointId,
@@ -34,11 +35,11 @@ pub(super) fn create(
     })
 }
 
-/// Appends pages to the image.
+/// Returns a job that appends `pages` to the checkpoint file.
 pub(super) fn append(progress: Arc<JobState>, pages: Vec<CollectedPage>) -> Job {
     guarded_job(progress, move |files, progress| {
         let mut writer = progress.writer.lock().expect("no job panicked");
-        let writer = writer.as_mut().expect("the image was begun");
+        let writer = writer.as_mut().expect("the checkpoint file was created");
         for (page, bytes) in &pages {
             writer.write_page(files, *page, bytes)?;
         }
@@ -48,27 +49,27 @@ pub(super) fn append(progress: Arc<JobState>, pages: Vec<CollectedPage>) -> Job 
     })
 }
 
-/// What is needed to complete an image.
+/// Input of [`complete`].
 pub(super) struct Completion {
     pub(super) spec: CheckpointSpec,
     pub(super) state: Vec<u8>,
-    /// As it is before the checkpoint.
+    /// The manifest before this checkpoint.
     pub(super) manifest: Manifest,
-    /// The pages come from the log, from here on.
+    /// If set, the pages are built from the WAL, starting at this position.
     pub(super) wal_start: Option<LogPosition>,
     pub(super) locations: Arc<RwLock<Locations>>,
 }
 
-/// An image that is complete.
+/// A fully written checkpoint file.
 pub(super) struct CompletedFile {
     written: WrittenFile,
     changed: u64,
     compacted: u64,
-    /// It is yet to be brought on disk.
+    /// Set only by the `ManifestBeforeFsync` mutant, which defers the sync of the file.
     unsynced_writer: Option<CheckpointFileWriter>,
 }
 
-/// Completes the image and brings it on disk.
+/// Returns a job that compacts, completes and syncs the checkpoint file.
 pub(super) fn complete(completion: Completion, progress: Arc<JobState>) -> Job {
     guarded_job(progress, move |files, progress| {
         let Completion {
@@ -79,7 +80,7 @@ pub(super) fn complete(completion: Completion, progress: Arc<JobState>) -> Job {
             locations,
         } = completion;
         let writer = progress.writer.lock().expect("no job panicked").take();
-        let mut writer = writer.expect("the image was begun");
+        let mut writer = writer.expect("the checkpoint file was created");
         let changed = match wal_start {
             Some(from) => {
                 from_wal::write_changed_pages(files, &mut writer, from, spec.position, &locations)?
@@ -102,18 +103,19 @@ pub(super) fn complete(completion: Completion, progress: Arc<JobState>) -> Job {
     })
 }
 
-/// What is needed to make a checkpoint exist.
+/// Input of [`publish`].
 pub(super) struct Publication {
     pub(super) spec: CheckpointSpec,
     pub(super) file: CompletedFile,
-    /// As it is before the checkpoint.
+    /// The manifest before this checkpoint.
     pub(super) manifest: Manifest,
-    /// Checkpoints that are kept.
+    /// Number of checkpoints to retain.
     pub(super) keep: usize,
     pub(super) locations: Arc<RwLock<Locations>>,
 }
 
-/// Makes the checkpoint exist.
+/// Returns a job that commits the checkpoint by writing the manifest, then updates the page
+/// locations.
 pub(super) fn publish(publication: Publication, progress: Arc<JobState>) -> Job {
     guarded_job(progress, move |files, progress| {
         let Publication {
@@ -133,7 +135,7 @@ pub(super) fn publish(publication: Publication, progress: Arc<JobState>) -> Job 
             writer.finish(files)?;
         }
         for entries in written.entries.chunks(LOCATIONS_PER_LOCK) {
-            let mut locations = locations.write().expect("nothing panics while it is held");
+            let mut locations = locations.write().expect("the lock is not poisoned");
             entries
                 .iter()
                 .for_each(|entry| locations.set(spec.id, entry));
@@ -143,7 +145,8 @@ pub(super) fn publish(publication: Publication, progress: Arc<JobState>) -> Job 
     })
 }
 
-/// A job that does nothing if one before it failed, and says so if it fails itself.
+/// Wraps `work` in a job that is skipped if an earlier job failed, and that reports its own
+/// failure.
 fn guarded_job(
     progress: Arc<JobState>,
     work: impl FnOnce(&mut dyn Files, &JobState) -> Result<(), CheckpointError> + Send + 'static,
@@ -160,7 +163,7 @@ fn guarded_job(
     })
 }
 
-/// Has `work` done in the background, and waits for it; gives up what it has begun to write if it fails.
+/// Runs `work` as a background job and waits for it. Removes the unfinished file on failure.
 pub(crate) fn run<T: Send + 'static>(
     disk: &mut impl Disk,
     work: impl FnOnce(&mut dyn Files) -> Result<T, FileError> + Send + 'static,
@@ -171,13 +174,13 @@ pub(crate) fn run<T: Send + 'static>(
         if done.is_err() {
             files.abort();
         }
-        sender.send(done).expect("it is waited for");
+        sender.send(done).expect("the caller is waiting");
     }));
     disk.drain();
-    Ok(receiver.recv().expect("the job was done")?)
+    Ok(receiver.recv().expect("the job has finished")?)
 }
 
-/// The checkpoint whose image is written.
+/// Builds the manifest entry for the checkpoint whose file has just been written.
 fn build_checkpoint(
     files: &dyn Files,
     spec: &CheckpointSpec,
@@ -193,7 +196,7 @@ fn build_checkpoint(
         started_at,
     } = *spec;
     let written = &file.written;
-    let locations = locations.read().expect("nothing panics while it is held");
+    let locations = locations.read().expect("the lock is not poisoned");
     let mut replaced = BTreeMap::<CheckpointId, u64>::new();
     for (file_id, _) in written
         .entries
@@ -224,8 +227,8 @@ fn build_checkpoint(
     }
 }
 
-/// Removes images and segments of the log that `manifest` does not need. What cannot be removed now is
-/// removed after the next checkpoint.
+/// Returns a job that removes the checkpoint files and WAL segments that `manifest` does not need.
+/// Failed removals are retried after the next checkpoint.
 pub(super) fn remove_garbage(manifest: &Manifest) -> Job {
     let needed: BTreeSet<_> = manifest.files.iter().map(|file| file.id).collect();
     let first_needed = manifest.first_needed_segment();
@@ -241,7 +244,7 @@ pub(super) fn remove_garbage(manifest: &Manifest) -> Job {
         let segments = files.list(segment::DIRECTORY).unwrap_or_default();
         let segments = segments.iter().filter_map(|entry| segment::index_of(entry));
         let mut old: Vec<u64> = segments.filter(|index| *index < first_needed).collect();
-        // Oldest first, so that what is left has no gap.
+        // Remove the oldest first, so that the remaining segments have no gap.
         old.sort_unstable();
         for index in old {
             if files.remove(&segment::name(index)).is_err() {

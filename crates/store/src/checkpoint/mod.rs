@@ -1,16 +1,17 @@
-//! Checkpoints of a store: from the cut to the manifest that makes them exist, and what is removed
-//! afterwards.
+//! The checkpoint pipeline, from collecting pages to publishing the manifest and removing obsolete
+//! files.
 //!
 //! ```text
-//!  begin ──▶ pages ──▶ … ──▶ complete: carry, index ──▶ log on disk ──▶ manifest ──▶ garbage
-//!   cut      or fold           fsync, name              through the cut    exists
+//!  begin ──▶ append pages, ──▶ compact, write index, ──▶ wait for ──▶ write    ──▶ remove
+//!            or read the WAL   fsync, rename             WAL sync     manifest     garbage
 //! ```
 //!
-//! All of it but the decisions is done in the background. A crash before the manifest leaves a file
-//! that nobody names, and it is removed; a crash after it leaves files that nobody needs any more.
+//! All I/O runs in the background. A crash before the manifest is written leaves an unreferenced
+//! file, which is removed later. A crash after it leaves only obsolete files.
 //!
-//! **Invariant**: a manifest is written after its newest image and the log up to the cut are on disk,
-//! and nothing is removed that one of the two newest checkpoints needs, the log behind them included.
+//! **Invariant**: a manifest is written only after its newest checkpoint file and the WAL up to the
+//! checkpoint position are durable. Nothing that the two newest checkpoints need is removed,
+//! including the WAL after them.
 
 mod compaction;
 mod from_wal;
@@ -42,42 +43,43 @@ pub use restore::{RecoveryBase, Skipped};
 pub(crate) use restore::{load, open};
 pub(crate) use rollback::create_segment;
 
-/// Pages that may wait for the disk.
+/// Maximum number of pages queued for writing.
 const QUEUED_PAGES_MAX: u64 = 2048;
 
-/// What is to become a checkpoint.
+/// Parameters of a new checkpoint.
 #[derive(Debug, Clone)]
 pub struct CheckpointRequest {
-    /// The stamp of the newest commit in it.
+    /// Stamp of the newest commit to include.
     pub stamp: Stamp,
-    /// What the leader needs beside the pages to go on from there.
+    /// Serialized leader state that is needed, in addition to the pages, to resume from the
+    /// checkpoint.
     pub state: Vec<u8>,
-    /// How the pages come.
+    /// How the changed pages are obtained.
     pub strategy: CheckpointStrategy,
     /// See [`Checkpoint::snooped_percent`].
     pub snooped_percent: Option<u8>,
 }
 
-/// A page on its way into an image.
+/// A page to be written to a checkpoint file.
 pub type CollectedPage = (PageNumber, Arc<PageBytes>);
 
-/// The checkpoints of one store.
+/// Manages the checkpoints of one store.
 pub(crate) struct Checkpoints {
     cluster: ClusterId,
-    /// Pages of the heap.
+    /// Size of the heap in pages.
     heap_pages: u64,
     keep: usize,
     compression: Compression,
     manifest: Manifest,
     locations: Arc<RwLock<Locations>>,
     running: Option<ActiveCheckpoint>,
-    /// The last one was not taken.
+    /// Whether the most recent checkpoint attempt failed.
     has_failed: bool,
-    /// Jobs that remove garbage, and are not done yet.
+    /// Number of unfinished garbage removal jobs.
     removals: Arc<AtomicU64>,
 }
 
-/// A checkpoint that is being taken.
+/// A checkpoint in progress.
 struct ActiveCheckpoint {
     spec: CheckpointSpec,
     state: Vec<u8>,
@@ -86,19 +88,20 @@ struct ActiveCheckpoint {
     stage: Stage,
 }
 
-/// How far it is.
+/// Stage of a checkpoint in progress.
 enum Stage {
-    /// It takes pages.
+    /// Accepting pages.
     Collecting,
-    /// Its image is being completed.
+    /// The checkpoint file is being completed.
     Completing,
-    /// Its image is on disk; the log through the cut need not be.
+    /// The checkpoint file is durable. Waiting for the WAL to be synced up to the checkpoint
+    /// position.
     AwaitingLog(CompletedFile),
     /// The manifest is being written.
     Publishing,
 }
 
-/// What a checkpoint will be called and where it stands.
+/// Id, position and other metadata of a checkpoint in progress.
 #[derive(Debug, Clone, Copy)]
 struct CheckpointSpec {
     id: CheckpointId,
@@ -106,26 +109,26 @@ struct CheckpointSpec {
     strategy: CheckpointStrategy,
     snooped_percent: Option<u8>,
     position: LogPosition,
-    /// When it began, since 1970.
+    /// Start time, measured from the Unix epoch.
     started_at: Duration,
 }
 
-/// What the background work shares with those who wait for it. They ask often, and take the lock only
-/// when there is something to take.
+/// State shared between the background jobs and the polling thread. Polling is frequent, so it
+/// checks an atomic flag and takes the lock only when an outcome is available.
 #[derive(Default)]
 struct JobState {
-    /// Only the background work takes it, for as long as it writes.
+    /// Locked only by background jobs, for the duration of a write.
     writer: Mutex<Option<CheckpointFileWriter>>,
-    /// Pages appended.
+    /// Number of pages written so far.
     pages: AtomicU64,
-    /// A step has failed, and the later ones do nothing.
+    /// Set when a job fails, so that the remaining jobs do nothing.
     has_failed: AtomicBool,
-    /// There is an outcome.
+    /// Set while `outcome` holds a value.
     has_outcome: AtomicBool,
     outcome: Mutex<Option<Result<StageResult, CheckpointError>>>,
 }
 
-/// A step that the next one waits for.
+/// Result of a background stage that the next stage depends on.
 enum StageResult {
     FileWritten(CompletedFile),
     Published(Manifest),
@@ -137,7 +140,7 @@ impl JobState {
         self.has_outcome.store(true, Ordering::Release);
     }
 
-    /// The outcome of the last step that has one, once.
+    /// Takes the outcome of the last completed stage, if there is one.
     fn take_outcome(&self) -> Option<Result<StageResult, CheckpointError>> {
         if !self.has_outcome.load(Ordering::Acquire) {
             return None;
@@ -147,13 +150,11 @@ impl JobState {
     }
 
     fn outcome(&self) -> MutexGuard<'_, Option<Result<StageResult, CheckpointError>>> {
-        self.outcome
-            .lock()
-            .expect("nothing panics while it is held")
+        self.outcome.lock().expect("the lock is not poisoned")
     }
 }
 
-/// Reads pages from the newest images, on any thread.
+/// Reads pages of the newest checkpoint from its files. Usable from any thread.
 #[derive(Clone)]
 pub struct StoredPages {
     directory: Arc<dyn Directory>,
@@ -167,10 +168,10 @@ impl std::fmt::Debug for StoredPages {
 }
 
 impl StoredPages {
-    /// The bytes of `page` as of the newest checkpoint, or `None` if no checkpoint has it.
+    /// Returns the contents of `page` as of the newest checkpoint, or `None` if it is not stored.
     ///
     /// # Errors
-    /// [`UnreadablePage`] if they are not what was written: see
+    /// Returns [`UnreadablePage`] if the page cannot be read intact. See
     /// [`Store::mark_damaged`](crate::Store::mark_damaged).
     pub fn read(&self, page: PageNumber) -> Result<Option<Arc<PageBytes>>, UnreadablePage> {
         let Some((file_id, entry)) = read_lock(&self.locations).get(page) else {
@@ -182,7 +183,7 @@ impl StoredPages {
             .map_err(|source| UnreadablePage { file_id, source })
     }
 
-    /// The pages that there are, ascending.
+    /// Returns the numbers of all stored pages in ascending order.
     #[must_use]
     pub fn pages(&self) -> Vec<PageNumber> {
         read_lock(&self.locations).pages().collect()
@@ -204,7 +205,6 @@ impl Checkpoints {
         }
     }
 
-    /// What there is to start from.
     pub(crate) fn manifest(&self) -> &Manifest {
         &self.manifest
     }
@@ -224,19 +224,19 @@ impl Checkpoints {
         self.has_failed
     }
 
-    /// Whether room is being given back.
+    /// Returns whether obsolete files are being removed in the background.
     pub(crate) fn is_removing(&self) -> bool {
         self.removals.load(Ordering::Acquire) > 0
     }
 
-    /// Begins a checkpoint at the end of the log, which is at `position`.
+    /// Starts a checkpoint at `position`, the current end of the WAL.
     pub(crate) fn begin(
         &mut self,
         disk: &mut impl Disk,
         request: CheckpointRequest,
         position: LogPosition,
     ) -> CheckpointId {
-        assert!(self.running.is_none(), "one checkpoint is taken at a time");
+        assert!(self.running.is_none(), "a checkpoint is already running");
         self.manifest.newest_id = self.manifest.newest_id.next();
         let spec = CheckpointSpec {
             id: self.manifest.newest_id,
@@ -263,7 +263,7 @@ impl Checkpoints {
         spec.id
     }
 
-    /// How many pages it takes now.
+    /// Returns how many more pages the running checkpoint can accept now.
     pub(crate) fn capacity(&self) -> usize {
         let Some(running) = &self.running else {
             return 0;
@@ -278,20 +278,20 @@ impl Checkpoints {
         (QUEUED_PAGES_MAX - (running.sent - appended)) as usize
     }
 
-    /// Takes pages as of the cut.
+    /// Queues pages for writing. Their contents must be as of the checkpoint position.
     pub(crate) fn add(&mut self, disk: &mut impl Disk, pages: Vec<CollectedPage>) {
         let running = self.running.as_mut().expect("a checkpoint is running");
         let is_open = matches!(running.stage, Stage::Collecting);
-        assert!(is_open, "the last page was announced");
+        assert!(is_open, "pages were added after finish()");
         running.sent += pages.len() as u64;
         disk.start_job(jobs::append(Arc::clone(&running.progress), pages));
     }
 
-    /// There are no more pages.
+    /// Signals that all pages have been added, and starts completing the checkpoint file.
     pub(crate) fn finish(&mut self, disk: &mut impl Disk) {
         let running = self.running.as_mut().expect("a checkpoint is running");
         let is_open = matches!(running.stage, Stage::Collecting);
-        assert!(is_open, "the last page is announced once");
+        assert!(is_open, "finish() was called twice");
         running.stage = Stage::Completing;
         let newest = self.manifest.checkpoints.last();
         let wal_start =
@@ -308,8 +308,8 @@ impl Checkpoints {
         ));
     }
 
-    /// Goes on with what can go on; returns what became of the running checkpoint, once.
-    /// `is_synced` says whether the log is on disk up to a place.
+    /// Advances the running checkpoint and returns its result once, when it ends. `is_synced`
+    /// reports whether the WAL is durable up to a position.
     pub(crate) fn poll(
         &mut self,
         disk: &mut impl Disk,
@@ -351,7 +351,8 @@ impl Checkpoints {
         None
     }
 
-    /// Writes down that `image` is damaged, so that no checkpoint made of it is used again.
+    /// Marks a checkpoint file as damaged in the manifest, so that checkpoints that depend on it
+    /// are skipped.
     pub(crate) fn mark_damaged(
         &mut self,
         disk: &mut impl Disk,
@@ -368,12 +369,12 @@ impl Checkpoints {
         Ok(())
     }
 
-    /// As [`Manifest::first_needed_segment`].
+    /// See [`Manifest::first_needed_segment`].
     pub(crate) fn first_needed_segment(&self) -> u64 {
         self.manifest.first_needed_segment()
     }
 
-    /// Removes what no checkpoint needs.
+    /// Starts removing the checkpoint files and WAL segments that no checkpoint needs.
     pub(crate) fn remove_garbage(&self, disk: &mut impl Disk) {
         let remove = jobs::remove_garbage(&self.manifest);
         let removals = Arc::clone(&self.removals);
@@ -386,5 +387,5 @@ impl Checkpoints {
 }
 
 fn read_lock(locations: &RwLock<Locations>) -> RwLockReadGuard<'_, Locations> {
-    locations.read().expect("nothing panics while it is held")
+    locations.read().expect("the lock is not poisoned")
 }

@@ -1,4 +1,4 @@
-//! Removes old checkpoints of a store that nobody uses, by the rule that a page server follows.
+//! Offline removal of old checkpoints, with the same retention rule that a page server applies.
 
 use plurix_wire::CheckpointId;
 
@@ -10,22 +10,23 @@ use crate::error::{CheckpointError, InspectError};
 use crate::manifest::{Checkpoint, Manifest};
 use crate::segment;
 
-/// What was removed.
+/// Result of [`prune`].
 #[derive(Debug, Clone)]
 pub struct Pruned {
-    /// These are no more, oldest first.
+    /// The removed checkpoints, oldest first.
     pub removed: Vec<Checkpoint>,
-    /// These are left, oldest first.
+    /// The remaining checkpoints, oldest first.
     pub remaining: Vec<Checkpoint>,
-    /// Bytes of images and log that were given back.
+    /// Bytes freed by removing checkpoint files and WAL segments.
     pub freed_bytes: u64,
 }
 
-/// Removes all checkpoints of the store on `disk` but the newest `keep`, of which two are kept at
-/// least, with the images and the log that only they need.
+/// Removes all but the newest `keep` checkpoints (at least two are retained), along with the
+/// checkpoint files and WAL segments that are no longer needed.
 ///
 /// # Errors
-/// [`InspectError`], also if a page server runs there; every checkpoint is then as it was.
+/// Returns [`InspectError`], for example if a page server is using the store. No checkpoint is
+/// removed in that case.
 pub fn prune(disk: &mut impl Disk, keep: usize) -> Result<Pruned, InspectError> {
     let directory = &*disk.directory();
     directory::check_existing(directory)?;
@@ -56,7 +57,7 @@ fn removed(before: &Manifest, after: &Manifest) -> Vec<Checkpoint> {
         .collect()
 }
 
-/// Bytes of all images and segments, as far as they can be counted.
+/// Returns the total size of all checkpoint files and segments, ignoring I/O errors.
 fn disk_usage(directory: &dyn Directory) -> u64 {
     let parents = [file_format::DIRECTORY, segment::DIRECTORY];
     let names = parents.iter().flat_map(|parent| {

@@ -1,4 +1,4 @@
-//! Finds the manifest, and the newest checkpoint that can be used as a whole.
+//! Loads the current manifest and selects the newest usable checkpoint.
 
 use std::fmt;
 use std::path::Path;
@@ -17,42 +17,42 @@ use crate::preamble::DecodeError;
 use crate::segment::{self, SEGMENT_HEADER_BYTES, START_MARKER_OFFSET, StartMarker};
 use crate::wal;
 
-/// What a store starts from.
+/// The state on top of which the WAL is replayed.
 #[derive(Debug, Clone, Default)]
 pub struct RecoveryBase {
-    /// The checkpoint; `None` for the empty heap.
+    /// The checkpoint to start from, or `None` for the empty heap.
     pub checkpoint: Option<Checkpoint>,
-    /// The leader's state at the cut.
+    /// Serialized leader state as of the checkpoint.
     pub state: Vec<u8>,
-    /// Newer checkpoints that cannot be used, and why; and a manifest that cannot.
+    /// Newer checkpoints and manifests that were skipped because they are unusable.
     pub skipped: Vec<Skipped>,
-    /// The log goes on behind a checkpoint that cannot be used, and no other leads there.
+    /// Set if the WAL starts at an unusable checkpoint, which no older checkpoint can replace.
     pub(crate) rollback_target_unusable: bool,
-    /// An image that a newer program wrote: the replay refuses to go on without it, for to pass over
-    /// it would end in removing it.
+    /// Set if a newer version of Plurix wrote a checkpoint file. Replay then fails, because
+    /// skipping the file would eventually delete it.
     pub(crate) newer_version: Option<NewerVersion>,
 }
 
-/// A checkpoint or manifest that was passed over.
+/// A checkpoint or manifest that was skipped because it is unusable.
 #[derive(Debug, Clone)]
 pub struct Skipped {
-    /// The checkpoint; `None` for a manifest.
+    /// Id of the checkpoint, or `None` for a manifest.
     pub checkpoint: Option<CheckpointId>,
-    /// Why.
+    /// Description of the problem.
     pub reason: String,
 }
 
 impl fmt::Display for Skipped {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.checkpoint {
-            Some(id) => write!(f, "checkpoint {} was passed over: {}", id.0, self.reason),
-            None => write!(f, "a manifest was passed over: {}", self.reason),
+            Some(id) => write!(f, "checkpoint {} was skipped: {}", id.0, self.reason),
+            None => write!(f, "a manifest was skipped: {}", self.reason),
         }
     }
 }
 
 impl RecoveryBase {
-    /// The cut; all zero for the empty heap.
+    /// Returns the stamp of the checkpoint, or all zero for the empty heap.
     #[must_use]
     pub fn stamp(&self) -> Stamp {
         self.checkpoint
@@ -60,7 +60,7 @@ impl RecoveryBase {
             .map_or_else(Stamp::default, |checkpoint| checkpoint.stamp)
     }
 
-    /// Whether the log begins behind it.
+    /// Returns whether a new WAL starts at the checkpoint.
     pub(crate) fn starts_new_log(&self) -> bool {
         let origin = self.checkpoint.as_ref().map(|checkpoint| checkpoint.origin);
         origin.is_some_and(Origin::starts_new_log)
@@ -73,7 +73,8 @@ impl RecoveryBase {
     }
 }
 
-/// The manifest that counts, and what is wrong with the other. None was written yet: an empty one.
+/// Returns the newest valid manifest, and the reason for skipping the other one if it is invalid.
+/// Returns an empty manifest if none has been written yet.
 pub(crate) fn load(
     directory: &dyn Directory,
     cluster: ClusterId,
@@ -92,7 +93,7 @@ pub(crate) fn load(
         }
         match Manifest::decode(&bytes) {
             Ok(found) if found.cluster != cluster => {
-                skipped.push(unusable(&path, "it is of another cluster"));
+                skipped.push(unusable(&path, "it belongs to another cluster"));
             }
             Ok(found) => {
                 if newest
@@ -136,15 +137,15 @@ fn unusable(path: &Path, reason: &str) -> Skipped {
 }
 
 impl Checkpoints {
-    /// Loads the newest checkpoint that is whole; newer ones are forgotten. Where the heap went back,
-    /// older ones lead elsewhere than the log does, and none of them is taken instead.
+    /// Loads the newest usable checkpoint and forgets newer ones. Never falls back past a rollback
+    /// or import, because the WAL does not continue from the checkpoints before it.
     pub(crate) fn restore(&mut self, disk: &impl Disk) -> RecoveryBase {
         let directory = disk.directory();
         let mut base = RecoveryBase::default();
         while let Some(checkpoint) = self.manifest.checkpoints.last() {
             match open(&*directory, &self.manifest, checkpoint, self.heap_pages) {
                 Ok((locations, state)) => {
-                    *self.locations.write().expect("nobody else has it yet") = locations;
+                    *self.locations.write().expect("the lock is not shared yet") = locations;
                     base.checkpoint = Some(checkpoint.clone());
                     base.state = state;
                     break;
@@ -170,10 +171,12 @@ impl Checkpoints {
         base
     }
 
-    /// Begins the log behind a checkpoint that was restored or imported, if nobody has yet: its first
-    /// segment was created as a spare, so that no crash could leave a log that tells two stories. A crash
-    /// may have left the checkpoint in one manifest alone; damage to that one would lead back to what was
-    /// abandoned, so both have it before the log does.
+    /// Starts the WAL after a restored or imported checkpoint, unless it has already been started.
+    ///
+    /// The first segment was created as a spare, so that a crash could not leave an inconsistent
+    /// WAL. A crash may have left the checkpoint in only one manifest, and damage to that one would
+    /// revive the abandoned history. The second manifest is therefore written before the WAL is
+    /// started.
     pub(crate) fn start_new_log<D: Disk>(
         &mut self,
         disk: &mut D,
@@ -204,8 +207,8 @@ impl Checkpoints {
     }
 }
 
-/// Reads the indices of the images of `checkpoint`, the newest first: where its pages are, in a heap of
-/// so many, and the leader's state.
+/// Reads the indexes of the files of `checkpoint`, newest first. Returns the page locations and the
+/// leader's state. Page numbers must be below `heap_pages`.
 pub(crate) fn open(
     directory: &dyn Directory,
     manifest: &Manifest,
@@ -218,7 +221,7 @@ pub(crate) fn open(
         let record = manifest.file(*id).expect("a manifest is consistent");
         let file = CheckpointFile::open(directory, manifest.cluster, record)?;
         if record.damaged {
-            // A page of it was found damaged; perhaps the file was restored from a copy since.
+            // The file was marked damaged, but it may have been restored from a backup since.
             file.verify()?;
         }
         if *id == checkpoint.id {

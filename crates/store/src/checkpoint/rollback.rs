@@ -1,17 +1,19 @@
-//! Takes the heap back to an earlier checkpoint: a new entry at the end of the manifest that repeats
-//! it, and a log that begins anew behind that.
+//! Rolls the heap back to an earlier checkpoint by appending a duplicate of that checkpoint to the
+//! manifest and starting a new WAL after it.
 //!
 //! ```text
-//!   before   1 ── 2 ── 3 ── 4 ── log        after   1 ── 2 ── 3 ── 4    abandoned, but for 2
-//!                 │                                      └──────────── 5 ── new log
+//!   before   1 ── 2 ── 3 ── 4 ── WAL        after   1 ── 2 ── 3 ── 4    3 and 4 are abandoned
+//!                                                        └──────────── 5 ── new WAL
 //! ```
 //!
-//! The order bears a crash at any moment: a spare segment, an image without pages and a generation
-//! that is due change nothing of the heap, and the manifest makes all of it so. It is written into
-//! both files, so that no damage to one of them alone leads back to what was abandoned.
+//! The order of operations is crash-safe. Creating a spare segment, writing a checkpoint file
+//! without pages and recording a pending generation leave the heap unchanged, and the manifest
+//! write commits the rollback. Both manifest files are written, so damage to one cannot revive the
+//! abandoned history.
 //!
-//! **Invariant**: the log of an abandoned line is never continued. What it had beyond its newest
-//! checkpoint is gone; its checkpoints stay until retention drops them, and one may go back to them.
+//! **Invariant**: the WAL of an abandoned history is never continued, and its commits after its
+//! newest checkpoint are lost. Its checkpoints remain valid rollback targets until retention drops
+//! them.
 
 use plurix_wire::CheckpointId;
 
@@ -25,15 +27,16 @@ use crate::manifest::{Checkpoint, FileRecord, LogPosition, Manifest, Origin};
 use crate::segment;
 use crate::wal::SegmentConfig;
 
-/// A way back that is prepared, and changes nothing until it is taken.
+/// A prepared rollback, which has no effect until it is committed.
 pub(crate) struct PreparedRollback {
-    /// The checkpoint that will begin the new line.
+    /// The checkpoint at which the new history starts.
     pub(crate) checkpoint: Checkpoint,
     file: FileRecord,
 }
 
 impl Checkpoints {
-    /// Prepares to go back to checkpoint `to`, or the newest; all of it is read and checked first.
+    /// Prepares a rollback to checkpoint `to`, or to the newest one. Verifies all of its pages
+    /// first.
     pub(crate) fn prepare_rollback(
         &self,
         disk: &mut impl Disk,
@@ -52,7 +55,7 @@ impl Checkpoints {
         let position = create_segment(disk, &self.manifest, config)?;
         let id = self.manifest.newest_id.next();
         let started_at = directory.now();
-        // An image that holds the leader's state and no page.
+        // The new checkpoint file holds the leader's state but no pages.
         let (cluster, compression, stamp) = (self.cluster, self.compression, target.stamp);
         let written = jobs::run(disk, move |files| {
             let mut writer = CheckpointFileWriter::create(files, id, cluster, compression)?;
@@ -79,7 +82,7 @@ impl Checkpoints {
         Ok(PreparedRollback { checkpoint, file })
     }
 
-    /// Makes it so.
+    /// Commits a prepared rollback by writing the manifest.
     pub(crate) fn commit_rollback(
         &mut self,
         disk: &mut impl Disk,
@@ -98,7 +101,7 @@ impl Checkpoints {
     }
 }
 
-/// Reads every page.
+/// Reads every page in `locations` to verify its checksum.
 pub(crate) fn verify(
     directory: &dyn Directory,
     locations: &Locations,
@@ -107,8 +110,8 @@ pub(crate) fn verify(
     pages.try_for_each(|(file_id, entry)| read_page(directory, file_id, &entry).map(drop))
 }
 
-/// Creates the segment in which a log will begin that leads on from no other; returns its first
-/// position. Until somebody begins it, it is a spare one like others.
+/// Creates the first segment of a new WAL that does not continue the existing one, and returns its
+/// start position. The segment is an ordinary spare until its start marker is written.
 pub(crate) fn create_segment(
     disk: &mut impl Disk,
     manifest: &Manifest,

@@ -1,15 +1,14 @@
-//! How a page becomes a blob and a blob a page. A page is compressed alone, so that each can be read
-//! alone.
+//! Page compression. Each page is compressed separately to allow random access.
 
 use plurix_wire::{Compression, PAGE_BYTES, PageBytes};
 
 use super::format::Codec;
 
-/// The level at which Zstandard takes a few microseconds a page.
+/// At this level Zstandard takes a few microseconds per page.
 const ZSTD_LEVEL: i32 = 1;
 
-/// Stores the blob of `page` in `blob`, where it pays; returns how it is to be read. A raw page is
-/// its own blob, and leaves `blob` empty.
+/// Compresses `page` into `blob` if that saves space, and returns the codec used. For
+/// [`Codec::Raw`], `blob` is left empty and the caller stores the page itself.
 pub(crate) fn encode(page: &PageBytes, compression: Compression, blob: &mut Vec<u8>) -> Codec {
     blob.clear();
     if is_zero(page) {
@@ -37,7 +36,7 @@ pub(crate) fn encode(page: &PageBytes, compression: Compression, blob: &mut Vec<
     codec
 }
 
-/// Makes `page`, which is all zero, the one whose blob is `blob`; returns whether it is one.
+/// Decodes `blob` into `page`, which must be zeroed. Returns whether the blob was valid.
 pub(crate) fn decode(codec: Codec, blob: &[u8], page: &mut PageBytes) -> bool {
     let length = match codec {
         Codec::Zero => return blob.is_empty(),
@@ -76,7 +75,7 @@ mod tests {
         let zero = [0; PAGE_BYTES];
         let mut sparse = zero;
         sparse[100..108].copy_from_slice(&7u64.to_le_bytes());
-        // xorshift (Marsaglia 2003): bytes that nothing compresses.
+        // Incompressible bytes from xorshift (Marsaglia 2003).
         let mut random = zero;
         let mut state = 88_172_645_463_325_252u64;
         for word in random.chunks_mut(8) {

@@ -1,8 +1,8 @@
-//! The bytes of an image file, whose diagram is in `docs/file-format.md`: a head, blobs of pages, and
-//! a tail with the index, the leader's state and the footer.
+//! On-disk format of a checkpoint file: a header, the encoded pages (blobs), the index, the
+//! leader's state and a footer. See `docs/file-format.md` for a diagram.
 //!
-//! Everything is covered by a checksum: the head and the footer by their own, the index and the state
-//! by those in the footer, and each blob by the one in its index entry. The padding is zero.
+//! All data is checksummed. The header and footer carry their own checksums, the footer holds those
+//! of the index and the state, and each index entry holds that of its blob. Padding is zero.
 
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CheckpointId, ClusterId, PageNumber};
@@ -11,48 +11,48 @@ use crate::fields::{Field, layout};
 use crate::preamble;
 pub(crate) use crate::preamble::DecodeError;
 
-/// Version of the format of images and manifests that this program writes.
+/// Format version of the checkpoint files and manifests that this build writes.
 pub const CHECKPOINT_FILE_VERSION: u32 = 1;
-/// Where images lie in a store's directory.
+/// Subdirectory of the data directory that holds the checkpoint files.
 pub(crate) const DIRECTORY: &str = "images";
-/// The head and the unit of a file's length, so that a file can be written past the kernel's cache.
+/// Size of the header. The file length is a multiple of this, as direct I/O requires.
 pub(crate) const BLOCK_BYTES: usize = 4096;
-/// Bytes of an entry of the index.
+/// Size of an index entry.
 pub(crate) const ENTRY_BYTES: usize = 20;
-/// Bytes of the footer, which ends the file.
+/// Size of the footer at the end of the file.
 pub(crate) const FOOTER_BYTES: usize = 128;
 
 const HEADER_MAGIC: &[u8; 8] = b"PLURIXIM";
 const FOOTER_MAGIC: &[u8; 8] = b"PLURIXIE";
 
-/// The name of image `id`.
+/// Returns the name of checkpoint file `id`.
 pub(crate) fn name(id: CheckpointId) -> String {
     format!("{DIRECTORY}/{:010}.image", id.0)
 }
 
-/// The number in the name of an entry of the images' directory, if it is an image.
+/// Parses the id from the name of a checkpoint file. Returns `None` for other files.
 pub(crate) fn id_of(entry: &str) -> Option<CheckpointId> {
     let digits = entry.strip_suffix(".image")?;
     let id = digits.parse().ok()?;
     (format!("{id:010}") == digits).then_some(CheckpointId(id))
 }
 
-/// How the bytes of a page are stored.
+/// Encoding of a page in a checkpoint file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Codec {
-    /// Not at all: every byte is zero.
+    /// The page is all zero, and no bytes are stored.
     Zero,
-    /// As they are.
+    /// Uncompressed.
     #[default]
     Raw,
-    /// As an LZ4 block.
+    /// An LZ4 block.
     Lz4,
-    /// As a Zstandard frame.
+    /// A Zstandard frame.
     Zstd,
 }
 
 impl Codec {
-    /// Their places are what the files have.
+    /// A codec is stored on disk as its index in this array.
     const ALL: [Self; 4] = [Self::Zero, Self::Raw, Self::Lz4, Self::Zstd];
 }
 
@@ -67,12 +67,12 @@ impl Field for Codec {
     }
 }
 
-/// Where the bytes of a page are in an image.
+/// Location, encoding and checksum of a page's bytes in a checkpoint file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) struct Blob {
     /// Offset in the file.
     pub(crate) offset: u64,
-    /// At most that of a page.
+    /// Length in bytes, at most the page size.
     pub(crate) length: u16,
     pub(crate) codec: Codec,
     pub(crate) crc: u32,
@@ -80,7 +80,7 @@ pub(crate) struct Blob {
 
 layout!(Blob { crc, offset, length, codec [1] });
 
-/// A page of an image.
+/// An index entry, which maps a page to its blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Entry {
     pub(crate) page: PageNumber,
@@ -89,7 +89,7 @@ pub(crate) struct Entry {
 
 layout!(Entry { page, blob });
 
-/// What the first block of an image says.
+/// Contents of the first block of a checkpoint file.
 struct Header {
     id: CheckpointId,
     cluster: ClusterId,
@@ -97,7 +97,7 @@ struct Header {
 
 layout!(Header { id [4], cluster });
 
-/// The first block of image `id`.
+/// Encodes the first block of checkpoint file `id`.
 pub(crate) fn encode_header(id: CheckpointId, cluster: ClusterId) -> Vec<u8> {
     preamble::encode(
         HEADER_MAGIC,
@@ -107,31 +107,31 @@ pub(crate) fn encode_header(id: CheckpointId, cluster: ClusterId) -> Vec<u8> {
     )
 }
 
-/// Checks the first block of image `id`.
+/// Validates the first block of checkpoint file `id`.
 pub(crate) fn check_header(
     bytes: &[u8],
     id: CheckpointId,
     cluster: ClusterId,
 ) -> Result<(), DecodeError> {
-    let bad_magic = "it does not begin with PLURIXIM";
+    let bad_magic = "expected magic bytes PLURIXIM";
     let header: Header = preamble::decode(bytes, HEADER_MAGIC, CHECKPOINT_FILE_VERSION, bad_magic)?;
     if header.id != id {
         return Err(DecodeError::Damaged(
-            "it is another image than its name says",
+            "the checkpoint id does not match the file name",
         ));
     }
     if header.cluster != cluster {
-        return Err(DecodeError::Damaged("it is an image of another cluster"));
+        return Err(DecodeError::Damaged("the file belongs to another cluster"));
     }
     Ok(())
 }
 
-/// What ends an image, and leads to its parts.
+/// The footer of a checkpoint file, which locates the index and the leader's state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Footer {
     pub(crate) id: CheckpointId,
     pub(crate) cluster: ClusterId,
-    /// The cut.
+    /// Stamp of the newest commit in the checkpoint.
     pub(crate) stamp: Stamp,
     pub(crate) index_offset: u64,
     pub(crate) entries: u64,
@@ -148,21 +148,22 @@ layout!(Footer {
 impl Footer {
     pub(crate) fn encode(&self) -> [u8; FOOTER_BYTES] {
         let out = preamble::encode(FOOTER_MAGIC, CHECKPOINT_FILE_VERSION, self, FOOTER_BYTES);
-        out.try_into().expect("as long as was asked for")
+        out.try_into().expect("encode() pads to FOOTER_BYTES")
     }
 
-    /// The footer in `bytes`, which are [`FOOTER_BYTES`], of a file of `file_bytes`.
+    /// Decodes the footer from the last [`FOOTER_BYTES`] bytes of a file of length `file_bytes`.
     pub(crate) fn decode(bytes: &[u8], file_bytes: u64) -> Result<Self, DecodeError> {
-        let bad_magic = "it does not end with a footer";
+        let bad_magic = "the footer is missing";
         let footer: Self =
             preamble::decode(bytes, FOOTER_MAGIC, CHECKPOINT_FILE_VERSION, bad_magic)?;
         if !footer.fits(file_bytes) || !footer.stamp.has_successor() {
-            return Err(DecodeError::Damaged("its footer contradicts itself"));
+            return Err(DecodeError::Damaged("the footer is inconsistent"));
         }
         Ok(footer)
     }
 
-    /// Whether the parts lie one behind the other within a file of so many bytes.
+    /// Returns whether the index and the state are adjacent and lie within a file of length
+    /// `file_bytes`.
     fn fits(&self, file_bytes: u64) -> bool {
         let index_bytes = self.entries.checked_mul(ENTRY_BYTES as u64);
         let index_end = index_bytes.and_then(|bytes| self.index_offset.checked_add(bytes));

@@ -1,4 +1,4 @@
-//! Where the newest stored bytes of each page are: the images of a chain, folded.
+//! In-memory index that maps each page to its newest version in a chain of checkpoint files.
 
 use std::collections::BTreeMap;
 
@@ -11,19 +11,19 @@ const CHUNK_PAGES: usize = 512;
 /// Where a page is stored.
 #[derive(Debug, Clone, Copy, Default)]
 struct Location {
-    /// Zero if it is nowhere.
+    /// Zero if the page is not stored.
     file_id: CheckpointId,
     blob: Blob,
 }
 
-/// The image and the entry of every stored page, and how many pages each image still serves.
+/// The location of every stored page, and the amount of live data in each checkpoint file.
 #[derive(Debug, Default)]
 pub(crate) struct Locations {
     chunks: Vec<Option<Box<[Location; CHUNK_PAGES]>>>,
     live: BTreeMap<CheckpointId, LiveData>,
 }
 
-/// The pages that an image serves, and the bytes that they take in it.
+/// Number and total size of the live pages in one checkpoint file.
 #[derive(Debug, Default)]
 struct LiveData {
     pages: u64,
@@ -42,14 +42,14 @@ fn bytes_of(blob: Blob) -> u64 {
 }
 
 impl Locations {
-    /// Where `page` is, if it is stored.
+    /// Returns the file id and index entry of `page`, if the page is stored.
     pub(crate) fn get(&self, page: PageNumber) -> Option<(CheckpointId, Entry)> {
         let (chunk, index) = position(page);
         let Location { file_id, blob } = self.chunks.get(chunk)?.as_ref()?[index];
         (file_id != CheckpointId(0)).then_some((file_id, Entry { page, blob }))
     }
 
-    /// The page of `entry` is stored in `file_id` from now on.
+    /// Records that the newest version of the page in `entry` is in file `file_id`.
     pub(crate) fn set(&mut self, file_id: CheckpointId, entry: &Entry) {
         let location = Location {
             file_id,
@@ -60,7 +60,7 @@ impl Locations {
             let live = self
                 .live
                 .get_mut(&before.file_id)
-                .expect("it serves this page");
+                .expect("the file holds this live page");
             live.pages -= 1;
             live.bytes -= bytes_of(before.blob);
             if live.pages == 0 {
@@ -73,8 +73,8 @@ impl Locations {
             .add(1, bytes_of(entry.blob));
     }
 
-    /// As [`set`](Self::set) of each entry whose page is not stored elsewhere already. A large heap
-    /// has many, so they are counted together.
+    /// Like [`set`](Self::set), but only for pages that have no location yet. Updates the live
+    /// counts once per call, because a large heap has many entries.
     pub(crate) fn add_older(&mut self, file_id: CheckpointId, entries: &[Entry]) {
         let (mut added, mut bytes) = (0, 0);
         for entry in entries {
@@ -100,22 +100,22 @@ impl Locations {
         &mut chunk[index]
     }
 
-    /// Pages that `file_id` serves.
+    /// Returns the number of live pages in a file.
     pub(crate) fn live_pages_in(&self, file_id: CheckpointId) -> u64 {
         self.live.get(&file_id).map_or(0, |live| live.pages)
     }
 
-    /// Bytes of `file_id` that belong to the pages it serves.
+    /// Returns the bytes that live pages and their index entries occupy in a file.
     pub(crate) fn live_bytes_in(&self, file_id: CheckpointId) -> u64 {
         self.live.get(&file_id).map_or(0, |live| live.bytes)
     }
 
-    /// All stored pages.
+    /// Returns the number of stored pages.
     pub(crate) fn len(&self) -> u64 {
         self.live.values().map(|live| live.pages).sum()
     }
 
-    /// All stored pages, ascending.
+    /// Returns the numbers of all stored pages in ascending order.
     pub(crate) fn pages(&self) -> impl Iterator<Item = PageNumber> {
         let chunks = self.chunks.iter().enumerate();
         chunks.flat_map(|(chunk_index, chunk)| {
@@ -126,7 +126,7 @@ impl Locations {
         })
     }
 
-    /// The images that serve a page, ascending.
+    /// Returns the ids of the files that have live pages, in ascending order.
     pub(crate) fn file_ids(&self) -> impl Iterator<Item = CheckpointId> {
         self.live.keys().copied()
     }

@@ -1,11 +1,12 @@
-//! Images: what a checkpoint writes. An image holds the pages that changed since the checkpoint
-//! before, and the leader's state at the cut; a chain of images holds the whole heap.
+//! Incremental checkpoint files. Each file holds the pages that changed since the previous
+//! checkpoint and the leader's state. A chain of files holds the whole heap.
 //!
 //! ```text
 //!  writer: pages ──encode──▶ images/N.image          reader: index ──▶ locations ──▶ a page
 //! ```
 //!
-//! An image gets its name when all of it is on disk, and never changes.
+//! A checkpoint file is renamed to its final name after it has been synced, and is immutable from
+//! then on.
 
 mod compression;
 pub(crate) mod format;

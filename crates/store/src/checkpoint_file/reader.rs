@@ -1,4 +1,4 @@
-//! Reads images, and believes nothing of them that a checksum does not cover.
+//! Reads checkpoint files and validates all data against its checksums.
 
 use std::io;
 use std::sync::Arc;
@@ -14,21 +14,22 @@ use crate::error::{CheckpointFileError, FileError, NewerVersion};
 use crate::fields::{Field, array};
 use crate::manifest::FileRecord;
 
-/// Entries of an index that are handed out together: some 256 KiB of it.
+/// Number of index entries per batch, about 256 KiB.
 const ENTRIES_PER_BATCH: usize = 13_107;
 
-/// An image whose head and footer were read and found whole.
+/// An open checkpoint file with a validated header and footer.
 pub(crate) struct CheckpointFile<'a> {
     file: RawFile<'a>,
-    /// Length of the file.
+    /// Length of the file in bytes.
     bytes: u64,
     pub(crate) footer: Footer,
-    /// The checksum of the footer, which covers all others.
+    /// Checksum of the footer, which transitively covers all other checksums.
     footer_crc: u32,
 }
 
 impl<'a> CheckpointFile<'a> {
-    /// Reads the head and the footer of the image that the manifest has as `record`.
+    /// Opens the checkpoint file that the manifest `record` describes, and validates its header and
+    /// footer.
     pub(crate) fn open(
         directory: &'a dyn Directory,
         cluster: ClusterId,
@@ -39,7 +40,7 @@ impl<'a> CheckpointFile<'a> {
         if length != record.bytes {
             return Err(file.damaged(
                 length.min(record.bytes),
-                format!("it has {length} bytes instead of {}", record.bytes),
+                format!("the file has {length} bytes instead of {}", record.bytes),
             ));
         }
         let header = file.read(0, BLOCK_BYTES as u64)?;
@@ -52,12 +53,12 @@ impl<'a> CheckpointFile<'a> {
             ..
         } = opened.footer;
         if (id, footer_cluster, opened.footer_crc) != (record.id, cluster, record.footer_crc) {
-            return Err(opened.damaged("it is not the image that the manifest names"));
+            return Err(opened.damaged("the file does not match its manifest entry"));
         }
         Ok(opened)
     }
 
-    /// Reads a file that an image was exported to; returns what `decode` makes of its first block, too.
+    /// Opens an exported checkpoint. Also returns its header, as parsed by `decode`.
     pub(crate) fn open_exported<T>(
         directory: &'a dyn Directory,
         name: &str,
@@ -66,7 +67,7 @@ impl<'a> CheckpointFile<'a> {
         let file = RawFile::new(directory, name.to_owned());
         let length = file.length()?;
         if length < (BLOCK_BYTES + FOOTER_BYTES) as u64 {
-            return Err(file.damaged(length, "it ends early"));
+            return Err(file.damaged(length, "unexpected end of file"));
         }
         let header = decode(&file.read(0, BLOCK_BYTES as u64)?);
         let header = header.map_err(|fault| file.decode_error(0, fault))?;
@@ -87,7 +88,7 @@ impl<'a> CheckpointFile<'a> {
         })
     }
 
-    /// The index, ascending by page.
+    /// Reads the whole index, sorted by page number.
     pub(crate) fn entries(&self) -> Result<Vec<Entry>, CheckpointFileError> {
         let mut all = Vec::new();
         self.visit_index(|entries| {
@@ -97,8 +98,9 @@ impl<'a> CheckpointFile<'a> {
         Ok(all)
     }
 
-    /// Hands out the index in pieces that stay in the processor's cache, ascending by page. A start
-    /// waits for this. What it says is known to be true when this has returned without an error.
+    /// Passes the index to `visitor` in page order, in batches that fit the CPU cache, because
+    /// startup waits for this. The checksum is verified last, so the entries are valid only if this
+    /// returns `Ok`.
     pub(crate) fn visit_index(
         &self,
         mut visitor: impl FnMut(&[Entry]) -> Result<(), CheckpointFileError>,
@@ -118,7 +120,7 @@ impl<'a> CheckpointFile<'a> {
             entries.clear();
             let is_valid = decode_entries(bytes, self.footer.index_offset, last, &mut entries);
             if !is_valid {
-                return Err(damaged("its index is impossible"));
+                return Err(damaged("the index is invalid"));
             }
             visitor(&entries)?;
             last = entries.last().map(|entry| entry.page);
@@ -126,11 +128,12 @@ impl<'a> CheckpointFile<'a> {
         }
         match checksum.finalize() == self.footer.index_crc {
             true => Ok(()),
-            false => Err(damaged("the checksum of its index does not match")),
+            false => Err(damaged("checksum mismatch in the index")),
         }
     }
 
-    /// As [`visit_index`](Self::visit_index), of a heap of so many pages, beyond which no place is made.
+    /// Like [`visit_index`](Self::visit_index), but rejects page numbers at or above `heap_pages`
+    /// before `visitor` can allocate memory for them.
     pub(crate) fn visit_index_checked(
         &self,
         heap_pages: u64,
@@ -139,7 +142,7 @@ impl<'a> CheckpointFile<'a> {
         self.visit_index(|entries| {
             let last = entries.last().map(|entry| entry.page.0);
             if let Some(page) = last.filter(|page| u64::from(*page) >= heap_pages) {
-                let reason = format!("page {page} lies beyond the heap");
+                let reason = format!("page {page} is outside the heap");
                 return Err(self.file.damaged(self.footer.index_offset, reason));
             }
             visitor(entries);
@@ -147,7 +150,7 @@ impl<'a> CheckpointFile<'a> {
         })
     }
 
-    /// Reads all of it.
+    /// Reads and verifies the entire file.
     pub(crate) fn verify(&self) -> Result<(), CheckpointFileError> {
         self.verify_tail()?;
         self.visit_index(|entries| {
@@ -156,7 +159,7 @@ impl<'a> CheckpointFile<'a> {
         })
     }
 
-    /// Reads all of it but the index and the pages.
+    /// Verifies the leader's state and the padding, but not the index or the pages.
     pub(crate) fn verify_tail(&self) -> Result<(), CheckpointFileError> {
         self.state()?;
         let offset = self.footer.state_offset + self.footer.state_bytes;
@@ -168,7 +171,7 @@ impl<'a> CheckpointFile<'a> {
         }
     }
 
-    /// The leader's state at the cut.
+    /// Reads the leader's state as of the checkpoint.
     pub(crate) fn state(&self) -> Result<Vec<u8>, CheckpointFileError> {
         let Footer {
             state_offset: state_at,
@@ -177,29 +180,29 @@ impl<'a> CheckpointFile<'a> {
         } = self.footer;
         let state = self.file.read(state_at, state_bytes)?;
         if crc32fast::hash(&state) != self.footer.state_crc {
-            let reason = "the checksum of the leader's state does not match";
+            let reason = "checksum mismatch in the leader's state";
             return Err(self.file.damaged(state_at, reason));
         }
         Ok(state)
     }
 
-    /// The blob of one of its entries.
+    /// Reads the encoded bytes of `entry`.
     pub(crate) fn blob(&self, entry: &Entry) -> Result<Vec<u8>, CheckpointFileError> {
         self.file.blob(entry)
     }
 
-    /// The page of one of its entries.
+    /// Reads and decodes the page of `entry`.
     pub(crate) fn page(&self, entry: &Entry) -> Result<Arc<PageBytes>, CheckpointFileError> {
         self.file.page(entry)
     }
 
-    /// Something is wrong with the whole of it.
+    /// Builds an error for damage that concerns the file as a whole.
     pub(crate) fn damaged(&self, reason: &str) -> CheckpointFileError {
         self.file.damaged(self.bytes, reason)
     }
 }
 
-/// The page of `entry` of image `id`.
+/// Reads and decodes the page of `entry` from checkpoint file `id`.
 pub(crate) fn read_page(
     directory: &dyn Directory,
     id: CheckpointId,
@@ -208,8 +211,8 @@ pub(crate) fn read_page(
     RawFile::new(directory, format::name(id)).page(entry)
 }
 
-/// Appends the entries in `index`, all of them behind the page `last`, to `entries`; returns whether they
-/// do not contradict each other. The blobs lie before `end`.
+/// Decodes `index` and appends the result to `entries`. Returns whether the entries are valid: page
+/// numbers ascend and exceed `last`, and all blobs end by offset `end`.
 fn decode_entries(
     index: &[u8],
     end: u64,
@@ -240,7 +243,7 @@ fn decode_entries(
     rest.is_empty()
 }
 
-/// An image file by name, for what is wrong with it.
+/// Reads byte ranges of a checkpoint file and adds its path to errors.
 struct RawFile<'a> {
     directory: &'a dyn Directory,
     name: String,
@@ -267,11 +270,12 @@ impl<'a> RawFile<'a> {
         read.map_err(|error| self.read_error(offset, error))
     }
 
-    /// Fills `into`, which is as long as the blob of `entry`, with that.
+    /// Reads the blob of `entry` into `buffer`, which must have the blob's length, and verifies its
+    /// checksum.
     fn fill_blob(&self, entry: &Entry, buffer: &mut [u8]) -> Result<(), CheckpointFileError> {
         self.fill(entry.blob.offset, buffer)?;
         if crc32fast::hash(buffer) != entry.blob.crc {
-            let reason = format!("the checksum of page {} does not match", entry.page.0);
+            let reason = format!("checksum mismatch in page {}", entry.page.0);
             return Err(self.damaged(entry.blob.offset, reason));
         }
         Ok(())
@@ -283,11 +287,11 @@ impl<'a> RawFile<'a> {
         Ok(blob)
     }
 
-    /// A raw page is read to where it stays: whoever starts with a large heap waits for the pages, one
-    /// after the other.
+    /// Reads and decodes a page. Uncompressed pages are read directly into their final buffer,
+    /// because starting with a large heap waits for these reads one by one.
     fn page(&self, entry: &Entry) -> Result<Arc<PageBytes>, CheckpointFileError> {
         let mut page = Arc::new([0; PAGE_BYTES]);
-        let bytes = Arc::get_mut(&mut page).expect("nobody else has it yet");
+        let bytes = Arc::get_mut(&mut page).expect("the page is not shared yet");
         if entry.blob.codec == Codec::Raw {
             self.fill_blob(entry, bytes)?;
         } else if !compression::decode(entry.blob.codec, &self.blob(entry)?, bytes) {
@@ -323,10 +327,10 @@ impl<'a> RawFile<'a> {
         }
     }
 
-    /// It could not be read at byte `offset`.
+    /// Converts the error of a read at `offset`.
     fn read_error(&self, offset: u64, error: FileError) -> CheckpointFileError {
         match error.source.kind() {
-            io::ErrorKind::UnexpectedEof => self.damaged(offset, "it ends early"),
+            io::ErrorKind::UnexpectedEof => self.damaged(offset, "unexpected end of file"),
             io::ErrorKind::NotFound => CheckpointFileError::Missing { file: error.path },
             _ => error.into(),
         }

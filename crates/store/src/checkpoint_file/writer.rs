@@ -1,4 +1,4 @@
-//! Writes one image, page by page, in the background.
+//! Writes a checkpoint file page by page, from a background job.
 
 use std::io;
 
@@ -12,7 +12,7 @@ use crate::error::FileError;
 use crate::fields::{Field, array};
 use crate::manifest::FileRecord;
 
-/// An image that is being written.
+/// Writer for one checkpoint file.
 pub(crate) struct CheckpointFileWriter {
     name: String,
     id: CheckpointId,
@@ -23,17 +23,17 @@ pub(crate) struct CheckpointFileWriter {
     blob: Vec<u8>,
 }
 
-/// An image of which everything was appended.
+/// Metadata of a checkpoint file whose contents have all been appended.
 #[derive(Debug, Clone)]
 pub(crate) struct WrittenFile {
-    /// What a manifest says of it.
+    /// The manifest entry for the file.
     pub(crate) record: FileRecord,
-    /// Ascending by page.
+    /// The index, sorted by page number.
     pub(crate) entries: Vec<Entry>,
 }
 
 impl CheckpointFileWriter {
-    /// Begins image `id`.
+    /// Creates checkpoint file `id`.
     pub(crate) fn create(
         files: &mut dyn Files,
         id: CheckpointId,
@@ -50,7 +50,7 @@ impl CheckpointFileWriter {
         )
     }
 
-    /// Begins a file of this name and first block.
+    /// Creates the file `name` with `header` as its first block.
     pub(crate) fn create_with_header(
         files: &mut dyn Files,
         name: &str,
@@ -83,7 +83,7 @@ impl CheckpointFileWriter {
         outcome.map_err(|error| files.directory().file_error("write", &self.name, error))
     }
 
-    /// Appends a page. Each comes once.
+    /// Encodes and appends a page. Each page may be written only once.
     pub(crate) fn write_page(
         &mut self,
         files: &mut dyn Files,
@@ -100,7 +100,7 @@ impl CheckpointFileWriter {
         appended
     }
 
-    /// Appends the blob of a page, as another image may have it.
+    /// Appends an already encoded page, such as one copied from another checkpoint file.
     pub(crate) fn write_blob(
         &mut self,
         files: &mut dyn Files,
@@ -121,13 +121,14 @@ impl CheckpointFileWriter {
         Ok(())
     }
 
-    /// The pages appended so far, in ascending order from now on.
+    /// Sorts the entries written so far by page number and returns them.
     pub(crate) fn sorted_entries(&mut self) -> &[Entry] {
         self.entries.sort_unstable_by_key(|entry| entry.page);
         &self.entries
     }
 
-    /// Appends the tail. What is left to be done is to [`finish`](Self::finish).
+    /// Appends the index, the leader's state and the footer. Call [`finish`](Self::finish)
+    /// afterwards.
     pub(crate) fn complete(
         &mut self,
         files: &mut dyn Files,
@@ -139,7 +140,10 @@ impl CheckpointFileWriter {
             .entries
             .windows(2)
             .find(|pair| pair[0].page == pair[1].page);
-        assert!(duplicate.is_none(), "a page comes once: {duplicate:?}");
+        assert!(
+            duplicate.is_none(),
+            "a page was written twice: {duplicate:?}"
+        );
         let mut index = Vec::with_capacity(self.entries.len() * format::ENTRY_BYTES);
         self.entries.iter().for_each(|entry| entry.put(&mut index));
         let footer = Footer {
@@ -172,7 +176,7 @@ impl CheckpointFileWriter {
         Ok(WrittenFile { record, entries })
     }
 
-    /// Brings the file on disk and gives it its name.
+    /// Syncs the file and renames it to its final name.
     pub(crate) fn finish(&self, files: &mut dyn Files) -> Result<(), FileError> {
         let finished = files.finish();
         self.check(files, finished)

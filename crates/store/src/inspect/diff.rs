@@ -1,4 +1,4 @@
-//! What differs between two checkpoints.
+//! Page-by-page comparison of two checkpoints.
 
 use std::sync::Arc;
 
@@ -9,31 +9,32 @@ use plurix_wire::{
 use super::{Inspector, Progress};
 use crate::error::InspectError;
 
-/// Pages that are compared before somebody is told.
+/// Number of pages compared between progress reports.
 const PROGRESS_INTERVAL_PAGES: u64 = 256;
 
-/// What differs between two checkpoints.
+/// The differences between two checkpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CheckpointDiff {
-    /// Pages that one of them has, or both.
+    /// Number of pages stored in at least one of the checkpoints.
     pub pages: u64,
-    /// Those that differ, ascending.
+    /// The pages that differ, in ascending order.
     pub changed: Vec<PageDiff>,
 }
 
-/// A page that differs.
+/// A page that differs between two checkpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PageDiff {
-    /// The page.
+    /// The page number.
     pub page: PageNumber,
-    /// The lines that differ.
+    /// The cache lines that differ.
     pub cache_lines: CacheLineMask,
-    /// Bytes that differ.
+    /// Number of bytes that differ.
     pub bytes: u32,
 }
 
 impl Inspector {
-    /// Compares two checkpoints, byte for byte. A page that a checkpoint does not have is all zero.
+    /// Compares two checkpoints byte by byte. A page that a checkpoint does not store counts as all
+    /// zero.
     pub fn diff(
         &self,
         a: CheckpointId,

@@ -1,9 +1,9 @@
-//! Looking at the checkpoints of a store that somebody else may be writing: nothing is locked, and
-//! nothing is changed.
+//! Read-only access to the checkpoints of a store that a page server may be using. Takes no locks
+//! and modifies nothing.
 //!
-//! A page server replaces its manifest as a whole and never changes an image, so what was read is
-//! right, if perhaps of a moment ago. It removes images that no checkpoint needs any more; what they
-//! held can then be read no longer, and that is told from damage by looking at the manifest again.
+//! The page server replaces its manifest atomically and never modifies a checkpoint file, so the
+//! data read is consistent, though possibly stale. The server may remove obsolete checkpoint files
+//! at any time. Rereading the manifest distinguishes such a removal from damage.
 
 mod diff;
 mod verify;
@@ -26,13 +26,14 @@ pub use diff::{CheckpointDiff, PageDiff};
 pub(crate) use verify::verify_file;
 pub use verify::{FileState, FileVerification};
 
-/// A file that is replaced while it is read looks damaged; it is not when it is read again.
+/// Number of attempts to read a file. A file that is replaced during a read appears damaged until
+/// it is read again.
 const READ_ATTEMPTS: u32 = 5;
 
-/// How far a long operation is: what is done, and what there is to do, in pages.
+/// Progress callback of a long operation. Receives the completed and the total number of pages.
 pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 
-/// The checkpoints of a store, as of when they were looked at.
+/// A read-only view of a store's checkpoints as of the time it was opened.
 pub struct Inspector {
     directory: Arc<dyn Directory>,
     identity: Identity,
@@ -40,21 +41,21 @@ pub struct Inspector {
     skipped: Vec<Skipped>,
 }
 
-/// An image that a checkpoint is made of.
+/// Metadata of one checkpoint file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct CheckpointFileInfo {
-    /// Its number, and that of the checkpoint it was written for.
+    /// Id of the file and of the checkpoint that it was written for.
     pub id: CheckpointId,
-    /// Length of the file.
+    /// Length of the file in bytes.
     pub bytes: u64,
-    /// Pages in it.
+    /// Number of pages in the file.
     pub pages: u64,
-    /// A page server has found it damaged.
+    /// Whether a page server has marked the file as damaged.
     pub is_marked_damaged: bool,
 }
 
 impl Inspector {
-    /// Looks at the store on `disk`.
+    /// Opens the store on `disk` for inspection.
     pub fn open(disk: &impl Disk) -> Result<Self, InspectError> {
         let directory = disk.directory();
         directory::check_existing(&*directory)?;
@@ -71,7 +72,7 @@ impl Inspector {
         })
     }
 
-    /// Whose store it is.
+    /// Returns the cluster that the store belongs to.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.identity.cluster
@@ -83,24 +84,24 @@ impl Inspector {
         self.identity.heap_bytes
     }
 
-    /// Oldest first.
+    /// Returns the checkpoints, oldest first.
     #[must_use]
     pub fn checkpoints(&self) -> &[Checkpoint] {
         &self.manifest.checkpoints
     }
 
-    /// A manifest that cannot be read, and why.
+    /// Returns the manifests that could not be read, with the reasons.
     #[must_use]
     pub fn skipped(&self) -> &[Skipped] {
         &self.skipped
     }
 
-    /// Checkpoint `id`, or the newest.
+    /// Returns checkpoint `id`, or the newest checkpoint if `id` is `None`.
     pub fn checkpoint(&self, id: Option<CheckpointId>) -> Result<&Checkpoint, InspectError> {
         Ok(self.manifest.checkpoint(id)?)
     }
 
-    /// The images that `checkpoint` is made of, oldest first.
+    /// Returns the files that make up `checkpoint`, oldest first.
     #[must_use]
     pub fn files(&self, checkpoint: &Checkpoint) -> Vec<CheckpointFileInfo> {
         let records = checkpoint.files.iter();
@@ -126,8 +127,8 @@ impl Inspector {
         &*self.directory
     }
 
-    /// Where the pages of `checkpoint` are, with the leader's state. From then on they can be read,
-    /// also if the page server removes their images.
+    /// Loads the page locations and the leader's state of `checkpoint`. Its pages then remain
+    /// readable even if the page server removes its files.
     pub(crate) fn open_checkpoint(
         &self,
         checkpoint: &Checkpoint,
@@ -143,10 +144,10 @@ impl Inspector {
         })
     }
 
-    /// The newest checkpoint, to be read page by page for as long as it takes.
+    /// Opens the newest checkpoint as a snapshot that stays readable for as long as it is held.
     ///
     /// # Errors
-    /// [`InspectError`], also if there is no checkpoint yet.
+    /// Returns [`InspectError`], for example if there is no checkpoint yet.
     pub fn into_snapshot(self) -> Result<Snapshot, InspectError> {
         let newest = self.checkpoint(None)?;
         let (id, stamp) = (newest.id, newest.stamp);
@@ -175,7 +176,7 @@ impl Inspector {
         bytes.map(Some).map_err(|error| self.read_error(id, error))
     }
 
-    /// Why checkpoint `id` could not be read: it may have been removed meanwhile.
+    /// Converts a read error of checkpoint `id`, distinguishing concurrent removal from damage.
     fn read_error(&self, id: CheckpointId, source: CheckpointFileError) -> InspectError {
         let is_missing = matches!(source, CheckpointFileError::Missing { .. });
         if is_missing
@@ -186,14 +187,14 @@ impl Inspector {
         InspectError::Unusable { id, source }
     }
 
-    /// Whether the present manifest still says so.
+    /// Rereads the manifest and returns whether it satisfies `predicate`.
     fn check_current_manifest(&self, predicate: impl Fn(&Manifest) -> bool) -> bool {
         let current = checkpoint::load(&*self.directory, self.identity.cluster);
         current.is_ok_and(|(manifest, _)| predicate(&manifest))
     }
 }
 
-/// Does `read` until it is as it should be, or that does not help.
+/// Calls `read` until the result satisfies `is_good` or the attempts are exhausted.
 fn retry<T>(
     read: impl Fn() -> Result<T, OpenError>,
     is_good: impl Fn(&T) -> bool,
@@ -208,7 +209,7 @@ fn retry<T>(
     found
 }
 
-/// A checkpoint of which every page can be read.
+/// A checkpoint whose files are open, so that all of its pages can be read.
 pub(crate) struct OpenCheckpoint<'a> {
     inspector: &'a Inspector,
     id: CheckpointId,
@@ -217,13 +218,13 @@ pub(crate) struct OpenCheckpoint<'a> {
 }
 
 impl OpenCheckpoint<'_> {
-    /// The bytes of `page`, or `None` if it is not there.
+    /// Returns the contents of `page`, or `None` if it is not stored.
     pub(crate) fn page(&self, page: PageNumber) -> Result<Option<Arc<PageBytes>>, InspectError> {
         self.inspector.page(self.id, &self.locations, page)
     }
 }
 
-/// A checkpoint that can be read although the page server has removed it.
+/// An open checkpoint that stays readable even if the page server removes it.
 pub struct Snapshot {
     inspector: Inspector,
     id: CheckpointId,
@@ -239,24 +240,24 @@ impl Snapshot {
         self.inspector.heap_bytes()
     }
 
-    /// The stamp of the last record in it.
+    /// Returns the stamp of the last record that the snapshot includes.
     #[must_use]
     pub fn stamp(&self) -> Stamp {
         self.stamp
     }
 
-    /// What the leader has left beside the pages.
+    /// Returns the serialized leader state.
     #[must_use]
     pub fn state(&self) -> &[u8] {
         &self.state
     }
 
-    /// The pages that there are, ascending.
+    /// Returns the numbers of all stored pages in ascending order.
     pub fn pages(&self) -> impl Iterator<Item = PageNumber> {
         self.locations.pages()
     }
 
-    /// The bytes of `page`, or `None` if it is not there.
+    /// Returns the contents of `page`, or `None` if it is not stored.
     pub fn page(&self, page: PageNumber) -> Result<Option<Arc<PageBytes>>, InspectError> {
         self.inspector.page(self.id, &self.locations, page)
     }

@@ -1,4 +1,4 @@
-//! Reads every byte of the images that checkpoints are made of.
+//! Full verification of checkpoint files.
 
 use std::collections::BTreeSet;
 
@@ -10,31 +10,31 @@ use crate::disk::Directory;
 use crate::error::CheckpointFileError;
 use crate::manifest::{Checkpoint, FileRecord};
 
-/// Pages that are read before somebody is told.
+/// Number of pages read between progress reports.
 const PROGRESS_INTERVAL_PAGES: usize = 256;
 
-/// What was found of an image.
+/// Result of verifying one checkpoint file.
 #[derive(Debug)]
 pub struct FileVerification {
-    /// The image.
+    /// The verified file.
     pub file: CheckpointFileInfo,
-    /// How it is.
+    /// The condition of the file.
     pub state: FileState,
 }
 
-/// How an image is.
+/// Condition of a checkpoint file.
 #[derive(Debug)]
 pub enum FileState {
-    /// Every byte is what was written.
+    /// All checksums match.
     Intact,
-    /// It is not needed any more, and was removed meanwhile.
+    /// The file became obsolete and was removed concurrently.
     Removed,
-    /// It is not what was written.
+    /// The file is missing or corrupt.
     Damaged(CheckpointFileError),
 }
 
 impl Inspector {
-    /// Reads all images of these checkpoints, each once, in ascending order.
+    /// Verifies each file of `checkpoints` once, in ascending order of id.
     pub fn verify(
         &self,
         checkpoints: &[&Checkpoint],
@@ -79,7 +79,7 @@ impl Inspector {
     }
 }
 
-/// Reads every byte of an image, and tells how many of its pages were read.
+/// Reads and verifies an entire checkpoint file, periodically reporting the number of pages read.
 pub(crate) fn verify_file(
     directory: &dyn Directory,
     cluster: ClusterId,

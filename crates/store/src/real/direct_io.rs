@@ -1,5 +1,4 @@
-//! Files of a real directory as background work sees them: images written past the kernel's cache,
-//! in large pieces.
+//! Writes checkpoint files from background jobs, using direct I/O and large buffers.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -17,51 +16,50 @@ use super::{RealDirectory, make_directory, rename};
 use crate::directory::TEMP_SUFFIX;
 use crate::disk::{Directory, Files};
 
-/// Bytes that are written in one piece.
+/// Size of one write.
 const BUFFER_BYTES: usize = 1 << 20;
-/// Pieces in memory: one is made, one waits, and one is written.
+/// Number of write buffers: one being filled, one queued and one being written.
 const BUFFER_COUNT: usize = 3;
-/// Bytes that are allocated ahead in one piece.
+/// Maximum number of bytes to preallocate at a time.
 const PREALLOCATE_BYTES_MAX: u64 = 32 << 20;
 
-/// A block that lies as the disk wants it.
+/// A block aligned for direct I/O.
 #[derive(Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(C, align(4096))]
 struct Block([u8; 4096]);
 
-/// The files of one directory, on the thread that makes images. Another thread writes what it has
-/// made, so that the disk need not wait for the next piece, nor the next piece for the disk.
+/// File access for the thread that builds checkpoint files. A separate thread performs the writes,
+/// so that encoding and disk I/O overlap.
 pub(crate) struct RealFiles {
     directory: Arc<RealDirectory>,
     pending: Option<PendingFile>,
-    /// Bytes that wait for more of them.
+    /// The buffer that is being filled.
     buffer: Vec<Block>,
-    /// Pieces for later ones.
     free_buffers: Vec<Vec<Block>>,
     writer: Worker<WriteRequest, (Vec<Block>, io::Result<()>)>,
-    /// Pieces that the writer has.
+    /// Number of buffers submitted to the writer thread and not yet returned.
     in_flight: usize,
 }
 
-/// A file that has no name of its own yet.
+/// A file that is being written under a temporary name.
 struct PendingFile {
     name: String,
     file: Arc<File>,
-    /// Bytes that were given to the writer.
+    /// Number of bytes submitted to the writer thread.
     offset: u64,
-    /// Bytes that wait in the piece.
+    /// Number of bytes in the current buffer.
     buffered: usize,
-    /// Bytes that blocks were allocated for.
+    /// Number of bytes preallocated so far.
     allocated: u64,
 }
 
-/// Bytes on their way to the disk.
+/// A buffer for the writer thread to write.
 struct WriteRequest {
     file: Arc<File>,
     offset: u64,
     bytes: usize,
     blocks: Vec<Block>,
-    /// Blocks to be allocated first.
+    /// Byte range to preallocate before writing.
     preallocate: Option<Range<u64>>,
 }
 
@@ -82,7 +80,7 @@ impl RealFiles {
         })
     }
 
-    /// Has what waits written.
+    /// Submits the current buffer to the writer thread.
     fn flush(&mut self) -> io::Result<()> {
         let free = match self.free_buffers.pop() {
             Some(free) => free,
@@ -102,7 +100,7 @@ impl RealFiles {
         Ok(())
     }
 
-    /// Waits until the oldest piece that the writer has is written; returns its memory.
+    /// Waits for the oldest outstanding write and returns its buffer.
     fn wait_for_write(&mut self) -> io::Result<Vec<Block>> {
         self.in_flight -= 1;
         let (blocks, outcome) = self.writer.wait()?;
@@ -115,7 +113,7 @@ impl RealFiles {
         }
     }
 
-    /// Waits until the writer has nothing left; returns the first failure.
+    /// Waits for all outstanding writes and returns the first error.
     fn wait_for_all_writes(&mut self) -> io::Result<()> {
         let mut outcome = Ok(());
         while self.in_flight > 0 {
@@ -127,8 +125,8 @@ impl RealFiles {
 }
 
 impl PendingFile {
-    /// The blocks to be allocated before `more` bytes are written. One by one, each would be a change
-    /// of the file's metadata.
+    /// Returns the range to preallocate before writing `more` bytes. Allocating in large extents
+    /// avoids a metadata update for each block.
     fn reserve_blocks(&mut self, more: u64) -> Option<Range<u64>> {
         let begin = self.allocated;
         while self.offset + more > self.allocated {
@@ -145,7 +143,7 @@ impl WriteRequest {
         }
         let bytes = &self.blocks.as_bytes()[..self.bytes];
         self.file.write_all_at(bytes, self.offset).or_else(|error| {
-            // The file system, or the length, is none for writing past the cache.
+            // The file system or the length does not allow direct I/O. Fall back to buffered I/O.
             if error.raw_os_error() != Some(Errno::INVAL.raw_os_error()) {
                 return Err(error);
             }
@@ -159,7 +157,7 @@ fn allocate(file: &File, range: &Range<u64>) -> io::Result<()> {
     loop {
         let flags = FallocateFlags::KEEP_SIZE;
         match rustix::fs::fallocate(file, flags, range.start, range.end - range.start) {
-            // Blocks that are not allocated ahead are when they are written.
+            // Preallocation is best effort, because the write allocates any missing blocks.
             Ok(()) | Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC) => return Ok(()),
             Err(Errno::INTR) => {}
             Err(errno) => return Err(errno.into()),
@@ -214,7 +212,7 @@ impl Files for RealFiles {
         self.flush()?;
         self.wait_for_all_writes()?;
         let pending = require_pending(&mut self.pending)?;
-        // Blocks that were allocated ahead and not written are given back.
+        // Release the preallocated blocks that were not used.
         pending.file.set_len(pending.offset)?;
         pending.file.sync_all()?;
         let path = self.directory.path(&pending.name);
@@ -227,13 +225,13 @@ impl Files for RealFiles {
     }
 
     fn abort(&mut self) {
-        // What is not wanted any more may have failed.
+        // Write errors are irrelevant for a file that is being discarded.
         let _ = self.wait_for_all_writes();
         if let Some(pending) = self.pending.take() {
             let path = self
                 .directory
                 .path(&format!("{}{TEMP_SUFFIX}", pending.name));
-            // What cannot be removed is removed at the next opening.
+            // If removal fails, the file is removed when the store is next opened.
             let _ = fs::remove_file(path);
         }
     }
@@ -242,5 +240,5 @@ impl Files for RealFiles {
 fn require_pending(require_pending: &mut Option<PendingFile>) -> io::Result<&mut PendingFile> {
     require_pending
         .as_mut()
-        .ok_or_else(|| io::Error::other("no file was begun"))
+        .ok_or_else(|| io::Error::other("no file is open for writing"))
 }

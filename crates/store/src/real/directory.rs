@@ -1,4 +1,4 @@
-//! The files of a store's directory in a file system.
+//! The [`Directory`] implementation for a real file system.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,13 +18,13 @@ use crate::directory::TEMP_SUFFIX;
 use crate::disk::Directory;
 use crate::error::FileError;
 
-/// Bytes that are read, and dropped again if they are zero, in one piece.
+/// Size of one read. Chunks that are all zero are discarded again.
 const READ_BYTES: usize = 1 << 20;
 
-/// See the module's text.
+/// A data directory in a real file system.
 pub(crate) struct RealDirectory {
     path: PathBuf,
-    /// Files that were read at some place, and are kept open.
+    /// Files opened by `read_at`, cached by name.
     open: Mutex<BTreeMap<String, Arc<File>>>,
 }
 
@@ -37,7 +37,7 @@ impl RealDirectory {
     }
 
     fn file(&self, name: &str) -> io::Result<Arc<File>> {
-        let mut open = self.open.lock().expect("nothing panics while it is held");
+        let mut open = self.open.lock().expect("the lock is not poisoned");
         if let Some(file) = open.get(name) {
             return Ok(Arc::clone(file));
         }
@@ -80,8 +80,8 @@ impl Directory for RealDirectory {
     }
 
     fn remove(&self, name: &str) -> Result<(), FileError> {
-        // The space of an open file is not free once it is removed.
-        let mut open = self.open.lock().expect("nothing panics while it is held");
+        // Close the cached handle, because removing an open file does not free its space.
+        let mut open = self.open.lock().expect("the lock is not poisoned");
         open.remove(name);
         let path = self.path(name);
         let removed = fs::remove_file(&path).and_then(|()| sync_parent(&path));
@@ -90,10 +90,10 @@ impl Directory for RealDirectory {
 
     #[expect(
         clippy::disallowed_methods,
-        reason = "it is written down for people, and decides nothing"
+        reason = "the time is only displayed and affects no decision"
     )]
     fn now(&self) -> Duration {
-        // A clock that is set to before then tells nothing.
+        // A clock set before the Unix epoch yields zero.
         let since = SystemTime::now().duration_since(UNIX_EPOCH);
         since.unwrap_or_default()
     }
@@ -114,7 +114,7 @@ fn read(path: &Path, skip: Range<u64>, buffer: &mut Vec<u8>) -> io::Result<()> {
     let length = file.metadata()?.len();
     buffer.clear();
     if !skip.is_empty() {
-        // Zeroed memory that nobody touches costs nothing.
+        // Zeroed memory costs nothing until it is touched.
         *buffer = vec![0; length as usize];
         buffer.truncate(skip.end as usize);
         file.read_exact_at(&mut buffer[..skip.start as usize], 0)?;
@@ -128,7 +128,7 @@ fn read(path: &Path, skip: Range<u64>, buffer: &mut Vec<u8>) -> io::Result<()> {
                 .step_by(READ_BYTES)
                 .map(move |offset| offset..end.min(offset + READ_BYTES as u64))
         });
-    // Memory is touched only for what is not zero: a segment is mostly empty.
+    // Keep only nonzero chunks in memory, because a segment is mostly empty.
     for chunk in chunks {
         let used = buffer.len();
         buffer.resize(used + (chunk.end - chunk.start) as usize, 0);
@@ -146,8 +146,8 @@ fn read(path: &Path, skip: Range<u64>, buffer: &mut Vec<u8>) -> io::Result<()> {
     Ok(())
 }
 
-/// The ranges of a part of a file that are not known to be zero, as of now: what is read ahead of them into the
-/// kernel's cache, the file system takes for data, too.
+/// Returns the ranges in `within` that are not holes. They are collected before any read, because
+/// the file system reports pages cached by readahead as data.
 fn data_ranges(file: &File, within: Range<u64>) -> io::Result<Vec<Range<u64>>> {
     fadvise(file, 0, None, Advice::Random)?;
     let mut ranges = Vec::new();
@@ -159,7 +159,7 @@ fn data_ranges(file: &File, within: Range<u64>) -> io::Result<Vec<Range<u64>>> {
         let start = match rustix::fs::seek(file, SeekFrom::Data(offset)) {
             Ok(start) => start,
             Err(Errno::NXIO) => break,
-            // A file system that knows no holes.
+            // The file system does not support `SEEK_DATA`.
             Err(Errno::INVAL | Errno::OPNOTSUPP) => offset,
             Err(errno) => return Err(errno.into()),
         };
@@ -173,7 +173,7 @@ fn data_ranges(file: &File, within: Range<u64>) -> io::Result<Vec<Range<u64>>> {
     Ok(ranges)
 }
 
-/// Replaces the file at `path`, or makes it: after a crash it is the old one or the new one.
+/// Atomically creates or replaces the file at `path`.
 fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(TEMP_SUFFIX);
@@ -189,7 +189,7 @@ pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
     sync_parent(to)
 }
 
-/// Makes a directory and those above it, if they are not there.
+/// Creates a directory and any missing parents.
 pub(crate) fn make_directory(path: &Path) -> io::Result<()> {
     if path.is_dir() {
         return Ok(());
@@ -198,7 +198,7 @@ pub(crate) fn make_directory(path: &Path) -> io::Result<()> {
     sync_parent(path)
 }
 
-/// Brings the entry of `path` on disk.
+/// Syncs the parent directory, which makes the directory entry of `path` durable.
 fn sync_parent(path: &Path) -> io::Result<()> {
     match path.parent() {
         Some(parent) if !parent.as_os_str().is_empty() => File::open(parent)?.sync_all(),

@@ -1,9 +1,10 @@
-//! How a copy of another server's heap takes the place of the one in a directory. Until the copy is complete, the old
-//! heap stays as it is; a crash at any later moment leaves what [`install_snapshot`] goes on with.
+//! Replaces the local heap with a snapshot received from another page server. The old heap is
+//! untouched until the snapshot is complete. After that, [`install_snapshot`] can resume from a
+//! crash at any point.
 //!
 //! ```text
 //!   heap/cluster, log, …         the old heap
-//!   heap/incoming/cluster, …     the copy: complete from the moment in which it has its identity
+//!   heap/incoming/cluster, …     the snapshot, complete once its identity file exists
 //! ```
 
 use std::fs;
@@ -20,7 +21,8 @@ use crate::directory::INCOMING_DIR;
 use crate::error::OpenError;
 use crate::{hard_state, identity, manifest, segment};
 
-/// Where a copy for the heap in `dir` is to be made. What an earlier attempt has left there is removed.
+/// Creates an empty directory to receive a snapshot for the heap in `dir`, and returns its path.
+/// Removes any leftovers of an earlier attempt.
 pub fn prepare_incoming_dir(dir: &Path) -> io::Result<PathBuf> {
     let incoming = dir.join(INCOMING_DIR);
     remove(&incoming)?;
@@ -28,14 +30,16 @@ pub fn prepare_incoming_dir(dir: &Path) -> io::Result<PathBuf> {
     Ok(incoming)
 }
 
-/// Puts a copy that is complete in the place of the heap in `dir`, which nobody uses; returns whether there was one.
-/// The server there has the number `id`, unless it has one already.
+/// Replaces the heap in `dir` with the received snapshot, if a complete one exists, and returns
+/// whether it did. The heap must not be in use. The server is assigned `id` unless it already has
+/// an id.
 pub fn install_snapshot(dir: &Path, id: ServerId) -> io::Result<bool> {
     let incoming = dir.join(INCOMING_DIR);
     if !incoming.join(identity::NAME).exists() {
         return Ok(false);
     }
-    // Others have this heap. The copy may be older than the list of them, and without it a founder leads alone.
+    // Clear the founder flag. Other servers have this heap, but the snapshot may predate the
+    // membership record, and a founder without that record would lead alone.
     let directory = RealDirectory::new(dir);
     let hard_state = hard_state::load(&directory).map_err(io::Error::other)?;
     let hard_state = without_heap(hard_state.unwrap_or(HardState {
@@ -43,7 +47,7 @@ pub fn install_snapshot(dir: &Path, id: ServerId) -> io::Result<bool> {
         ..HardState::default()
     }));
     hard_state::save(&directory, &hard_state).map_err(io::Error::other)?;
-    // From here on the directory is no store, until it has the identity of the copy.
+    // From here until the snapshot's identity file is moved in, the directory is not a valid store.
     remove(&dir.join(identity::NAME))?;
     let names = [segment::DIRECTORY, file_format::DIRECTORY];
     for name in names.into_iter().chain(manifest::NAMES) {
@@ -58,16 +62,17 @@ pub fn install_snapshot(dir: &Path, id: ServerId) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Removes the heap in `dir`, which nobody uses. What a server knows of votes and of the others stays.
+/// Removes the heap in `dir`, which must not be in use. The hard state is preserved.
 pub fn remove_heap(dir: &Path) -> io::Result<()> {
-    // What has no identity is no heap.
+    // Remove the identity file first, so that a partly removed heap is not a valid store.
     let names = [identity::NAME, segment::DIRECTORY, file_format::DIRECTORY];
     let mut names = names.into_iter().chain(manifest::NAMES);
     names.try_for_each(|name| remove(&dir.join(name)))
 }
 
-/// Records, before the heap in `dir` is replaced, that this server may have lost what it once had; returns whether it
-/// is one of several, so that others may have it.
+/// Records in the hard state that this server may have lost acknowledged records. Call this before
+/// replacing the heap in `dir`. Returns whether the server is replicated, in which case its peers
+/// may have those records.
 pub fn mark_recovering(dir: &Path) -> Result<bool, OpenError> {
     let directory = RealDirectory::new(dir);
     let Some(hard_state) = hard_state::load(&directory)? else {
@@ -81,7 +86,8 @@ pub fn mark_recovering(dir: &Path) -> Result<bool, OpenError> {
     Ok(true)
 }
 
-/// What stays true when the heap is another one: the number and the votes.
+/// Clears the parts of the hard state that describe the old heap, and preserves the server id and
+/// the vote.
 fn without_heap(hard_state: HardState) -> HardState {
     HardState {
         is_founder: false,
@@ -91,7 +97,7 @@ fn without_heap(hard_state: HardState) -> HardState {
     }
 }
 
-/// Removes a file or a directory with all that is in it, if it is there.
+/// Removes a file or a directory tree, if it exists.
 fn remove(path: &Path) -> io::Result<()> {
     let removed = match path.is_dir() {
         true => fs::remove_dir_all(path),
@@ -123,11 +129,11 @@ mod tests {
             fs::write(dir.path().join("manifest.1"), "old").unwrap();
             assert!(
                 !install_snapshot(dir.path(), ServerId(5)).unwrap(),
-                "there is none"
+                "no snapshot has been received"
             );
             let snapshot = prepare_incoming_dir(dir.path()).unwrap();
             write(&snapshot, "new");
-            // As a crash may have left it.
+            // Simulate a crash partway through the installation.
             for name in ["log", "images", "manifest.0"].iter().take(interrupted) {
                 remove(&dir.path().join("cluster")).unwrap();
                 remove(&dir.path().join(name)).unwrap();

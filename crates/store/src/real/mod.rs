@@ -1,5 +1,5 @@
-//! A store's directory in a file system. Segments are mapped, so that a store to one is in the
-//! kernel's cache at once; threads of its own prepare, sync and close them.
+//! The [`Disk`] implementation for a real file system. Segments are memory-mapped, so a write
+//! reaches the page cache immediately. Background threads create, sync and close them.
 
 mod direct_io;
 mod directory;
@@ -36,7 +36,7 @@ use worker::Worker;
 const BLOCK_BYTES: usize = 4096;
 const ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
-/// The id of this run of the kernel.
+/// Returns the kernel's boot id.
 pub fn boot_id() -> io::Result<BootId> {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
     let digits: String = text.trim().chars().filter(|&digit| digit != '-').collect();
@@ -44,30 +44,30 @@ pub fn boot_id() -> io::Result<BootId> {
         Ok(id) if digits.len() == 32 => Ok(BootId(id.to_be_bytes())),
         _ => Err(io::Error::new(
             io::ErrorKind::InvalidData,
-            "the kernel's boot id is no UUID",
+            "the kernel's boot id is not a UUID",
         )),
     }
 }
 
-/// A directory of a file system.
+/// A [`Disk`] backed by a file system directory.
 pub struct RealDisk {
     directory: Arc<RealDirectory>,
     workers: Option<Workers>,
     on_done: Arc<dyn Fn() + Send + Sync>,
-    /// Dropped after the workers, who write under it.
+    /// Declared after `workers`, so that the lock is released only after they have stopped writing.
     lock: Option<Lock>,
 }
 
-/// Threads that do what would stop the leader's loop.
+/// Background threads for I/O that would block the leader's event loop.
 struct Workers {
     creator: Worker<NewSegment, io::Result<MappedSegment>>,
     syncer: Syncer,
     job_runner: Worker<Job, ()>,
-    /// Jobs whose end was not noticed yet.
+    /// Number of jobs whose completion has not been received yet.
     pending_jobs: usize,
 }
 
-/// A file that is locked as long as this lives, and its directory.
+/// Holds the locks on the lock file and the directory until dropped.
 struct Lock {
     file: File,
     _directory: File,
@@ -75,14 +75,14 @@ struct Lock {
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        // To close it is not enough: a process that is just being started by another thread has a
-        // copy of the descriptor until it executes its program, and with it the lock.
+        // Closing the file is not enough: a child process that another thread is spawning shares
+        // the descriptor, and thus the lock, until it calls `exec`.
         let _ = rustix::fs::flock(&self.file, FlockOperation::Unlock);
     }
 }
 
 impl RealDisk {
-    /// The directory at `path`, which may be yet to be made.
+    /// Creates a handle for the directory at `path`, which does not have to exist yet.
     #[must_use]
     pub fn new(path: impl Into<PathBuf>) -> Self {
         Self {
@@ -93,8 +93,8 @@ impl RealDisk {
         }
     }
 
-    /// Has `wake` called, on another thread, whenever [`poll_sync`](Disk::poll_sync) may have
-    /// something to say or a [`Job`] was done, so that nobody needs to ask in vain.
+    /// Registers `wake`, which a background thread calls when [`poll_sync`](Disk::poll_sync) may
+    /// have a result or a [`Job`] has finished. This avoids busy polling.
     #[must_use]
     pub fn on_done(mut self, wake: impl Fn() + Send + Sync + 'static) -> Self {
         self.on_done = Arc::new(wake);
@@ -139,11 +139,11 @@ impl Disk for RealDisk {
             }
         }
         file.set_len(0)?;
-        // Without room for the number the lock still holds; only its holder has no name then.
+        // If the disk is too full for the pid, the lock still works, but errors cannot name its
+        // holder.
         let _ = writeln!(file, "{}", std::process::id());
         let _directory = File::open(&directory)?;
-        // Whoever clears old files away spares what is in a locked directory (tmpfiles.d(5)). The heap does
-        // not depend on it.
+        // Temporary-file cleaners skip locked directories (tmpfiles.d(5)). This is best effort.
         let _ = rustix::fs::flock(&_directory, FlockOperation::NonBlockingLockShared);
         self.lock = Some(Lock { file, _directory });
         let create = move |segment| create(&directory, &segment);
@@ -175,8 +175,8 @@ impl Disk for RealDisk {
             .open(self.directory.path(name))?;
         allocate(&file, bytes)?;
         if cold {
-            // Reading ahead filled the cache with large folios, of which a sync writes the whole
-            // for one byte stored; what faults of a mapping bring in again are single pages.
+            // Readahead has filled the page cache with large folios, and a sync writes a whole
+            // folio even if one byte changed. Evict them, so that page faults reload single pages.
             fadvise(&file, 0, None, Advice::DontNeed)?;
         }
         let prefault_file = cold.then(|| file.try_clone()).transpose()?;
@@ -193,7 +193,7 @@ impl Disk for RealDisk {
 
     fn free_bytes(&self) -> Option<u64> {
         let found = rustix::fs::statvfs(self.directory.path("")).ok()?;
-        // A file system without a limit says that it has no blocks.
+        // A file system without a size limit reports zero blocks.
         (found.f_blocks > 0).then(|| found.f_bavail.saturating_mul(found.f_frsize))
     }
 
@@ -243,7 +243,7 @@ impl Disk for RealDisk {
         let workers = self.workers();
         while workers.pending_jobs > 0 {
             if workers.job_runner.wait().is_err() {
-                // The thread has panicked, which was reported when it happened.
+                // The thread panicked, and the panic has already been reported.
                 workers.pending_jobs = 0;
                 return;
             }
@@ -252,7 +252,7 @@ impl Disk for RealDisk {
     }
 }
 
-/// A mapped segment.
+/// A memory-mapped WAL segment.
 pub struct MappedSegment(MappedFile);
 
 impl SegmentFile for MappedSegment {
@@ -269,7 +269,7 @@ impl SegmentFile for MappedSegment {
     }
 }
 
-/// Creates a segment; it gets its name when all of it is on disk.
+/// Creates a segment under a temporary name and renames it after it has been synced.
 fn create(directory: &Path, segment: &NewSegment) -> io::Result<MappedSegment> {
     let path = directory.join(&segment.name);
     let temp_path = directory.join(format!("{}{TEMP_SUFFIX}", segment.name));
@@ -279,7 +279,7 @@ fn create(directory: &Path, segment: &NewSegment) -> io::Result<MappedSegment> {
         map(file, segment.bytes)
     });
     if created.is_err() {
-        // What cannot be removed is removed at the next opening.
+        // If removal fails, the file is removed when the store is next opened.
         let _ = fs::remove_file(&temp_path);
     }
     created
@@ -302,8 +302,9 @@ fn initialize(path: &Path, segment: &NewSegment) -> io::Result<File> {
     Ok(file)
 }
 
-/// See [`Disk::rewrite`]. The leader may be appending behind these bytes, and sealing the segment, by
-/// its mapping: so nothing is written but what is final, and the seal goes to the disk with its block.
+/// Implements [`Disk::rewrite`]. The leader may concurrently append after this range and seal the
+/// segment through its mapping, so only immutable bytes are rewritten. The seal reaches the disk
+/// with the rest of its block.
 fn rewrite(directory: &dyn Directory, range: &UnsyncedRange) -> io::Result<()> {
     let path = directory.path(&range.name);
     let file = OpenOptions::new().read(true).write(true).open(path)?;
@@ -325,8 +326,8 @@ fn rewrite(directory: &dyn Directory, range: &UnsyncedRange) -> io::Result<()> {
     file.sync_data()
 }
 
-/// Makes sure that every block of `file` has its place on disk, by writing where the file system
-/// cannot do it otherwise.
+/// Allocates every block of `file`. A new file is filled with zeros if the file system does not
+/// support `fallocate`.
 fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     let length = file.metadata()?.len();
     loop {
@@ -340,8 +341,8 @@ fn allocate(file: &File, bytes: u64) -> io::Result<()> {
     }
 }
 
-/// Writes block by block: longer writes would put large folios into the cache, of which a sync
-/// writes the whole for one byte stored to the mapping (five times slower on ext4, Linux 6.18).
+/// Writes zeros one block at a time. Larger writes would create large folios in the page cache, and
+/// a sync writes a whole folio even if one byte changed (five times slower on ext4, Linux 6.18).
 fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
     let mut blocks = (0..bytes).step_by(BLOCK_BYTES);
     blocks.try_for_each(|offset| {
@@ -350,11 +351,11 @@ fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
     })
 }
 
-/// Has a part of a segment read into the kernel's cache page by page, before somebody stores to it and
-/// waits for the disk.
+/// Faults `range` of a segment into the page cache on a background thread, so that later appends do
+/// not wait for the disk.
 #[expect(
     clippy::disallowed_methods,
-    reason = "it only spares the driver's thread the disk"
+    reason = "the thread only keeps disk reads off the driver's thread"
 )]
 fn prefault(file: File, range: Range<u64>) -> io::Result<()> {
     let segment = map(file, range.end)?;

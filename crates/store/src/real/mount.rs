@@ -1,5 +1,5 @@
-//! Which file system a path lies on, and what to do where it locks no files: two page servers on one heap
-//! would destroy it.
+//! Diagnoses file systems that do not support file locks. Locks are mandatory, because two page
+//! servers that share a data directory would corrupt it.
 
 use std::ffi::OsStr;
 use std::fmt;
@@ -15,21 +15,22 @@ struct Mount {
     mount_point: PathBuf,
 }
 
-/// Why the file system of `path`, which exists, refuses to lock a file, and what to do about it.
+/// Adds the file system type and a suggested remedy to a failure to lock `path`, which must exist.
 pub(crate) fn explain_lock_error(path: &Path, error: io::Error) -> io::Error {
     let mount = find(path);
     let advice = match mount.as_ref().map_or("", |mount| mount.kind.as_str()) {
-        "lustre" => "mount it with the option flock",
-        "nfs" | "nfs4" => "mount it without the option nolock, and run rpc.statd",
-        "beegfs" => "set tuneUseGlobalFileLocks in its client's configuration",
+        "lustre" => "mount it with the flock option",
+        "nfs" | "nfs4" => "mount it without the nolock option and run rpc.statd",
+        "beegfs" => "set tuneUseGlobalFileLocks in the client configuration",
         "orangefs" | "pvfs2" => {
-            "mount it with the option local_lock, for a heap that one machine uses"
+            "mount it with the local_lock option if only one machine uses the heap"
         }
-        _ => "mount it with locks (flock)",
+        _ => "mount it with flock support",
     };
-    let file_system = mount.map_or("its file system".to_owned(), |mount| mount.to_string());
+    let file_system = mount.map_or("the file system".to_owned(), |mount| mount.to_string());
     let message = format!(
-        "{file_system} locks no files ({error}); {advice}, or choose a directory elsewhere"
+        "{file_system} does not support file locks ({error}); {advice}, or choose a directory on \
+         another file system"
     );
     io::Error::new(error.kind(), message)
 }
@@ -45,8 +46,8 @@ fn find(path: &Path) -> Option<Mount> {
     parse(&fs::read("/proc/self/mountinfo").ok()?, &path)
 }
 
-/// The file system of `path` by a list as in `/proc/self/mountinfo`: of two at one place the later one
-/// hides the other.
+/// Finds the mount that contains `path` in `list`, which has the format of `/proc/self/mountinfo`.
+/// A later mount hides an earlier one at the same mount point.
 fn parse(list: &[u8], path: &Path) -> Option<Mount> {
     let lines = list.split(|&byte| byte == b'\n');
     let mounts = lines.filter_map(|line| {
@@ -61,7 +62,7 @@ fn parse(list: &[u8], path: &Path) -> Option<Mount> {
     mounts.max_by_key(|mount| mount.mount_point.components().count())
 }
 
-/// Blanks and the like are written as three octal digits.
+/// Decodes the three-digit octal escapes that `mountinfo` uses for whitespace and backslashes.
 fn unescape(field: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::new();
     let mut rest = field;
@@ -106,7 +107,7 @@ mod tests {
         let error = io::Error::from_raw_os_error(rustix::io::Errno::NOSYS.raw_os_error());
         let message = explain_lock_error(Path::new("/proc"), error).to_string();
         assert!(
-            message.contains("the proc at /proc locks no files"),
+            message.contains("the proc at /proc does not support file locks"),
             "{message}"
         );
         assert!(message.contains("flock"), "{message}");

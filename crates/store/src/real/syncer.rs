@@ -1,8 +1,8 @@
-//! Syncs in the background, on a thread of their own: behind the creation of a segment, which takes
-//! a tenth of a second, whoever waits for a commit to be on disk would wait for that, too.
+//! Runs WAL syncs on a dedicated thread. Sharing a thread with segment creation, which takes about
+//! 100 ms, would delay commits that wait for durability.
 //!
-//! Jobs are done in order. So when a sync has ended, every segment that was retired before it is on
-//! disk, or its failure is known.
+//! Jobs run in FIFO order. When a sync completes, every segment retired before it is therefore
+//! durable, or its failure is known.
 
 use std::fs::File;
 use std::io;
@@ -12,13 +12,13 @@ use super::worker::Worker;
 use super::{MappedSegment, RealDirectory, rewrite};
 use crate::disk::{SegmentFile as _, UnsyncedRange, clone_result};
 
-/// What the thread is asked to do.
+/// A request to the sync thread.
 enum Job {
     Retire(MappedSegment),
     Sync {
         earlier: Vec<UnsyncedRange>,
-        /// The same open file that the log writes to: the kernel reports a failed write-back once
-        /// to each.
+        /// The same open file description that the WAL writes to, because the kernel reports a
+        /// write-back error once per description.
         file: Arc<File>,
     },
 }
@@ -28,12 +28,12 @@ enum Outcome {
     Synced(io::Result<()>),
 }
 
-/// The thread, and what it said that nobody has asked for.
+/// Handle to the sync thread, with the results that have not been collected yet.
 pub(crate) struct Syncer {
     worker: Worker<Job, Outcome>,
-    /// Jobs whose outcome was not received.
+    /// Number of jobs whose outcome has not been received.
     running: usize,
-    /// The first failure to bring a retired segment on disk.
+    /// The first error from syncing a retired segment.
     failed: Option<io::Error>,
     synced: Option<io::Result<()>>,
 }
@@ -63,7 +63,7 @@ impl Syncer {
         self.worker.send(Job::Sync { earlier, file });
     }
 
-    /// How a sync ended, once.
+    /// Takes the result of the background sync, if it has completed.
     pub(crate) fn poll(&mut self) -> Option<io::Result<()>> {
         while self.running > 0 && self.synced.is_none() {
             match self.worker.poll()? {

@@ -1,15 +1,24 @@
-//! The file `witness`: all that a page server without a heap remembers. It is written in place each time the server
-//! confirms a piece of the log, and so it is short.
+//! The file `witness`, which holds the log position of a witness (a voting member that stores no
+//! heap). The file is overwritten in place each time the witness acknowledges log records, so it is
+//! kept small.
 //!
 //! ```text
-//!  0          8         12      16        32     48     56        64       72           76       77      81
-//! +----------+---------+-------+---------+------+------+---------+--------+------------+--------+-------+---------+------+
-//! | PLURIXWI | version | crc32 | cluster | boot | term | records | number | generation | synced | bytes | servers | zero |
-//! | u8 × 8   | u32     | u32   | u8 × 16 | × 16 | u64  | u64     | u64    | u32        | u8     | u32   | × bytes |      |
-//! +----------+---------+-------+---------+------+------+---------+--------+------------+--------+-------+---------+------+
+//! offset  field       type
+//!      0  PLURIXWI    u8 × 8
+//!      8  version     u32
+//!     12  crc32       u32
+//!     16  cluster     u8 × 16
+//!     32  boot        u8 × 16
+//!     48  term        u64
+//!     56  records     u64
+//!     64  number      u64
+//!     72  generation  u32
+//!     76  synced      u8
+//!     77  bytes       u32
+//!     81  servers     u8 × bytes, followed by zeros
 //! ```
 //!
-//! `servers` are written as in the log.
+//! `servers` has the same encoding as in the WAL.
 
 use std::fs::{File, OpenOptions};
 use std::io;
@@ -31,22 +40,22 @@ use crate::{hard_state, preamble};
 const NAME: &str = "witness";
 const MAGIC: &[u8; 8] = b"PLURIXWI";
 const VERSION: u32 = 1;
-/// The longest list of servers fits.
+/// File size, large enough for the longest server list.
 const BYTES: usize = 12 << 10;
 const SERVERS_OFFSET: usize = 81;
 
-/// What a witness has confirmed.
+/// The log state that a witness has acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WitnessState {
-    /// The cluster.
+    /// The cluster that the witness belongs to.
     pub cluster: ClusterId,
-    /// The end of the log that it has seen,
+    /// End of the acknowledged log.
     pub position: LogId,
-    /// the newest commit there,
+    /// Newest commit in the acknowledged log.
     pub number: CommitNumber,
-    /// the generation,
+    /// Generation at the end of the acknowledged log.
     pub generation: Generation,
-    /// and the page servers.
+    /// Page server membership at the end of the acknowledged log.
     pub servers: Servers,
 }
 
@@ -72,7 +81,7 @@ layout!(OnDisk {
     bytes
 });
 
-/// The directory of a witness, which no other process uses meanwhile.
+/// The data directory of a witness, locked until dropped.
 pub struct WitnessStore {
     _locked: RealDisk,
     directory: RealDirectory,
@@ -81,8 +90,8 @@ pub struct WitnessStore {
 }
 
 impl WitnessStore {
-    /// Opens a directory, which is made if it is not there; returns also what the witness has confirmed, and whether
-    /// nothing of that can be missing.
+    /// Opens or creates the directory. Also returns the saved state, if any, and whether it is
+    /// known to be current, which is the case if it was synced or written during this boot.
     pub fn open(
         dir: &Path,
         boot: BootId,
@@ -97,7 +106,7 @@ impl WitnessStore {
         let mut bytes = vec![0; BYTES];
         let found = match file.read_exact_at(&mut bytes, 0) {
             Ok(()) => decode(&bytes, boot),
-            // It is new, or was torn when the power failed.
+            // The file is new, or was torn by a power failure.
             Err(_) => None,
         };
         let store = Self {
@@ -109,17 +118,18 @@ impl WitnessStore {
         Ok((store, found))
     }
 
-    /// What it must not forget of votes.
+    /// Loads the Raft hard state, if it has been saved.
     pub fn hard_state(&self) -> Result<Option<HardState>, OpenError> {
         hard_state::load(&self.directory)
     }
 
-    /// Brings that on disk.
+    /// Durably saves the Raft hard state.
     pub fn save_hard_state(&self, hard_state: &HardState) -> io::Result<()> {
         hard_state::save(&self.directory, hard_state).map_err(io::Error::other)
     }
 
-    /// Remembers what is confirmed from now on: whatever becomes of the process, and if it `sync`, of the machine.
+    /// Saves the acknowledged `state`. It survives a process crash, and also a power failure if
+    /// `sync` is set.
     pub fn save_state(&self, state: &WitnessState, sync: bool) -> io::Result<()> {
         let bytes = encode(state, self.boot, sync);
         self.file.write_all_at(&bytes, 0)?;
@@ -154,9 +164,10 @@ fn encode(state: &WitnessState, boot: BootId, is_synced: bool) -> Vec<u8> {
     bytes
 }
 
-/// Damage is the same as having forgotten: the others know.
+/// Decodes the file. A damaged file is treated as missing, because the peers have the same
+/// information.
 fn decode(bytes: &[u8], boot: BootId) -> Option<(WitnessState, bool)> {
-    let bad_magic = "it does not begin with PLURIXWI";
+    let bad_magic = "expected magic bytes PLURIXWI";
     let layout: OnDisk = preamble::decode(bytes, MAGIC, VERSION, bad_magic).ok()?;
     let servers = bytes[SERVERS_OFFSET..].get(..layout.bytes as usize)?;
     let state = WitnessState {

@@ -1,22 +1,22 @@
-//! A thread that does one thing after another, so that the disk stops nobody who has better to do.
+//! A background thread that runs jobs sequentially, so that callers do not block on the disk.
 
 use std::io;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread::{self, JoinHandle};
 
-/// A thread that turns jobs into outcomes, in order.
+/// A thread that runs jobs of type `J` in FIFO order and returns outcomes of type `O`.
 pub(crate) struct Worker<J, O> {
-    /// Taken to tell the thread to end.
+    /// Dropping the sender stops the thread.
     jobs: Option<Sender<J>>,
     outcomes: Receiver<O>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl<J: Send + 'static, O: Send + 'static> Worker<J, O> {
-    /// Starts the thread; `work` does one job, and `done` is called after its outcome was sent.
+    /// Starts the thread. It calls `work` for each job, sends the outcome, and then calls `done`.
     #[expect(
         clippy::disallowed_methods,
-        reason = "it only spares the driver's threads the disk"
+        reason = "the thread only keeps disk I/O off the driver's threads"
     )]
     pub(crate) fn start(
         name: &str,
@@ -27,7 +27,7 @@ impl<J: Send + 'static, O: Send + 'static> Worker<J, O> {
         let (send, outcomes) = channel();
         let thread = thread::Builder::new().name(name.into()).spawn(move || {
             for job in queue {
-                // A store that is being dropped waits for no outcome.
+                // The receiver may be gone if the store is being dropped.
                 let _ = send.send(work(job));
                 done();
             }
@@ -39,12 +39,16 @@ impl<J: Send + 'static, O: Send + 'static> Worker<J, O> {
         })
     }
 
-    /// Queues a job. A thread that is gone is noticed where an outcome is asked for.
+    /// Queues a job. If the thread has exited, `poll` and `wait` report the error.
     pub(crate) fn send(&self, job: J) {
-        let _ = self.jobs.as_ref().expect("there until dropped").send(job);
+        let _ = self
+            .jobs
+            .as_ref()
+            .expect("the sender exists until drop")
+            .send(job);
     }
 
-    /// The next outcome, if it is there.
+    /// Returns the next outcome, if one is ready.
     pub(crate) fn poll(&self) -> Option<io::Result<O>> {
         match self.outcomes.try_recv() {
             Ok(outcome) => Some(Ok(outcome)),
@@ -63,12 +67,12 @@ impl<J, O> Drop for Worker<J, O> {
     fn drop(&mut self) {
         drop(self.jobs.take());
         if let Some(thread) = self.thread.take() {
-            // A panic there was reported when it happened, and a drop must not add another.
+            // A panic in the thread has already been reported, and `drop` must not panic again.
             let _ = thread.join();
         }
     }
 }
 
 fn worker_exited() -> io::Error {
-    io::Error::other("a thread that works for the log has ended")
+    io::Error::other("a background I/O thread of the store has exited")
 }

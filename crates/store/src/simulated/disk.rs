@@ -1,4 +1,4 @@
-//! How one process sees the simulated machine: the [`Disk`] that a store runs on.
+//! The [`Disk`] implementation of the simulated machine.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -14,17 +14,17 @@ use crate::disk::{
 /// One process's view of a [`Machine`](super::Machine)'s directory.
 pub struct SimulatedDisk {
     process: Process,
-    /// A segment that is being created, and how often it is still asked for in vain.
+    /// The segment being created, and the number of polls until it is ready.
     creating: Option<(NewSegment, u32)>,
     retired: Vec<SimulatedSegment>,
-    /// The files that are being synced as they were, and how often that is asked for in vain.
+    /// Snapshots of the files being synced, and the number of polls until the sync completes.
     syncing: Option<(Vec<(String, Snapshot)>, u32)>,
-    /// How a sync ended, until it is asked for.
+    /// Result of the last background sync, until it is polled.
     synced: Option<io::Result<()>>,
-    /// Background work, and how often it is let go on in vain before the first job.
+    /// Queued background jobs. The first one runs after `polls_left` more polls.
     jobs: VecDeque<Job>,
     polls_left: u32,
-    /// The file that background work has begun.
+    /// Name of the file that background jobs are writing.
     pending_file: Option<String>,
 }
 
@@ -122,7 +122,7 @@ impl Disk for SimulatedDisk {
         assert_eq!(
             state.file(name)?.cached.len() as u64,
             bytes,
-            "a segment is opened whole"
+            "a segment is opened with its full length"
         );
         Ok(self.segment(name))
     }
@@ -140,7 +140,7 @@ impl Disk for SimulatedDisk {
         let mut state = self.process.machine.state();
         let temp_name = format!("{}{TEMP_SUFFIX}", segment.name);
         state.operation(self.process.id)?;
-        // As much as fits is there until it turns out that the rest does not.
+        // On a full disk, the file takes all remaining space before the creation fails.
         let taken = match state.allocate(segment.bytes) {
             Err(error) if error.kind() == io::ErrorKind::StorageFull => state.free_bytes.take(),
             other => other.map(|()| None)?,
@@ -152,9 +152,9 @@ impl Disk for SimulatedDisk {
         if taken.is_some() {
             state.free_bytes = Some(0);
         }
-        // Who dies here leaves the unfinished file behind.
+        // A process killed here leaves the temporary file on disk.
         state.operation(self.process.id)?;
-        let file = state.files.remove(&temp_name).expect("just made");
+        let file = state.files.remove(&temp_name).expect("inserted above");
         if taken.is_some() {
             state.free_bytes = taken;
             return Err(io::ErrorKind::StorageFull.into());
@@ -164,7 +164,10 @@ impl Disk for SimulatedDisk {
     }
 
     fn start_create(&mut self, segment: NewSegment) {
-        assert!(self.creating.is_none(), "one segment is created at a time");
+        assert!(
+            self.creating.is_none(),
+            "a segment is already being created"
+        );
         let polls = self.process.machine.state().create_polls;
         self.creating = Some((segment, polls));
     }
@@ -184,10 +187,10 @@ impl Disk for SimulatedDisk {
     }
 
     fn start_sync(&mut self, file: &SimulatedSegment, earlier: Vec<UnsyncedRange>) {
-        assert!(self.syncing.is_none(), "one sync is under way at a time");
+        assert!(self.syncing.is_none(), "a sync is already in progress");
         let mut state = self.process.machine.state();
         for range in &earlier {
-            // Who is dead, or whose file was removed, learns it from the sync.
+            // Errors are ignored here. A killed process gets its error when the sync completes.
             let alive = state.operation(self.process.id);
             let _ = alive.and_then(|()| state.rewrite(range));
         }
@@ -197,7 +200,7 @@ impl Disk for SimulatedDisk {
             .map(|range| range.name)
             .chain(retired)
             .chain([file.name.clone()]);
-        // Of a file that was removed there is nothing left to bring on disk.
+        // A removed file has nothing left to sync.
         let snapshots = names
             .filter_map(|name| {
                 let snapshot = state.file(&name).ok()?.snapshot();
@@ -274,7 +277,7 @@ impl SegmentFile for SimulatedSegment {
     fn publish(&mut self, offset: u64, word: u64) {
         assert!(
             offset.is_multiple_of(8),
-            "only an aligned word is stored in one piece"
+            "only aligned words can be written atomically"
         );
         self.write(offset, &word.to_le_bytes());
     }

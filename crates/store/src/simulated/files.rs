@@ -1,5 +1,5 @@
-//! The simulated machine's files as background work sees them. Every operation is a step after which
-//! the process may be dead.
+//! File access for background jobs on the simulated machine. The process can be killed after any
+//! operation.
 
 use std::io;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use crate::directory::TEMP_SUFFIX;
 use crate::disk::{Directory, Files};
 use crate::error::FileError;
 
-/// A process, and the machine that it runs on.
+/// A simulated process and its machine.
 #[derive(Debug, Clone)]
 pub(super) struct Process {
     pub(super) machine: Machine,
@@ -20,7 +20,7 @@ pub(super) struct Process {
 }
 
 impl Process {
-    /// The machine, unless the process is dead: it does one thing more.
+    /// Counts one operation and locks the machine's state. Fails if the process has been killed.
     pub(super) fn step(&self) -> io::Result<MutexGuard<'_, State>> {
         let mut state = self.machine.state();
         state.operation(self.id)?;
@@ -91,10 +91,10 @@ impl Directory for Process {
     }
 }
 
-/// Writes for one process.
+/// The [`Files`] implementation of one simulated process.
 pub(super) struct SimulatedFiles<'a> {
     pub(super) process: &'a Process,
-    /// The name of the file begun.
+    /// Name of the file that is being written.
     pub(super) pending_file: &'a mut Option<String>,
 }
 
@@ -151,5 +151,5 @@ impl Files for SimulatedFiles<'_> {
 fn require_pending(require_pending: &Option<String>) -> io::Result<String> {
     require_pending
         .clone()
-        .ok_or_else(|| io::Error::other("no file was begun"))
+        .ok_or_else(|| io::Error::other("no file is open for writing"))
 }

@@ -1,14 +1,14 @@
-//! A disk in memory that crashes, fills up, fails and decays on demand, for tests and for the
-//! deterministic simulator.
+//! An in-memory disk for tests and the deterministic simulator. It can crash, fill up, fail and
+//! corrupt data on demand.
 //!
-//! A [`Machine`] outlives the processes on it; each [`SimulatedDisk`] is one process's view. Every
-//! file has its bytes as processes see them and as they are on disk. [`Machine::kill`] ends the
-//! processes and loses nothing; [`Machine::power_cut`] loses what the caller decides of everything
-//! that was not synced. Where a decision is random, it is the caller's.
+//! A [`Machine`] outlives its processes, and each [`SimulatedDisk`] is one process's view of it.
+//! Every file has cached contents, which processes see, and on-disk contents. [`Machine::kill`]
+//! ends the processes without losing data. [`Machine::power_cut`] also loses unsynced data as the
+//! caller chooses. All randomness comes from the caller.
 //!
-//! A sync that [fails](Machine::fail_syncs) does what Linux does: the pages that it should have written
-//! count as written from then on. Processes still see their bytes, later syncs succeed without them, and
-//! a power cut loses them, unless somebody has stored to them again.
+//! A [failed sync](Machine::fail_syncs) behaves as on Linux: the affected pages are marked clean.
+//! Processes still see their contents and later syncs succeed without writing them, but a power
+//! failure loses them unless they have been written again.
 
 mod disk;
 mod files;
@@ -23,7 +23,7 @@ pub use disk::{SimulatedDisk, SimulatedSegment};
 use crate::disk::UnsyncedRange;
 use files::Process;
 
-/// What a power cut keeps or loses in one piece.
+/// Size of the pieces that a power failure preserves or loses atomically.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Granularity {
     /// Blocks of 4 KiB.
@@ -41,18 +41,19 @@ impl Granularity {
     }
 }
 
-/// The hardware and the kernel: what survives processes. Clones share it.
+/// The simulated hardware and kernel, whose state outlives processes. Clones share the same
+/// machine.
 #[derive(Debug, Clone, Default)]
 pub struct Machine(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
     files: BTreeMap<String, Contents>,
-    /// Processes with a smaller number are dead.
+    /// Processes with a smaller id have been killed.
     oldest_alive: u64,
     next_process: u64,
     lock: Option<u64>,
-    /// Steps until every process dies.
+    /// Number of operations left before all processes are killed.
     steps_left: Option<u64>,
     steps: u64,
     free_bytes: Option<u64>,
@@ -63,7 +64,7 @@ struct State {
     sync_polls: u32,
 }
 
-/// Bytes that the kernel brings on disk in one piece.
+/// Granularity of page cache write-back.
 const PAGE_BYTES: usize = 4096;
 
 #[derive(Debug, Default)]
@@ -72,7 +73,7 @@ struct Contents {
     on_disk: Vec<u8>,
     /// Pages that the next sync writes.
     dirty: BTreeSet<usize>,
-    /// Pages that a sync should have written, and that no later one writes.
+    /// Pages that a failed sync marked clean without writing them.
     lost: BTreeSet<usize>,
 }
 
@@ -90,7 +91,7 @@ impl Contents {
         self.mark_dirty(offset..offset + bytes.len());
     }
 
-    /// Bytes were stored, though they may be the same as before.
+    /// Marks the pages in `range` dirty, even if their contents did not change.
     fn mark_dirty(&mut self, range: Range<usize>) {
         for page in range.start / PAGE_BYTES..range.end.div_ceil(PAGE_BYTES) {
             if self.dirty.insert(page) {
@@ -99,7 +100,7 @@ impl Contents {
         }
     }
 
-    /// Makes the file longer by `bytes`.
+    /// Appends `bytes` to the file.
     fn append(&mut self, bytes: &[u8]) {
         let offset = self.cached.len();
         self.cached.resize(offset + bytes.len(), 0);
@@ -127,8 +128,8 @@ impl Contents {
         Snapshot(self.dirty.iter().map(copied).collect())
     }
 
-    /// Ends a sync that began when the file was as in `snapshot`. What was stored since is not on
-    /// disk for that, and what has reached the disk since stays there.
+    /// Completes a sync that started when the file matched the snapshot. Later writes do not become
+    /// durable, and data that has reached the disk since then is preserved.
     fn sync_snapshot(&mut self, Snapshot(pages): &Snapshot) {
         for (page, bytes) in pages {
             let range = self.page(*page);
@@ -143,8 +144,8 @@ impl Contents {
         }
     }
 
-    /// As [`sync_snapshot`](Self::sync_snapshot), of a sync that failed: what was stored since is yet to
-    /// be written.
+    /// Like [`sync_snapshot`](Self::sync_snapshot), for a failed sync. Pages written after the
+    /// snapshot remain dirty.
     fn fail_to_sync_snapshot(&mut self, Snapshot(pages): &Snapshot) {
         for (page, bytes) in pages {
             if self.cached[self.page(*page)] == **bytes && self.dirty.remove(page) {
@@ -154,12 +155,12 @@ impl Contents {
     }
 }
 
-/// The pages of a file that a sync in the background brings on disk.
+/// The dirty pages of a file at the start of a background sync.
 #[derive(Debug)]
 struct Snapshot(Vec<(usize, Vec<u8>)>);
 
 impl State {
-    /// Counts one thing that a process does; `false` if it is dead and does it no more.
+    /// Counts one operation by `process`. Returns `false` if the process has been killed.
     fn step(&mut self, process: u64) -> bool {
         if self.check_alive(process).is_err() {
             return false;
@@ -177,7 +178,7 @@ impl State {
         }
     }
 
-    /// Whether the process lives; to ask is nothing that it does.
+    /// Returns an error if `process` has been killed. Does not count as an operation.
     fn check_alive(&self, process: u64) -> io::Result<()> {
         match process < self.oldest_alive || self.steps_left == Some(0) {
             true => Err(io::Error::other("the process was killed")),
@@ -203,7 +204,7 @@ impl State {
     }
 
     fn replace(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        // The new file lies beside the old one until it takes its place.
+        // The old and the new file both occupy space until the rename.
         self.allocate(bytes.len() as u64)?;
         let old = self
             .files
@@ -235,10 +236,10 @@ impl State {
         outcome
     }
 
-    /// How a sync ends now.
+    /// Returns the result that a sync would have now.
     fn sync_outcome(&self) -> io::Result<()> {
         match self.fail_syncs {
-            true => Err(io::Error::other("simulated failure of a sync")),
+            true => Err(io::Error::other("simulated sync failure")),
             false => Ok(()),
         }
     }
@@ -252,7 +253,7 @@ impl State {
 
     fn allocate(&mut self, bytes: u64) -> io::Result<()> {
         if self.fail_writes {
-            return Err(io::Error::other("simulated failure of a write"));
+            return Err(io::Error::other("simulated write failure"));
         }
         match &mut self.free_bytes {
             Some(free) if *free < bytes => return Err(io::ErrorKind::StorageFull.into()),
@@ -270,13 +271,13 @@ impl State {
 }
 
 impl Machine {
-    /// A machine with an empty directory.
+    /// Creates a machine with an empty data directory.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The directory as a new process sees it.
+    /// Starts a new process and returns its view of the disk.
     #[must_use]
     pub fn disk(&self) -> SimulatedDisk {
         let mut state = self.state();
@@ -288,7 +289,7 @@ impl Machine {
         })
     }
 
-    /// Ends every process at once; nothing they stored is lost.
+    /// Kills all processes immediately. No written data is lost.
     pub fn kill(&self) {
         let mut state = self.state();
         state.oldest_alive = state.next_process;
@@ -296,13 +297,14 @@ impl Machine {
         state.steps_left = None;
     }
 
-    /// Lets every process do `steps` more things (store a word, sync, create, …) and no other; the
-    /// caller then drops them and calls [`kill`](Self::kill) or [`power_cut`](Self::power_cut).
+    /// Allows `steps` more operations in total (word writes, syncs, file creations, …), after which
+    /// all processes act as killed. The caller then drops them and calls [`kill`](Self::kill) or
+    /// [`power_cut`](Self::power_cut).
     pub fn kill_after(&self, steps: u64) {
         self.state().steps_left = Some(steps);
     }
 
-    /// Takes [`kill_after`](Self::kill_after) back.
+    /// Cancels [`kill_after`](Self::kill_after).
     pub fn cancel_kill(&self) {
         self.state().steps_left = None;
     }
@@ -313,14 +315,15 @@ impl Machine {
         self.state().steps_left == Some(0)
     }
 
-    /// How many things processes have done.
+    /// Returns the number of operations that processes have performed.
     #[must_use]
     pub fn steps(&self) -> u64 {
         self.state().steps
     }
 
-    /// Ends every process and loses what was not synced, piece by piece: `keep` is asked with the
-    /// file's name and the piece's offset whether it had reached the disk.
+    /// Simulates a power failure, which kills all processes and loses unsynced data. `keep`
+    /// receives the file name and offset of each unsynced piece, and returns whether the piece
+    /// reached the disk.
     pub fn power_cut(&self, granularity: Granularity, mut keep: impl FnMut(&str, u64) -> bool) {
         self.kill();
         let granule = granularity.bytes();
@@ -344,44 +347,44 @@ impl Machine {
         }
     }
 
-    /// Limits the space for new files; `None` for no limit.
+    /// Sets the free disk space in bytes. `None` means unlimited.
     pub fn set_free_bytes(&self, bytes: Option<u64>) {
         self.state().free_bytes = bytes;
     }
 
-    /// Makes every sync of a file fail, or none. What one should have written is lost with the power,
-    /// whatever later ones say.
+    /// Sets whether syncs fail. Data that a failed sync should have written is lost in a power
+    /// failure, even if later syncs succeed.
     pub fn fail_syncs(&self, fail: bool) {
         self.state().fail_syncs = fail;
     }
 
-    /// Makes every creation or replacement of a file fail, or none.
+    /// Sets whether creating, extending or replacing a file fails.
     pub fn fail_writes(&self, fail: bool) {
         self.state().fail_writes = fail;
     }
 
-    /// How often a segment that is created in the background is asked for in vain.
+    /// Sets the number of polls for which a background segment creation stays pending.
     pub fn set_create_polls(&self, polls: u32) {
         self.state().create_polls = polls;
     }
 
-    /// How often the outcome of a sync in the background is asked for in vain.
+    /// Sets the number of polls for which a background sync stays pending.
     pub fn set_sync_polls(&self, polls: u32) {
         self.state().sync_polls = polls;
     }
 
-    /// How often background work is let go on in vain before each job.
+    /// Sets the number of polls for which each background job stays pending.
     pub fn set_job_polls(&self, polls: u32) {
         self.state().job_polls = polls;
     }
 
-    /// The files there are.
+    /// Returns the names of all files.
     #[must_use]
     pub fn names(&self) -> Vec<String> {
         self.state().files.keys().cloned().collect()
     }
 
-    /// A file's bytes as processes see them, or `None` if there is none.
+    /// Returns the contents of a file as processes see them, or `None` if it does not exist.
     #[must_use]
     pub fn bytes(&self, name: &str) -> Option<Vec<u8>> {
         self.state()
@@ -390,7 +393,7 @@ impl Machine {
             .map(|contents| contents.cached.clone())
     }
 
-    /// Puts a file there as it is, or another one in its place, on disk.
+    /// Creates or replaces a file with durable contents `bytes`.
     pub fn put(&self, name: &str, bytes: Vec<u8>) {
         self.state()
             .files

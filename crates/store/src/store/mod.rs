@@ -1,5 +1,5 @@
-//! The store of one page server: opens its directory, replays the log, and is then led through
-//! terms and generations.
+//! The [`Store`] type, which opens a data directory, replays the WAL, and then appends records and
+//! takes checkpoints across terms and generations.
 
 mod space;
 
@@ -25,34 +25,34 @@ use crate::wal::{LogSpace, Wal};
 use space::SpaceMonitor;
 pub use space::{CheckpointEstimate, DiskPressure};
 
-/// A page server's disk. Locked until dropped; dropping it without the mark of an orderly end
-/// ([`Body::CleanShutdown`]) is like the death of the process.
+/// The persistent storage of a page server. Holds the directory lock until dropped. Dropping the
+/// store without appending [`Body::CleanShutdown`] is equivalent to a process crash.
 pub struct Store<D: Disk> {
     disk: D,
     options: Options,
     identity: Identity,
     checkpoints: Checkpoints,
-    /// What is wrong with a manifest that was passed over.
+    /// Manifests that were skipped when the store was opened.
     skipped: Vec<Skipped>,
-    /// There once it was asked for.
+    /// Set by the first call to `base`.
     base: Option<RecoveryBase>,
-    /// There once the log was replayed.
+    /// Set once the WAL has been replayed.
     log: Option<Wal<D::File>>,
-    /// The generation that must begin before the next commit.
+    /// Generation that must start before the next commit.
     pending_generation: Option<Generation>,
     is_writable: bool,
     space_monitor: SpaceMonitor,
 }
 
 impl<D: Disk> Store<D> {
-    /// Opens the store on `disk`, or makes a new one where there is none.
+    /// Opens the store on `disk`, creating it if it does not exist.
     ///
     /// # Errors
-    /// [`OpenError`]; nothing that was there is changed then.
+    /// Returns [`OpenError`]. Existing data is unchanged in that case.
     pub fn create_or_open(mut disk: D, options: Options) -> Result<Self, OpenError> {
         options.check()?;
         let directory = &*disk.directory();
-        // Once before anything is written there, and once when nobody else can change it.
+        // Validate the directory before creating the lock file, and again while holding the lock.
         directory::checked_entries(directory)?;
         directory::lock(&mut disk)?;
         let identity = match directory::is_store(&directory::checked_entries(directory)?) {
@@ -81,19 +81,22 @@ impl<D: Disk> Store<D> {
         })
     }
 
-    /// Takes the heap back to checkpoint `to`, or the newest one: a new checkpoint repeats it, the log
-    /// begins anew behind that, and a new generation is due, so that nobody takes what follows for
-    /// what was there. After a crash the heap has gone back or is as it was.
+    /// Rolls the heap back to checkpoint `to`, or to the newest checkpoint.
     ///
-    /// Checkpoints of what is abandoned stay until newer ones take their places.
+    /// Adds a duplicate of that checkpoint, starts a new WAL after it, and requires a new
+    /// generation, so that new commits cannot be confused with abandoned ones. The rollback is
+    /// atomic with respect to crashes. Abandoned checkpoints remain until newer ones replace them.
     ///
     /// # Errors
-    /// [`RestoreError`]; the heap is then as it was.
+    /// Returns [`RestoreError`]. The heap is unchanged in that case.
     ///
     /// # Panics
-    /// If the [`base`](Self::base) was asked for before.
+    /// If [`base`](Self::base) has already been called.
     pub fn roll_back(&mut self, to: Option<CheckpointId>) -> Result<Checkpoint, RestoreError> {
-        assert!(self.base.is_none(), "it is decided where to start from");
+        assert!(
+            self.base.is_none(),
+            "cannot roll back after the recovery base has been chosen"
+        );
         let config = self.options.segment_config(self.identity.cluster);
         let rollback = self
             .checkpoints
@@ -112,10 +115,10 @@ impl<D: Disk> Store<D> {
         self.checkpoints.commit_rollback(&mut self.disk, rollback)
     }
 
-    /// As [`go_back`](Self::go_back), to the newest checkpoint that can be used.
+    /// Like [`roll_back`](Self::roll_back), with the newest usable checkpoint as the target.
     ///
     /// # Errors
-    /// [`RestoreError`]; the heap is then as it was.
+    /// Returns [`RestoreError`]. The heap is unchanged in that case.
     pub fn roll_back_to_newest_usable(&mut self) -> Result<Checkpoint, RestoreError> {
         let known: Vec<_> = self.checkpoints().iter().map(|known| known.id).collect();
         let mut unusable = None;
@@ -133,7 +136,7 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// The checkpoint to start from: the newest that is whole.
+    /// Returns the starting point of recovery, which is the newest usable checkpoint.
     pub fn base(&mut self) -> &RecoveryBase {
         self.base.get_or_insert_with(|| {
             let mut base = self.checkpoints.restore(&self.disk);
@@ -142,16 +145,17 @@ impl<D: Disk> Store<D> {
         })
     }
 
-    /// Hands out every record behind the [`base`](Self::base) in order, and gets ready for the
-    /// [`next_term`](Self::next_term).
+    /// Calls `apply` for each WAL record after the [`base`](Self::base), and prepares the store for
+    /// the [`next_term`](Self::next_term).
     ///
-    /// The write sets share the buffer of their segment; a copy that is kept keeps all of it.
+    /// Write sets share the buffer of their segment, so retaining one keeps the whole buffer alive.
     ///
     /// # Errors
-    /// [`ReplayError`]; what was handed out must then be thrown away, and the store dropped.
+    /// Returns [`ReplayError`]. The caller must then discard the applied records and drop the
+    /// store.
     ///
     /// # Panics
-    /// If the log was replayed before.
+    /// If the WAL has already been replayed.
     pub fn replay<E>(
         &mut self,
         apply: impl FnMut(&Record) -> Result<(), E>,
@@ -162,8 +166,9 @@ impl<D: Disk> Store<D> {
         self.replay_until(None, apply)
     }
 
-    /// As [`replay`](Self::replay); if the log has more records behind the base than `max_records`, it ends there from now
-    /// on. If the process ends meanwhile, the same is to be done again.
+    /// Like [`replay`](Self::replay), but permanently truncates the WAL after `max_records` records
+    /// past the base. If the process crashes during this call, it must be repeated with the same
+    /// limit.
     pub fn replay_until<E>(
         &mut self,
         max_records: Option<u64>,
@@ -172,13 +177,13 @@ impl<D: Disk> Store<D> {
     where
         E: Into<Box<dyn std::error::Error + Send + Sync>>,
     {
-        assert!(self.log.is_none(), "the log is replayed once");
+        assert!(self.log.is_none(), "the log has already been replayed");
         let same_boot = self.identity.boot == self.options.boot;
         self.base();
-        let base = self.base.as_ref().expect("asked for above");
+        let base = self.base.as_ref().expect("set by base() above");
         self.checkpoints.start_new_log(&mut self.disk, base)?;
         if base.starts_new_log() && base.skipped.is_empty() {
-            // A crash may have left the log of what was abandoned.
+            // A crash may have left the WAL of the abandoned history on disk.
             self.checkpoints.remove_garbage(&mut self.disk);
         }
         let directory = self.disk.directory();
@@ -197,7 +202,8 @@ impl<D: Disk> Store<D> {
         );
         log.ensure_reserve(&mut self.disk);
         if self.options.durability == Durability::Durable {
-            // What replay hands out may be shown to others from now on, so it must be on disk.
+            // Replayed records may become visible to other members from now on, so they must be
+            // durable.
             log.sync(&mut self.disk).map_err(into_replay_error)?;
         }
         self.log = Some(log);
@@ -214,8 +220,9 @@ impl<D: Disk> Store<D> {
         })
     }
 
-    /// The records before the [`base`](Self::base), as far as the log still has them and a checkpoint says where they
-    /// begin, if so many are `replayed` it: for other servers, which may lack some. None if they cannot be read.
+    /// Returns the WAL records that precede the [`base`](Self::base), for page servers that lag.
+    /// They start at the oldest checkpoint whose WAL is still retained. `replayed` is the number of
+    /// records after the base. Returns an empty list if the records cannot be read.
     #[must_use]
     pub fn records_before_base(&self, replayed: u64) -> Vec<Record> {
         let newest = self.base.as_ref().and_then(|base| base.checkpoint.as_ref());
@@ -243,7 +250,8 @@ impl<D: Disk> Store<D> {
             return Vec::new();
         }
         let base = RecoveryBase {
-            // The log has everything from the first record on, unless the heap went back since.
+            // If segment 1 still exists, read from the first record, unless a rollback started a
+            // new WAL.
             checkpoint: earlier.filter(|_| first > 1 || starts_new_log),
             ..RecoveryBase::default()
         };
@@ -262,41 +270,41 @@ impl<D: Disk> Store<D> {
         records
     }
 
-    /// The generation to begin after a log that ends with `last`. One that was due stays due until
-    /// its record is on disk, which is before its first commit.
+    /// Returns the generation that must start after a WAL that ends with `last`, if any. A required
+    /// generation stays pending until its record is durable, which precedes its first commit.
     fn required_generation(&self, last: &Stamp, nothing_lost: bool) -> Option<Generation> {
         let recorded = self.identity.generation;
         let memory = self.identity.durability == Durability::Memory;
         let lost = memory && !nothing_lost && self.had_leader();
         if lost && !mutant::triggers(Mutant::ReuseNumber) {
-            // A generation that was recorded may have answered commits on the boot that ended,
-            // although its own record is lost: its name is used up.
+            // A recorded generation may have acknowledged commits before the reboot even though its
+            // own WAL record was lost, so its number must not be reused.
             return Some(recorded.max(last.generation).next());
         }
         (recorded > last.generation).then_some(recorded)
     }
 
-    /// The term that a leadership on this store begins.
+    /// Returns the term for the next leader on this store.
     ///
     /// # Panics
-    /// If the log was not replayed.
+    /// If the WAL has not been replayed.
     #[must_use]
     pub fn next_term(&self) -> Term {
         self.identity.term.max(self.last().term).next()
     }
 
-    /// What this server must not forget, if it is one of several.
+    /// Loads the Raft hard state. Returns `None` for a standalone page server.
     pub fn hard_state(&self) -> Result<Option<HardState>, OpenError> {
         hard_state::load(&*self.disk.directory())
     }
 
-    /// Brings that on disk.
+    /// Durably saves the Raft hard state.
     pub fn save_hard_state(&mut self, hard_state: &HardState) -> Result<(), FileError> {
         hard_state::save(&*self.disk.directory(), hard_state)
     }
 
-    /// Takes the heap of one of several page servers for itself, since the others are gone for good. What they had
-    /// answered may be missing here, so a new generation begins.
+    /// Converts a replica into a standalone store after its peers are permanently lost. A new
+    /// generation is required, because commits that the peers acknowledged may be missing here.
     pub fn make_standalone(&mut self) -> Result<(), FileError> {
         self.replace_identity(Identity {
             generation: self.identity.generation.next(),
@@ -305,16 +313,17 @@ impl<D: Disk> Store<D> {
         self.disk.directory().remove(hard_state::NAME)
     }
 
-    /// The newest generation that was, or had to be, begun here.
+    /// Returns the newest generation that was started or is due to start on this store.
     #[must_use]
     pub fn newest_generation(&self) -> Generation {
         self.identity.generation.max(self.last().generation)
     }
 
-    /// Gets ready to [`append`](Self::append) the records of another server, whose term was begun before.
+    /// Prepares the store to [`append`](Self::append) records from a leader whose term has already
+    /// started.
     ///
     /// # Panics
-    /// If the log was not replayed.
+    /// If the WAL has not been replayed.
     pub fn start_following(&mut self) -> Result<(), FileError> {
         let identity = Identity {
             term: self.identity.term.max(self.last().term),
@@ -328,17 +337,20 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Stores `record` behind the last one. From then on it survives the death of the process, and a term, a
-    /// generation, a list of page servers or the mark of the end also a loss of power, in every durability. For commits and recovery
-    /// lines it makes no system call, but for waking a thread once a segment.
+    /// Appends `record` to the WAL, after which it survives a process crash.
+    ///
+    /// A new term or generation, a membership change and the clean-shutdown record also survive a
+    /// power failure, in every durability mode. Appending commits and team checkpoints makes no
+    /// system calls, except to wake a thread once per segment.
     ///
     /// # Errors
-    /// [`AppendError`]; the record is then not in force.
+    /// Returns [`AppendError`]. The record has not taken effect in that case.
     ///
     /// # Panics
-    /// If there is less [`room`](Self::room) than a commit or a part of a recovery line takes; if the record may
-    /// not follow the last one; if no term was begun, or a commit comes before the generation that is due. Each
-    /// would tear the log.
+    /// In the following cases, each of which would corrupt the WAL:
+    /// - A commit or team checkpoint record exceeds [`commit_capacity`](Self::commit_capacity).
+    /// - The record is not a valid successor of the last record.
+    /// - No term has started, or a commit precedes the pending generation.
     pub fn append(&mut self, record: &Record) -> Result<(), AppendError> {
         let is_control = match record.body {
             Body::Commit { .. }
@@ -357,27 +369,31 @@ impl<D: Disk> Store<D> {
         }
         assert!(
             self.is_writable,
-            "a term is begun before anything is logged"
+            "a term must start before any record is appended"
         );
         assert!(
             is_control || self.pending_generation.is_none(),
             "generation {:?} must begin before a commit",
             self.pending_generation
         );
-        let log = self.log.as_mut().expect("a term is begun after the replay");
+        let log = self
+            .log
+            .as_mut()
+            .expect("the log must be replayed before a term starts");
         log.append(&mut self.disk, record)?;
         if let Body::Generation = record.body {
             self.pending_generation = None;
         }
         match record.body {
-            // Who has lost the list of servers with its power would take itself for the only one.
+            // Sync immediately. A server that lost the membership record in a power failure would
+            // assume that it is the only server.
             Body::Generation | Body::CleanShutdown | Body::Servers(_) => self.sync().map(drop),
             _ => Ok(()),
         }
     }
 
-    /// Checks that there is room for a control record, and notes in the identity what must be known before
-    /// the log has it: a term or a generation that somebody may have heard of is never begun again.
+    /// Checks that a control record fits. For a new term or generation, updates the identity file
+    /// first, so that a number that other members may have seen is never reused.
     fn prepare_control_record(&mut self, record: &Record) -> Result<(), AppendError> {
         let (bytes, available) = (record.encoded_bytes() as u64, self.control_capacity());
         if bytes > available {
@@ -409,80 +425,85 @@ impl<D: Disk> Store<D> {
         Ok(())
     }
 
-    /// Bytes ([`Record::encoded_bytes`]) that the next commit may take.
+    /// Returns the maximum size ([`Record::encoded_bytes`]) of the next commit record.
     #[must_use]
     pub fn commit_capacity(&self) -> u64 {
         self.log().commit_capacity()
     }
 
-    /// Bytes that the next control record may take: a reserve is kept for them when commits find
-    /// no room any more.
+    /// Returns the maximum size in bytes of the next control record. This includes a reserve that
+    /// commits cannot use.
     #[must_use]
     pub fn control_capacity(&self) -> u64 {
         self.log().control_capacity()
     }
 
-    /// Whether the log can go on, as of the last [`maintain`](Self::maintain).
+    /// Returns the state of WAL preallocation as of the last [`maintain`](Self::maintain).
     #[must_use]
     pub fn space(&self) -> &LogSpace {
         self.log().space()
     }
 
-    /// Brings everything appended on disk; returns the newest commit that is there now.
+    /// Syncs all appended records and returns the newest durable commit.
     ///
     /// # Errors
-    /// [`AppendError::Failed`], now and ever after: whether the commits since the last success are
-    /// on disk is unknown.
+    /// Returns [`AppendError::Failed`], as do all later calls, because it is unknown whether the
+    /// commits since the last successful sync are durable.
     pub fn sync(&mut self) -> Result<CommitNumber, AppendError> {
-        let log = self.log.as_mut().expect("the log is replayed first");
+        let log = self.log.as_mut().expect("the log must be replayed first");
         log.sync(&mut self.disk)
     }
 
-    /// Begins to bring everything appended so far on disk, and returns at once. While a sync is
-    /// under way, another one is remembered, and begins when [`poll_sync`](Self::poll_sync) has
-    /// answered for the first.
+    /// Starts a background sync of all appended records. If a sync is already running, queues
+    /// another, which starts when [`poll_sync`](Self::poll_sync) has returned the result of the
+    /// first.
     pub fn start_sync(&mut self) -> Result<(), AppendError> {
-        let log = self.log.as_mut().expect("the log is replayed first");
+        let log = self.log.as_mut().expect("the log must be replayed first");
         log.start_sync(&mut self.disk)
     }
 
-    /// Returns, once for each sync in the background that has ended, the newest commit that is on
-    /// disk now. Costs next to nothing while none has.
+    /// Returns the newest durable commit, once for each completed background sync. Cheap to call
+    /// when no sync has completed.
     pub fn poll_sync(&mut self) -> Option<Result<CommitNumber, AppendError>> {
-        let log = self.log.as_mut().expect("the log is replayed first");
+        let log = self.log.as_mut().expect("the log must be replayed first");
         log.poll_sync(&mut self.disk)
     }
 
-    /// Whether a sync is under way in the background.
+    /// Returns whether a background sync is running.
     #[must_use]
     pub fn is_syncing(&self) -> bool {
         self.log().is_syncing()
     }
 
-    /// The newest commit known to be on disk: what a loss of power cannot take back.
+    /// Returns the newest commit that is known to survive a power failure.
     #[must_use]
     pub fn synced(&self) -> CommitNumber {
         self.log().synced()
     }
 
-    /// The checkpoints there are, oldest first; the last one is the newest.
+    /// Returns the checkpoints, oldest first.
     #[must_use]
     pub fn checkpoints(&self) -> &[Checkpoint] {
         &self.checkpoints.manifest().checkpoints
     }
 
-    /// Reads pages as of the newest checkpoint, on any thread.
+    /// Returns a reader for the pages of the newest checkpoint, usable from any thread.
     #[must_use]
     pub fn stored_pages(&self) -> StoredPages {
         self.checkpoints.stored_pages(&self.disk)
     }
 
-    /// Begins a checkpoint of all that was appended; its pages follow, unless it folds the log.
+    /// Starts a checkpoint of all appended records. The caller then adds the changed pages, unless
+    /// the strategy builds them from the WAL.
     ///
     /// # Panics
-    /// If one is running, or the cut is not the end of the log.
+    /// If a checkpoint is running, or `request.stamp` is not the stamp of the last record.
     pub fn begin_checkpoint(&mut self, request: CheckpointRequest) -> CheckpointId {
-        assert_eq!(request.stamp, self.last(), "the cut is where the log ends");
+        assert_eq!(
+            request.stamp,
+            self.last(),
+            "a checkpoint must start at the end of the log"
+        );
         let position = self.log().position();
         self.checkpoints.begin(&mut self.disk, request, position)
     }
@@ -493,38 +514,42 @@ impl<D: Disk> Store<D> {
         self.checkpoints.is_running()
     }
 
-    /// How many pages the running checkpoint takes now, so that few wait for the disk.
+    /// Returns how many more pages the running checkpoint can accept now. This bounds the write
+    /// queue.
     #[must_use]
     pub fn checkpoint_capacity(&self) -> usize {
         self.checkpoints.capacity()
     }
 
-    /// Adds pages, as of the cut, to the running checkpoint. Each comes once.
+    /// Adds pages to the running checkpoint. Their contents must be as of the checkpoint position,
+    /// and each page may be added only once.
     ///
     /// # Panics
-    /// If none is running, or [`finish_checkpoint`](Self::finish_checkpoint) was called.
+    /// If no checkpoint is running, or [`finish_checkpoint`](Self::finish_checkpoint) was called.
     pub fn add_to_checkpoint(&mut self, pages: Vec<CollectedPage>) {
         self.checkpoints.add(&mut self.disk, pages);
     }
 
-    /// Every page of the running checkpoint was added. Its image is completed in the background, the
-    /// log is brought on disk through the cut, and then the checkpoint is published.
+    /// Signals that all pages have been added. In the background, the checkpoint file is completed
+    /// and the WAL is synced up to the checkpoint position. The checkpoint is then published.
     ///
     /// # Panics
-    /// If none is running, or this was called before.
+    /// If no checkpoint is running, or this was already called for it.
     pub fn finish_checkpoint(&mut self) -> Result<(), AppendError> {
         self.checkpoints.finish(&mut self.disk);
         self.start_sync()
     }
 
-    /// Lets the running checkpoint go on; returns what became of it, once. The driver also asks for
-    /// [`poll_sync`](Self::poll_sync). It comes to exist only if its cut `is_committed`: no other server's log will take
-    /// it back.
+    /// Advances the running checkpoint and returns its result once, when it ends. The driver must
+    /// also call [`poll_sync`](Self::poll_sync).
+    ///
+    /// The checkpoint is published only if `is_committed` is set, meaning that no other server's
+    /// log can overwrite the records that it covers.
     pub fn poll_checkpoint(
         &mut self,
         is_committed: bool,
     ) -> Option<Result<Checkpoint, CheckpointError>> {
-        let log = self.log.as_mut().expect("the log is replayed first");
+        let log = self.log.as_mut().expect("the log must be replayed first");
         let outcome = self.checkpoints.poll(&mut self.disk, |position| {
             is_committed && log.is_synced(position)
         })?;
@@ -535,14 +560,14 @@ impl<D: Disk> Store<D> {
         Some(outcome)
     }
 
-    /// Writes down that `file_id` is damaged: the next opening passes over every checkpoint made of it,
-    /// and starts from an older one and the log behind that. To be called before this process ends,
-    /// for it cannot go on with pages that it cannot read.
+    /// Marks a checkpoint file as damaged. The next startup skips the checkpoints that depend on
+    /// it, and recovers from an older checkpoint and the WAL. Call this before exiting because of
+    /// an unreadable page.
     pub fn mark_damaged(&mut self, file_id: CheckpointId) -> Result<(), FileError> {
         self.checkpoints.mark_damaged(&mut self.disk, file_id)
     }
 
-    /// Waits until all work in the background is done.
+    /// Waits until all background jobs have finished.
     pub fn drain(&mut self) {
         self.disk.drain();
     }
@@ -553,28 +578,28 @@ impl<D: Disk> Store<D> {
         self.log().last()
     }
 
-    /// The cluster whose store this is.
+    /// Returns the cluster that the store belongs to.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.identity.cluster
     }
 
-    /// Whether commits may have been answered from this store, as is not so before the
-    /// [first term](Self::next_term) of one that is new or imported. If not, none is missing, even
-    /// where a [generation must begin](Recovered::new_generation).
+    /// Returns whether a leader may have acknowledged commits from this store. This is false before
+    /// the [first term](Self::next_term) of a new or imported store. No commit can be missing in
+    /// that case, even if a [new generation is required](Recovered::new_generation).
     #[must_use]
     pub fn had_leader(&self) -> bool {
         self.identity.had_leader()
     }
 
-    /// What this opening promises for an answered commit.
+    /// Returns the durability guarantee for acknowledged commits.
     #[must_use]
     pub fn durability(&self) -> Durability {
         self.options.durability
     }
 
     fn log(&self) -> &Wal<D::File> {
-        self.log.as_ref().expect("the log is replayed first")
+        self.log.as_ref().expect("the log must be replayed first")
     }
 
     fn replace_identity(&mut self, identity: Identity) -> Result<(), FileError> {
@@ -588,6 +613,6 @@ impl<D: Disk> Store<D> {
 fn into_replay_error(error: AppendError) -> ReplayError {
     match error {
         AppendError::Failed(error) => error.into(),
-        other => unreachable!("a sync fails as Failed only: {other}"),
+        other => unreachable!("a sync can only fail with AppendError::Failed: {other}"),
     }
 }

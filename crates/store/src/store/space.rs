@@ -1,20 +1,22 @@
-//! Shares the disk between the log and the checkpoints. Only checkpoints make the log shorter, so a log that has
-//! taken all room would keep it for ever.
+//! Divides disk space between the WAL and checkpoints. Only checkpoints allow the WAL to be
+//! truncated, so a WAL that filled the disk could never shrink again.
 //!
-//! Whenever the log wants another segment, what is free is held against what the next checkpoints may take:
+//! Whenever the WAL needs a new segment, the free space is compared with a reserve for the next
+//! checkpoints:
 //!
 //! ```text
 //!   free ─────────────────┬───────────────────────────┬─────────────────────────▶ none
 //!          Low            │  High                     │  Critical
-//!          checkpoints    │  they come one after      │  and the log waits for them
-//!          come when due  │  the other                │
-//!                    the old log is               the segment would take
-//!                    more than it may grow by     what is set aside
+//!          checkpoints    │  checkpoints run          │  the WAL also stalls
+//!          run when due   │  back to back             │  until they finish
+//!                    the old log exceeds          a new segment would
+//!                    the space left to grow       use the reserve
 //! ```
 //!
-//! The *old log* is what lies before the present segment. Two checkpoints remove it.
+//! The *old log* consists of the segments before the current one. Two checkpoints remove it.
 //!
-//! **Invariant**: the log waits only for checkpoints that will give it room, and never for longer than [`STALL_MAX`].
+//! **Invariant**: the WAL stalls only for checkpoints that will free space, and for at most
+//! [`STALL_MAX`].
 
 use std::time::Duration;
 
@@ -24,63 +26,68 @@ use super::Store;
 use crate::disk::Disk;
 use crate::wal::LogSpace;
 
-/// Room is set aside for so many images: two come before the log can go, and each may carry as much again from older
-/// ones. It is a guess on the safe side. Too much costs a few early checkpoints.
+/// Number of checkpoint files to reserve space for. Two checkpoints are needed to truncate the WAL,
+/// and compaction may double the size of each. The estimate is conservative, since overestimating
+/// only causes a few early checkpoints.
 const RESERVED_CHECKPOINT_FILES: u64 = 4;
-/// A disk that is nearly full is looked at again after so long.
+/// Interval between free space checks while the disk is nearly full.
 const RECHECK_INTERVAL: Duration = Duration::from_millis(10);
-/// After so long the log takes a segment all the same, if there is room: stations give up after three times as long.
+/// After stalling for this long, the WAL allocates a segment anyway if the disk allows it. Stations
+/// time out after three times this duration.
 const STALL_MAX: Duration = Duration::from_secs(10);
 
-/// The checkpoint that will come next.
+/// The caller's estimate for the next checkpoint.
 #[derive(Debug, Clone, Copy)]
 pub struct CheckpointEstimate {
-    /// Pages that have changed, and that no checkpoint holds yet.
+    /// Number of pages that have changed since the last checkpoint.
     pub pages: u64,
-    /// Whether it can be taken while the log stands still.
+    /// Whether the checkpoint can complete while the WAL is stalled.
     pub log_may_stall: bool,
 }
 
-/// How urgently the log has to be made shorter.
+/// How urgently a checkpoint is needed to truncate the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum DiskPressure {
-    /// The disk has room, or a checkpoint would give it none.
+    /// There is enough free space, or a checkpoint would not free any.
     #[default]
     Low,
-    /// A checkpoint should begin.
+    /// A checkpoint should start.
     High,
-    /// And the log should not grow until the old one is gone.
+    /// A checkpoint should start, and the WAL should not grow until its old segments are removed.
     Critical,
 }
 
-/// What the last look at the disk has found.
+/// Result of the last free space check.
 #[derive(Debug, Default)]
 pub(super) struct SpaceMonitor {
     pressure: DiskPressure,
     next_check: Duration,
-    /// Since when the log has waited for a segment.
+    /// Time at which the WAL began waiting for a segment.
     stalled_since: Option<Duration>,
 }
 
 impl<D: Disk> Store<D> {
-    /// Prepares the next segment in the background when the current one fills up. To be called
-    /// often; cheap when there is nothing to do. `now` is the time since any fixed moment.
+    /// Preallocates the next segment in the background when the current one fills up. Call this
+    /// frequently; it is cheap when there is nothing to do. `now` is the time since an arbitrary
+    /// fixed origin.
     pub fn maintain(&mut self, now: Duration) -> &LogSpace {
         self.maintain_for(now, None)
     }
 
-    /// As [`maintain`](Self::maintain); leaves room for the `next` checkpoint, if one will come. The caller sees to it
-    /// that one begins while the [`pressure`](Self::pressure) is not low.
+    /// Like [`maintain`](Self::maintain), but reserves space for the `next` checkpoint, if one is
+    /// expected. The caller must start a checkpoint whenever [`pressure`](Self::pressure) is not
+    /// low.
     pub fn maintain_for(&mut self, now: Duration, next: Option<CheckpointEstimate>) -> &LogSpace {
         let stalls = next.is_some_and(|next| self.should_stall(now, next));
-        let log = self.log.as_mut().expect("the log is replayed first");
+        let log = self.log.as_mut().expect("the log must be replayed first");
         match stalls {
             true => log.space(),
             false => log.maintain(&mut self.disk, now),
         }
     }
 
-    /// How urgent a checkpoint is, as of the last [`maintain_for`](Self::maintain_for).
+    /// Returns how urgently a checkpoint is needed, as of the last
+    /// [`maintain_for`](Self::maintain_for).
     #[must_use]
     pub fn pressure(&self) -> DiskPressure {
         match self.old_log_bytes() {
@@ -89,14 +96,15 @@ impl<D: Disk> Store<D> {
         }
     }
 
-    /// Returns whether the log has to wait for its next segment.
+    /// Updates the disk pressure and returns whether the WAL must wait for its next segment.
     fn should_stall(&mut self, now: Duration, next: CheckpointEstimate) -> bool {
         let needs_segment = self.log().should_prepare_segment(now);
         if !needs_segment && self.space_monitor.pressure == DiskPressure::Low {
             return false;
         }
         self.disk.poll_jobs();
-        // Asked first: what is removed afterwards is found free, or waited for once more.
+        // Read this before measuring, so that a concurrent removal is either counted as free space
+        // or waited for once more.
         let is_removing = self.checkpoints.is_removing();
         let old_log = self.old_log_bytes();
         if old_log == 0 && !is_removing {
@@ -126,13 +134,14 @@ impl<D: Disk> Store<D> {
         let Some(free) = self.disk.free_bytes() else {
             return DiskPressure::Low;
         };
-        // Just behind a checkpoint little has changed. The next one will be much like it.
+        // Few pages have changed right after a checkpoint, so assume that the next is at least as
+        // large as the last.
         let last = self.checkpoints().last().map_or(0, |last| last.changed);
         let file_bytes = next.pages.max(last) * PAGE_BYTES as u64;
-        // One segment is for the pages that change while the other is filled.
+        // The second segment accounts for the pages that change while the first is filled.
         let needed = RESERVED_CHECKPOINT_FILES * file_bytes + 2 * self.options.segment_bytes;
         match free.checked_sub(needed) {
-            // Nobody waits for what may fail again.
+            // Do not stall for a checkpoint that may fail again.
             None if self.checkpoints.has_failed() => DiskPressure::High,
             None => DiskPressure::Critical,
             Some(rest) if rest < old_log => DiskPressure::High,

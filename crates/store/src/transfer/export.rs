@@ -1,4 +1,4 @@
-//! Writes a checkpoint as one file.
+//! Exports a checkpoint as one self-contained file.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,29 +13,29 @@ use crate::inspect::{Inspector, OpenCheckpoint, Progress};
 use crate::manifest::Checkpoint;
 use crate::real::{RealDirectory, RealFiles};
 
-/// Pages that are written before somebody is told.
+/// Number of pages written between progress reports.
 const PROGRESS_INTERVAL_PAGES: u64 = 256;
 
-/// How a checkpoint is exported.
+/// Options for exporting a checkpoint.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ExportOptions {
-    /// How pages are stored.
+    /// Compression of the exported pages.
     pub compression: Compression,
-    /// A file of this name is replaced.
+    /// Whether to replace an existing output file.
     pub overwrite: bool,
 }
 
-/// A checkpoint that was exported.
+/// Result of an export.
 #[derive(Debug, Clone)]
 pub struct Exported {
-    /// As it is in the store.
+    /// The checkpoint as recorded in the store.
     pub checkpoint: Checkpoint,
-    /// Length of the file.
+    /// Length of the exported file in bytes.
     pub bytes: u64,
 }
 
 impl Inspector {
-    /// Writes checkpoint `id`, or the newest, to `file`, which is there as a whole or not at all.
+    /// Atomically writes checkpoint `id`, or the newest checkpoint, to `file`.
     pub fn export(
         &self,
         id: Option<CheckpointId>,
@@ -100,7 +100,7 @@ impl Inspector {
         .map_err(write_error)?;
         let total = source.locations.len();
         for (page, done) in source.locations.pages().zip(1..) {
-            let bytes = source.page(page)?.expect("it was listed");
+            let bytes = source.page(page)?.expect("the entry was listed");
             writer
                 .write_page(files, page, &bytes)
                 .map_err(write_error)?;

@@ -1,6 +1,7 @@
-//! A checkpoint whose images are copied as they are: what must be known beside them, and a store made of both.
+//! Transfers a checkpoint by copying its files unchanged, along with a descriptor, and builds a
+//! store from them. Used for backups and for snapshot transfer.
 //!
-//! Images never change, so that copies of the next checkpoint take only those that are new.
+//! Checkpoint files are immutable, so a later checkpoint requires copying only its new files.
 
 use std::fs::File;
 use std::io;
@@ -23,30 +24,31 @@ use crate::manifest::{Checkpoint, Manifest, Origin};
 use crate::preamble::DecodeError;
 use crate::real::{RealDirectory, make_directory, rename};
 
-/// What must be known of a checkpoint beside its images, to make a store of both.
+/// The metadata that is needed, in addition to its files, to build a store from a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointDescriptor {
     header: ExportHeader,
-    /// Of this checkpoint alone.
+    /// A manifest that lists only this checkpoint.
     manifest: Manifest,
 }
 
-/// An image that a description names.
+/// Identifies a checkpoint file listed in a [`CheckpointDescriptor`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CheckpointFileRef {
-    /// Its number.
+    /// Id of the file.
     pub id: CheckpointId,
-    /// Tells it from others that had the number in copies of the same cluster.
+    /// Footer checksum, which distinguishes files with the same id from other stores of the same
+    /// cluster.
     pub checksum: u32,
-    /// Length of the file.
+    /// Length of the file in bytes.
     pub bytes: u64,
 }
 
 impl Inspector {
-    /// Describes checkpoint `id`, or the newest.
+    /// Returns the descriptor of checkpoint `id`, or of the newest checkpoint.
     ///
     /// # Errors
-    /// [`InspectError`], also if one of its images was found damaged.
+    /// Returns [`InspectError`], for example if one of the checkpoint's files is marked as damaged.
     pub fn describe(&self, id: Option<CheckpointId>) -> Result<CheckpointDescriptor, InspectError> {
         let checkpoint = self.checkpoint(id)?;
         let files = checkpoint.files.iter();
@@ -56,7 +58,7 @@ impl Inspector {
             let source = CheckpointFileError::Damaged {
                 file: self.file_path(damaged.id),
                 offset: 0,
-                reason: "a page server has found a page that cannot be read".to_owned(),
+                reason: "a page server found an unreadable page in this file".to_owned(),
             };
             let id = checkpoint.id;
             return Err(InspectError::Unusable { id, source });
@@ -74,7 +76,7 @@ impl Inspector {
         })
     }
 
-    /// Where an image is, as long as a checkpoint needs it.
+    /// Returns the path of checkpoint file `id`. The file exists only while a checkpoint needs it.
     #[must_use]
     pub fn file_path(&self, id: CheckpointId) -> PathBuf {
         self.directory().path(&format::name(id))
@@ -82,7 +84,7 @@ impl Inspector {
 }
 
 impl CheckpointDescriptor {
-    /// The bytes to keep beside the images.
+    /// Serializes the descriptor, to be stored with the copied files.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let mut bytes = self.header.encode();
@@ -90,13 +92,13 @@ impl CheckpointDescriptor {
         bytes
     }
 
-    /// Takes what [`encode`](Self::encode) has returned, from a `file`.
+    /// Parses the output of [`encode`](Self::encode). `file` is used in error messages.
     pub fn decode(bytes: &[u8], file: &Path) -> Result<Self, CheckpointFileError> {
         let decoded = bytes.split_at_checked(BLOCK_BYTES).map(|(header, rest)| {
             let (header, manifest) = (ExportHeader::decode(header)?, Manifest::decode(rest)?);
             Ok(Self { header, manifest })
         });
-        let short = DecodeError::Damaged("it is too short");
+        let short = DecodeError::Damaged("the file is too short");
         let file = || file.to_owned();
         match decoded.unwrap_or(Err(short)) {
             Ok(found) if found.is_consistent() => Ok(found),
@@ -110,7 +112,7 @@ impl CheckpointDescriptor {
                 .into())
             }
             Err(DecodeError::Damaged(reason)) => Err(damaged(file(), reason)),
-            Ok(_) => Err(damaged(file(), "its parts contradict each other")),
+            Ok(_) => Err(damaged(file(), "the header and the manifest do not match")),
         }
     }
 
@@ -121,26 +123,27 @@ impl CheckpointDescriptor {
             && self.manifest.cluster == self.header.cluster
     }
 
-    /// The checkpoint, as its store had it.
+    /// Returns the checkpoint as recorded in the source store.
     #[must_use]
     pub fn checkpoint(&self) -> &Checkpoint {
         &self.manifest.checkpoints[0]
     }
 
-    /// Whose it is.
+    /// Returns the cluster that the checkpoint belongs to.
     #[must_use]
     pub fn cluster(&self) -> ClusterId {
         self.header.cluster
     }
 
-    /// The newest generation and term that its store had used. What is described later of the same store, or of one
-    /// that was made of this, has greater ones, or the same and a greater number.
+    /// Returns the newest generation and term that the source store had used. A later descriptor of
+    /// that store, or of a store built from this one, has a greater pair, or the same pair and a
+    /// greater checkpoint id.
     #[must_use]
     pub fn newest_generation_and_term(&self) -> (Generation, Term) {
         (self.header.generation, self.header.term)
     }
 
-    /// Its images, oldest first.
+    /// Returns the files of the checkpoint, oldest first.
     pub fn files(&self) -> impl Iterator<Item = CheckpointFileRef> {
         self.manifest.files.iter().map(|file| CheckpointFileRef {
             id: file.id,
@@ -149,8 +152,9 @@ impl CheckpointDescriptor {
         })
     }
 
-    /// Has `download` write one of the [`files`](Self::files) into the directory `scratch`, and
-    /// checks every byte of it. The outer error is a failed download, the inner one is damage.
+    /// Calls `download` to write one of the [`files`](Self::files) into the directory `scratch`,
+    /// and verifies it in full. The outer error is a failed download, and the inner error is
+    /// damage.
     pub fn verify_file(
         &self,
         file: &CheckpointFileRef,
@@ -179,7 +183,7 @@ fn write_error(error: FileError) -> CheckpointError {
     error.into()
 }
 
-/// Has a file written, which gets its name when all of it is on disk.
+/// Calls `fetch` to write a temporary file, then syncs the file and renames it to `path`.
 fn fetch_atomically(
     file: &CheckpointFileRef,
     path: &Path,
@@ -194,11 +198,11 @@ fn fetch_atomically(
     rename(temp_path, path)
 }
 
-/// Makes a store on `disk` of a description and copies of its images: `fetch` is to write each to the file that it
-/// is told of. All bytes are checked.
+/// Builds a store on `disk` from a descriptor and copies of its files. `fetch` must write each file
+/// to the given path. All files are verified.
 ///
 /// # Errors
-/// [`ImportError`]; nothing is left on the disk then.
+/// Returns [`ImportError`]. Partially imported files are removed in that case.
 pub fn import_files(
     descriptor: &CheckpointDescriptor,
     disk: &mut impl Disk,
@@ -210,7 +214,8 @@ pub fn import_files(
     create_store(descriptor, disk, segment_bytes, identity, fetch, progress)
 }
 
-/// As [`import_files`], but the store goes on with the same heap, beside the one that was copied.
+/// Like [`import_files`], but does not start a new generation, so the store is a replica of the
+/// source heap.
 pub fn import_replica(
     descriptor: &CheckpointDescriptor,
     disk: &mut impl Disk,
@@ -246,8 +251,11 @@ fn create_store(
         for file in descriptor.files() {
             let name = format::name(file.id);
             let fetched = fetch_atomically(&file, &directory.path(&name), fetch);
-            fetched.map_err(|error| write_error(directory.file_error("bring", &name, error)))?;
-            let record = descriptor.manifest.file(file.id).expect("it is named");
+            fetched.map_err(|error| write_error(directory.file_error("fetch", &name, error)))?;
+            let record = descriptor
+                .manifest
+                .file(file.id)
+                .expect("the manifest lists the file");
             done += record.entries;
             progress(done.min(total), total);
             let mut report_progress = |pages: u64| progress((done + pages).min(total), total);

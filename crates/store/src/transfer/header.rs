@@ -1,4 +1,4 @@
-//! The first block of an exported checkpoint.
+//! The header block of an exported checkpoint.
 //!
 //! ```text
 //!  0          8         12      16    24           40      48      56     64           72         4096
@@ -9,8 +9,8 @@
 //! +----------+---------+-------+-----+------------+-------+-------+------+------------+---------+
 //! ```
 //!
-//! `term` and `generation` are the newest that the store had used when the file was written; what is
-//! made of the file goes on behind them.
+//! `term` and `generation` are the newest that the store had used at the time of the export. A
+//! store imported from the file continues with higher values.
 
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CheckpointId, ClusterId, Generation, Term};
@@ -21,18 +21,18 @@ use crate::identity::Identity;
 use crate::manifest::Checkpoint;
 use crate::preamble::{self, DecodeError};
 
-/// Version of the format that this program writes. What follows the head is an image.
+/// Format version of exports. The data after the header has the format of a checkpoint file.
 pub(crate) const EXPORT_VERSION: u32 = crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
 
 const MAGIC: &[u8; 8] = b"PLURIXCP";
 
-/// What the first block says.
+/// Contents of the header block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ExportHeader {
     pub(crate) id: CheckpointId,
     pub(crate) cluster: ClusterId,
     pub(crate) heap_bytes: u64,
-    /// When the checkpoint was complete, in milliseconds since 1970.
+    /// Completion time of the checkpoint in milliseconds since the Unix epoch.
     pub(crate) taken_at_ms: u64,
     pub(crate) term: Term,
     pub(crate) generation: Generation,
@@ -41,7 +41,7 @@ pub(crate) struct ExportHeader {
 layout!(ExportHeader { id [4], cluster, heap_bytes, taken_at_ms, term, generation [4] });
 
 impl ExportHeader {
-    /// That of a checkpoint in a store of this identity.
+    /// Builds the header for `checkpoint` of the store with the given `identity`.
     pub(crate) fn new(identity: &Identity, checkpoint: &Checkpoint) -> Self {
         Self {
             id: checkpoint.id,
@@ -58,18 +58,18 @@ impl ExportHeader {
     }
 
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
-        let bad_magic = "it is no exported checkpoint";
+        let bad_magic = "not an exported checkpoint";
         let header: Self = preamble::decode(bytes, MAGIC, EXPORT_VERSION, bad_magic)?;
         let used = Stamp {
             generation: header.generation,
             term: header.term,
             ..Stamp::default()
         };
-        // The first thing that follows is a term, and a generation.
+        // An imported store immediately starts a new term and a new generation.
         let can_continue = used.has_successor() && header.generation.next().0 < u32::MAX;
-        can_continue
-            .then_some(header)
-            .ok_or(DecodeError::Damaged("its term or generation is impossible"))
+        can_continue.then_some(header).ok_or(DecodeError::Damaged(
+            "the term or generation is out of range",
+        ))
     }
 }
 

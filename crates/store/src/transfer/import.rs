@@ -1,7 +1,7 @@
-//! Makes a store of an exported checkpoint.
+//! Creates a store from an exported checkpoint.
 //!
-//! The identity is written last: until then the directory is no store, and no page server takes it
-//! for an empty one.
+//! The identity file is written last. Until then the directory is not a valid store, and a page
+//! server will not mistake it for an empty one.
 
 use std::path::Path;
 
@@ -22,44 +22,44 @@ use crate::options::Options;
 use crate::real::RealDirectory;
 use crate::segment;
 
-/// The only checkpoint of the new store.
+/// Id of the new store's only checkpoint.
 const ID: CheckpointId = CheckpointId(1);
-/// Pages that are read or written before somebody is told.
+/// Number of pages read or written between progress reports.
 const PROGRESS_INTERVAL_PAGES: usize = 256;
 
-/// How a checkpoint is imported.
+/// Options for importing a checkpoint.
 #[derive(Debug, Clone, Copy)]
 pub struct ImportOptions {
-    /// The new store's heap is another cluster's than the file's: this one's.
+    /// Cluster id for the new store. `None` uses the id in the file.
     pub cluster: Option<ClusterId>,
-    /// Length of the first segment of the log.
+    /// Size of the first WAL segment in bytes.
     pub segment_bytes: u64,
 }
 
-/// A store that was made of a file.
+/// Result of an import.
 #[derive(Debug, Clone)]
 pub struct Imported {
-    /// Its cluster.
+    /// Cluster id of the new store.
     pub cluster: ClusterId,
-    /// Size of its heap, in bytes.
+    /// Size of the heap in bytes.
     pub heap_bytes: u64,
-    /// Its checkpoint.
+    /// The only checkpoint of the new store.
     pub checkpoint: Checkpoint,
-    /// The checkpoint that the file was made of.
+    /// Id that the checkpoint had in the source store.
     pub source_id: CheckpointId,
 }
 
-/// An exported checkpoint of which every byte was read.
+/// An exported checkpoint that has been fully verified.
 struct Source<'a> {
     reader: CheckpointFile<'a>,
     entries: Vec<Entry>,
     header: ExportHeader,
 }
 
-/// Makes a store on `disk` of the exported checkpoint in `file`. All of the file is checked first.
+/// Creates a store on `disk` from the exported checkpoint in `file`. Verifies the whole file first.
 ///
 /// # Errors
-/// [`ImportError`]; nothing is left on the disk then.
+/// Returns [`ImportError`]. Partially imported files are removed in that case.
 pub fn import(
     file: &Path,
     disk: &mut impl Disk,
@@ -77,7 +77,7 @@ pub fn import(
     result
 }
 
-/// Locks an empty directory for the heap of `header`, and makes the first segment of its log.
+/// Locks the target directory, checks that it is empty, and creates the first WAL segment.
 pub(super) fn prepare_directory(
     disk: &mut impl Disk,
     header: &ExportHeader,
@@ -102,30 +102,33 @@ pub(super) fn prepare_directory(
     Ok(created?)
 }
 
-/// Removes what was made of a store that has no identity yet, with these files.
+/// Removes the manifests, the first segment and `files` after a failed import.
 pub(super) fn clean_up(directory: &dyn Directory, files: impl IntoIterator<Item = String>) {
     let manifests = [manifest::NAMES[0], manifest::NAMES[1]].map(str::to_owned);
     for name in manifests.into_iter().chain(files).chain([segment::name(1)]) {
-        // What is not there need not be removed, and nobody takes what is left for a store.
+        // Errors are ignored: the file may not exist, and leftovers without an identity file are
+        // not a store.
         let _ = directory.remove(&name);
     }
 }
 
-/// Whose store is made of what `header` describes: to be written when all else is there.
+/// Returns the identity of a store imported from `header`. It must be written after all other
+/// files.
 pub(super) fn imported_identity(header: &ExportHeader, cluster: ClusterId) -> Identity {
     Identity {
         cluster,
         heap_bytes: header.heap_bytes,
         term: header.term,
         boot: BootId::NONE,
-        // What the heap's cluster did after the cut has not happened here.
+        // Start a new generation, because this store lacks the source cluster's commits after the
+        // checkpoint.
         generation: header.generation.next(),
         durability: Durability::Memory,
     }
 }
 
 impl<'a> Source<'a> {
-    /// Reads `file`, which is in `directory`.
+    /// Opens and verifies `file`, which is in `directory`.
     fn open(
         directory: &'a dyn Directory,
         file: &Path,
@@ -147,7 +150,7 @@ impl<'a> Source<'a> {
         let entries = reader.entries()?;
         let last = entries.last();
         if !is_consistent || last.is_some_and(|last| u64::from(last.page.0) >= pages) {
-            return Err(reader.damaged("its head and its end contradict each other"));
+            return Err(reader.damaged("the header does not match the footer or the index"));
         }
         reader.verify_tail()?;
         let total = entries.len();
@@ -170,7 +173,7 @@ impl<'a> Source<'a> {
 
 fn check_empty(directory: &dyn Directory) -> Result<(), ImportError> {
     for entry in directory.list("").map_err(OpenError::from)? {
-        // What an import that failed has left.
+        // A failed import may have left empty subdirectories and the lock file.
         let is_store_dir = [segment::DIRECTORY, format::DIRECTORY].contains(&&*entry);
         let is_ignored = entry == LOCK_FILE || entry == "lost+found";
         if is_ignored || is_store_dir && directory.list(&entry).map_err(OpenError::from)?.is_empty()

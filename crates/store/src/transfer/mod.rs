@@ -1,12 +1,13 @@
-//! A checkpoint as one file that needs nothing else, exported from a store and imported as a new one; or as
-//! [`file_copy`] of its images.
+//! Exports a checkpoint as one self-contained file and imports such a file as a new store.
+//! [`file_copy`] transfers a checkpoint by copying its files unchanged instead.
 //!
 //! ```text
 //!   store ──export──▶ FILE.new ──fsync, rename──▶ FILE ──verify, import──▶ a new store
 //! ```
 //!
-//! The file is an image of all pages, but for its first block ([`header`]), which says what a store
-//! says elsewhere: the heap's size, and which terms and generations were used.
+//! An export is a checkpoint file that contains all pages and has a different [`header`]. That
+//! header holds what a store keeps in its identity file: the heap size and the newest term and
+//! generation.
 
 mod export;
 mod file_copy;

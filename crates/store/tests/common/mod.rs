@@ -1,4 +1,4 @@
-//! A small store on a simulated machine, and the records the tests put into it.
+//! Test helpers for opening a small store on a simulated machine and building records.
 
 pub(crate) mod test_leader;
 
@@ -14,7 +14,7 @@ use plurix_wire::{
     ClusterId, CommitId, CommitSequence, Durability, Generation, Incarnation, PageNumber, WriteSet,
 };
 
-/// Checks what something has come to.
+/// Asserts that an expression matches a pattern, and prints the value otherwise.
 macro_rules! assert_matches {
     ($found:expr, $expected:pat $(,)?) => {
         let found = &$found;
@@ -23,10 +23,10 @@ macro_rules! assert_matches {
 }
 pub(crate) use assert_matches;
 
-/// The first segment.
+/// File name of the first WAL segment.
 pub(crate) const FIRST_SEGMENT: &str = "log/0000000000000001.log";
 
-/// Options for segments of two blocks.
+/// Returns options with 8 KiB segments.
 pub(crate) fn options(durability: Durability, boot: u8) -> Options {
     Options {
         durability,
@@ -36,7 +36,7 @@ pub(crate) fn options(durability: Durability, boot: u8) -> Options {
     }
 }
 
-/// The commit that follows `last`: `length` bytes of `fill`.
+/// Builds the commit that follows `last` and writes `length` bytes of value `fill`.
 pub(crate) fn commit(last: Stamp, length: usize, fill: u8) -> Record {
     commit_of(
         last,
@@ -44,7 +44,7 @@ pub(crate) fn commit(last: Stamp, length: usize, fill: u8) -> Record {
     )
 }
 
-/// The commit of `writes` that follows `last`.
+/// Builds the commit that follows `last` with the given `writes`.
 pub(crate) fn commit_of(last: Stamp, writes: WriteSet) -> Record {
     let body = Body::Commit {
         id: CommitId::new(Incarnation(7), CommitSequence(last.number.0)),
@@ -55,17 +55,17 @@ pub(crate) fn commit_of(last: Stamp, writes: WriteSet) -> Record {
     control(Stamp { number, ..last }, body)
 }
 
-/// A control record that follows `last`.
+/// Builds a `Left` control record that follows `last`.
 pub(crate) fn left_record(last: Stamp) -> Record {
     control(last, Body::Left(Incarnation(9)))
 }
 
-/// A record that is no commit.
+/// Builds a record from its stamp and body.
 pub(crate) fn control(stamp: Stamp, body: Body) -> Record {
     Record { stamp, body }
 }
 
-/// Replays everything into a list.
+/// Replays the WAL and collects its records.
 pub(crate) fn replay<D: Disk>(
     store: &mut Store<D>,
 ) -> Result<(Recovered, Vec<Record>), ReplayError> {
@@ -77,23 +77,23 @@ pub(crate) fn replay<D: Disk>(
     Ok((recovered, records))
 }
 
-/// Why a store could not be led.
+/// Failure to open a store as leader.
 #[derive(Debug)]
 pub(crate) enum Error {
     Open(OpenError),
     Replay(ReplayError),
-    Page(#[expect(dead_code, reason = "for who reads the message of a test")] UnreadablePage),
-    Append(#[expect(dead_code, reason = "for who reads the message of a test")] AppendError),
+    Page(#[expect(dead_code, reason = "shown in test failure messages")] UnreadablePage),
+    Append(#[expect(dead_code, reason = "shown in test failure messages")] AppendError),
 }
 
-/// A store that is led, and what it replayed first.
+/// A store opened as leader, with the results of its replay.
 pub(crate) struct OpenStore<D: Disk> {
     pub(crate) store: Store<D>,
     pub(crate) recovered: Recovered,
     pub(crate) records: Vec<Record>,
 }
 
-/// Opens, replays, and begins the term, and the generation if one is due.
+/// Opens and replays a store, then starts a new term and any pending generation.
 pub(crate) fn try_open_leader<D: Disk>(disk: D, options: Options) -> Result<OpenStore<D>, Error> {
     let mut store = Store::create_or_open(disk, options).map_err(Error::Open)?;
     let (recovered, records) = replay(&mut store).map_err(Error::Replay)?;
@@ -105,7 +105,7 @@ pub(crate) fn try_open_leader<D: Disk>(disk: D, options: Options) -> Result<Open
     })
 }
 
-/// Begins the next term, and the generation if one is due.
+/// Starts the next term, and `generation` if given.
 pub(crate) fn start_term<D: Disk>(
     store: &mut Store<D>,
     generation: Option<Generation>,
@@ -118,21 +118,21 @@ pub(crate) fn start_term<D: Disk>(
     Ok(())
 }
 
-/// Marks the log clean, and ends.
+/// Appends the clean-shutdown record and closes the store.
 pub(crate) fn close_clean<D: Disk>(mut store: Store<D>) -> Result<(), AppendError> {
     store.append(&control(store.last(), Body::CleanShutdown))
 }
 
-/// [`try_open_leader`] on a simulated machine, which must succeed.
+/// Calls [`try_open_leader`] on a simulated machine and panics on failure.
 pub(crate) fn open_leader(
     machine: &Machine,
     durability: Durability,
     boot: u8,
 ) -> OpenStore<SimulatedDisk> {
-    try_open_leader(machine.disk(), options(durability, boot)).expect("the store can be led")
+    try_open_leader(machine.disk(), options(durability, boot)).expect("the store opens as leader")
 }
 
-/// Appends commits of `length` bytes, maintaining in between; returns them.
+/// Appends `count` commits of `length` bytes, preparing segments as needed, and returns them.
 pub(crate) fn fill<D: Disk>(store: &mut Store<D>, count: usize, length: usize) -> Vec<Record> {
     let mut records = Vec::new();
     for _ in 0..count {
@@ -141,7 +141,7 @@ pub(crate) fn fill<D: Disk>(store: &mut Store<D>, count: usize, length: usize) -
         let record = commit(store.last(), length, store.last().number.0 as u8 + 1);
         assert!(
             record.encoded_bytes() as u64 <= store.commit_capacity(),
-            "there is room"
+            "enough space is available"
         );
         store.append(&record).expect("the log is open");
         records.push(record);
@@ -149,17 +149,17 @@ pub(crate) fn fill<D: Disk>(store: &mut Store<D>, count: usize, length: usize) -
     records
 }
 
-/// Another machine with the same files, all on disk.
+/// Returns a new machine with durable copies of all files.
 pub(crate) fn clone_machine(machine: &Machine) -> Machine {
     let other = Machine::new();
     for name in machine.names() {
-        let bytes = machine.bytes(&name).expect("it was listed");
+        let bytes = machine.bytes(&name).expect("the entry was listed");
         other.put(&name, bytes);
     }
     other
 }
 
-/// A pseudo-random number from any two.
+/// Hashes two numbers into a pseudo-random value.
 pub(crate) fn mix(seed: u64, value: u64) -> u64 {
     let mut x = seed ^ value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
     x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

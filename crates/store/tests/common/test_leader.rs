@@ -1,5 +1,5 @@
-//! Plays the leader: a heap that commits change, and checkpoints of it that are collected while it
-//! goes on changing. What every commit left is remembered, so that a restored heap can be judged.
+//! A stand-in for the leader. It applies random commits to a heap and takes checkpoints
+//! concurrently. The tests compare restored heaps with its heap.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -19,10 +19,10 @@ use plurix_wire::{
 
 use super::{Error, control, mix, options};
 
-/// The pages of a heap that are not all zero, by number.
+/// The nonzero pages of a heap, by page number.
 pub(crate) type Heap = BTreeMap<u32, PageBytes>;
 
-/// Applies a record; `staged` has the pages of a recovery line that is not complete.
+/// Applies `record` to `heap`. `staged` holds the pages of an incomplete team checkpoint.
 pub(crate) fn apply(heap: &mut Heap, staged: &mut StagedTeamCheckpoint, record: &Record) {
     match &record.body {
         Body::Commit { writes, .. } => {
@@ -41,26 +41,26 @@ pub(crate) fn apply(heap: &mut Heap, staged: &mut StagedTeamCheckpoint, record: 
             chunks: pieces,
             ..
         } => {
-            let pages = staged.take(*team, *pieces).expect("all pages are there");
+            let pages = staged.take(*team, *pieces).expect("all pages were staged");
             heap.extend(pages.iter().map(|(page, bytes)| (page.0, bytes)));
         }
         _ => {}
     }
 }
 
-/// A store, restored: its heap, and the state that came with the checkpoint.
+/// A recovered store, with its heap and the leader state from the checkpoint.
 pub(crate) struct Restored<D: Disk> {
     pub(crate) store: Store<D>,
     pub(crate) heap: Heap,
     pub(crate) state: Vec<u8>,
     pub(crate) last: Stamp,
     pub(crate) generation: Option<Generation>,
-    /// Records behind the checkpoint.
+    /// Number of records replayed after the checkpoint.
     pub(crate) records: u64,
     pub(crate) skipped: usize,
 }
 
-/// Opens a store and reads all of its heap.
+/// Opens a store and reads its entire heap.
 pub(crate) fn restore<D: Disk>(disk: D, options: Options) -> Result<Restored<D>, Error> {
     let mut store = Store::create_or_open(disk, options).map_err(Error::Open)?;
     let base = store.base().clone();
@@ -68,7 +68,7 @@ pub(crate) fn restore<D: Disk>(disk: D, options: Options) -> Result<Restored<D>,
     let stored = store.stored_pages();
     for page in stored.pages() {
         let bytes = stored.read(page).map_err(Error::Page)?;
-        heap.insert(page.0, *bytes.expect("it was listed"));
+        heap.insert(page.0, *bytes.expect("the entry was listed"));
     }
     let recovered = store
         .replay(|record| {
@@ -88,7 +88,7 @@ pub(crate) fn restore<D: Disk>(disk: D, options: Options) -> Result<Restored<D>,
     })
 }
 
-/// [`restore`]s what a simulated machine has.
+/// Calls [`restore`] on a simulated machine.
 pub(crate) fn reopen(
     machine: &Machine,
     durability: Durability,
@@ -97,30 +97,30 @@ pub(crate) fn reopen(
     restore(machine.disk(), options(durability, boot))
 }
 
-/// A leader of random commits.
+/// A leader that generates random commits.
 pub(crate) struct TestLeader<D: Disk> {
     pub(crate) store: Store<D>,
     pub(crate) heap: Heap,
     staged: StagedTeamCheckpoint,
     dirty: BTreeSet<u32>,
-    /// Pages as of the cut that are yet to be collected.
+    /// Pages as of the checkpoint position that have not been passed to the store yet.
     frozen: Vec<(u32, PageBytes)>,
-    /// Pages changed in the window of the running checkpoint, dirty again if it fails.
+    /// Pages that the running checkpoint includes. They become dirty again if it fails.
     in_checkpoint: BTreeSet<u32>,
     seed: u64,
     draws: u64,
-    /// Pages that commits write to.
+    /// Number of pages that commits choose from.
     pub(crate) pages: u64,
 }
 
 impl<D: Disk> TestLeader<D> {
-    /// Leads what was restored; returns nothing if the disk is dead.
+    /// Starts a term on a restored store. Returns `None` if the disk fails.
     pub(crate) fn start(restored: Restored<D>, seed: u64) -> Option<Self> {
         let Restored {
             mut store, heap, ..
         } = restored;
         super::start_term(&mut store, restored.generation).ok()?;
-        // What came from the log since the checkpoint is dirty; to take all for that does no harm.
+        // Pages changed by replay are dirty. Treating all pages as dirty is a safe approximation.
         let dirty = match restored.records {
             0 => BTreeSet::new(),
             _ => heap.keys().copied().collect(),
@@ -143,7 +143,7 @@ impl<D: Disk> TestLeader<D> {
         mix(self.seed, self.draws) % bound
     }
 
-    /// The next commit, which changes a few bytes of a page or two.
+    /// Generates the next commit, which changes a few bytes in one or two pages.
     pub(crate) fn next_commit(&mut self) -> Record {
         let mut builder = WriteSetBuilder::new();
         let first = self.draw(self.pages) as u32;
@@ -157,7 +157,7 @@ impl<D: Disk> TestLeader<D> {
         super::commit_of(self.store.last(), builder.finish())
     }
 
-    /// So many commits, each of which waits for room.
+    /// Appends `count` commits, waiting for WAL space as needed.
     pub(crate) fn append_commits(&mut self, count: usize) {
         for _ in 0..count {
             let record = self.next_commit();
@@ -167,28 +167,28 @@ impl<D: Disk> TestLeader<D> {
         }
     }
 
-    /// Takes so many checkpoints, each after ten commits; returns them with the heap at each.
+    /// Takes `checkpoints` checkpoints, ten commits apart. Returns each with its heap.
     pub(crate) fn take_checkpoints(&mut self, checkpoints: usize) -> Vec<(Checkpoint, Heap)> {
         let taken = (0..checkpoints).map(|_| {
             self.append_commits(10);
             let checkpoint = self.checkpoint(CheckpointStrategy::NonBlocking);
             (
-                checkpoint.expect("nothing fails here"),
+                checkpoint.expect("the checkpoint succeeds"),
                 self.nonzero_pages(),
             )
         });
         taken.collect()
     }
 
-    /// Logs and applies `record`; returns whether there was room.
+    /// Logs and applies `record`. Returns `false` if the WAL is full.
     pub(crate) fn append(&mut self, record: &Record) -> bool {
-        // Once to ask for the next segment, and once to take it.
+        // The first call requests the next segment, and the second receives it.
         self.store.maintain(Duration::ZERO);
         self.store.maintain(Duration::ZERO);
         self.append_if_it_fits(record)
     }
 
-    /// The same, without asking for room.
+    /// Like [`append`](Self::append), but does not prepare a new segment.
     pub(crate) fn append_if_it_fits(&mut self, record: &Record) -> bool {
         if record.encoded_bytes() as u64 > self.store.commit_capacity() {
             return false;
@@ -203,8 +203,8 @@ impl<D: Disk> TestLeader<D> {
         true
     }
 
-    /// Logs a recovery line of two pages, in two pieces, with a commit in between; and before it one that came
-    /// to nothing.
+    /// Logs an abandoned team checkpoint, followed by a complete one whose two pages are separated
+    /// by a commit.
     pub(crate) fn append_team_checkpoint(&mut self, value: u8) {
         let team = TeamId(5);
         let pages = |piece: u32, value: u8| {
@@ -234,7 +234,7 @@ impl<D: Disk> TestLeader<D> {
         assert!(self.append(&control(Stamp { number, ..last }, body)));
     }
 
-    /// Begins a checkpoint, whose state names its cut.
+    /// Starts a checkpoint whose leader state is its commit number.
     pub(crate) fn begin_checkpoint(&mut self, strategy: CheckpointStrategy) {
         let stamp = self.store.last();
         self.store.begin_checkpoint(CheckpointRequest {
@@ -255,7 +255,7 @@ impl<D: Disk> TestLeader<D> {
         self.collect();
     }
 
-    /// Hands a few frozen pages to the store, and says so when there are no more.
+    /// Passes a few frozen pages to the store, and finishes the checkpoint after the last one.
     pub(crate) fn collect(&mut self) {
         let capacity = self.store.checkpoint_capacity().min(3);
         let take = capacity.min(self.frozen.len());
@@ -273,7 +273,7 @@ impl<D: Disk> TestLeader<D> {
         }
     }
 
-    /// Lets the checkpoint go on.
+    /// Advances the running checkpoint.
     pub(crate) fn poll(&mut self) -> Option<Result<Checkpoint, CheckpointError>> {
         if self.store.is_checkpointing() && self.store.checkpoint_capacity() > 0 {
             self.collect();
@@ -287,7 +287,7 @@ impl<D: Disk> TestLeader<D> {
         outcome
     }
 
-    /// Takes a checkpoint to its end.
+    /// Takes a checkpoint and waits for its result.
     pub(crate) fn checkpoint(
         &mut self,
         strategy: CheckpointStrategy,
@@ -302,7 +302,7 @@ impl<D: Disk> TestLeader<D> {
         }
     }
 
-    /// The heap without pages that are all zero.
+    /// Returns the heap without its all-zero pages.
     pub(crate) fn nonzero_pages(&self) -> Heap {
         let mut heap = self.heap.clone();
         heap.retain(|_, bytes| *bytes != [0; PAGE_BYTES]);

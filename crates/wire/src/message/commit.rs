@@ -1,35 +1,36 @@
-//! What a station asks to be committed, and what it has kept of that.
+//! Commit requests, and write-backs of dirty data in invalidate mode.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{CacheLineMask, CommitNumber, CommitSequence, PageNumber};
 use crate::write_set::WriteSet;
 
-/// One transaction, ready to be ordered.
+/// A transaction submitted to the leader for validation and ordering.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct Commit {
-    /// Which request of this incarnation; the same one sent twice commits once.
+    /// Sequence number within the station's incarnation. A retransmitted request commits only once.
     pub sequence: CommitSequence,
-    /// The station needs no outcome up to here any more.
+    /// The station no longer needs the outcomes of its requests up to this sequence number.
     pub acknowledged: CommitSequence,
-    /// The commit that the transaction saw the heap at.
+    /// The snapshot that the transaction read.
     pub snapshot: CommitNumber,
-    /// One of a pipeline: it saw the heap with the changes of the station's unanswered requests
-    /// through this one, the newest of them; zero if there were none. It commits only if that one
+    /// Set for pipelined commits: the latest of the station's unanswered requests whose writes the
+    /// transaction saw, or zero if there was none. The transaction commits only if that request
     /// did.
     pub follows: Option<CommitSequence>,
-    /// The lines read, ascending by page, no mask empty.
+    /// The read set, in ascending page order and without empty masks.
     pub reads: Vec<PageCacheLines>,
-    /// The lines changed, ascending by page, if their bytes stay with the station: in a heap of
-    /// [`Coherence::Invalidate`](crate::Coherence::Invalidate). Then `writes` are not sent.
+    /// The modified cache lines, in ascending page order, if the station retains their contents
+    /// under [`Coherence::Invalidate`](crate::Coherence::Invalidate). In that case `writes` is not
+    /// sent.
     pub dirty: Vec<PageCacheLines>,
-    /// The bytes changed.
+    /// The write set.
     #[serde(skip)]
     pub writes: WriteSet,
 }
 
 impl Commit {
-    /// The lines changed, ascending by page.
+    /// Iterates over the modified cache lines in ascending page order.
     pub fn written_cache_lines(&self) -> impl Iterator<Item = PageCacheLines> {
         let sections = self.sent_writes().sections();
         let written =
@@ -37,13 +38,14 @@ impl Commit {
         written.chain(self.dirty.iter().copied())
     }
 
-    /// Whether it changes nothing.
+    /// Returns `true` if the transaction modifies nothing.
     #[must_use]
     pub fn is_read_only(&self) -> bool {
         self.dirty.is_empty() && self.writes.is_empty()
     }
 
-    /// The bytes changed that the leader gets.
+    /// Returns the write set that is sent to the leader. It is empty if the station retains the
+    /// data.
     #[must_use]
     pub fn sent_writes(&self) -> &WriteSet {
         static NONE: WriteSet = WriteSet::EMPTY;
@@ -54,40 +56,42 @@ impl Commit {
     }
 }
 
-/// The newest bytes of lines that a station's commits have changed, and that nobody else had.
+/// Current contents of dirty cache lines, which a station writes back to the leader in invalidate
+/// mode.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct WriteBack {
-    /// All that the station's commits up to this one have changed in these pages since it said so last.
+    /// The write-back covers all of the station's changes to these pages since their previous
+    /// write-back, up to and including this commit.
     pub through: CommitNumber,
-    /// The bytes.
+    /// The contents of the dirty cache lines.
     #[serde(skip)]
     pub writes: WriteSet,
 }
 
-/// Some lines of one page.
+/// A set of cache lines of one page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct PageCacheLines {
-    /// The page.
+    /// The page number.
     pub page: PageNumber,
-    /// Its lines.
+    /// The selected cache lines.
     pub cache_lines: CacheLineMask,
 }
 
 impl PageCacheLines {
-    /// These lines of this page.
+    /// Creates the set of `cache_lines` in `page`.
     #[must_use]
     pub const fn new(page: PageNumber, cache_lines: CacheLineMask) -> Self {
         Self { page, cache_lines }
     }
 }
 
-/// Why a transaction did not commit.
+/// The reason why the leader rejected a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum CommitRejection {
-    /// A line read was written by a later commit than the snapshot.
+    /// These cache lines of the read set were written after the transaction's snapshot.
     Conflict(PageCacheLines),
-    /// The log has no room; nothing was changed, and it may be tried again later.
+    /// The WAL is full. Nothing was modified, and the transaction can be retried later.
     LogFull,
-    /// The request that it follows did not commit.
+    /// The preceding request in the pipeline did not commit.
     PredecessorRejected,
 }

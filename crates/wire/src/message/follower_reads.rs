@@ -1,11 +1,12 @@
-//! Pages from a page server that does not lead, so that the leader need not send them.
+//! Follower reads, which offload page transfers from the leader.
 //!
 //! ```text
-//!   station ── Fetch ─────► leader ─────► "page 7 is as it was after commit 40"
-//!           ── Copies ────► another one ► "here is page 7, as it was from commit 38 to commit 52"
+//!   station ── Fetch ────────► leader ───► "page 7 is unchanged since commit 40"
+//!           ── FollowerRead ─► follower ─► "here is page 7, valid from commit 38 to commit 52"
 //! ```
 //!
-//! All page servers have one log. So the bytes are those that were asked for if the two spans meet.
+//! All page servers replicate the same log, so the follower has the requested version if the two
+//! commit ranges overlap.
 
 use serde::{Deserialize, Serialize};
 
@@ -13,33 +14,33 @@ use super::PageContent;
 use crate::ids::{CommitNumber, Generation, PageNumber, Term};
 use crate::mutant::{self, Mutant};
 
-/// Pages as a page server has them.
+/// A page server's reply to a follower read.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct FollowerPages {
-    /// The newest leadership whose log this server's is known to be the beginning of.
+    /// The latest term whose leader's log is known to have this server's log as a prefix.
     pub term: Term,
-    /// The generation of its heap.
+    /// The generation of the server's heap.
     pub generation: Generation,
-    /// The newest commit in it.
+    /// The latest commit in the server's heap.
     pub through: CommitNumber,
-    /// Those that were asked for, or none if the server cannot tell what they should be.
+    /// The requested pages, or an empty list if the server cannot determine their contents.
     pub pages: Vec<FollowerPage>,
 }
 
-/// One of them.
+/// One page of a follower read.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct FollowerPage {
-    /// The page.
+    /// The page number.
     pub page: PageNumber,
-    /// It has not changed since this commit.
+    /// The page has not changed since this commit.
     pub since: CommitNumber,
-    /// Its bytes.
+    /// The page contents.
     pub content: PageContent,
 }
 
 impl FollowerPages {
-    /// Whether `copy`, one of these, is the page at `base`, if the leader of `term` says that it has not changed
-    /// between `since` and `base`.
+    /// Returns `true` if `copy`, a page of this reply, is the page's version at commit `base`. The
+    /// leader of `term` must have reported that the page did not change between `since` and `base`.
     #[must_use]
     pub fn is_valid(
         &self,
@@ -76,17 +77,26 @@ mod tests {
         };
         assert!(is_valid(&reply(52), 38, 40, 45));
         assert!(is_valid(&reply(52), 40, 38, 45));
-        assert!(is_valid(&reply(40), 38, 40, 45), "it lacks what came later");
+        assert!(
+            is_valid(&reply(40), 38, 40, 45),
+            "the follower lacks only later commits"
+        );
         assert!(
             !is_valid(&reply(39), 38, 40, 45),
-            "it lacks the change of 40"
+            "the follower lacks commit 40"
         );
-        assert!(!is_valid(&reply(52), 46, 40, 45), "it has changed since");
+        assert!(
+            !is_valid(&reply(52), 46, 40, 45),
+            "the page changed after the base"
+        );
         let older = FollowerPages {
             term: Term(1),
             ..reply(52)
         };
-        assert!(!is_valid(&older, 38, 40, 45), "its log may go on otherwise");
+        assert!(
+            !is_valid(&older, 38, 40, 45),
+            "an older term's log may diverge"
+        );
         let other = FollowerPages {
             generation: Generation(0),
             ..reply(52)

@@ -1,5 +1,5 @@
-//! What a station tells of itself, and questions about the heap that only the leader can answer:
-//! for people who want to see what a running cluster does.
+//! Introspection of a running cluster: station statistics, and queries to the leader about the
+//! heap.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,38 +7,39 @@ use super::PageRange;
 use crate::ids::{Incarnation, PageNumber};
 use crate::latency_histogram::LatencyHistogram;
 
-/// Most runs of pages that one question may name.
+/// Maximum number of page ranges in one query.
 pub const QUERY_RANGES_MAX: usize = 4096;
-/// Most pages that one question may name, all runs together.
+/// Maximum total number of pages in one query.
 pub const QUERY_PAGES_MAX: u64 = 1 << 20;
-/// Most stations told apart of one line.
+/// Maximum number of stations that are tracked per contended cache line.
 pub const CONFLICT_STATIONS_MAX: usize = 8;
 
-/// What only a station knows of itself; all of it since its process joined. It is told once a second at
-/// most, and nothing depends on it.
+/// Statistics that a station reports to the leader, cumulative since its process joined.
+///
+/// They are sent at most once per second and do not affect the protocol.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct StationStats {
-    /// Transactions begun, each repetition among them.
+    /// Number of transaction attempts, including retries.
     pub attempts: u64,
-    /// Attempts that had to run again.
+    /// Number of attempts that had to be retried.
     pub restarts: u64,
-    /// Transactions that changed the heap.
+    /// Number of transactions that modified the heap.
     pub commits: u64,
-    /// Transactions that only read.
+    /// Number of read-only transactions.
     pub reads: u64,
-    /// Pages waited for.
+    /// Number of page misses that the station waited for.
     pub misses: u64,
-    /// Times the connection was lost and made again.
+    /// Number of reconnects after a lost connection.
     pub reconnects: u64,
-    /// Microseconds spent waiting: for answers, for pages, between attempts.
+    /// Time spent waiting for replies, for pages and between attempts, in microseconds.
     pub waited_us: u64,
-    /// Pages in memory.
+    /// Number of cached pages.
     pub cache_pages: u64,
-    /// Their bytes.
+    /// Size of the cached pages, in bytes.
     pub cache_bytes: u64,
-    /// How long commits took, from the request to the answer.
+    /// Commit latency, from request to reply.
     pub commit_latency: LatencyHistogram,
-    /// How long missing pages took.
+    /// Latency of page misses.
     pub miss_latency: LatencyHistogram,
     /// Problems of the team that the station belongs to.
     pub team: TeamHealth,
@@ -55,81 +56,81 @@ pub struct TeamHealth {
     pub checkpoint_overdue_ms: u64,
 }
 
-/// A question about the heap; needs no session.
+/// An introspection query about the heap. Requires no session.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum Query {
-    /// Which lines transactions conflict about.
+    /// Requests the cache lines with the most transaction conflicts.
     Conflicts {
-        /// So many of them at most, those with most conflicts first.
+        /// Maximum number of cache lines to return.
         limit: u32,
-        /// Forget them once they are told.
+        /// Whether to reset the conflict counters after reporting them.
         reset: bool,
     },
-    /// Who holds these pages, and which commit wrote them last: at most [`QUERY_RANGES_MAX`] runs, and
-    /// [`QUERY_PAGES_MAX`] pages.
+    /// Requests the holders and latest commit of each page range. Limited to [`QUERY_RANGES_MAX`]
+    /// ranges and [`QUERY_PAGES_MAX`] pages.
     Pages(Vec<PageRange>),
 }
 
-/// The answer to a [`Query`].
+/// The reply to a [`Query`].
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum QueryResponse {
-    /// To [`Query::Conflicts`].
+    /// The reply to [`Query::Conflicts`].
     Conflicts(Conflicts),
-    /// To [`Query::Pages`]: one for each run.
+    /// The reply to [`Query::Pages`], with one entry per range.
     Pages(Vec<PageRangeInfo>),
-    /// The question was too large.
+    /// The query exceeded the size limits.
     TooLarge,
 }
 
-/// The lines that transactions conflict about most.
+/// The cache lines with the most transaction conflicts.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct Conflicts {
-    /// Transactions refused since counting began.
+    /// Number of transactions rejected since counting began.
     pub rejected: u64,
-    /// Milliseconds since then.
+    /// Milliseconds since counting began.
     pub since_ms: u64,
-    /// The lines, those with most conflicts first.
+    /// The contended cache lines, in descending order of conflicts.
     pub cache_lines: Vec<CacheLineConflicts>,
 }
 
-/// Conflicts about one line.
+/// Conflict statistics of one cache line.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct CacheLineConflicts {
-    /// Its page.
+    /// The page that contains the cache line.
     pub page: PageNumber,
-    /// Which line of it, 0 to 63.
+    /// Index of the cache line within its page, 0 to 63.
     pub cache_line: u8,
-    /// How often a transaction was refused for it, at most.
+    /// Upper bound on the number of transactions rejected because of this cache line.
     pub count: u64,
-    /// How much of that may belong to other lines, which were forgotten for this one.
+    /// Maximum overestimate of `count`, inherited from the entries that this cache line evicted.
     pub error: u64,
-    /// Who takes part; at most [`CONFLICT_STATIONS_MAX`].
+    /// The stations involved, at most [`CONFLICT_STATIONS_MAX`].
     pub stations: Vec<StationConflicts>,
-    /// Others took part, too.
+    /// Whether more stations were involved than `stations` lists.
     pub has_more_stations: bool,
 }
 
-/// What one station does with a contended line.
+/// One station's share of the conflicts on a cache line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct StationConflicts {
-    /// The station's number.
+    /// The station's id.
     pub station: u32,
-    /// How often it was refused.
+    /// Number of the station's transactions that were rejected.
     pub rejected: u64,
-    /// How often its commit was what others were refused for.
+    /// Number of times that the station's commits caused another transaction's rejection.
     pub caused: u64,
-    /// The bytes of the line that it wrote or wanted to write, bit `i` for byte `i`. Bytes that did not
-    /// change are not among them.
+    /// The bytes of the cache line that the station modified or tried to modify, with bit `i` for
+    /// byte `i`. Stores that left a byte unchanged are not included.
     pub bytes: u64,
 }
 
-/// What the leader knows of a run of pages.
+/// The leader's metadata for a page range.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct PageRangeInfo {
-    /// The newest commit that wrote any of them; 0 if none did.
+    /// The latest commit that wrote to the range, or 0 if none did.
     pub version: u64,
-    /// Pages of it that somebody holds.
+    /// Number of pages in the range that at least one station caches.
     pub held_pages: u64,
-    /// The lives that hold any of them, ascending.
+    /// The incarnations that cache any page of the range, in ascending order.
     pub holders: Vec<Incarnation>,
 }

@@ -1,7 +1,7 @@
-//! What stations and the leader say to each other once the [handshake](crate::handshake) is done.
+//! Messages between stations and the leader, exchanged after the [handshake](crate::handshake).
 //!
-//! Every message from a station carries its incarnation and generation, every message from the
-//! leader its term and generation: the receiver ignores what comes from an earlier life.
+//! A station's messages carry its incarnation and generation, and the leader's messages carry its
+//! term and generation. Receivers use these to ignore stale messages.
 
 mod commit;
 mod follower_reads;
@@ -33,44 +33,46 @@ pub use rejection::{SessionRejection, Violation};
 pub use status::{CheckpointStatus, ServerStatus, StationStatus, Status};
 use team_checkpoint::{TeamCheckpointRequest, TeamCheckpointResponse};
 
-/// Most bytes a commit's write set may hold; a transaction beyond it is refused with a typed error.
+/// Maximum size of a commit's write set, in bytes. A larger transaction fails with a typed error.
 pub const COMMIT_BYTES_MAX: usize = 40 << 20;
-/// Most pages one fetch may ask for.
+/// Maximum number of pages in one fetch.
 pub const FETCH_PAGES_MAX: u32 = 1024;
 
-/// From a station to the leader.
+/// A message from a station or an administration tool to the leader.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum ToLeader {
     /// Opens a session as a new incarnation.
     Join(Join),
-    /// Opens a session for an incarnation that had one before.
+    /// Resumes the session of an existing incarnation after a reconnect.
     Resume(Resume),
-    /// Anything said within a session.
+    /// A request within a session.
     Request(IncarnationTag, Request),
-    /// Asks for a [`Status`]; needs no session.
+    /// Requests the cluster's [`Status`]. Requires no session.
     Status,
-    /// Asks the leader to end in order; needs no session.
+    /// Requests a graceful shutdown. Requires no session.
     Shutdown,
-    /// Asks for a checkpoint of everything committed before; needs no session.
+    /// Requests a heap checkpoint that includes all earlier commits. Requires no session.
     Checkpoint,
-    /// Something about a recovery line, on a connection without a session; by a member.
+    /// A team checkpoint request. A cluster member sends it on a separate connection without a
+    /// session.
     TeamCheckpoint(IncarnationTag, TeamCheckpointRequest),
-    /// Asks about the heap, for people; needs no session.
+    /// An introspection query about the heap. Requires no session.
     Query(Query),
-    /// From now on a page server at this address may join the others, or is to leave them. Answered as
-    /// [`Status`](Self::Status); needs no session.
+    /// Adds or removes a page server. The reply is the same as for [`Status`](Self::Status).
+    /// Requires no session.
     ChangeServers {
-        /// Which.
+        /// Address of the page server.
         address: String,
-        /// Whether it joins.
+        /// `true` to allow the server to join, `false` to remove it.
         joins: bool,
     },
-    /// Asks for [`Copies`] of these pages, of a page server that need not lead; needs no session.
+    /// Requests these pages from any page server, which replies with [`FollowerPages`]. Requires no
+    /// session.
     FollowerRead(Vec<PageRange>),
 }
 
 impl ToLeader {
-    /// The transaction that it asks to commit, if it does, and under which id.
+    /// Returns the commit and its id if this message is a commit request.
     #[must_use]
     pub fn commit(&self) -> Option<(CommitId, &Commit)> {
         match self {
@@ -82,17 +84,17 @@ impl ToLeader {
     }
 }
 
-/// The life of the station that speaks, in a generation of the heap.
+/// The sender's incarnation and heap generation, which let the leader detect stale requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct IncarnationTag {
-    /// This life.
+    /// The station's incarnation.
     pub incarnation: Incarnation,
-    /// The generation it lives in.
+    /// The heap generation that the incarnation belongs to.
     pub generation: Generation,
 }
 
 impl IncarnationTag {
-    /// The life `incarnation` in `generation`.
+    /// Creates the tag of `incarnation` in `generation`.
     #[must_use]
     pub const fn new(incarnation: Incarnation, generation: Generation) -> Self {
         Self {
@@ -102,44 +104,45 @@ impl IncarnationTag {
     }
 }
 
-/// What a new incarnation tells of itself.
+/// A request to join the cluster as a new incarnation.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct Join {
-    /// The number it wants: that of the predecessor it replaces, or any if `None`.
+    /// Id of the station to replace, or `None` to accept any id.
     pub station: Option<StationId>,
-    /// Whether it runs activities; an observer's number is not among the workers'.
+    /// Whether the station is an observer, which runs no tasks. Observers are numbered separately
+    /// from worker stations.
     pub observer: bool,
-    /// The process that it is part of, by a number that no other has; zero if that has no other station. What one of its
-    /// stations has done, the others may know without the heap.
+    /// Unique id of the station's process, or zero if the process has no other station. Stations in
+    /// one process can learn of each other's commits without going through the heap.
     pub process: u64,
-    /// What it saw of the heap in an earlier life: this generation,
+    /// The heap generation that the station's previous incarnation saw.
     pub generation: Generation,
-    /// up to this commit. A leader whose heap was taken back behind that refuses it, so that the
-    /// program behind it learns that.
+    /// The latest commit that the previous incarnation saw. If the heap was rolled back past this
+    /// commit, the leader rejects the join so that the application learns of the rollback.
     pub last_seen: CommitNumber,
 }
 
-/// Where a station stands whose connection was lost.
+/// A request to resume a session after the connection was lost.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct Resume {
-    /// Its life.
+    /// The station's incarnation.
     pub incarnation: Incarnation,
     /// See [`Join::process`].
     pub process: u64,
-    /// The generation it lives in.
+    /// The heap generation that the incarnation belongs to.
     pub generation: Generation,
-    /// Everything of its pages through this commit is in its memory or in its queue.
+    /// The station has applied or queued all changes to its pages up to and including this commit.
     pub through: CommitNumber,
-    /// The pages it holds, as ascending disjoint runs.
+    /// The pages that the station caches, as ascending disjoint ranges.
     pub pages: Vec<PageRange>,
 }
 
-/// `count` pages from `first` on.
+/// A contiguous range of pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PageRange {
     /// The first page.
     pub first: PageNumber,
-    /// How many, at least one.
+    /// Number of pages, at least one.
     pub count: u32,
 }
 
@@ -156,13 +159,13 @@ impl fmt::Display for PageRange {
 }
 
 impl PageRange {
-    /// `count` pages from `first` on.
+    /// Creates a range of `count` pages starting at `first`.
     #[must_use]
     pub const fn new(first: PageNumber, count: u32) -> Self {
         Self { first, count }
     }
 
-    /// Whether a page is in the run.
+    /// Returns `true` if the range contains `page`.
     #[must_use]
     pub fn contains(self, page: PageNumber) -> bool {
         page.0
@@ -170,13 +173,13 @@ impl PageRange {
             .is_some_and(|at| at < self.count)
     }
 
-    /// The pages of the run; a run that would leave the largest heap ends there.
+    /// Iterates over the pages of the range, stopping at the maximum heap size.
     pub fn pages(self) -> impl Iterator<Item = PageNumber> {
         let first = u64::from(self.first.0);
         (first..(first + u64::from(self.count)).min(1 << 32)).map(|page| PageNumber(page as u32))
     }
 
-    /// The pages that are in both runs.
+    /// Returns the pages that are in both ranges, or `None` if the ranges are disjoint.
     #[must_use]
     pub fn intersection(self, other: Self) -> Option<Self> {
         let end = |range: Self| u64::from(range.first.0) + u64::from(range.count);
@@ -185,7 +188,7 @@ impl PageRange {
         (count > 0).then(|| Self::new(first, count as u32))
     }
 
-    /// The run in parts of at most so many pages.
+    /// Splits the range into chunks of at most `max_pages` pages.
     pub fn chunks(self, max_pages: u32) -> impl Iterator<Item = Self> {
         let starts = (0..self.count).step_by(max_pages.max(1) as usize);
         starts.map(move |at| {
@@ -194,7 +197,7 @@ impl PageRange {
         })
     }
 
-    /// The shortest list of runs that holds exactly the `pages`, which ascend.
+    /// Merges `pages`, which must be in ascending order, into the fewest possible ranges.
     #[must_use]
     pub fn coalesce(pages: impl IntoIterator<Item = PageNumber>) -> Vec<Self> {
         let mut ranges: Vec<Self> = Vec::new();
@@ -213,230 +216,241 @@ impl PageRange {
     }
 }
 
-/// What a station asks of the leader within its session.
+/// A station's request to the leader within a session.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum Request {
-    /// Validate and order this transaction.
+    /// Submits a transaction for validation and ordering.
     Commit(Commit),
-    /// Send these pages as of `snapshot`, and make the station a holder.
+    /// Requests pages as of `snapshot` and registers the station as their holder.
     Fetch {
-        /// The pages.
+        /// The requested pages.
         range: PageRange,
-        /// The snapshot of the transaction that misses them.
+        /// Snapshot of the transaction that missed the pages.
         snapshot: CommitNumber,
-        /// The station can get [`Copies`] of them [elsewhere](PageContent::OnFollower).
+        /// Whether the leader may reply with [`PageContent::OnFollower`] instead of the page
+        /// contents.
         allow_follower_read: bool,
     },
-    /// The station has forgotten these pages.
+    /// Reports that the station has evicted pages from its cache.
     Evict {
-        /// The pages, as ascending disjoint runs.
+        /// The evicted pages, as ascending disjoint ranges.
         pages: Vec<PageRange>,
     },
-    /// Answer with [`Item::Latest`]: the station wants a snapshot no older than this request.
+    /// Requests a snapshot that is at least as recent as this request. The reply is
+    /// [`StreamItem::Latest`].
     Latest,
-    /// What the station had [kept](Commit::dirty), because it was [recalled](Item::Recall) or is too much.
+    /// Writes back [dirty](Commit::dirty) cache lines, either after a [recall](StreamItem::Recall)
+    /// or because the station retains too much dirty data.
     WriteBack(WriteBack),
-    /// Tell soon when everything through this commit, which the station has seen, is durable: by a
-    /// batch of the stream, at once if it is.
+    /// Requests a batch as soon as all commits up to `through` are durable, or immediately if they
+    /// already are.
     Durable {
-        /// The commit.
+        /// The commit to wait for. The station must already have seen it.
         through: CommitNumber,
     },
-    /// The station waits for a change of the pages that it holds: send the next one at once, alone
-    /// if need be.
+    /// Reports that the station is waiting for its cached pages to change. The leader sends the
+    /// next change immediately, without batching.
     Watch,
-    /// The station was refused too often: it wants the token, with which it commits before others.
+    /// Requests the commit token after repeated conflicts. The token's holder commits before all
+    /// other stations.
     Token {
-        /// How long its last attempt took, in microseconds.
+        /// Duration of the transaction's last attempt, in microseconds.
         attempt_us: u32,
     },
-    /// The station needs the token no more, and has not committed with it.
+    /// Releases the commit token without committing.
     ReturnToken,
-    /// The station is alive.
+    /// Keeps the session alive.
     Heartbeat,
-    /// The station ends in order.
+    /// Leaves the cluster gracefully.
     Leave,
-    /// The station ends this connection, not its session: it looks for another page server that leads.
+    /// Closes the connection but keeps the session, because the station is looking for a new
+    /// leader.
     Disconnect,
-    /// What only the station knows of itself; nothing is answered.
+    /// Reports the station's statistics. There is no reply.
     Stats(Box<StationStats>),
 }
 
-/// From the leader to a station.
+/// A message from the leader to a station or an administration tool.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum ToStation {
-    /// The session begins.
+    /// The session was opened or resumed.
     Welcome(Welcome),
-    /// The session is refused, or ends.
+    /// The session was rejected or terminated.
     Rejected(SessionRejection),
-    /// The next part of the station's stream.
+    /// The next batch of the station's update stream.
     Batch(Batch),
-    /// The answer to [`ToLeader::Status`].
+    /// The reply to [`ToLeader::Status`].
     Status(Box<Status>),
-    /// The answer to [`ToLeader::Shutdown`]: the log ends with a clean mark.
+    /// The reply to [`ToLeader::Shutdown`]. The WAL ends with a clean-shutdown record.
     Stopping,
-    /// The answer to [`ToLeader::Checkpoint`], once it is on disk, or why it could not be taken.
+    /// The reply to [`ToLeader::Checkpoint`], sent when the checkpoint is on disk or has failed.
     Checkpointed(Result<Box<CheckpointStatus>, String>),
-    /// What a [`ToLeader::TeamCheckpoint`] leads to.
+    /// A reply to [`ToLeader::TeamCheckpoint`].
     TeamCheckpoint(TeamCheckpointResponse),
-    /// The answer to [`ToLeader::Query`].
+    /// The reply to [`ToLeader::Query`].
     QueryResponse(Box<QueryResponse>),
-    /// The answer to [`ToLeader::FollowerRead`].
+    /// The reply to [`ToLeader::FollowerRead`].
     FollowerPages(FollowerPages),
 }
 
-/// The beginning of a session, also after a resume.
+/// The leader's reply to a successful join or resume.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct Welcome {
-    /// The station's number.
+    /// The station's id.
     pub station: StationId,
-    /// Its life.
+    /// The station's incarnation.
     pub incarnation: Incarnation,
-    /// The leadership that speaks.
+    /// The leader's term.
     pub term: Term,
-    /// The generation the heap is in.
+    /// The current heap generation.
     pub generation: Generation,
-    /// A new session starts with this snapshot; a resumed one keeps its own until its stream
-    /// catches up.
+    /// The initial snapshot of a new session. A resumed session keeps its own snapshot until its
+    /// update stream catches up.
     pub through: CommitNumber,
     /// Size of the heap, in bytes.
     pub heap_bytes: u64,
-    /// After this many milliseconds of silence the leader drops the station.
+    /// The leader removes the station if it receives nothing from it for this many milliseconds.
     pub failure_timeout_ms: u32,
-    /// The station may have so many commit requests whose outcomes it has not acknowledged.
+    /// Maximum number of commit requests whose outcomes the station has not acknowledged.
     pub in_flight_max: u32,
-    /// Where the bytes that commits change are.
+    /// The heap's coherence protocol.
     pub coherence: Coherence,
-    /// When the station hands over what it keeps of them.
+    /// When the station must write back dirty pages in invalidate mode.
     pub station_checkpoints: StationCheckpoints,
-    /// How the leader hears what stations of a team send each other.
+    /// How the leader snoops on page transfers within teams.
     pub snooping: Snooping,
-    /// The leader has the bytes of all commits up to this one, whoever made them.
+    /// The leader has the modified bytes of every station's commits up to and including this one.
     pub written_back_through: CommitNumber,
-    /// Who lives as of `through`, the station itself included.
+    /// The cluster's members as of `through`, including this station.
     pub members: Vec<Member>,
 }
 
-/// One living member.
+/// A station that is currently a member of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Member {
-    /// The station's number.
+    /// The station's id.
     pub station: StationId,
-    /// Its life.
+    /// The station's incarnation.
     pub incarnation: Incarnation,
-    /// Whether it runs no activities.
+    /// Whether the station is an observer, which runs no tasks.
     pub observer: bool,
 }
 
-/// Consecutive items of a station's stream. The station's snapshot may move to `through` once it
-/// has applied everything up to and including a batch with `last` set.
+/// Consecutive items of the leader's update stream to a station.
+///
+/// The station may advance its snapshot to `through` once it has applied all batches up to and
+/// including one with `last` set.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct Batch {
-    /// The leadership that speaks.
+    /// The leader's term.
     pub term: Term,
-    /// The generation the items belong to.
+    /// The heap generation that the items belong to.
     pub generation: Generation,
-    /// Dense within a session, from 1.
+    /// Sequence number within the session, starting at 1 and without gaps.
     pub sequence: StreamSequence,
-    /// No item tells of a later commit than this, nor does it ever go back. With `last` set, the
-    /// station has been told everything of its pages through this commit.
+    /// Upper bound of the commit numbers in `items`. It never decreases. If `last` is set, the
+    /// station has received all changes to its pages up to and including this commit.
     pub through: CommitNumber,
-    /// A loss of power of the page server's machine cannot take back anything through this commit.
-    /// It never goes back while the term lasts; of a later leadership, what was told before holds.
+    /// Commits up to and including this one survive a power failure of the page server. The value
+    /// never decreases within a term, and values from earlier terms remain valid.
     pub durable: CommitNumber,
-    /// Unset if the following batch must be applied together with this one.
+    /// `false` if the next batch must be applied atomically with this one.
     pub last: bool,
-    /// What happened, in order.
+    /// The events, oldest first.
     pub items: Vec<StreamItem>,
 }
 
-/// One thing that happened, as a station needs to know it.
+/// An event in the leader's update stream to a station.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum StreamItem {
-    /// The station's own transaction committed.
+    /// One of the station's own transactions committed.
     Committed {
-        /// Which request.
+        /// Sequence number of the commit request.
         sequence: CommitSequence,
-        /// Its place in the order.
+        /// The assigned commit number.
         number: CommitNumber,
     },
-    /// The station's own transaction did not commit.
+    /// One of the station's own transactions was rejected.
     Rejected {
-        /// Which request.
+        /// Sequence number of the commit request.
         sequence: CommitSequence,
-        /// Why.
+        /// The reason for the rejection.
         reason: CommitRejection,
     },
-    /// Another station's commit changed pages that this one holds.
+    /// Another station's commit modified pages that this station caches.
     Delta(Delta),
-    /// A page that the station asked for; it holds it from here on.
+    /// The reply to a fetch. The station is now a holder of the page.
     Page(Box<FetchedPage>),
-    /// The present bytes of lines that changed often while the station was slow.
+    /// Current contents of modified cache lines, sent instead of individual deltas when the station
+    /// lags.
     CacheLines(Box<CacheLineUpdate>),
-    /// Another station's commit has changed these pages, and has their bytes: the copies here are out of date.
+    /// Invalidates cached pages that another station has modified and now owns.
     Invalidated(Vec<PageRange>),
-    /// Send what the station's commits have changed in these pages, by [`Request::WriteBack`]; no pages mean all that it has kept.
+    /// Asks the station to send a [`Request::WriteBack`] for these pages. An empty list recalls all
+    /// dirty pages.
     Recall(Vec<PageRange>),
-    /// The oldest [`WriteBack`] that were not confirmed have come.
+    /// Acknowledges the oldest unacknowledged [`WriteBack`].
     WriteBackAck,
-    /// The answer to [`Request::Latest`].
+    /// The reply to [`Request::Latest`].
     Latest,
-    /// The answer to [`Request::Token`]: from here on nobody else commits, until the station does, or
-    /// returns the token, or its lease is over.
+    /// Grants a [`Request::Token`]. No other station commits until this station commits or returns
+    /// the token, or the token's lease expires.
     Token,
-    /// A member joined.
+    /// A station joined the cluster.
     Joined(Member),
-    /// A member ended or was dropped; nothing of this incarnation follows.
+    /// A station left the cluster or was removed. No further items from this incarnation follow.
     Left(Incarnation),
 }
 
-/// What one commit changed in pages that the receiver holds.
+/// The writes of one commit to pages that the receiver caches.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct Delta {
-    /// The commit.
+    /// The commit's number.
     pub number: CommitNumber,
-    /// Its bytes, restricted to the receiver's pages.
+    /// The commit's write set, restricted to the receiver's pages.
     #[serde(skip)]
     pub writes: WriteSet,
 }
 
 impl Delta {
-    /// What commit `number` changed.
+    /// Creates the delta of commit `number`.
     #[must_use]
     pub fn new(number: CommitNumber, writes: WriteSet) -> Self {
         Self { number, writes }
     }
 }
 
-/// A page as of a commit, and what happened to it since.
+/// A page as of one commit, together with the changes made since.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct FetchedPage {
-    /// The page.
+    /// The page number.
     pub page: PageNumber,
-    /// The bytes are those at this commit: the snapshot asked for, or, if the history no longer
-    /// reaches back so far, a later one.
+    /// The commit that `content` reflects. This is the requested snapshot, or a later commit if the
+    /// version store no longer covers that snapshot.
     pub base: CommitNumber,
-    /// The receiver is a holder from this commit on: later changes come as deltas of their own.
+    /// The commit from which the receiver is a holder. Later changes arrive as separate deltas.
     pub held_from: CommitNumber,
-    /// The bytes at `base`.
+    /// The page contents as of `base`.
     pub content: PageContent,
-    /// Changes after `base`, up to and including `held_from`, ascending.
+    /// The changes after `base`, up to and including `held_from`, in commit order.
     pub deltas: Vec<Delta>,
 }
 
-/// The bytes of a page.
+/// The contents of a fetched page.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum PageContent {
-    /// Never written.
+    /// The page was never written and is all zeros.
     Zero,
     /// Exactly [`PAGE_BYTES`] bytes.
     Bytes(#[serde(skip)] Bytes),
-    /// Another page server has them: they have not changed between this commit and the one that is asked for.
+    /// The station must read the page from a follower. The page did not change between this commit
+    /// and the requested one.
     OnFollower(CommitNumber),
 }
 
 impl PageContent {
-    /// The bytes, if they are here and not all zero.
+    /// Returns the attached bytes, or `None` for a zero page or a page that must be read from a
+    /// follower.
     #[must_use]
     pub fn bytes(&self) -> Option<&Bytes> {
         match self {
@@ -445,26 +459,26 @@ impl PageContent {
         }
     }
 
-    /// The page that they are.
+    /// Returns the contents as a full page.
     ///
     /// # Panics
-    /// If they are elsewhere, or more or fewer than a page has.
+    /// If the page must be read from a follower, or if the attached bytes are not exactly one page.
     #[must_use]
     pub fn to_page(&self) -> PageBytes {
         match self {
             Self::Zero => [0; PAGE_BYTES],
-            Self::Bytes(bytes) => bytes[..].try_into().expect("a whole page"),
-            Self::OnFollower(_) => panic!("another page server has them"),
+            Self::Bytes(bytes) => bytes[..].try_into().expect("content is exactly one page"),
+            Self::OnFollower(_) => panic!("page content must be read from a follower"),
         }
     }
 }
 
-/// Whole lines of a page at the batch's `through`.
+/// Full cache lines of one page, as of the batch's `through`.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct CacheLineUpdate {
-    /// Everything of this page up to this commit is included.
+    /// The update includes all changes to the page up to and including this commit.
     pub number: CommitNumber,
-    /// The lines, as whole-line runs of one page.
+    /// The new contents, as extents that are aligned to cache lines.
     #[serde(skip)]
     pub writes: WriteSet,
 }
@@ -475,7 +489,7 @@ impl Message for ToLeader {
             Self::Request(_, Request::Commit(commit)) => visit(commit.sent_writes().as_bytes()),
             Self::Request(_, Request::WriteBack(write_back)) => visit(write_back.writes.as_bytes()),
             Self::TeamCheckpoint(_, TeamCheckpointRequest::Pages(pages)) => visit(&pages.bytes),
-            // All are named, so that nobody adds one whose bytes are forgotten.
+            // No wildcard, so that the attachments of a new variant cannot be overlooked.
             Self::Request(
                 _,
                 Request::Fetch { .. }

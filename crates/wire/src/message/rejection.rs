@@ -1,65 +1,67 @@
-//! Why a page server ends a station's session.
+//! Reasons why a page server rejects or terminates a station's session.
 
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{CommitNumber, Generation, StationId};
 
-/// Why a session cannot begin or go on.
+/// The reason why a session was rejected or terminated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum SessionRejection {
-    /// The leader dropped this incarnation, or never knew it.
-    #[error("the leader no longer knows this incarnation (it was silent too long); join anew")]
+    /// The leader removed this incarnation or never assigned it.
+    #[error("the leader removed this incarnation after its session timed out; rejoin the cluster")]
     UnknownIncarnation,
-    /// Answered commits were lost since this incarnation joined, or its last one.
-    #[error("the heap was rolled back to {rollback_point} (generation {generation}); join anew")]
+    /// Acknowledged commits were lost since this incarnation or its predecessor joined.
+    #[error(
+        "the heap was rolled back to {rollback_point} (generation {generation}); rejoin the cluster"
+    )]
     RolledBack {
         /// The new generation.
         generation: Generation,
-        /// Where it began.
+        /// The commit that the heap was rolled back to.
         rollback_point: CommitNumber,
     },
-    /// Somebody alive has this number.
-    #[error("station {0} is alive; choose another number or none")]
+    /// A live station already has the requested id.
+    #[error("station id {0} is in use; choose another id or omit it")]
     StationTaken(StationId),
-    /// There are as many stations as the leader's setting allows.
+    /// The cluster has reached the configured maximum number of stations.
     #[error("the cluster is full ({0} stations); raise the page server's limit")]
     Full(u32),
-    /// The station broke the protocol.
-    #[error("the leader ended the session: {0}")]
+    /// The station violated the protocol.
+    #[error("the leader terminated the session: {0}")]
     Violation(Violation),
-    /// The leader shuts down.
-    #[error("the page server shuts down")]
+    /// The leader is shutting down.
+    #[error("the page server is shutting down")]
     ShuttingDown,
 }
 
-/// How a station broke the protocol.
+/// A protocol violation by a station.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum Violation {
-    /// A message in the wrong state of the session.
+    /// A message is not valid in the session's current state.
     #[error("message out of order")]
     OutOfOrder,
-    /// A snapshot from a page server without checkpoints.
-    #[error("this page server has no checkpoint yet, and so no snapshot")]
+    /// A read-only snapshot was requested from a page server that has no checkpoint.
+    #[error("cannot open a snapshot: the page server has no checkpoint yet")]
     NoCheckpoint,
-    /// A commit to a snapshot.
-    #[error("a snapshot can only be read; join without that to change the heap")]
+    /// A commit was sent in a read-only snapshot session.
+    #[error("a snapshot is read-only; join without a snapshot to modify the heap")]
     ReadOnly,
-    /// A page beyond the heap.
-    #[error("page beyond the heap")]
+    /// A page number is outside the heap.
+    #[error("page is outside the heap")]
     PageBeyondHeap,
-    /// A snapshot that no stream has announced yet.
-    #[error("snapshot from the future")]
+    /// A request refers to a snapshot that the leader has not announced yet.
+    #[error("snapshot is newer than any announced commit")]
     SnapshotFromTheFuture,
-    /// A list that does not ascend, is empty where it must not be, or exceeds its bound.
+    /// A list is unsorted, unexpectedly empty or too long.
     #[error("malformed list")]
     MalformedList,
-    /// A commit sequence that is neither the next one nor a repetition in the window.
-    #[error("commit sequence out of the window")]
+    /// A commit's sequence number is neither the next one nor a retransmission within the window.
+    #[error("commit sequence number is outside the window")]
     SequenceOutOfWindow,
-    /// More requests in flight than the leader keeps outcomes for.
+    /// More commits are in flight than the leader stores outcomes for.
     #[error("too many commits in flight")]
     TooManyInFlight,
-    /// A commit beyond [`COMMIT_BYTES_MAX`](super::COMMIT_BYTES_MAX).
+    /// A commit exceeds [`COMMIT_BYTES_MAX`](super::COMMIT_BYTES_MAX).
     #[error("commit too large")]
     CommitTooLarge,
 }

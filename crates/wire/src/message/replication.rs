@@ -1,7 +1,8 @@
-//! What the page servers of a cluster say to each other.
+//! Raft messages between page servers.
 //!
-//! A connection belongs to two of them, whoever made it, and each says first who it is. On a connection
-//! everything arrives in the order in which it was sent.
+//! Each connection links two servers and is used in both directions, regardless of which side
+//! opened it. Both sides start with a [`ToServer::Hello`]. Messages on a connection are delivered
+//! in FIFO order.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -11,91 +12,91 @@ use crate::Error;
 use crate::frame::Message;
 use crate::ids::{ClusterId, CommitNumber, Generation, ServerId, Term};
 
-/// A place in the log: how many records there are up to here, and the leadership that wrote the last of them.
-/// Two logs that have one place in common are the same before it.
+/// A position in the replicated log: a record's term and index. Two logs that contain the same id
+/// are identical up to that record.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct LogId {
-    /// The leadership.
+    /// Term of the leader that wrote the record.
     pub term: Term,
-    /// Records up to here, from the beginning of the cluster on.
+    /// Number of records up to and including this one, counted from the creation of the cluster.
     pub index: u64,
 }
 
-/// From one page server to another.
+/// A message from one page server to another.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum ToServer {
-    /// The first word on a connection.
+    /// The first message on a connection.
     Hello {
-        /// Who speaks.
+        /// The sender's id.
         id: ServerId,
-        /// Where it can be reached.
+        /// The address at which the sender accepts connections.
         address: String,
-        /// It only votes.
+        /// Whether the sender is a witness, which votes but stores no pages.
         is_witness: bool,
     },
-    /// Nothing else was to be said for a while.
+    /// Keeps an idle connection alive.
     Heartbeat,
     /// The sender's newest checkpoint.
     Checkpointed(Box<CheckpointStatus>),
     /// The sender is alive, but blocked on its disk or still receiving a long message.
     Stalled,
-    /// The whole cluster is to end.
+    /// Requests a shutdown of the whole cluster.
     ShutDown,
-    /// Would the receiver vote for the sender, whose log ends here, in this term?
+    /// Raft pre-vote: asks whether the receiver would vote for the sender in `term`.
     PreVote {
-        /// The term that would begin.
+        /// The proposed term.
         term: Term,
-        /// The end of the sender's log.
+        /// The last record in the sender's log.
         last: LogId,
     },
-    /// It would.
+    /// A positive reply to [`PreVote`](Self::PreVote).
     PreVoteGranted {
-        /// The term that was asked about.
+        /// The proposed term from the request.
         term: Term,
     },
-    /// The sender wants to lead.
+    /// Raft `RequestVote`: the sender is a candidate for `term`.
     RequestVote {
-        /// The term that would begin.
+        /// The candidate's term.
         term: Term,
-        /// The end of the sender's log.
+        /// The last record in the candidate's log.
         last: LogId,
     },
-    /// What became of that.
+    /// The reply to [`RequestVote`](Self::RequestVote).
     Vote(Vote),
-    /// The leader's log goes on.
+    /// Raft `AppendEntries`, from the leader to a follower.
     Append(Append),
-    /// How far the receiver's log is the leader's.
+    /// The reply to [`Append`](Self::Append).
     AppendResponse(AppendResponse),
-    /// The receiver needs a copy of the heap.
+    /// The receiver is too far behind to catch up from the log and needs a snapshot transfer.
     SnapshotRequired {
-        /// A place that the receiver's log has; the leader's log begins later.
+        /// A position in the receiver's log that precedes the start of the leader's log.
         last: LogId,
     },
-    /// The sender has no heap, or one that is too old: it wants a copy.
+    /// Requests a snapshot transfer, because the sender's heap is missing or too old.
     RequestSnapshot,
-    /// A part of that copy.
+    /// One chunk of a snapshot transfer.
     Snapshot(SnapshotChunk),
-    /// A witness does not know any more how far the log is.
+    /// Sent by a witness that has lost its log position.
     RequestPosition,
-    /// The leader tells it.
+    /// The leader's reply to [`RequestPosition`](Self::RequestPosition).
     Position {
-        /// The leadership.
+        /// The leader's term.
         term: Term,
-        /// What a majority has,
+        /// The last record that is replicated to a quorum.
         committed: LogId,
-        /// the newest commit there,
+        /// The latest commit number as of `committed`.
         number: CommitNumber,
-        /// the generation,
+        /// The heap generation as of `committed`.
         generation: Generation,
-        /// and the page servers, as in the log.
+        /// The page server membership, in its log encoding.
         servers: Vec<u8>,
     },
 }
 
 impl ToServer {
-    /// Whether it is said about who is to lead.
+    /// Returns `true` for pre-vote and vote requests and their replies.
     #[must_use]
     pub fn is_election(&self) -> bool {
         matches!(
@@ -108,74 +109,75 @@ impl ToServer {
     }
 }
 
-/// An answer to a candidate.
+/// A reply to a candidate's vote request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Vote {
     /// The voter's term.
     pub term: Term,
-    /// Whether it votes for the candidate.
+    /// Whether the vote is granted.
     pub is_granted: bool,
-    /// The voter's machine has lost power, and perhaps records that it had confirmed.
+    /// Whether the voter may have lost acknowledged records in a power failure.
     pub is_recovering: bool,
-    /// The newest generation that the voter has heard of.
+    /// The latest heap generation that the voter knows of.
     pub generation: Generation,
 }
 
-/// Records for the log of another server, or none, to show that the leader lives.
+/// Records for a follower to append to its log. Without records, the message is a heartbeat.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct Append {
-    /// The leadership.
+    /// The leader's term.
     pub term: Term,
-    /// What the records follow.
+    /// The record that immediately precedes `records` in the leader's log.
     pub previous: LogId,
-    /// A majority has all up to here, as a number of records.
+    /// Commit index: the number of records that are replicated to a quorum.
     pub committed: u64,
-    /// The end of the leader's log, as a number of records.
+    /// Number of records in the leader's log.
     pub end: u64,
-    /// Rises when the leader begins anew from another place.
+    /// Incremented whenever the leader restarts replication from another position.
     pub round: u32,
-    /// The leader's clock, for the answer.
+    /// The leader's clock at the time of sending, which the reply echoes.
     pub clock: u64,
     /// The leader's election timeout in nanoseconds. Its lease relies on followers waiting this long.
     pub election_timeout_ns: u64,
-    /// The records, one after the other, each as in segment 0 of a log.
+    /// The concatenated records, each encoded as if in WAL segment 0.
     #[serde(skip)]
     pub records: Bytes,
 }
 
-/// The answer to an [`Append`].
+/// A follower's reply to an [`Append`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct AppendResponse {
     /// The follower's term.
     pub term: Term,
-    /// If the records were taken, the last of them; if not, a place that the follower's log has, and the
-    /// leader's perhaps as well.
+    /// On success, the last appended record. Otherwise, a record in the follower's log that may
+    /// also be in the leader's log.
     pub last: LogId,
-    /// Whether they were.
+    /// Whether the follower appended the records.
     pub success: bool,
-    /// From the question.
+    /// Echoes [`Append::round`].
     pub round: u32,
-    /// From the question.
+    /// Echoes [`Append::clock`].
     pub clock: u64,
 }
 
-/// A part of a copy of the heap: first what it is, then each image in turn, then the end.
+/// A message of a snapshot transfer. The checkpoint's metadata comes first, followed by the
+/// contents of each checkpoint file.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum SnapshotChunk {
-    /// There is no checkpoint yet: the log has everything, from its first record on.
+    /// There is no checkpoint yet, so the log is complete from its first record.
     Empty {
-        /// The cluster.
+        /// The cluster's id.
         cluster: ClusterId,
-        /// Size of the heap.
+        /// Size of the heap, in bytes.
         heap_bytes: u64,
     },
-    /// What the checkpoint is made of.
+    /// The encoded description of the checkpoint and its files.
     Metadata(#[serde(skip)] Bytes),
-    /// The next bytes of the present image.
+    /// The next bytes of the current checkpoint file.
     Bytes(#[serde(skip)] Bytes),
-    /// The sender does not lead; this one does, as far as it knows.
+    /// The sender is not the leader. Contains the leader's address, if known.
     NotLeader(Option<String>),
-    /// It cannot be sent now.
+    /// The snapshot cannot be sent now, for the given reason.
     Failed(String),
 }
 

@@ -1,131 +1,133 @@
-//! What a page server tells of itself to people and their tools.
+//! Status reports of a page server, for operators and monitoring tools.
 
 use super::introspection::StationStats;
 use serde::{Deserialize, Serialize};
 
-/// What the leader tells whoever asks.
+/// The cluster status as reported by the leader.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct Status {
-    /// The cluster, in hexadecimal.
+    /// The cluster id, in hexadecimal.
     pub cluster: String,
-    /// The leadership.
+    /// The current term.
     pub term: u64,
-    /// The generation.
+    /// The current heap generation.
     pub generation: u32,
-    /// The newest commit.
+    /// The latest commit number.
     pub commit: u64,
-    /// The newest commit that a loss of power of the page server's machine cannot take back.
+    /// The latest commit that survives a power failure of the page server.
     pub durable: u64,
-    /// `memory` or `durable`.
+    /// The durability mode: `memory` or `durable`.
     pub durability: String,
     /// Size of the heap, in bytes.
     pub heap_bytes: u64,
-    /// Pages that were ever written.
+    /// Number of pages that have ever been written.
     pub pages: u64,
-    /// Commits ordered in this term.
+    /// Number of commits in this term.
     pub commits: u64,
-    /// Transactions refused for a conflict in this term.
+    /// Number of transactions rejected in this term because of a conflict.
     pub conflicts: u64,
-    /// Transactions refused because the log was full, in this term.
+    /// Number of transactions rejected in this term because the WAL was full.
     pub log_full: u64,
-    /// Pages served in this term.
+    /// Number of pages served in this term.
     pub fetches: u64,
-    /// Where this generation began: the commit that the heap went back to, if it ever did.
+    /// The commit at which this generation began, if the heap was ever rolled back.
     pub rollback_point: u64,
-    /// The most commits that a station is known to have seen and the heap has not, since it went
-    /// back.
+    /// Lower bound on the number of commits lost in the last rollback: the most that any station is
+    /// known to have seen beyond the rollback point.
     pub lost_commits: u64,
     /// The newest checkpoint on disk, if there is one.
     pub checkpoint: Option<CheckpointStatus>,
-    /// Pages that the page server has in memory.
+    /// Number of pages in the page server's memory.
     pub cached_pages: u64,
-    /// Bytes the log takes on disk.
+    /// Size of the WAL on disk, in bytes.
     pub log_bytes: u64,
     /// Milliseconds since this term began.
     pub uptime_ms: u64,
-    /// The members.
+    /// The stations that are members of the cluster.
     pub stations: Vec<StationStatus>,
-    /// All page servers, if there are several.
+    /// All page servers, if the cluster is replicated.
     pub servers: Vec<ServerStatus>,
 }
 
-/// What the leader knows of one of several page servers.
+/// The leader's view of one page server in a replicated cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct ServerStatus {
-    /// Its number.
+    /// The server's id.
     pub id: u64,
-    /// Where the others reach it.
+    /// The address at which other servers connect to this server.
     pub address: String,
-    /// `leader`; `lost_commits` if there is no connection with it; `witness`; or how much it counts: `voter`, `learner`,
-    /// `joining` or `leaving`; `invited` if it is expected.
+    /// One of `leader`, `witness`, `voter`, `learner`, `joining`, `leaving`, `lost_commits` (not connected)
+    /// or `invited` (expected to join).
     pub role: String,
-    /// Records of the log that it may lack, if this is the leader's status.
+    /// Replication lag: the number of log records that the server may lack. Only the leader reports
+    /// it.
     pub lag: Option<u64>,
-    /// Its newest checkpoint, as far as that is known.
+    /// The server's latest checkpoint, if known.
     pub checkpoint: Option<CheckpointStatus>,
     /// Why the leader refused the latest request to remove this member, if it did.
     pub removal_refused: Option<String>,
 }
 
-/// What the leader knows of one member.
+/// The leader's view of one station.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct StationStatus {
-    /// Its number.
+    /// The station's id.
     pub station: u32,
-    /// Its life.
+    /// The station's incarnation.
     pub incarnation: u64,
-    /// Whether it runs no activities.
+    /// Whether the station is an observer, which runs no tasks.
     pub observer: bool,
-    /// Whether it has a connection now.
+    /// Whether the station is currently connected.
     pub connected: bool,
-    /// Commits of this incarnation in this term.
+    /// Number of commits by this incarnation in this term.
     pub commits: u64,
-    /// Conflicts of this incarnation in this term.
+    /// Number of conflicts of this incarnation in this term.
     pub conflicts: u64,
-    /// Pages it holds.
+    /// Number of pages that the station caches.
     pub pages: u64,
-    /// Bytes waiting for it.
+    /// Number of bytes queued for sending to the station.
     pub backlog_bytes: u64,
-    /// Pages served to it in this term.
+    /// Number of pages served to the station in this term.
     pub fetches: u64,
-    /// How it is connected: `ring`, `unix` or `tcp`; empty while it is not.
+    /// The transport in use: `ring`, `unix` or `tcp`. Empty while the station is disconnected.
     pub transport: String,
-    /// Bytes received from it over the present connection,
+    /// Bytes received from the station on the current connection.
     pub bytes_in: u64,
-    /// and sent to it.
+    /// Bytes sent to the station on the current connection.
     pub bytes_out: u64,
-    /// What it told of itself last, if it told anything.
+    /// The statistics that the station last reported, if any.
     pub stats: Option<Box<StationStats>>,
 }
 
-/// A checkpoint on the page server's disk.
+/// Metadata of a heap checkpoint on the page server's disk.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct CheckpointStatus {
-    /// Its number.
+    /// The checkpoint's id.
     pub id: u32,
-    /// The generation of its cut,
+    /// The heap generation that the checkpoint belongs to.
     pub generation: u32,
-    /// the leadership that made the newest commit in it,
+    /// The term of the latest commit in the checkpoint.
     pub term: u64,
-    /// and that commit.
+    /// The latest commit in the checkpoint.
     pub commit: u64,
-    /// How its pages were collected, in a word.
+    /// Name of the checkpoint strategy that was used.
     pub strategy: String,
-    /// When it was complete, in milliseconds since 1970.
+    /// Completion time, in milliseconds since the Unix epoch.
     pub taken_at_ms: u64,
-    /// From the cut to its completion, in microseconds.
+    /// Time from the start of the checkpoint to its completion, in microseconds.
     pub duration_us: u64,
-    /// Pages of the heap that it holds with the images before it.
+    /// Number of heap pages in the checkpoint, including those stored in earlier checkpoint files.
     pub pages: u64,
-    /// Pages written because they had changed.
+    /// Number of pages written because they were modified.
     pub changed: u64,
-    /// Pages written because the images that held them are being emptied.
+    /// Number of pages copied from older checkpoint files so that those files can be deleted.
     pub compacted: u64,
-    /// Of the changed pages, so many per cent had passed by the page server, so that no station was asked for them; of those in
-    /// recovery lines, if stations keep no others. Nothing if the page server is sent all anyway.
+    /// Percentage of the modified pages that the page server had already seen and did not request
+    /// from a station. If stations retain no other pages, it covers only the pages of team
+    /// checkpoints. `None` if the page server receives all writes anyway.
     pub snooped_percent: Option<u8>,
-    /// Length of its image, in bytes.
+    /// Size of the file written for this checkpoint, in bytes.
     pub bytes: u64,
-    /// Images that it is made of.
+    /// Number of checkpoint files that make up the checkpoint.
     pub files: u64,
 }

@@ -1,9 +1,11 @@
-//! What the stations of a team and the leader say to each other about recovery lines: states of its
-//! memory, as of one barrier, to which a team goes back when it loses a member.
+//! Team checkpoint messages between a team's stations and the leader.
 //!
-//! Each member has a connection of its own for that, and hands over there the pages that it keeps and
-//! that have changed. When the leader has those of all members, it takes them into the heap at once, as
-//! one commit.
+//! A team checkpoint is the team's memory at one barrier. The team rolls back to it when a station
+//! fails.
+//!
+//! Each station uploads its shard, the modified pages that it is responsible for, over a dedicated
+//! connection. Once the leader has all shards, it applies them to the heap atomically as one
+//! commit.
 
 use std::collections::BTreeMap;
 
@@ -15,42 +17,45 @@ use crate::Error;
 use crate::digest::Digest;
 use crate::ids::{CommitNumber, PageNumber, Rank, SyncId, TeamId};
 
-/// Most bytes of a team's own that belong to a recovery line, beside the pages.
+/// Maximum size of the coordinator state stored with a team checkpoint, in bytes.
 pub const TEAM_CHECKPOINT_STATE_BYTES_MAX: usize = 1 << 20;
 
-/// From a member of a team to the leader.
+/// A checkpoint request from a team's station to the leader.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum TeamCheckpointRequest {
-    /// Which recovery line is there? Asked when a team begins, and answered by [`TeamCheckpointResponse::Latest`]:
-    /// what earlier ones hand over is of no line from then on.
+    /// Requests the team's latest checkpoint and starts a new membership epoch, after which shards
+    /// from earlier epochs are rejected. The reply is [`TeamCheckpointResponse::Latest`].
     GetLatest(TeamId),
-    /// Asks for pages as they are in a recovery line, and have been since. Answered by one or more
+    /// Requests pages that have not changed since a checkpoint. The reply is one or more
     /// [`TeamCheckpointResponse::Pages`].
     Load {
-        /// Whose.
+        /// The team that owns the pages.
         team: TeamId,
-        /// The line that the team went on from.
+        /// The checkpoint that the team resumed from.
         checkpoint: CommitNumber,
-        /// The pages.
+        /// The requested pages.
         range: PageRange,
     },
-    /// The sender is about to hand over its part of a new line.
+    /// Starts the upload of the sender's shard of a new checkpoint.
     BeginShard(ShardHeader),
-    /// Some pages of that part.
+    /// Uploads pages of the current shard.
     Pages(Pages),
-    /// Some pages of that part by what they hold, for the leader may have heard them pass. Answered by
-    /// [`TeamCheckpointResponse::Missing`], each in its turn.
+    /// Sends digests instead of pages of the current shard, because the leader may have snooped the
+    /// pages. The leader replies to each message in sequence with
+    /// [`TeamCheckpointResponse::Missing`].
     Digests(Vec<PageDigests>),
-    /// All of them were sent.
+    /// Completes the upload of the current shard.
     EndShard {
-        /// What the team's coordinator has to say of the line.
+        /// The coordinator's encoded [`TeamCheckpointState`].
         state: Vec<u8>,
     },
-    /// The sender cannot hand over its part: nobody shall wait for it, nor who offers his later.
+    /// Reports that the sender cannot upload its shard. No station should wait for it, including
+    /// stations that start their upload later.
     AbortShard(ShardHeader),
-    /// Checks that the connection works. Answered by [`TeamCheckpointResponse::Pong`].
+    /// Checks that the connection works. The reply is [`TeamCheckpointResponse::Pong`].
     Ping,
-    /// Resets pages to zeros and releases their storage. Answered by [`TeamCheckpointResponse::Discarded`].
+    /// Resets pages to zeros and releases their storage. The reply is
+    /// [`TeamCheckpointResponse::Discarded`].
     Discard(Discard),
 }
 
@@ -59,166 +64,172 @@ pub enum TeamCheckpointRequest {
 pub struct Discard {
     /// A finished team whose checkpoint is forgotten, along with any that is being uploaded.
     pub team: Option<TeamId>,
-    /// The pages. Unlike other runs, this one may be empty.
+    /// The pages to discard. Unlike other page ranges, this one may be empty.
     pub range: PageRange,
     /// A commit at which the sender knew the pages to be unused. Newer pages are not discarded.
     pub snapshot: CommitNumber,
 }
 
-/// Consecutive pages, and a digest of the bytes of each.
+/// A page range with the digest of each page.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PageDigests {
-    /// The pages.
+    /// The pages that the digests describe.
     pub range: PageRange,
-    /// As many as there are pages.
+    /// One digest per page, in page order.
     pub digests: Vec<Digest>,
 }
 
 impl PageDigests {
-    /// Each page with its digest.
+    /// Iterates over the page numbers and their digests.
     pub fn iter(&self) -> impl Iterator<Item = (PageNumber, &Digest)> {
         self.range.pages().zip(&self.digests)
     }
 }
 
-/// One member's part of a recovery line.
+/// Identifies one station's shard of a team checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ShardHeader {
-    /// The team.
+    /// The team that is being checkpointed.
     pub team: TeamId,
-    /// As [`TeamCheckpointResponse::Latest`] has named it.
+    /// The team's membership epoch, from [`TeamCheckpointResponse::Latest`].
     pub epoch: u64,
-    /// Which cut of these.
+    /// Ordinal of the checkpoint barrier within the epoch.
     pub ordinal: u32,
-    /// What is left out of the pages.
+    /// The earlier checkpoint that provides the pages which the shard omits.
     pub base: CheckpointBase,
-    /// The sender's place in the team.
+    /// The sender's rank.
     pub rank: Rank,
-    /// Members of the team.
+    /// Number of stations in the team.
     pub size: u16,
 }
 
-/// What kind of barrier workers come to.
+/// Whether a barrier ends a phase and can therefore be a checkpoint barrier.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub enum BarrierKind {
-    /// One within a phase: what workers have computed is not all in memory.
+    /// A barrier within a phase. Part of the workers' state is not in shared memory.
     #[default]
     WithinPhase,
-    /// One that ends a phase: it may be a cut.
+    /// A barrier that ends a phase. It may become a checkpoint barrier.
     PhaseEnd,
-    /// As `PhaseEnd`, and it shall be a cut if the sender coordinates the team.
+    /// Like `PhaseEnd`, but also triggers a checkpoint if the sender is the coordinator.
     Checkpoint(CheckpointBase),
 }
 
-/// A barrier that is to become a recovery line.
+/// A barrier at which the team takes a checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct CheckpointBarrier {
-    /// Which cut of the team, since it was formed.
+    /// Ordinal of this checkpoint barrier within the membership epoch.
     pub ordinal: u32,
-    /// What the pages that are handed over add to.
+    /// The earlier checkpoint that the uploaded pages are applied to.
     pub base: CheckpointBase,
 }
 
-/// What the pages of a recovery line are added to.
+/// The earlier checkpoint that a new team checkpoint builds on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum CheckpointBase {
-    /// To this line: they are those that have changed since. Zero stands for a team without a line.
+    /// The shard has the pages modified since exactly this checkpoint. Zero means that the team has
+    /// no checkpoint yet.
     Incremental(CommitNumber),
-    /// To whatever line there is, if it is this one, which the team went on from, or a later one: they
-    /// are all that may have changed since. Zero if none is needed: the sender has, and hands over, every
-    /// page that it keeps. Members may say different lines of one cut; each must be there.
+    /// The shard has all pages that may have changed since this checkpoint, from which the team
+    /// resumed. It can be applied to this checkpoint or any later one.
+    ///
+    /// Zero means that no base is needed, because the sender uploads every page that it is
+    /// responsible for. Shards of one checkpoint may name different bases, and each base must be
+    /// available.
     Cumulative(CommitNumber),
 }
 
-/// From the leader to a member of a team.
+/// The leader's reply to a [`TeamCheckpointRequest`].
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum TeamCheckpointResponse {
-    /// What the team that has asked begins from.
+    /// The state from which the team starts or resumes.
     Latest {
-        /// How its lines are told from those of a team of the same lives that has ended: parts of these
-        /// may still be under way.
+        /// The new membership epoch. It distinguishes this team's shards from those of an earlier
+        /// team with the same incarnations, which may still be in flight.
         epoch: u64,
-        /// The newest recovery line, if there is one.
+        /// The team's latest checkpoint, if any.
         checkpoint: Option<TeamCheckpoint>,
     },
-    /// Pages that were asked for.
+    /// Pages requested by [`TeamCheckpointRequest::Load`].
     Pages(Pages),
-    /// Those that the leader lacks of the pages that were [named](TeamCheckpointRequest::Digests), ascending; it has taken the others.
+    /// The pages of a [`TeamCheckpointRequest::Digests`] message that the leader lacks, in
+    /// ascending order. The leader has added the other pages to the shard.
     Missing(Vec<PageRange>),
-    /// The parts of all members are in the heap, as this commit.
+    /// All shards were applied to the heap as this commit.
     Committed(CommitNumber),
-    /// The part that was offered first, of those that have not been answered, is of no line.
+    /// The sender's oldest unanswered shard will not become part of a checkpoint.
     Rejected(TeamCheckpointError),
-    /// The sender's team cannot go on: it is not that of the living, or the line that it went on from is
-    /// gone.
+    /// The team cannot continue, because its membership is out of date or the checkpoint that it
+    /// resumed from is gone.
     Fatal(TeamCheckpointError),
-    /// The answer to [`TeamCheckpointRequest::Ping`].
+    /// The reply to [`TeamCheckpointRequest::Ping`].
     Pong,
-    /// The result of one [`TeamCheckpointRequest::Discard`]. The sender repeats it for the remaining pages.
+    /// The result of one [`TeamCheckpointRequest::Discard`]. The sender repeats the request for the
+    /// remaining pages.
     Discarded {
-        /// Number of pages at the start of the run that are now zero.
+        /// Number of pages at the start of the range that are now zero.
         pages: u32,
-        /// All discards so far are in the log, so they survive a change of leader.
+        /// Whether all discards so far are in the WAL and therefore survive a change of leader.
         is_logged: bool,
     },
 }
 
-/// A state that a team can go back to.
+/// A committed checkpoint that a team can roll back to.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct TeamCheckpoint {
-    /// The commit that it is.
+    /// The commit that applied the checkpoint to the heap.
     pub number: CommitNumber,
-    /// What the team's coordinator said of it.
+    /// The coordinator's encoded [`TeamCheckpointState`].
     pub state: Vec<u8>,
 }
 
-/// What the coordinator of a team says of a line: how its program goes on from there.
+/// The coordinator state that a team needs, in addition to its pages, to resume from a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Hash, Serialize, Deserialize)]
 pub struct TeamCheckpointState {
-    /// The phase that follows.
+    /// The phase at which the team resumes.
     pub phase: u64,
-    /// What the coordinator knew.
+    /// The values of the team's flags and counters.
     pub sync_state: SyncState,
 }
 
 impl TeamCheckpointState {
-    /// The state as the leader keeps it.
+    /// Encodes the state for storage by the leader.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("numbers and maps can be encoded")
+        postcard::to_allocvec(self).expect("integers and maps always serialize")
     }
 
-    /// The state that [`to_bytes`](Self::to_bytes) made these bytes of.
+    /// Decodes the output of [`to_bytes`](Self::to_bytes).
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
         postcard::from_bytes(bytes).map_err(Error::Message)
     }
 }
 
-/// What the coordinator of a team knows at a cut that is in no page.
+/// The coordinator's flags and counters at a checkpoint barrier. They are not stored in any page.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Hash, Serialize, Deserialize)]
 pub struct SyncState {
-    /// How high flags are.
+    /// Value of each flag.
     pub flags: BTreeMap<SyncId, u64>,
-    /// What counters have come to.
+    /// Value of each counter.
     pub counters: BTreeMap<SyncId, u64>,
 }
 
-/// Why the leader does not do what it was asked.
+/// The reason why the leader rejected a team checkpoint request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, thiserror::Error)]
 pub enum TeamCheckpointError {
-    /// The sender is no member of the cluster.
-    #[error("the leader no longer knows this station")]
+    /// The sender is not a member of the cluster.
+    #[error("this station is no longer a member of the cluster")]
     NotAMember,
-    /// The line that the request builds on is not the one that there is.
-    #[error("the newest recovery line is {0}; the one that the team builds on was lost")]
+    /// The request's base is not the team's latest checkpoint, whose commit number is given.
+    #[error("the team's base checkpoint was lost; the latest checkpoint is {0}")]
     BaseMismatch(CommitNumber),
-    /// A member that took part was lost, or has withdrawn.
-    #[error("another station of the team was lost, or could not hand over its part")]
+    /// A participating station failed or aborted its shard.
+    #[error("another station of the team failed or could not upload its checkpoint shard")]
     Aborted,
-    /// The log has no room for a record.
-    #[error("the log has no room; a checkpoint makes some")]
+    /// The WAL has no space for the checkpoint's records.
+    #[error("the write-ahead log is full; a heap checkpoint frees space")]
     LogFull,
-    /// A request that breaks the protocol.
-    #[error("a request out of order, or of pages that the heap does not have")]
+    /// The request violates the protocol.
+    #[error("the checkpoint request is out of order or refers to pages outside the heap")]
     Malformed,
 }

@@ -1,4 +1,4 @@
-//! Messages keep what they carry through the codec, and what is malformed is refused.
+//! Codec tests: messages round-trip, and malformed input is rejected.
 
 use super::*;
 use crate::frame;
@@ -36,7 +36,7 @@ fn batch(items: Vec<StreamItem>) -> ToStation {
     })
 }
 
-/// Each byte string must come back where it was, or a page would get another's bytes.
+/// If attachments were reordered, a page would receive the contents of another page.
 #[test]
 fn attachments_round_trip_to_their_fields() {
     let batch = batch(vec![
@@ -90,7 +90,7 @@ fn attachments_round_trip_to_their_fields() {
 fn malformed_write_set_is_rejected() {
     let mut frame = Vec::new();
     frame::encode(&batch(vec![StreamItem::Delta(delta(1))]), &mut frame).unwrap();
-    // The number of runs of its only section.
+    // Offset of the extent count of the only section.
     let at = frame.len() - 30 - 4 - 4;
     frame[at] = 0;
     let decoded = frame::decode::<ToStation>(&frame);

@@ -1,13 +1,13 @@
-//! Where rays meet primitives, and the walk through the tree that finds the primitives worth asking.
+//! Ray-primitive intersection tests and BVH traversal.
 
 use super::scene::{Node, Sphere, TREE_DEPTH_MAX, Triangle};
 use super::vector::{Vec3, vec3};
 use super::view::SceneView;
 
-/// A half-line.
+/// A ray with a precomputed inverse direction for slab tests.
 pub(super) struct Ray {
     pub(super) origin: Vec3,
-    /// Of length 1.
+    /// A unit vector.
     pub(super) direction: Vec3,
     /// Reciprocals of the direction's coordinates, finite even where those are zero.
     inverse: Vec3,
@@ -40,23 +40,23 @@ impl Ray {
     }
 }
 
-/// What a ray met.
+/// The primitive that a ray hit.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) enum Surface {
     Sphere(usize),
-    /// With the barycentric coordinates of the second and third corner.
+    /// The triangle's index and the barycentric coordinates of its second and third corner.
     Triangle(usize, f64, f64),
 }
 
-/// Where a ray met it.
+/// An intersection of a ray with a primitive.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(super) struct Hit {
-    /// Distance from the ray's origin; above 0.
+    /// Distance from the ray's origin. Always positive.
     pub(super) t: f64,
     pub(super) surface: Surface,
 }
 
-/// The nearest surface on the ray.
+/// Returns the nearest intersection along `ray`.
 pub(super) fn nearest(view: &SceneView<'_>, ray: &Ray) -> Option<Hit> {
     let mut nearest = None;
     traverse(view, ray, f64::INFINITY, |hit| {
@@ -66,8 +66,8 @@ pub(super) fn nearest(view: &SceneView<'_>, ray: &Ray) -> Option<Hit> {
     nearest
 }
 
-/// The share of light that gets to the ray's origin from a light at distance `limit`: each surface
-/// in between lets its material's transmission pass, unrefracted.
+/// Returns the fraction of light that reaches the ray's origin from a light at distance `limit`.
+/// Each surface in between attenuates the light by its transmission, without refraction.
 pub(super) fn transmittance(view: &SceneView<'_>, ray: &Ray, limit: f64) -> f64 {
     let parts = view.parts();
     let transmission = |material: u32| parts.materials[material as usize].transmission.min(1.0);
@@ -77,14 +77,14 @@ pub(super) fn transmittance(view: &SceneView<'_>, ray: &Ray, limit: f64) -> f64 
             Surface::Sphere(index) => parts.spheres[index].material,
             Surface::Triangle(index, ..) => parts.triangles[index].material,
         });
-        // Nothing is nearer than 0, which ends the walk.
+        // A limit of 0 stops the traversal.
         if fraction == 0.0 { 0.0 } else { limit }
     });
     fraction
 }
 
-/// Walks through the boxes on the ray, the nearer of two first, and hands every primitive that is
-/// met before the limit to `visit`, which returns the limit from there on.
+/// Traverses the BVH along `ray`, nearer child first, and calls `visit` for each hit closer than
+/// `limit`. `visit` returns the new limit.
 fn traverse(view: &SceneView<'_>, ray: &Ray, mut limit: f64, mut visit: impl FnMut(Hit) -> f64) {
     let nodes = view.parts().nodes;
     let Some(entry) = nodes
@@ -93,14 +93,15 @@ fn traverse(view: &SceneView<'_>, ray: &Ray, mut limit: f64, mut visit: impl FnM
     else {
         return;
     };
-    // A checked tree has no path of more inner nodes, and each leaves one child to come back to.
+    // The stack cannot overflow: validation bounds the depth, and each inner node pushes at most
+    // one child.
     let mut stack = [(0u32, 0.0f64); TREE_DEPTH_MAX];
     let mut stack_len = 0;
     let (mut at, mut entry) = (0, entry);
     loop {
         let node = &nodes[at];
         if entry >= limit {
-            // Something nearer was found since this box was put aside.
+            // A nearer hit was found after this node was pushed.
         } else if node.is_leaf() {
             limit = visit_leaf(view, node, ray, limit, &mut visit);
         } else {
@@ -174,8 +175,8 @@ fn visit_leaf(
     limit
 }
 
-/// Where the ray enters the node's box, if it does before `limit` (slabs, after Kay and Kajiya,
-/// 1986). A box around the origin is entered at 0.
+/// Returns the distance at which `ray` enters the node's box, if it does so before `limit`. The
+/// distance is 0 if the ray starts inside. Uses the slab method (Kay and Kajiya, 1986).
 #[inline]
 fn intersect_box(node: &Node, ray: &Ray, limit: f64) -> Option<f64> {
     let (mut near, mut far) = (0.0, limit);
@@ -200,7 +201,7 @@ fn intersect_box(node: &Node, ray: &Ray, limit: f64) -> Option<f64> {
         &mut near,
         &mut far,
     );
-    // The factor makes up for the rounding of the distances.
+    // The factor compensates for rounding errors in the distances.
     (near <= far * (1.0 + 1e-14)).then_some(near)
 }
 
@@ -208,13 +209,13 @@ fn intersect_box(node: &Node, ray: &Ray, limit: f64) -> Option<f64> {
 fn slab(low: f64, high: f64, inverse: f64, near: &mut f64, far: &mut f64) {
     let (a, b) = (low * inverse, high * inverse);
     let (first, last) = if a < b { (a, b) } else { (b, a) };
-    // Written as comparisons, because these are single instructions, unlike `f64::max`.
+    // Unlike `f64::max`, these comparisons compile to single instructions.
     *near = if first > *near { first } else { *near };
     *far = if last < *far { last } else { *far };
 }
 
-/// Distance to the sphere's surface. The discriminant is taken at the point of the ray nearest to
-/// the centre, which keeps its precision for small spheres far away.
+/// Returns the distance to the sphere's surface. The discriminant is computed at the ray's closest
+/// approach to the center, which preserves precision for small, distant spheres.
 #[inline]
 pub(super) fn intersect_sphere(sphere: &Sphere, ray: &Ray) -> Option<f64> {
     let to_center = sphere.center - ray.origin;
@@ -233,8 +234,9 @@ pub(super) fn intersect_sphere(sphere: &Sphere, ray: &Ray) -> Option<f64> {
     }
 }
 
-/// Distance to the triangle and barycentric coordinates of the second and third corner (Möller and
-/// Trumbore, *Fast, minimum storage ray/triangle intersection*, 1997). Both sides count.
+/// Returns the distance to the triangle and the barycentric coordinates of its second and third
+/// corner (Möller and Trumbore, *Fast, minimum storage ray/triangle intersection*, 1997). Triangles
+/// are two-sided.
 #[inline]
 pub(super) fn intersect_triangle(triangle: &Triangle, ray: &Ray) -> Option<(f64, f64, f64)> {
     let [a, b, c] = triangle.corners;

@@ -1,4 +1,4 @@
-//! Closed forms for single primitives, and the tree against asking every primitive.
+//! Tests single primitives against closed forms, and BVH traversal against brute force.
 
 use proptest::prelude::*;
 
@@ -109,11 +109,11 @@ fn point() -> impl Strategy<Value = [f64; 3]> {
     [-10.0..10.0, -10.0..10.0, -10.0..10.0f64]
 }
 
-/// Directions with a good share of zeros, where slabs go wrong first.
+/// Generates directions with many zero components, which are the edge case for slab tests.
 fn direction() -> impl Strategy<Value = [f64; 3]> {
     let coordinate =
         || prop_oneof![2 => -1.0..1.0, 1 => Just(0.0), 1 => Just(-0.0), 1 => Just(1.0)];
-    [coordinate(), coordinate(), coordinate()].prop_filter("no direction", |d| *d != [0.0; 3])
+    [coordinate(), coordinate(), coordinate()].prop_filter("zero direction", |d| *d != [0.0; 3])
 }
 
 proptest! {

@@ -1,4 +1,4 @@
-//! Colours of rays and pixels.
+//! Shading: computes the colors of rays and pixels.
 
 use plurix::plain;
 
@@ -14,16 +14,17 @@ use crate::app::InvalidOption;
 const DEPTH_MAX: u32 = 16;
 /// The largest [`RenderOptions::samples`].
 const SAMPLES_MAX: u32 = 32;
-/// Rays that count for less of their pixel are not followed; half a step of a colour.
+/// Rays that contribute less than this to their pixel are not traced. Equals half of one 8-bit
+/// color step.
 const WEIGHT_MIN: f64 = 0.5 / 255.0;
 
-/// How much work goes into the image.
+/// Quality settings for rendering.
 #[plain]
 #[derive(Debug, PartialEq, Eq)]
 pub struct RenderOptions {
-    /// Rays per pixel along each axis, 1 to 32; more smooth the edges.
+    /// Antialiasing samples per pixel along each axis, 1 to 32.
     pub samples: u32,
-    /// How often a ray is reflected or refracted at most, 0 to 16.
+    /// Maximum number of reflections and refractions per ray, 0 to 16.
     pub depth: u32,
 }
 
@@ -37,15 +38,15 @@ impl Default for RenderOptions {
 }
 
 impl RenderOptions {
-    /// Checks that the options can be followed.
+    /// Checks that the options are within their limits.
     pub fn validate(&self) -> Result<(), InvalidOption> {
         InvalidOption::check_range("--samples", self.samples, 1..=SAMPLES_MAX)?;
-        InvalidOption::check_range("the depth of rays", self.depth, 0..=DEPTH_MAX)
+        InvalidOption::check_range("the ray depth", self.depth, 0..=DEPTH_MAX)
     }
 }
 
-/// Renders the part of `tile` that lies within the image, row by row. A pixel's value depends on
-/// nothing but the scene, its place and the options.
+/// Renders the part of `tile` that lies within the image, in row-major order. Each pixel depends
+/// only on the scene, its position and the options.
 pub fn render_tile(
     view: &SceneView<'_>,
     tile: Tile,
@@ -68,8 +69,8 @@ pub fn render_tile(
     Ok(pixels)
 }
 
-/// The largest coordinate that rays start from or end at; it says how precise the coordinates of a point
-/// on a surface are.
+/// Returns the largest absolute coordinate of the camera or any primitive, which determines the
+/// rounding error of hit points.
 fn extent(view: &SceneView<'_>) -> f64 {
     let bounds = view
         .parts()
@@ -85,17 +86,17 @@ struct Tracer<'a> {
     depth: u32,
 }
 
-/// A point on a surface, seen along a ray.
+/// A hit point with the data needed for shading.
 struct SurfacePoint<'a> {
     position: Vec3,
     material: &'a Material,
-    /// The surface's direction at the point, on the side of the viewer.
+    /// The true surface normal, oriented toward the viewer.
     geometric_normal: Vec3,
-    /// The same for shading, where flat triangles stand for a round surface.
+    /// The interpolated shading normal, oriented like `geometric_normal`.
     normal: Vec3,
-    /// Whether the viewer is outside.
+    /// Whether the ray arrived from outside the surface.
     from_outside: bool,
-    /// How far from the surface a ray has to start in order not to meet it again.
+    /// Distance from the surface at which secondary rays start, to avoid self-intersection.
     ray_offset: f64,
 }
 
@@ -115,12 +116,12 @@ impl Tracer<'_> {
             }
         }
         let mean = sum * (1.0 / f64::from(samples * samples));
-        // The conversion saturates, and turns what is no number into 0.
+        // The cast saturates and maps NaN to 0.
         mean.to_array()
             .map(|component| (component * 255.0 + 0.5) as u8)
     }
 
-    /// The colour that comes along `ray`, which counts for `weight` of its pixel.
+    /// Returns the color seen along `ray`. `weight` is the ray's contribution to its pixel.
     fn trace(&self, ray: &Ray, weight: f64, depth: u32) -> Vec3 {
         let parts = self.view.parts();
         let Some(hit) = nearest(self.view, ray) else {
@@ -151,7 +152,7 @@ impl Tracer<'_> {
         color
     }
 
-    /// What `light` adds at the point: Lambert's diffuse and Phong's highlight.
+    /// Returns the Lambertian diffuse and Phong specular contribution of `light` at `point`.
     fn direct_light(&self, point: &SurfacePoint<'_>, ray: &Ray, light: &Light) -> Vec3 {
         let to_light = light.position - point.position;
         let Some(direction) = to_light.normalize() else {
@@ -199,7 +200,7 @@ impl Tracer<'_> {
                 )
             }
         };
-        // Something too small to have a direction is seen from the front.
+        // If the primitive is too small to have a normal, treat it as facing the viewer.
         let geometric_normal = geometric_normal.unwrap_or(-ray.direction);
         let normal = normal.unwrap_or(geometric_normal);
         let from_outside = geometric_normal.dot(ray.direction) <= 0.0;
@@ -216,8 +217,8 @@ impl Tracer<'_> {
 }
 
 impl SurfacePoint<'_> {
-    /// Where a ray that leaves in `direction` starts: a little off the surface, on the side that it
-    /// goes to.
+    /// Returns the origin of a secondary ray, offset from the surface to the side that `direction`
+    /// points to.
     fn ray_origin(&self, direction: Vec3) -> Vec3 {
         let side = if self.geometric_normal.dot(direction) < 0.0 {
             -1.0
@@ -227,7 +228,7 @@ impl SurfacePoint<'_> {
         self.position + self.geometric_normal * (self.ray_offset * side)
     }
 
-    /// Index of refraction on the viewer's side, divided by that beyond the surface.
+    /// Returns the index of refraction on the viewer's side divided by the index on the far side.
     fn refraction_ratio(&self) -> f64 {
         let inside = self.material.refraction_index;
         if self.from_outside {
@@ -238,13 +239,13 @@ impl SurfacePoint<'_> {
     }
 }
 
-/// The mirror image of `direction` at a surface.
+/// Reflects `direction` at a surface with the given `normal`.
 fn reflect(direction: Vec3, normal: Vec3) -> Vec3 {
     direction - normal * (2.0 * direction.dot(normal))
 }
 
-/// The way of a ray beyond a surface by Snell's law, or `None` for total internal reflection.
-/// `normal` points to the side that the ray comes from.
+/// Returns the refracted direction according to Snell's law, or `None` for total internal
+/// reflection. `normal` points to the side that the ray comes from.
 fn refract(direction: Vec3, normal: Vec3, ratio: f64) -> Option<Vec3> {
     let cosine = -direction.dot(normal);
     let cos_squared = 1.0 - ratio * ratio * (1.0 - cosine * cosine);

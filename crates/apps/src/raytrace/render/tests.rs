@@ -1,4 +1,4 @@
-//! Images whose pixels are known in closed form, and images that must be equal.
+//! Tests rendered pixels against closed forms, and checks that rendering is deterministic.
 
 use super::super::scene::Camera;
 use super::super::tile::{Canvas, tiles};
@@ -6,8 +6,7 @@ use super::super::vector::vec3;
 use super::super::{Scene, SceneBuilder, balls};
 use super::*;
 
-/// A camera at (0, 0, 10) that looks at the origin with a 3×3 image; the centre of the middle pixel
-/// is the origin.
+/// A camera at (0, 0, 10) with a 3×3 image whose middle pixel is centered on the origin.
 fn camera() -> Camera {
     Camera {
         width: 3,
@@ -37,7 +36,7 @@ fn background() -> SceneBuilder {
     SceneBuilder::new(camera(), vec3(0.2, 0.4, 0.6))
 }
 
-/// A wall through (0, 0, `z`) whose front is where the camera is.
+/// A large triangle through (0, 0, `z`) that faces the camera.
 fn wall(z: f64) -> [Vec3; 3] {
     [[-99.0, -99.0], [99.0, -99.0], [0.0, 99.0]].map(|[x, y]| vec3(x, y, z))
 }
@@ -52,7 +51,7 @@ fn missed_rays_get_background_color() {
 
 #[test]
 fn diffuse_light_follows_the_cosine() {
-    // Head on, from 60 degrees aside, and from behind.
+    // Light from the front, at 60 degrees, and from the back.
     let aside = 3.0_f64.sqrt();
     for (position, expected) in [
         (vec3(0.0, 0.0, 5.0), 255),
@@ -126,7 +125,7 @@ fn refraction_follows_snell_up_to_the_critical_angle() {
         let angle: f64 = degrees * std::f64::consts::PI / 180.0;
         let (sine, cosine) = (libm::sin(angle), libm::cos(angle));
         let direction = vec3(sine, -cosine, 0.0);
-        // Into glass, light always gets; out of it, not beyond asin(1 / 1.5) = 41.8 degrees.
+        // Light always enters glass, but leaves it only up to asin(1 / 1.5) = 41.8 degrees.
         let inward = refract(direction, normal, 1.0 / 1.5).unwrap();
         assert!((inward.x - sine / 1.5).abs() < 1e-12);
         let outward = refract(direction, normal, 1.5);
@@ -137,8 +136,8 @@ fn refraction_follows_snell_up_to_the_critical_angle() {
     }
 }
 
-/// From inside of glass, a ray that meets the surface beyond the critical angle is reflected whole:
-/// it shows the glowing sphere, which lies inside, and nothing of the background.
+/// Inside glass, a ray that hits the surface beyond the critical angle is totally reflected. It
+/// shows the glowing sphere inside the glass and none of the background.
 #[test]
 fn total_internal_reflection_loses_no_light() {
     let camera = Camera {
@@ -154,7 +153,7 @@ fn total_internal_reflection_loses_no_light() {
             refraction_index,
             ..Material::default()
         });
-        // From above, as the wall is seen from before.
+        // Rotate the wall so that its front faces up.
         builder.polygon(&wall(0.0).map(|corner| vec3(corner.x, 0.0, -corner.y)));
         let color = vec3(1.0, 0.0, 0.0);
         builder.material(Material {
@@ -187,7 +186,7 @@ fn image_is_independent_of_tile_size_and_order() {
         let mut distinct: Vec<Pixel> = whole.pixels().to_vec();
         distinct.sort_unstable();
         distinct.dedup();
-        assert!(distinct.len() > 100, "the image shows something");
+        assert!(distinct.len() > 100, "the image is nearly uniform");
         for edge in [1, 16, 100] {
             let mut canvas = Canvas::new(61, 47);
             let mut all: Vec<Tile> = tiles(61, 47, edge).collect();
@@ -261,7 +260,8 @@ fn out_of_range_options_and_tiles_do_not_panic() {
     assert_eq!(error.value, "99");
 }
 
-/// Mirrors between which a ray would bounce for ever, looked at from every odd direction.
+/// Renders parallel mirrors, between which a ray would bounce forever, with degenerate camera
+/// settings.
 #[test]
 fn facing_mirrors_and_extreme_cameras_terminate() {
     for (up, angle_degrees) in [

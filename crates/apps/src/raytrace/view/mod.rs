@@ -1,5 +1,5 @@
-//! Slices that were checked to make a scene, so that rendering can trust every index, every number
-//! and the shape of the tree, wherever the bytes came from.
+//! Scene validation. After validation, the renderer can trust every index, every number and the
+//! structure of the BVH, whatever the source of the bytes.
 
 use super::scene::{
     COEFFICIENT_MAX, COORDINATE_MAX, Camera, ITEMS_MAX, Light, Material, Node, PIXELS_MAX,
@@ -7,69 +7,69 @@ use super::scene::{
 };
 use super::vector::Vec3;
 
-/// Why a scene cannot be rendered.
+/// The reason why a scene cannot be rendered.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SceneError {
     /// The image is empty or too large.
     #[error(
-        "an image of {width}x{height} pixels: each side must be 1 to {SIDE_MAX}, and there may be \
-         {PIXELS_MAX} pixels in all; choose another resolution"
+        "invalid resolution {width}x{height}: each side must be 1 to {SIDE_MAX} pixels, with at \
+         most {PIXELS_MAX} pixels in total"
     )]
     Resolution {
-        /// Width asked for, in pixels.
+        /// The requested width in pixels.
         width: u32,
-        /// Height asked for, in pixels.
+        /// The requested height in pixels.
         height: u32,
     },
-    /// A number or reference is outside of what can be rendered.
+    /// A number or index is out of range.
     #[error("{item} {index}: {rule}")]
     Value {
-        /// The kind of thing at fault.
+        /// The kind of object.
         item: &'static str,
-        /// Which of its kind, from 0.
+        /// The object's index among those of its kind.
         index: usize,
-        /// The rule that is broken.
+        /// The violated constraint.
         rule: &'static str,
     },
-    /// There are more things of a kind than a scene can hold.
-    #[error("{count} {items} are too many; at most {ITEMS_MAX} can be rendered")]
+    /// The scene has too many objects of one kind.
+    #[error("too many {items}: the scene has {count}, the maximum is {ITEMS_MAX}")]
     TooMany {
-        /// The kind of thing.
+        /// The kind of object.
         items: &'static str,
-        /// How many there are.
+        /// The number of objects.
         count: usize,
     },
-    /// A slice is longer or shorter than the header says.
-    #[error("the header announces {declared} {items}, the slice holds {count}")]
+    /// A slice's length does not match the header.
+    #[error("the header declares {declared} {items}, but the slice contains {count}")]
     Count {
-        /// The kind of thing.
+        /// The kind of object.
         items: &'static str,
-        /// The header's number.
+        /// The count in the header.
         declared: u32,
-        /// The slice's number.
+        /// The length of the slice.
         count: usize,
     },
-    /// The bounding-volume hierarchy is none.
-    #[error("node {node}: {rule}; build the scene again")]
+    /// The bounding volume hierarchy is malformed.
+    #[error("invalid BVH node {node}: {rule}; rebuild the scene")]
     Tree {
-        /// Index of the node at fault.
+        /// Index of the invalid node.
         node: usize,
-        /// The rule that is broken.
+        /// The violated constraint.
         rule: &'static str,
     },
 }
 
-/// The slices of a scene, wherever they live.
+/// The borrowed, unvalidated slices of a scene.
 #[derive(Debug, Clone, Copy)]
 pub struct SceneParts<'a> {
     /// Camera, background and the lengths of the slices.
     pub header: &'a SceneHeader,
-    /// What surfaces are made of.
+    /// Surface materials.
     pub materials: &'a [Material],
-    /// Spheres, in order of the tree's leaves.
+    /// Spheres, in BVH leaf order.
     pub spheres: &'a [Sphere],
-    /// Triangles, in order of the tree's leaves.
+    /// Triangles, in BVH leaf order.
     pub triangles: &'a [Triangle],
     /// Point lights.
     pub lights: &'a [Light],
@@ -82,7 +82,7 @@ pub struct SceneParts<'a> {
 pub struct SceneView<'a>(SceneParts<'a>);
 
 impl<'a> SceneView<'a> {
-    /// Checks that `parts` make a scene, in time linear in their size.
+    /// Validates `parts` in time linear in their size.
     pub fn check(parts: SceneParts<'a>) -> Result<Self, SceneError> {
         let header = parts.header;
         for (items, declared, count) in [
@@ -105,20 +105,21 @@ impl<'a> SceneView<'a> {
         Ok(Self(parts))
     }
 
-    /// The slices.
+    /// Returns the scene's slices.
     #[must_use]
     pub fn parts(&self) -> &SceneParts<'a> {
         &self.0
     }
 
-    /// The camera.
+    /// Returns the camera.
     #[must_use]
     pub fn camera(&self) -> &'a Camera {
         &self.0.header.camera
     }
 }
 
-/// Checks everything but the tree and the header's counts, which are made from checked values.
+/// Validates everything except the BVH and the header's counts, which the builder derives from
+/// validated values.
 pub(super) fn check_values(parts: &SceneParts<'_>) -> Result<(), SceneError> {
     for (items, count) in [
         ("materials", parts.materials.len()),
@@ -167,7 +168,7 @@ pub(super) fn check_camera(camera: &Camera) -> Result<(), SceneError> {
     check_each("camera", &[*camera], camera_rule)
 }
 
-// A comparison with a NaN is false, so each rule asks for what must hold, never for what must not.
+// Comparisons with NaN are false, so each rule must be written as the condition that has to hold.
 
 fn camera_rule(camera: &Camera) -> Option<&'static str> {
     first_violation([
@@ -177,11 +178,11 @@ fn camera_rule(camera: &Camera) -> Option<&'static str> {
         ),
         (
             (camera.at - camera.from).normalize().is_some(),
-            "the point looked at is the eye",
+            "the look-at point must differ from the eye position",
         ),
         (
             camera.up.normalize().is_some(),
-            "the up direction has no length",
+            "the up vector must not be zero",
         ),
         (
             camera.angle_degrees > 0.0 && camera.angle_degrees < 180.0,
@@ -197,7 +198,7 @@ fn camera_rule(camera: &Camera) -> Option<&'static str> {
 fn background_rule(color: Vec3) -> Option<&'static str> {
     first_violation([(
         color.all(is_coefficient),
-        "the colour's components must be 0 to 1e6",
+        "color components must be 0 to 1e6",
     )])
 }
 
@@ -214,7 +215,7 @@ pub(super) fn material_rule(material: &Material) -> Option<&'static str> {
     first_violation([
         (
             material.color.all(is_coefficient),
-            "the colour's components must be 0 to 1e6",
+            "color components must be 0 to 1e6",
         ),
         (
             coefficients.into_iter().all(is_coefficient),
@@ -239,7 +240,7 @@ fn sphere_rule(sphere: &Sphere, materials: usize) -> Option<&'static str> {
         ),
         (
             (sphere.material as usize) < materials,
-            "there is no such material",
+            "the material index is out of range",
         ),
     ])
 }
@@ -256,7 +257,7 @@ fn triangle_rule(triangle: &Triangle, materials: usize) -> Option<&'static str> 
         ),
         (
             (triangle.material as usize) < materials,
-            "there is no such material",
+            "the material index is out of range",
         ),
     ])
 }
@@ -269,7 +270,7 @@ fn light_rule(light: &Light) -> Option<&'static str> {
         ),
         (
             light.intensity.all(is_coefficient),
-            "the intensity's components must be 0 to 1e6",
+            "intensity components must be 0 to 1e6",
         ),
     ])
 }
@@ -289,10 +290,11 @@ fn is_coefficient(value: f64) -> bool {
     (0.0..=COEFFICIENT_MAX).contains(&value)
 }
 
-/// Checks that the nodes are a tree in preorder whose leaves hold every sphere and triangle once.
+/// Checks that the nodes form a tree in preorder whose leaves contain every sphere and triangle
+/// exactly once.
 ///
-/// In preorder, whatever follows a leaf is the right child that has waited the shortest, so a walk
-/// that checks just this has checked the shape. The depth is that of the node the walk stands at.
+/// In preorder, the node after a leaf must be the most recently deferred right child. Checking this
+/// for every leaf verifies the whole structure.
 fn check_tree(parts: &SceneParts<'_>) -> Result<(), SceneError> {
     let mut pending: Vec<(u32, usize)> = Vec::new();
     let mut depth = 0;
@@ -301,7 +303,7 @@ fn check_tree(parts: &SceneParts<'_>) -> Result<(), SceneError> {
     for (index, node) in parts.nodes.iter().enumerate() {
         let invalid = |rule| SceneError::Tree { node: index, rule };
         if ended {
-            return Err(invalid("it follows the end of the tree"));
+            return Err(invalid("the node is after the end of the tree"));
         }
         if !node.is_leaf() {
             if depth == TREE_DEPTH_MAX {
@@ -313,7 +315,7 @@ fn check_tree(parts: &SceneParts<'_>) -> Result<(), SceneError> {
         }
         if (node.first_sphere as usize, node.first_triangle as usize) != (spheres, triangles) {
             return Err(invalid(
-                "its primitives do not follow those of the leaf before",
+                "the leaf's primitives are not contiguous with those of the previous leaf",
             ));
         }
         spheres += usize::from(node.spheres);
@@ -328,11 +330,11 @@ fn check_tree(parts: &SceneParts<'_>) -> Result<(), SceneError> {
     if !ended {
         return Err(SceneError::Tree {
             node: last,
-            rule: "the tree is cut off here",
+            rule: "the tree is truncated",
         });
     }
     if (spheres, triangles) != (parts.spheres.len(), parts.triangles.len()) {
-        let rule = "the leaves do not hold every sphere and triangle";
+        let rule = "the leaves do not contain every sphere and triangle";
         return Err(SceneError::Tree { node: last, rule });
     }
     Ok(())

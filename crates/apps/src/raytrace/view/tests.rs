@@ -1,4 +1,5 @@
-//! Scenes that break each rule, and damaged bytes: refused, or rendered without harm.
+//! Tests that invalid scenes are rejected, and that corrupt scenes are either rejected or render
+//! safely.
 
 use proptest::prelude::*;
 use zerocopy::IntoBytes;
@@ -133,7 +134,7 @@ fn slice_lengths_must_match_header() {
     assert_eq!(SceneView::check(parts).unwrap_err(), expected);
 }
 
-/// A chain of boxes, each in the one before, to the left or to the right.
+/// Builds a maximally unbalanced tree with `length` inner nodes.
 fn chain(length: usize, leans_left: bool) -> Vec<Node> {
     let total = 2 * length + 1;
     let node = |right: usize| Node {
@@ -195,7 +196,7 @@ fn malformed_bvh_is_rejected() {
 }
 
 proptest! {
-    /// Whatever a byte is overwritten with, the scene is refused or rendered; neither takes long.
+    /// After any single-byte corruption, the scene is either rejected or rendered in bounded time.
     #[test]
     fn corrupt_scene_is_rejected_or_renders(slice in 0usize..4, at: prop::sample::Index, value: u8) {
         let scene = sample();

@@ -1,4 +1,5 @@
-//! Draws the strikes of a seed: the same ones on every machine, whatever happens in the run.
+//! Generates the fault schedule from a seed. The schedule is the same on every machine and does not
+//! depend on the course of the run.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -8,7 +9,7 @@ use serde::Serialize;
 
 use crate::run::kill_spec::MemberId;
 
-/// Of a hundred strikes, how many are of each kind; the others hit one process.
+/// Probability of each kind of fault, in percent. The remaining faults kill one process.
 const TWO_WEIGHT: u64 = 12;
 const ALL_WEIGHT: u64 = 8;
 const REPEATED_WEIGHT: u64 = 20;
@@ -20,24 +21,24 @@ const PAUSE_PERCENT: Range<u64> = 1..50;
 /// Length of a stall. The supervisor soon kills a process that was declared failed, so a stall ends
 /// around that moment: the process may resume just before its removal, or after it.
 const STALL_PERCENT: Range<u64> = 90..130;
-/// A successor that is killed while it comes back is so old at most. A station is back after a few
-/// milliseconds; a page server takes longer the longer its log is.
+/// Maximum delay between the start of a replacement process and a repeated kill. A station recovers
+/// in a few milliseconds, and a page server's recovery time grows with its log.
 const STATION_REPEAT_DELAY_MAX: Duration = Duration::from_millis(5);
 const SERVER_REPEAT_DELAY_MAX: Duration = Duration::from_millis(50);
 
-/// Whom a strike hits.
+/// The kind of an injected fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(in crate::run) enum FaultKind {
-    /// Whom the user has named with `--kill`.
+    /// A kill requested with `--kill`.
     Planned,
-    /// One process.
+    /// Kills one process.
     One,
-    /// Two processes at the same time.
+    /// Kills two processes at the same time.
     Two,
-    /// All processes at the same time.
+    /// Kills all processes at the same time.
     All,
-    /// One process, and then its successor.
+    /// Kills one process, and then its replacement while that is starting.
     Repeated,
     /// SIGSTOP, and SIGCONT well within the failure timeout.
     Pause,
@@ -48,14 +49,14 @@ pub(in crate::run) enum FaultKind {
 }
 
 impl FaultKind {
-    /// As a word in a table.
+    /// Returns a short name for tables.
     pub(in crate::run) fn name(self) -> &'static str {
         match self {
-            Self::Planned => "plan",
+            Self::Planned => "kill",
             Self::One => "one",
             Self::Two => "two",
             Self::All => "all",
-            Self::Repeated => "again",
+            Self::Repeated => "twice",
             Self::Pause => "pause",
             Self::Stall => "stall",
             Self::Hang => "hang",
@@ -68,25 +69,25 @@ impl FaultKind {
     }
 }
 
-/// What happens in one period.
+/// The fault that is scheduled for one interval.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::run) struct Fault {
-    /// After the program was set up.
+    /// Time of the fault, since the program's setup.
     pub(in crate::run) at: Duration,
     pub(in crate::run) kind: FaultKind,
     pub(in crate::run) victims: Vec<MemberId>,
-    /// The successor of the first victim is killed so long after it was started.
+    /// The first victim's replacement is killed this long after it starts.
     pub(in crate::run) repeat_after: Option<Duration>,
     /// A stopped victim is resumed after this percentage of the failure timeout.
     pub(in crate::run) resume_percent: Option<u32>,
 }
 
-/// The strikes, one after the other.
+/// Iterator over the faults of a run, in chronological order.
 #[derive(Debug)]
 pub(super) struct FaultGenerator {
     rng: SplitMix64,
     interval: Duration,
-    /// When the next period begins.
+    /// Start of the next interval.
     next_start: Duration,
     end: Duration,
     stations: u32,
@@ -115,7 +116,7 @@ impl FaultGenerator {
         Duration::from_nanos(self.rng.next_below(nanos.max(1)))
     }
 
-    /// Any process, the page servers included, each as likely as the others.
+    /// Picks a station or page server uniformly at random.
     fn victim(&mut self) -> MemberId {
         let all = u64::from(self.stations) + u64::from(self.servers);
         match self.rng.next_below(all) as u32 {

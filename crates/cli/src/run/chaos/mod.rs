@@ -1,13 +1,13 @@
-//! `--chaos`: random kills and stops, one strike a period, for a time.
+//! `--chaos`: injects one random kill or stop in each interval.
 //!
 //! ```text
-//!  set up      1st period        2nd period        3rd period       over
+//!  setup       1st interval      2nd interval      3rd interval     end
 //!     |────────────×────|─×───────────────|──────────────××─|──────────►
-//!                  one    one, and its successor         two at once
+//!          one process    one process and its replacement  two processes
 //! ```
 //!
-//! The seed decides who is killed when, to the nanosecond of the plan. What each process is doing at
-//! that moment it does not decide: that is the real world's part.
+//! The seed determines the victims and the scheduled times exactly. It does not determine what each
+//! process is doing at that moment, so runs are not fully reproducible.
 
 mod generator;
 
@@ -20,44 +20,46 @@ use crate::units::{format_duration, parse_duration};
 use generator::FaultGenerator;
 pub(super) use generator::{Fault, FaultKind};
 
-/// In less than this nobody comes back, so a run would make no progress.
+/// Minimum interval between faults. Processes cannot recover faster, so a run would make no
+/// progress.
 const MIN_INTERVAL: Duration = Duration::from_millis(50);
 const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
-/// A program that works as long as chaos lasts goes on for this long, so that one sees how the last
-/// victims come back.
+/// Time for which an open-ended program keeps running after the chaos period, so that the last
+/// recoveries can be measured.
 pub(super) const RECOVERY_TAIL: Duration = Duration::from_secs(1);
 
-/// What the user wants of chaos.
+/// The `--chaos` options.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct ChaosOptions {
-    /// Kill -9 processes at random for so long after the program was set up, the page server
-    /// included; of several, one loses its disk, too. Most strikes hit one process; some two at once, some all at once, and some hit a
-    /// process and then its successor while that is just coming back. Some are silent: they stop a
-    /// process with SIGSTOP, for less or more than the failure timeout, or for good. A program without a fixed
-    /// amount of work (bank) works as long.
+    /// Inject random faults for this long after the program's setup. Most faults kill one station
+    /// or page server with SIGKILL. Some kill two or all processes, or kill a process again while
+    /// it restarts. Others send SIGSTOP, for less or more than the failure timeout, or permanently.
+    /// With several page servers, one also loses its disk. An open-ended program (bank) runs for
+    /// this long.
     #[arg(
         long, global = true, value_name = "TIME", help_heading = "Chaos",
         value_parser = parse_duration
     )]
     chaos: Option<Duration>,
-    /// Strike once in each period of this length, somewhere in it [default: 1s].
+    /// Inject one fault at a random time in each interval of this length [default: 1s].
     #[arg(
         long, global = true, value_name = "TIME", help_heading = "Chaos",
         value_parser = parse_duration
     )]
     chaos_every: Option<Duration>,
-    /// Draw the strikes from this number [default: another one each time, which is told].
+    /// Seed for the fault schedule [default: a random seed, which is printed].
     #[arg(long, global = true, value_name = "N", help_heading = "Chaos")]
     chaos_seed: Option<u64>,
 }
 
 impl ChaosOptions {
-    /// How long chaos shall last, if there shall be any.
+    /// Returns the length of the chaos period, or `None` without `--chaos`.
     pub(super) fn duration(&self) -> Option<Duration> {
         self.chaos
     }
 
-    /// The chaos that is wanted, among so many stations and page servers.
+    /// Validates the options and creates the fault schedule for a cluster of this size. Returns
+    /// `None` without `--chaos`.
     pub(super) fn schedule(
         &self,
         stations: u32,
@@ -68,22 +70,20 @@ impl ChaosOptions {
             return match (self.chaos_every, self.chaos_seed) {
                 (None, None) => Ok(None),
                 _ => Err(UsageError(
-                    "--chaos-every and --chaos-seed say how --chaos kills; give --chaos TIME, too"
-                        .to_owned(),
+                    "--chaos-every and --chaos-seed require --chaos TIME".to_owned(),
                 )),
             };
         };
         if interval < MIN_INTERVAL {
             return Err(UsageError(format!(
-                "--chaos-every {}: nobody comes back in less than {}; give at least that",
+                "--chaos-every {}: expected at least {}, because processes cannot recover faster",
                 format_duration(interval),
                 format_duration(MIN_INTERVAL)
             )));
         }
         if duration < interval {
             return Err(UsageError(format!(
-                "--chaos {}: too short for one strike every {}; make it longer, or give a shorter \
-                 --chaos-every",
+                "--chaos {}: too short for one fault every {}; increase it or reduce --chaos-every",
                 format_duration(duration),
                 format_duration(interval)
             )));
@@ -96,14 +96,14 @@ impl ChaosOptions {
     }
 }
 
-/// A seed that is short enough to be typed.
+/// Returns a random seed that is short enough to type.
 fn random_seed() -> u64 {
     use std::hash::{BuildHasher, RandomState};
     // The standard library's only source of randomness.
     RandomState::new().hash_one(0u8) % 1_000_000
 }
 
-/// The strikes still to come.
+/// The pending faults of a `--chaos` run.
 #[derive(Debug)]
 pub(super) struct ChaosSchedule {
     pub(super) seed: u64,
@@ -130,19 +130,19 @@ impl ChaosSchedule {
         }
     }
 
-    /// When the next strike is due, since the program was set up.
+    /// Returns the time of the next fault, since the program's setup.
     pub(super) fn next_due(&self) -> Option<Duration> {
         self.next.as_ref().map(|fault| fault.at)
     }
 
-    /// Takes a strike that is due at `now`.
+    /// Removes and returns the next fault if it is due at `now`.
     pub(super) fn take_due(&mut self, now: Duration) -> Option<Fault> {
         let due = self.next.take_if(|fault| fault.at <= now)?;
         self.next = self.generator.next();
         Some(due)
     }
 
-    /// Whether all strikes have come.
+    /// Returns whether all faults have been injected.
     pub(super) fn is_over(&self) -> bool {
         self.next.is_none()
     }

@@ -1,8 +1,9 @@
 //! Finds addresses at which hosts reach each other.
 //!
-//! A host's name may be an SSH alias that does not resolve, and a host may have addresses that lead
-//! nowhere or, like a container bridge's, exist on every host. So each host lists its addresses and
-//! answers connections with a random token, and all hosts test which addresses return that token.
+//! A host's name may be an SSH alias that does not resolve. A host may also have addresses that are
+//! not routable or that exist on every host, like a container bridge's. Each host therefore lists
+//! its addresses and answers connections with a random token, and all hosts test which addresses
+//! return that token.
 
 use std::fs;
 use std::io::{self, Read, Write};
@@ -23,7 +24,7 @@ const PORTS: Range<u16> = 20_000..32_000;
 const BIND_ATTEMPTS_MAX: usize = 100;
 /// Deadline for testing an address. It allows for a retransmitted SYN.
 const REACH_TIMEOUT: Duration = Duration::from_millis(2500);
-/// Time that other addresses still get once each host has been reached at one.
+/// Additional time to wait for further addresses after every host has been reached at one address.
 const REACH_GRACE: Duration = Duration::from_millis(100);
 
 /// Where a host may be reachable.

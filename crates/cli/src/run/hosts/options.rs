@@ -90,7 +90,7 @@ fn reject_local_options(options: &Options, shell: &Shell) -> Result<(), UsageErr
     let local = [
         ("--kill", !options.kill.is_empty()),
         ("--chaos", options.chaos.duration().is_some()),
-        ("--spread", options.spread),
+        ("--on-failure shrink", options.spread),
         ("--listen", options.listen.is_some()),
         ("--restore", options.restore.point().is_some()),
         ("--timeline", options.timeline.is_some()),

@@ -69,7 +69,7 @@ pub(super) enum Reply {
     Stopping,
 }
 
-/// What a host offers to a new job.
+/// A host's reply to `Prepare`: its network endpoint and its existing data.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct HostInfo {
     pub(super) endpoint: Endpoint,
@@ -133,8 +133,8 @@ impl Job {
     }
 }
 
-/// The station number of the agent on this host. The cluster's failure detector thereby judges
-/// hosts as well as stations.
+/// Returns the station number of the agent on `host`. Agents join the cluster so that its failure
+/// detector monitors hosts as well as stations.
 pub(super) fn agent_number(host: usize) -> u32 {
     FIRST_AGENT + host as u32
 }

@@ -79,7 +79,7 @@ impl Host {
     }
 }
 
-/// Something that the supervisor shows or counts.
+/// An event from a host, for the supervisor to print or count.
 #[derive(Debug)]
 pub(in crate::run) enum HostEvent {
     Line(crate::run::kill_spec::MemberId, String),
@@ -288,7 +288,7 @@ impl Remote {
         Ok(())
     }
 
-    /// Has a host run its part of the committed job, if there is one.
+    /// Sends the committed job, if there is one, to a host so that it starts its members.
     pub(super) fn send_job(&mut self, index: usize) {
         let (Some(job), host) = (&self.job, &mut self.hosts[index]) else {
             return;
@@ -358,8 +358,8 @@ impl Remote {
         }
     }
 
-    /// Ends the run on all hosts, or only detaches if this launcher is not the owner. Stops
-    /// waiting when `should_abort` returns `true`. Returns the hosts that did not confirm.
+    /// Ends the run on all hosts, or only detaches if this launcher is not the owner. Stops waiting
+    /// when `should_abort` returns `true`. Returns the hosts that did not confirm.
     pub(in crate::run) fn shut_down(
         &mut self,
         mut should_abort: impl FnMut() -> bool,
@@ -389,7 +389,8 @@ impl Remote {
         let started_at = self.clock.now();
         while self.clock.now() - started_at < STOP_TIMEOUT {
             let now = self.clock.now();
-            // Even a second signal waits until the requests have left. `timeout` sends two.
+            // Honor a second signal only after the requests have been sent, because `timeout(1)`
+            // sends two signals.
             if now - started_at > EXIT_TIMEOUT && should_abort() {
                 break;
             }

@@ -241,7 +241,8 @@ impl Startup<'_> {
             self.remote.hosts[index].answer = None;
             self.remote.send_job(index);
         }
-        // No work may begin that a later launcher would not attach to.
+        // Wait for the commit to be confirmed, so that a later launcher can attach to any work that
+        // starts.
         self.await_answers()?;
         let text =
             format_args!("started {stations} stations on {hosts}; page servers on {servers}");
@@ -324,8 +325,8 @@ impl Startup<'_> {
         Ok(())
     }
 
-    /// Chooses the page servers as positions in `infos`, each with an address that all hosts
-    /// reach. Returns `None` if a host was lost, or was excluded because it reaches too few.
+    /// Chooses the page servers as positions in `infos`, each with an address that all hosts reach.
+    /// Returns `None` if a host was lost, or was excluded because it reaches too few.
     fn choose_servers(
         &mut self,
         infos: &[(usize, HostInfo)],
@@ -386,7 +387,7 @@ impl Startup<'_> {
         arguments
     }
 
-    /// The job for the hosts `up`, with the page servers `chosen` from `infos`.
+    /// Builds the job for the hosts `up`, with the page servers `chosen` from `infos`.
     fn plan(
         &self,
         up: &[usize],

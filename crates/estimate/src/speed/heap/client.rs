@@ -1,5 +1,6 @@
-//! One session with the page server, and its transaction. Of the program's pages it knows only which are here; those of the
-//! [desk](super::worker), by which workers meet, have their words.
+//! One simulated session with the page server, and its current transaction. For program pages it
+//! only tracks which ones are cached. Only the pages of the [progress table](super::worker) have
+//! contents.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -14,21 +15,21 @@ use rustc_hash::FxHashMap;
 
 use crate::speed::dirty_bytes::DirtyBytes;
 
-/// See the module's text.
+/// The protocol state machine and the simulated memory of one session.
 pub(super) struct Client {
     pub(super) station: Station,
     pub(super) memory: Memory,
 }
 
-/// The pages of a session, and what its transaction has done with them.
+/// The cached pages of a session, and the read and write sets of its transaction.
 #[derive(Default)]
 pub(super) struct Memory {
-    /// The first page of the desk.
+    /// The first page of the progress table.
     progress_table: PageNumber,
     present: RefCell<FxHashMap<PageNumber, Option<Box<PageBytes>>>>,
     read: BTreeMap<PageNumber, CacheLineMask>,
     written: BTreeMap<PageNumber, DirtyBytes>,
-    /// What it has written to the desk, by page and place.
+    /// The transaction's writes to the progress table, keyed by page and offset.
     words: BTreeMap<(PageNumber, usize), u64>,
 }
 
@@ -44,7 +45,7 @@ impl Memory {
         self.present.borrow().contains_key(&page)
     }
 
-    /// The transaction is lent bytes of a page that is here.
+    /// Adds bytes of a cached page to the read set, and for a write also to the write set.
     pub(super) fn record_access(&mut self, page: PageNumber, bytes: Range<usize>, is_write: bool) {
         self.read.entry(page).or_default().0 |= CacheLineMask::covering(bytes.start, bytes.len()).0;
         if is_write {
@@ -56,16 +57,16 @@ impl Memory {
         !self.written.is_empty()
     }
 
-    /// A word of the desk that was touched.
+    /// Reads a word from a cached page of the progress table.
     pub(super) fn word(&self, page: PageNumber, offset: usize) -> u64 {
         let present = self.present.borrow();
         let bytes = present[&page]
             .as_ref()
             .and_then(|it| it[offset..].first_chunk());
-        u64::from_le_bytes(*bytes.expect("the desk has bytes"))
+        u64::from_le_bytes(*bytes.expect("progress table pages have contents"))
     }
 
-    /// Writes a word of the desk that was touched.
+    /// Buffers a write to a word of the progress table. The word must have been read first.
     pub(super) fn set_word(&mut self, page: PageNumber, offset: usize, value: u64) {
         self.words.insert((page, offset), value);
     }

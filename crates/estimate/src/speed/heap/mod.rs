@@ -1,5 +1,5 @@
-//! A transactional team: the real [`Leader`] on a machine of its own, and two real [`Station`]s for each worker. The log takes no
-//! time, and the page server takes no checkpoints.
+//! Simulation of a transactional team: the real [`Leader`] on its own machine, and two real
+//! [`Station`]s per worker. WAL writes take no time, and the page server takes no checkpoints.
 
 mod client;
 mod worker;
@@ -19,9 +19,9 @@ use crate::script::Script;
 use client::{Client, Memory};
 use worker::{Session, Worker, progress_table_bytes};
 
-/// Nobody dies, so nobody needs heartbeats.
+/// A timeout that never expires. No station fails, so heartbeats are not needed.
 const FOREVER: Span = Span::from_millis(1 << 31);
-/// The log is never full.
+/// Free WAL space reported to the leader, large enough that the WAL never fills up.
 const LOG_SPACE: u64 = 1 << 40;
 
 enum Message {
@@ -32,18 +32,18 @@ enum Message {
 struct Heap {
     network: SimNetwork<Message>,
     leader: RefCell<Leader>,
-    /// By connection: those of each worker side by side.
+    /// The sessions, indexed by connection. The two sessions of a worker are adjacent.
     clients: Vec<RefCell<Client>>,
-    /// The first page behind the program's memory.
+    /// The first page of the progress table, which follows the program's memory.
     progress_table: PageNumber,
-    /// Pages that the leader has sent.
+    /// Number of pages that the leader has sent.
     pages: Cell<u64>,
-    /// Attempts that were in vain.
+    /// Number of aborted transaction attempts.
     retries: Cell<u64>,
     random: Cell<u64>,
 }
 
-/// Plays the scripts on so many pages.
+/// Simulates the scripts on a heap with `pages` pages of program memory.
 pub(super) fn run(
     scripts: Vec<Script<'_>>,
     pages: u32,
@@ -82,7 +82,7 @@ pub(super) fn run(
         retries: Cell::new(0),
         random: Cell::new(1),
     };
-    // All join before the clock starts, as a real team is complete before its first phase.
+    // All stations join before the measurement starts, as a real team does before its first phase.
     (0..workers).try_for_each(|worker| heap.flush(worker))?;
     run_to_completion(heap, Vec::new())?;
     heap.network.messages.set(0);
@@ -99,7 +99,7 @@ pub(super) fn run(
 }
 
 impl Heap {
-    /// How many there are; that is the leader's machine.
+    /// Returns the number of workers, which is also the index of the leader's machine.
     fn workers(&self) -> usize {
         self.clients.len() / 2
     }
@@ -108,7 +108,8 @@ impl Heap {
         self.clients[2 * worker + session as usize].borrow_mut()
     }
 
-    /// The same numbers in each run: Knuth's linear congruential generator of MMIX.
+    /// Returns a deterministic pseudorandom number below `limit` (Knuth's MMIX linear congruential
+    /// generator).
     fn random_below(&self, limit: u64) -> u64 {
         let next = |it: u64| {
             it.wrapping_mul(6_364_136_223_846_793_005)
@@ -127,7 +128,8 @@ impl Heap {
             self.pages.set(self.pages.get() + pages.count() as u64);
         }
         let bytes = self.network.frame_len(&message);
-        let bytes = bytes.ok_or_else(|| protocol_error("a batch is too long"))?;
+        let bytes =
+            bytes.ok_or_else(|| protocol_error("a batch exceeds the maximum frame size"))?;
         let (to, message) = (
             connection.0 as usize / 2,
             Message::ToStation(connection, message),
@@ -136,7 +138,8 @@ impl Heap {
         Ok(())
     }
 
-    /// A turn of the leader: once all has left that it had said, it takes all batches that are due, as the real one does.
+    /// Runs one iteration of the leader's event loop. Like the real leader, it builds the due
+    /// batches only after its link has drained.
     fn flush_leader(&self) -> Result<(), Error> {
         let (network, leader_machine, now) = (&self.network, self.workers(), self.network.time());
         let mut leader = self.leader.borrow_mut();
@@ -151,14 +154,15 @@ impl Heap {
                     Command::Send(connection, message) => {
                         self.send_to_station(connection, message)?
                     }
-                    // Where bytes stay with stations, it wants one of the empty heap to go back to.
+                    // In invalidate mode, the leader needs an initial checkpoint of the empty heap
+                    // to roll back to.
                     Command::BeginCheckpoint { .. } if leader.last_commit().0 == 0 => {
                         leader.collect(now, usize::MAX);
                         leader.handle(now, leader::Event::Checkpointed);
                     }
                     other => {
                         return Err(protocol_error(format_args!(
-                            "the page server says {other:?}"
+                            "unexpected leader command {other:?}"
                         )));
                     }
                 }
@@ -209,7 +213,7 @@ impl Machines for Heap {
             while let Some(message) = client.station.poll() {
                 let bytes = self.network.frame_len(message);
                 let bytes = bytes.ok_or(Error::NotTransactional(
-                    "a phase changes more than one commit can hold",
+                    "a phase writes more data than fits into one commit",
                 ))?;
                 let message = Message::ToLeader(ConnectionId(connection as u64), message.clone());
                 self.network.send(machine, self.workers(), message, bytes);

@@ -1,8 +1,11 @@
-//! A worker of a transactional team, as the library has it. A phase is one transaction, whose commit says how far the worker is. What
-//! it does with others within a phase is a transaction of its second session, and is not done again if the phase is.
+//! A simulated worker of a transactional team, modeled on the library's implementation.
 //!
-//! The *desk* lies behind the program's memory: a line for each worker's phases, one for its meetings, one for its steps, and lines
-//! for flags and counters.
+//! Each phase is one transaction, whose commit also publishes the worker's progress.
+//! Synchronization within a phase runs as separate transactions on a side session, and is not
+//! repeated when the phase is retried.
+//!
+//! The *progress table* follows the program's memory. It has one cache line per worker for each of
+//! its phase, barrier and atomic section counts, and cache lines for flags and counters.
 
 use std::cell::RefMut;
 
@@ -19,19 +22,20 @@ use crate::script::{Access, Action, MICROSECOND, Script};
 use crate::speed::network::{protocol_error, wait_until};
 use crate::speed::page_and_range;
 
-/// Lines for flags, and as many for counters; those of higher numbers share them.
+/// Number of cache lines for flags, and again for counters. Higher ids wrap around.
 const SYNC_CACHE_LINES: u64 = 1 << 16;
-/// As the library: after so many conflicts a transaction asks for the token, and before that it pauses for up to so long, doubled
-/// each time.
+/// Number of conflicts after which a transaction requests the fairness token, as in the library.
+/// Until then it backs off for a random time of up to [`BACKOFF`], which doubles with each
+/// conflict.
 const FAIR_AFTER: u32 = 8;
 const BACKOFF: u64 = 10 * MICROSECOND;
 
-/// How long the desk of so many workers is.
+/// Returns the size of the progress table for `workers` workers.
 pub(super) fn progress_table_bytes(workers: usize) -> u64 {
     (3 * workers as u64 + 2 * SYNC_CACHE_LINES) * CACHE_LINE_BYTES as u64
 }
 
-/// A word of the desk.
+/// A word of the progress table.
 #[derive(Debug, Clone, Copy)]
 enum Word {
     Phases(usize),
@@ -41,16 +45,16 @@ enum Word {
     Counter(u32),
 }
 
-/// Which of a worker's two.
+/// Selects one of a worker's two sessions.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Session {
     Phase,
     Side,
 }
 
-/// Why an attempt has ended early.
+/// The reason why a transaction attempt ended early.
 enum Abort {
-    /// The page server no longer has its snapshot.
+    /// The page server can no longer serve the attempt's snapshot.
     Retry,
     Failed(Error),
 }
@@ -61,18 +65,18 @@ impl From<Error> for Abort {
     }
 }
 
-/// See the module's text.
+/// One simulated worker.
 pub(super) struct Worker<'h> {
     pub(super) heap: &'h Heap,
     pub(super) index: usize,
 }
 
-/// How far a worker is.
+/// A worker's position in its trace.
 #[derive(Debug, Default)]
 struct Progress {
     phases: u64,
     barriers: u64,
-    /// What it has done with others in this phase.
+    /// Number of synchronization events completed in the current phase.
     sync_events: usize,
 }
 
@@ -96,7 +100,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// One attempt; returns what is left of the script.
+    /// Runs one attempt of a phase, and returns the rest of the script.
     async fn phase<'s>(
         &self,
         mut script: Script<'s>,
@@ -115,7 +119,7 @@ impl Worker<'_> {
             let is_count = matches!(event, Event::FetchAdd(..) | Event::RacyAccess(_));
             if !is_count && self.client(Session::Phase).memory.has_written() {
                 return Err(Error::NotTransactional(
-                    "a worker meets others in a phase after it has written",
+                    "a worker synchronizes after writing in the same phase",
                 )
                 .into());
             }
@@ -137,7 +141,7 @@ impl Worker<'_> {
         Ok(script)
     }
 
-    /// Does something with others; `script` has what follows.
+    /// Executes a synchronization event on the side session. `script` holds the actions after it.
     async fn run_sync_event(
         &self,
         event: Event,
@@ -172,7 +176,7 @@ impl Worker<'_> {
         }
     }
 
-    /// One attempt of what is done under a lock, or of an addition to a counter.
+    /// Runs one attempt of a critical section or a counter update.
     async fn atomic_section(&self, event: Event, script: Script<'_>) -> Result<(), Abort> {
         match event {
             Event::Lock(lock) => {
@@ -185,7 +189,7 @@ impl Worker<'_> {
         self.increment(Word::AtomicSections(self.index)).await
     }
 
-    /// Does what needs nothing but the running transaction.
+    /// Executes an action within the current transaction of `session`.
     async fn compute(&self, session: Session, action: Action) -> Result<(), Abort> {
         let work = match action {
             Action::Access(access, work) => self.touch(session, &access).await.map(|()| work)?,
@@ -193,13 +197,13 @@ impl Worker<'_> {
             Action::Other(Event::FetchAdd(counter, _)) => {
                 return self.increment(Word::Counter(counter)).await;
             }
-            // Where workers cannot race, a counter of the team is the same to the others.
+            // This model has no racy accesses, so a team counter stands in for the word.
             Action::Other(Event::RacyAccess(at)) => {
                 return self.increment(Word::Counter(at as u32 / 8)).await;
             }
             Action::Other(_) => {
                 return Err(
-                    Error::NotTransactional("a worker meets others while it has a lock").into(),
+                    Error::NotTransactional("a worker synchronizes while it holds a lock").into(),
                 );
             }
         };
@@ -219,7 +223,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Waits until a word is `min_value` or higher.
+    /// Waits until `word` is at least `min_value`.
     async fn wait_for(&self, session: Session, word: Word, min_value: u64) -> Result<(), Error> {
         loop {
             self.begin(session)?;
@@ -244,7 +248,6 @@ impl Worker<'_> {
     }
 }
 
-/// Transactions.
 impl Worker<'_> {
     fn client(&self, session: Session) -> RefMut<'_, Client> {
         self.heap.client(self.index, session)
@@ -265,7 +268,7 @@ impl Worker<'_> {
         self.with(session, |it| it.station.abort(&mut it.memory));
     }
 
-    /// Runs attempts until one commits.
+    /// Retries `attempt` until it commits.
     async fn transaction<R>(
         &self,
         session: Session,
@@ -297,10 +300,10 @@ impl Worker<'_> {
             last_duration = network.time().since(started);
             self.heap.retries.update(|retries| retries + 1);
         }
-        unreachable!("there is always a next attempt")
+        unreachable!("the retry loop is unbounded")
     }
 
-    /// Returns whether the transaction has happened.
+    /// Tries to commit. Returns `false` on a conflict.
     async fn commit(&self, session: Session) -> Result<bool, Error> {
         self.with(session, |it| {
             it.station.commit(it.memory.reads(), it.memory.writes())
@@ -315,7 +318,9 @@ impl Worker<'_> {
         match self.with(session, |it| it.station.finish_commit(&mut it.memory)) {
             Outcome::Committed(_) => Ok(true),
             Outcome::Rejected(CommitRejection::Conflict(_)) => Ok(false),
-            other => Err(protocol_error(format_args!("a commit ends as {other:?}"))),
+            other => Err(protocol_error(format_args!(
+                "unexpected commit outcome {other:?}"
+            ))),
         }
     }
 
@@ -337,7 +342,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Where a word is, to be read.
+    /// Returns a read access to `word`.
     fn locate(&self, word: Word) -> Access {
         let workers = self.heap.workers() as u64;
         let line = match word {
@@ -371,7 +376,7 @@ impl Worker<'_> {
         Ok(())
     }
 
-    /// Counts one more in a step.
+    /// Increments `word` in the side session's current transaction.
     async fn increment(&self, word: Word) -> Result<(), Abort> {
         let before = self.get(Session::Side, word).await?;
         self.set(Session::Side, word, before + 1).await

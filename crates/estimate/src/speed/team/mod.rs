@@ -1,5 +1,6 @@
-//! A team on weak or sequential pages: a real [`Peer`] for each worker, on memory without bytes. Behind the stations stands one
-//! more machine, which takes the parts of recovery lines as fast as its link lets them in.
+//! Simulation of a team with weak or sequential pages: one real [`Peer`] per worker, on memory
+//! without contents. One additional machine acts as the page server, and accepts checkpoint shards
+//! as fast as its link allows.
 
 mod view;
 
@@ -22,21 +23,21 @@ use crate::Error;
 use crate::script::{self, Action, MICROSECOND, Script};
 use view::SimView;
 
-/// A page fault that is handled in its own thread (docs/measurements/teams.md).
+/// Cost of a page fault that is handled on the faulting thread (docs/measurements/teams.md).
 const PAGE_FAULT_TIME: u64 = 33 * MICROSECOND / 10;
-/// Pages of a line that a station sends at a time.
+/// Maximum number of checkpoint pages that a station sends in one message.
 const UPLOAD_BATCH_PAGES: usize = 64;
 
 enum Message {
     Peer(ToPeer),
-    /// Pages of a recovery line, perhaps a station's last ones.
+    /// A batch of pages from a station's checkpoint shard.
     Shard {
         barrier: CheckpointBarrier,
         is_last: bool,
     },
-    /// There is room for more of them.
+    /// The page server is ready for the next batch of the shard.
     SendMore(CheckpointBarrier),
-    /// The line is complete.
+    /// The page server has received all shards of the checkpoint.
     CheckpointComplete,
 }
 
@@ -45,16 +46,16 @@ struct Team {
     peers: Vec<RefCell<Peer<SimView>>>,
     consistency: Consistency,
     checkpoints: Option<CheckpointPolicy>,
-    /// Stations that have not heard of the end of the last line.
+    /// For each station, whether it is still waiting for the current checkpoint to complete.
     is_checkpointing: Vec<Cell<bool>>,
-    /// Parts of it that are complete.
+    /// Number of shards of the current checkpoint that have been fully received.
     complete_shards: Cell<usize>,
-    /// Since when workers compute without one.
+    /// The time from which the checkpoint interval is measured.
     last_checkpoint: Cell<u64>,
     checkpoints_taken: Cell<u64>,
 }
 
-/// Plays the scripts on so many pages.
+/// Simulates the scripts on a region of `pages` pages.
 pub(super) fn run(
     scripts: Vec<Script<'_>>,
     pages: u32,
@@ -74,7 +75,7 @@ pub(super) fn run(
         let mut peer = Peer::new(rank, size, Settings::default(), SimView::default());
         assert!(
             peer.add_region(region.clone()),
-            "it has pages, and is the only one"
+            "the only region is non-empty"
         );
         RefCell::new(peer)
     };
@@ -103,14 +104,14 @@ pub(super) fn run(
 }
 
 impl Team {
-    /// A station, which knows how late it is.
+    /// Returns the peer of `rank`, after advancing its clock to the current virtual time.
     fn peer(&self, rank: usize) -> Result<RefMut<'_, Peer<SimView>>, Error> {
         let mut peer = self.peers[rank].borrow_mut();
         peer.tick(self.network.time()).map_err(protocol_error)?;
         Ok(peer)
     }
 
-    /// A worker waits until its station says yes.
+    /// Suspends a worker until `poll` returns `true` for its peer.
     async fn wait(
         &self,
         rank: usize,
@@ -178,7 +179,7 @@ impl Team {
                     .await
             }
             Event::FetchAdd(counter, value) => self.fetch_add(rank, counter, value).await,
-            // Where workers cannot race, a counter of the team is the same to the others.
+            // Weak pages allow no racy accesses, so a team counter stands in for the word.
             Event::RacyAccess(at) if self.consistency == Consistency::Weak => {
                 self.fetch_add(rank, at as u32, 1).await
             }
@@ -208,14 +209,15 @@ impl Team {
             .checkpoints
             .is_some_and(|checkpoints| checkpoints.is_blocking)
         {
-            // By that it is known whether the barrier was a cut.
+            // Flushing reveals whether this was a checkpoint barrier.
             self.flush(rank)?;
             wait_until(|| (!self.is_checkpointing[rank].get()).then_some(())).await;
         }
         Ok(())
     }
 
-    /// What the barrier behind a phase is; the first station decides.
+    /// Returns the kind of the barrier that ends a phase. Rank 0 decides whether it takes a
+    /// checkpoint.
     fn phase_end_kind(&self, rank: usize) -> BarrierKind {
         let since = (self.network.now() - self.last_checkpoint.get()) as f64 / SECOND;
         let is_due = self
@@ -229,7 +231,7 @@ impl Team {
         }
     }
 
-    /// A station sends the next pages of a line.
+    /// Sends the next batch of a station's checkpoint shard.
     fn upload_next_batch(&self, rank: usize, peer: &mut Peer<SimView>, barrier: CheckpointBarrier) {
         if let Some((pages, is_last)) = peer.collect(barrier, UPLOAD_BATCH_PAGES) {
             let bytes = pages.iter().map(|pages| pages.bytes.len() as u64).sum();
@@ -262,7 +264,8 @@ impl Machines for Team {
                 if self.complete_shards.get() == 0 {
                     self.checkpoints_taken
                         .update(|checkpoints_taken| checkpoints_taken + 1);
-                    // The first one last: so all have heard of this line before the next one begins.
+                    // Notify rank 0 last, so that all stations see this checkpoint complete before
+                    // the next one starts.
                     let ranks = (0..self.peers.len()).rev();
                     ranks.for_each(|rank| {
                         self.network.send(to, rank, Message::CheckpointComplete, 0)
@@ -292,7 +295,9 @@ impl Machines for Team {
             match command {
                 Command::Send(to, message) => {
                     let bytes = self.network.frame_len(&message);
-                    let bytes = bytes.ok_or_else(|| protocol_error("a message is too long"))?;
+                    let bytes = bytes.ok_or_else(|| {
+                        protocol_error("a message exceeds the maximum frame size")
+                    })?;
                     self.network
                         .send(rank, to.0.into(), Message::Peer(message), bytes);
                 }
@@ -305,7 +310,7 @@ impl Machines for Team {
                     self.last_checkpoint.set(self.network.now());
                     self.upload_next_batch(rank, &mut peer, barrier);
                 }
-                Command::Load(_) => unreachable!("the team goes on from no line"),
+                Command::Load(_) => unreachable!("a simulated team never loads a checkpoint"),
             }
         }
         self.network.wake_at_timeout(rank, peer.next_timeout());

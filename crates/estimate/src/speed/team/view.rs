@@ -1,4 +1,5 @@
-//! A station's memory without its bytes: which pages are open, and which bytes of them the program has stored to.
+//! A station's memory without contents: the access rights of each page, and which bytes the program
+//! has written.
 
 use bytes::Bytes;
 use plurix_protocol::team::{Access, View};
@@ -9,14 +10,14 @@ use rustc_hash::FxHashMap;
 
 use crate::speed::dirty_bytes::DirtyBytes;
 
-/// What all messages with pages carry.
+/// The payload of every message that carries pages.
 static ZERO_PAGES: [u8; SERVED_PAGES_MAX as usize * PAGE_BYTES] = [0; _];
 
-/// See the module's text.
+/// A [`View`] that tracks access rights and written bytes, but stores no data.
 #[derive(Debug, Default)]
 pub(super) struct SimView {
     access_rights: FxHashMap<PageNumber, Access>,
-    /// Of pages with a twin.
+    /// The written bytes of each page that has a twin.
     dirty: FxHashMap<PageNumber, DirtyBytes>,
 }
 
@@ -25,7 +26,7 @@ impl SimView {
         self.access_rights.get(&page).copied().unwrap_or_default()
     }
 
-    /// The program changes so many bytes from this place of a page on.
+    /// Records a write of `length` bytes at `offset` in `page`.
     pub(super) fn record_write(&mut self, page: PageNumber, offset: usize, length: usize) {
         self.dirty
             .entry(page)

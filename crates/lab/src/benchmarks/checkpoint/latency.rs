@@ -1,5 +1,5 @@
-//! A bank at work while checkpoints come and go. Every transfer is timed; those that overlap a
-//! checkpoint are compared with those between it and the next one.
+//! Transaction latency during checkpoints. Every transfer of the bank workload is timed, and those
+//! that overlap a checkpoint are compared with those between it and the next checkpoint.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
@@ -16,15 +16,15 @@ use crate::process::{CheckpointConfig, Server};
 use crate::server_events::CheckpointEvent;
 use crate::timing::{Plan, monotonic_ns};
 
-/// Images and segments that nobody needs any more are removed after a checkpoint; so long after it
-/// counts as part of it.
+/// Time after a checkpoint that still counts as part of it, because the server deletes obsolete
+/// checkpoint files and WAL segments then.
 const CLEANUP_DELAY: Duration = Duration::from_millis(50);
-/// From one checkpoint to the next, for a heap of 1 GiB; less for a smaller one.
+/// Checkpoint interval for a 1 GiB heap. It scales with the heap size.
 const INTERVAL: Duration = Duration::from_secs(2);
 const MIN_INTERVAL: Duration = Duration::from_millis(500);
-/// The first checkpoints are not counted.
+/// Number of initial checkpoints that are discarded.
 const WARM_UP_CHECKPOINTS: usize = 2;
-/// More transfers than any station makes in a second.
+/// Upper bound on transfers per second, used to size the sample buffer.
 const MAX_RATE: usize = 600_000;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -59,7 +59,7 @@ fn measure(plan: &Plan, strategy: CheckpointStrategy) -> Result<Vec<Measurement>
     Ok(measurements(plan, strategy, &rounds, &checkpoints))
 }
 
-/// Lets the bank work until enough checkpoints were taken.
+/// Runs the bank workload until enough checkpoints have completed.
 fn run_workload(
     plan: &Plan,
     server: &mut Server,
@@ -73,7 +73,7 @@ fn run_workload(
     let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         let worker = scope.spawn(|| -> Result<Vec<Sample>> {
-            // Memory is touched before it is needed.
+            // Prefault the buffer, so that page faults do not distort the samples.
             let mut samples = vec![Sample::default(); capacity];
             samples.clear();
             let mut started_at_ns = monotonic_ns();
@@ -98,28 +98,28 @@ fn run_workload(
     })
 }
 
-/// One transfer.
+/// Timing of one transfer.
 #[derive(Debug, Clone, Copy, Default)]
 struct Sample {
     ended_at_ns: u64,
     latency_ns: u64,
 }
 
-/// Transfers of one stretch of time.
+/// Latency and throughput of the transfers in a time window.
 #[derive(Debug, Clone, Copy)]
 struct WindowStats {
     p50_us: f64,
     p99_us: f64,
     p999_us: f64,
     max_us: f64,
-    /// A second.
+    /// Transfers per second.
     rate: f64,
 }
 
 impl WindowStats {
-    /// The transfers that overlap the time between `from` and `to`.
+    /// Summarizes the transfers that overlap the window between `from` and `to`.
     fn from_samples(samples: &[Sample], from: u64, to: u64) -> Result<Self> {
-        // They are in order, and none overlaps another.
+        // Samples are sorted by time and do not overlap.
         let first = samples.partition_point(|sample| sample.ended_at_ns < from);
         let end = samples.partition_point(|sample| sample.ended_at_ns - sample.latency_ns < to);
         let mut latencies: Vec<f64> = samples[first..end]
@@ -127,7 +127,7 @@ impl WindowStats {
             .map(|sample| sample.latency_ns as f64 / 1e3)
             .collect();
         latencies.sort_by(f64::total_cmp);
-        let max_us = *latencies.last().context("the bank works all the time")?;
+        let max_us = *latencies.last().context("no transfer in the time window")?;
         Ok(Self {
             p50_us: percentile(&latencies, 50),
             p99_us: percentile(&latencies, 99),
@@ -138,7 +138,7 @@ impl WindowStats {
     }
 }
 
-/// For each checkpoint, the time of it, and the time after it until the next.
+/// Returns the statistics during each checkpoint and between it and the next one.
 fn split_windows(
     samples: &[Sample],
     checkpoints: &[CheckpointEvent],
@@ -156,7 +156,7 @@ fn split_windows(
     let rounds: Result<Vec<_>> = rounds.filter_map(Result::transpose).collect();
     let rounds = rounds?;
     let non_empty = (!rounds.is_empty()).then_some(rounds);
-    non_empty.context("each checkpoint lasted until the next was due; nothing to compare it with")
+    non_empty.context("no baseline: every checkpoint lasted until the next one was due")
 }
 
 fn measurements(
@@ -169,7 +169,7 @@ fn measurements(
         let pairs = rounds.iter();
         let pairs = pairs.map(|(during, between)| (value(during), value(between)));
         let name = format!("checkpoint-{strategy}-{name}");
-        let baseline = "the same between checkpoints";
+        let baseline = "between checkpoints";
         Measurement::with_baseline(
             name,
             description,
@@ -181,7 +181,7 @@ fn measurements(
     let median_of =
         |value: fn(&CheckpointEvent) -> f64| format_median(checkpoints.iter().map(value));
     let note = format!(
-        "{} checkpoints, each of {} pages ({} % of the heap) in {} s, one every {} s; {} rounds",
+        "{} checkpoints, each of {} pages ({}% of the heap) in {} s, one every {} s; {} rounds",
         checkpoints.len(),
         median_of(|checkpoint| checkpoint.changed as f64),
         median_of(|checkpoint| checkpoint.changed as f64 / checkpoint.pages as f64 * 100.0),
@@ -190,13 +190,12 @@ fn measurements(
         rounds.len(),
     );
     let heap = plan.heap_size_label();
-    let description =
-        format!("a transfer of the bank on {heap} during a {strategy} checkpoint, p99.9");
+    let description = format!("bank transfer on {heap} during a {strategy} checkpoint, p99.9");
     let latency = measurement("p999", description, "µs", |window| window.p999_us);
     let latency = latency.note(note).note(percentile_note(rounds));
     let description = format!("transfers during a {strategy} checkpoint");
     let rate = measurement("rate", description, "commits/s", |window| window.rate);
-    let description = format!("the longest transfer during a {strategy} checkpoint");
+    let description = format!("slowest transfer during a {strategy} checkpoint");
     let longest = measurement("longest", description, "ms", |window| window.max_us / 1e3);
     match strategy {
         CheckpointStrategy::NonBlocking => vec![
@@ -206,14 +205,14 @@ fn measurements(
         ],
         CheckpointStrategy::Log | CheckpointStrategy::Independent => vec![latency, rate, longest],
         CheckpointStrategy::Blocking => {
-            let related_work = "DMTCP stops for 1.2 to 3.6 s and CRIU for 0.4 s for an image of 1 GiB \
-                          (measured elsewhere, not in this run)";
+            let related_work = "for a 1 GiB image, DMTCP pauses for 1.2 to 3.6 s and CRIU for 0.4 s \
+                          (not measured in this run)";
             vec![latency, rate, longest.note(related_work)]
         }
     }
 }
 
-/// The percentiles that have no figure of their own.
+/// Formats p50 and p99, which are not reported as separate measurements.
 fn percentile_note(rounds: &[(WindowStats, WindowStats)]) -> String {
     let median_of =
         |value: fn(&(WindowStats, WindowStats)) -> f64| format_median(rounds.iter().map(value));

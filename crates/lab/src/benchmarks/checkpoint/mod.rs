@@ -1,4 +1,4 @@
-//! What checkpoints cost: those who work, the disk, and whole programs.
+//! Cost of heap checkpoints: transaction latency, bytes written, throughput and program slowdown.
 
 pub(super) mod latency;
 pub(super) mod overhead;
@@ -15,7 +15,7 @@ use crate::process::{CheckpointConfig, Server};
 use crate::server_events::CheckpointEvent;
 use crate::timing::Plan;
 
-/// Fills the heap of the measurement in `directory` and leaves it to a checkpoint.
+/// Creates a full heap in `directory` and shuts its server down, which leaves one checkpoint.
 pub(in crate::benchmarks) fn create_checkpointed_heap(
     directory: &Path,
     plan: &Plan,
@@ -33,7 +33,7 @@ pub(in crate::benchmarks) fn create_checkpointed_heap(
     let completed = server.shutdown()?;
     ensure!(
         completed.len() == 1,
-        "a page server that ends takes a checkpoint"
+        "expected exactly one checkpoint on shutdown"
     );
     Ok(completed[0])
 }

@@ -1,5 +1,6 @@
-//! What checkpoints cost whole programs: a fixed amount of work without them, with them, and with
-//! the log folded, in turns. Needs the `plurix` program beside this one: `cargo build --release`.
+//! Slowdown of whole programs by heap checkpoints. A fixed workload runs without checkpoints, with
+//! non-blocking checkpoints, and with checkpoints built from the WAL. Build the `plurix` command
+//! first with `cargo build --release`.
 
 use std::path::Path;
 
@@ -10,7 +11,7 @@ use crate::measurement::{Measurement, Target};
 use crate::plurix_cli;
 use crate::timing::Plan;
 
-/// A program, and the work that takes it some seconds.
+/// A program with arguments that make it run for a few seconds.
 struct Workload {
     name: &'static str,
     description: &'static str,
@@ -20,17 +21,17 @@ struct Workload {
 const WORKLOADS: [Workload; 2] = [
     Workload {
         name: "raytrace",
-        description: "the balls scene, 640 × 640, 2 stations",
+        description: "balls scene, 640 × 640, 2 stations",
         arguments: &["raytrace", "--width=640", "--height=640"],
     },
     Workload {
         name: "bank",
-        description: "the bank, 400 000 transfers, 100 000 accounts, 2 stations",
+        description: "bank, 400 000 transfers, 100 000 accounts, 2 stations",
         arguments: &["bank", "--accounts=100000", "--transfers=50000"],
     },
 ];
 
-/// What a program may take of the time without, by strategy.
+/// Each strategy with its maximum run time, relative to a run without checkpoints.
 const STRATEGIES: [(CheckpointStrategy, f64); 2] = [
     (CheckpointStrategy::NonBlocking, 1.03),
     (CheckpointStrategy::Log, 1.1),
@@ -48,10 +49,10 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         for ((strategy, target), rounds) in STRATEGIES.into_iter().zip(rounds) {
             let name = format!("checkpoint-overhead-{}-{strategy}", workload.name);
             let description = format!(
-                "{}, a {strategy} checkpoint each second",
+                "{}, one {strategy} checkpoint per second",
                 workload.description
             );
-            let baseline = "the same without checkpoints";
+            let baseline = "no checkpoints";
             let measurement = Measurement::with_baseline(name, description, "s", baseline, &rounds);
             measurements.push(measurement.target(Target::RatioAtMost(target)));
         }
@@ -59,7 +60,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     Ok(measurements)
 }
 
-/// Seconds that the work takes.
+/// Runs the workload and returns its run time in seconds.
 fn run_seconds(
     program: &Path,
     workload: &Workload,

@@ -1,5 +1,5 @@
-//! How fast a checkpoint of the whole heap is on disk while nobody works, against the same bytes
-//! written to the same directory past the kernel's cache.
+//! Throughput of a full heap checkpoint on an idle cluster. The baseline writes the same number of
+//! bytes to the same directory with direct I/O.
 
 use std::thread::sleep;
 use std::time::Duration;
@@ -14,15 +14,15 @@ use crate::measurement::{Measurement, Target};
 use crate::process::{CheckpointConfig, Server, ServerConfig};
 use crate::timing::Plan;
 
-/// Rounds are long, so a few will do.
+/// Limit on the number of rounds, because each one is slow.
 const MAX_ROUNDS: usize = 7;
-/// Images that nobody needs any more are removed meanwhile.
+/// Time for the server to delete obsolete checkpoint files.
 const CLEANUP_DELAY: Duration = Duration::from_millis(500);
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
     let config = ServerConfig {
-        // So that a checkpoint finds the log on disk.
+        // The WAL is then already synced when the checkpoint starts.
         durable: true,
         checkpoints: Some(CheckpointConfig {
             changed_pages: Some(plan.heap_pages),
@@ -42,10 +42,10 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         rounds.push((rate(checkpoint.seconds()), rate(raw)));
     }
     let description = format!(
-        "a checkpoint of all of {}, nobody works",
+        "full checkpoint of {}, idle cluster",
         plan.heap_size_label()
     );
-    let baseline = "the same bytes with O_DIRECT in pieces of 1 MiB, fdatasync";
+    let baseline = "O_DIRECT writes of 1 MiB + fdatasync, same size";
     let measurement =
         Measurement::with_baseline("checkpoint-speed", description, "MB/s", baseline, &rounds);
     Ok(vec![measurement.target(Target::RatioAtLeast(0.7))])

@@ -1,5 +1,5 @@
-//! What a checkpoint writes, against the pages that changed: a twentieth of the heap each time, now
-//! here and now there, so that images have to be emptied, too.
+//! Bytes that a checkpoint writes, relative to the size of the changed pages. Each round changes a
+//! random 5% of the heap, so older checkpoint files need compaction.
 
 use anyhow::Result;
 use plurix::{Options, Station};
@@ -26,7 +26,7 @@ fn measure(plan: &Plan, compression: Compression) -> Result<Measurement> {
     let config = CheckpointConfig {
         changed_pages: Some(changed),
         compression,
-        // Nothing else happens meanwhile, and each begins with its last page.
+        // The last write of each round triggers a checkpoint, and no commits overlap it.
         ..CheckpointConfig::on_shutdown(CheckpointStrategy::Blocking)
     };
     let first = create_checkpointed_heap(directory.path(), plan, config)?;
@@ -54,22 +54,25 @@ fn measure(plan: &Plan, compression: Compression) -> Result<Measurement> {
     };
     let compacted = Percentiles::from_samples(checkpoints.iter().map(compacted).collect());
     let description = format!(
-        "bytes written for 5 % of {}, compression {name}",
+        "bytes written for 5% of {}, compression {name}",
         plan.heap_size_label()
     );
     let note = format!(
-        "in proportion to the changed pages, {} % (up to {} in a tenth of the checkpoints) were carried from \
-         older images; the whole heap took {} MiB",
+        "compaction copied another {}% (p90 {}%) of the changed pages from older \
+         checkpoint files; the full checkpoint was {} MiB",
         format_number(compacted.median),
         format_number(compacted.p90),
         format_number(mib(first.bytes)),
     );
-    let (name, baseline) = (format!("checkpoint-bytes-{name}"), "the pages that changed");
+    let (name, baseline) = (
+        format!("checkpoint-bytes-{name}"),
+        "size of the changed pages",
+    );
     let measurement = Measurement::with_baseline(name, description, "MiB", baseline, &rounds);
     Ok(measurement.target(Target::RatioAtMost(1.03)).note(note))
 }
 
-/// Changes a word of `count` pages, all different.
+/// Changes one word in each of `count` distinct random pages.
 fn change_random_pages(
     station: &mut Station,
     pages: u64,

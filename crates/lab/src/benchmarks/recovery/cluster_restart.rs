@@ -1,5 +1,5 @@
-//! A cluster that was shut down into a checkpoint starts again: until its first commit, until the page
-//! server has loaded the whole heap, and until a station has read it.
+//! Restart of a cluster from its shutdown checkpoint (`boot`): time to the first commit, until the
+//! page server has loaded the whole heap, and until a station has read it.
 
 use std::fs;
 use std::hint::black_box;
@@ -19,9 +19,9 @@ use crate::measurement::{Measurement, Target, format_median};
 use crate::process::{CheckpointConfig, Server, ServerConfig};
 use crate::timing::{Plan, monotonic_ns, ms_between};
 
-/// Rounds are long, so a few will do.
+/// Limit on the number of rounds, because each one is slow.
 const MAX_ROUNDS: usize = 11;
-/// So many pieces are under way, the one that is waited for included.
+/// Number of chunks in flight, including the one being read.
 const PREFETCH_CHUNKS: u64 = 4;
 
 const CHECKPOINT_CONFIG: CheckpointConfig = CheckpointConfig {
@@ -42,7 +42,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     Ok(rounds.measurements(plan))
 }
 
-/// What was measured, in milliseconds and in MB/s.
+/// `(value, baseline)` pairs of all rounds: `cold` and `warm` in milliseconds, the others in MB/s.
 #[derive(Debug, Default)]
 struct Rounds {
     cold: Vec<(f64, f64)>,
@@ -50,8 +50,8 @@ struct Rounds {
     loaded: Vec<(f64, f64)>,
     read: Vec<(f64, f64)>,
     store: Vec<(f64, f64)>,
-    /// Of the cold start: the process, the page server's index, the rest until it listens, and the
-    /// station.
+    /// Stages of the cold start: process startup, index loading, remaining server startup, and the
+    /// station's join and commit.
     breakdown: [Vec<f64>; 4],
 }
 
@@ -94,40 +94,38 @@ impl Rounds {
 
     fn measurements(self, plan: &Plan) -> Vec<Measurement> {
         let heap = plan.heap_size_label();
-        let disk_description = "the images with O_DIRECT in pieces of 1 MiB";
+        let disk_description = "O_DIRECT reads of the checkpoint files, 1 MiB each";
         let [process_ms, index_ms, open_ms, station_ms] = self.breakdown.map(format_median);
         let boot = |name, cache_state, rounds: &[(f64, f64)]| {
             let description = format!(
-                "from the page server's spawn to the first commit, {heap} in a checkpoint, {cache_state}"
+                "from page server spawn to the first commit, {heap} checkpoint, {cache_state}"
             );
             let measurement =
                 Measurement::with_baseline(name, description, "ms", PROCESS_START_BASELINE, rounds);
             measurement.target(Target::ValueAtMost(30.0))
         };
-        let cold = "cache dropped by posix_fadvise";
+        let cold = "page cache dropped by posix_fadvise";
         let load = |name, description, rounds: &[(f64, f64)]| {
             let description = format!("{description}, {heap}, {cold}");
             Measurement::with_baseline(name, description, "MB/s", disk_description, rounds)
         };
         let note = format!(
-            "the process {process_ms} ms, the index {index_ms} ms, the rest until the page server listens \
-             {open_ms} ms, to join and commit {station_ms} ms"
+            "process startup {process_ms} ms, index {index_ms} ms, remaining server startup \
+             {open_ms} ms, join and commit {station_ms} ms"
         );
-        let loaded =
-            "from the page server's spawn, with --preload, until all pages are in its memory";
-        let read =
-            "from the page server's spawn until a station has read all, page by page as it asks";
+        let loaded = "from spawning the page server with --preload until all pages are in memory";
+        let read = "from spawning the page server until a station has fetched all pages";
         vec![
             boot("boot-cold", cold, &self.cold).note(note),
-            boot("boot-warm", "all of it in the cache", &self.warm),
+            boot("boot-warm", "warm page cache", &self.warm),
             load("boot-loaded", loaded, &self.loaded).target(Target::RatioAtLeast(0.7)),
             load("boot-read", read, &self.read),
-            load("boot-store", "the store alone reads each page", &self.store),
+            load("boot-store", "store reads all pages directly", &self.store),
         ]
     }
 }
 
-/// A page server that was started, and a station that has committed.
+/// A restarted page server and a station that has completed its first commit.
 struct Booted {
     spawned_at_ns: u64,
     committed_at_ns: u64,
@@ -171,14 +169,14 @@ impl Booted {
         ]
     }
 
-    /// Ends without a checkpoint, so that each round starts from the same one.
+    /// Kills the server without a new checkpoint, so that every round starts from the same one.
     fn kill(self) -> Result<()> {
         drop(self.station);
         self.server.process.kill()
     }
 }
 
-/// Reads all pages, and asks for those that come next before it waits.
+/// Reads all pages with prefetching.
 fn scan(station: &mut Station, pages: u64) -> Result<()> {
     for first in (0..pages).step_by(CHUNK_PAGES as usize) {
         let slice = |count: u64| page_slice(first, count.min(pages - first));
@@ -191,7 +189,7 @@ fn scan(station: &mut Station, pages: u64) -> Result<()> {
     Ok(())
 }
 
-/// Reads all pages without a page server; returns how many bytes they are.
+/// Reads all pages directly from the store and returns their total size in bytes.
 fn read_by_store(heap: &Path, heap_bytes: u64, pages: u64) -> Result<u64> {
     let options = plurix_store::Options {
         durability: Durability::Memory,
@@ -204,11 +202,11 @@ fn read_by_store(heap: &Path, heap_bytes: u64, pages: u64) -> Result<u64> {
     for page in stored.pages() {
         found += u64::from(black_box(stored.read(page)?).is_some());
     }
-    ensure!(found >= pages, "the checkpoint holds the whole heap");
+    ensure!(found >= pages, "the checkpoint is missing pages");
     Ok(found * PAGE_BYTES as u64)
 }
 
-/// MB/s at which `read` reads the bytes that it returns.
+/// Times `read`, which returns a byte count, and returns its throughput in MB/s.
 fn measure_rate(read: impl FnOnce() -> Result<u64>) -> Result<f64> {
     let started = Instant::now();
     let bytes = read()?;
@@ -219,7 +217,7 @@ fn checkpoint_files(heap: &Path) -> Result<Vec<PathBuf>> {
     disk::list_files(&heap.join("images"))
 }
 
-/// Has the kernel's cache forget the whole directory.
+/// Evicts all files in the heap's directory from the kernel's page cache.
 fn evict_directory(heap: &Path) -> Result<()> {
     disk::list_files(heap)?
         .iter()

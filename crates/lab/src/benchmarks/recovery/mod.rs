@@ -1,4 +1,4 @@
-//! From a death to work again: of a station, of the page server, of everything.
+//! Recovery times after the failure of a station or the page server, and after a cluster restart.
 
 pub(super) mod cluster_restart;
 pub(super) mod server_crash;

@@ -1,5 +1,5 @@
-//! The page server is killed while two stations commit, long after its newest checkpoint; another
-//! one is started at once, and replays the log.
+//! Recovery from a page server crash (`failover`). The server is killed long after its last
+//! checkpoint while two stations commit. A new server starts immediately and replays the WAL.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -18,11 +18,11 @@ use crate::server_events::ReadyEvent;
 use crate::timing::{Plan, monotonic_ns, ms_between};
 
 const STATIONS: u64 = 2;
-/// Rounds are long, so a few will do.
+/// Limit on the number of rounds, because each one is slow.
 const MAX_ROUNDS: usize = 7;
-/// Commits since the checkpoint, for each page of the heap: 1 M for 1 GiB.
+/// Commits between the checkpoint and the first crash, per heap page (1 M for 1 GiB).
 const COMMITS_PER_PAGE: u64 = 4;
-/// The stations end.
+/// Value of the crash counter that stops the workers.
 const STOP: u64 = u64::MAX;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -58,33 +58,33 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
             &first_commits,
             plan,
         );
-        // Also if it went wrong.
+        // Stop the workers after an error too.
         crashes.store(STOP, Ordering::Relaxed);
         failovers
     })?;
     Ok(vec![measurement(plan, &failovers)])
 }
 
-/// Who makes transfers.
+/// A thread that runs bank transfers on one station.
 struct Worker<'a> {
     bank: Bank,
-    /// Transfers of all that were begun before the first death.
+    /// Number of transfers that all workers have started before the first crash.
     started: &'a AtomicU64,
-    /// How many these are to be.
+    /// Total number of transfers to run before the first crash.
     commits: u64,
-    /// How often the page server has died.
+    /// Number of page server crashes so far, or [`STOP`].
     crashes: &'a AtomicU64,
     sender: Sender<u64>,
 }
 
 impl Worker<'_> {
-    /// Makes its share of the transfers and says so; then says, after each death, when the first
-    /// transfer was committed that began after it.
+    /// Runs the initial transfers and signals their completion. After each crash, sends the commit
+    /// time of the first transfer that started after the crash.
     fn run(mut self, station: &mut Station) -> plurix::Result<()> {
         while self.started.fetch_add(1, Ordering::Relaxed) < self.commits {
             self.bank.transfer(station)?;
         }
-        // Whoever waits for this is there, or has failed.
+        // The receiver is only dropped if the benchmark has failed.
         let _ = self.sender.send(monotonic_ns());
         let mut seen = 0;
         loop {
@@ -101,16 +101,16 @@ impl Worker<'_> {
     }
 }
 
-/// One death of the page server.
+/// Timeline of one page server crash and restart.
 struct Failover {
     killed_at_ns: u64,
     exited_at_ns: u64,
     ready: ReadyEvent,
-    /// All stations had.
+    /// When all stations had committed again.
     committed_at_ns: u64,
 }
 
-/// Kills and replaces the page server again and again.
+/// Repeatedly kills and restarts the page server.
 fn crash_and_restart(
     directory: &Path,
     config: CheckpointConfig,
@@ -122,7 +122,7 @@ fn crash_and_restart(
     let wait_for_commits = || -> Result<u64> {
         let mut last = 0;
         for receiver in first_commits {
-            last = last.max(receiver.recv().context("a station could not go on")?);
+            last = last.max(receiver.recv().context("a station failed")?);
         }
         Ok(last)
     };
@@ -141,7 +141,7 @@ fn crash_and_restart(
             committed_at_ns: wait_for_commits()?,
         });
     }
-    // The page server goes last: who commits to nobody does not notice the end.
+    // Stop the workers before the server, or they would block in a commit and miss the stop signal.
     crashes.store(STOP, Ordering::Relaxed);
     first_commits
         .iter()
@@ -155,14 +155,14 @@ fn measurement(plan: &Plan, failovers: &[Failover]) -> Measurement {
         .iter()
         .map(|failover| ms_between(failover.killed_at_ns, failover.committed_at_ns));
     let description = format!(
-        "from the kill of the page server until both of two stations commit again, {}, {} M records since the \
-         checkpoint",
+        "from killing the page server until both stations commit again, {}, {} M WAL records \
+         since the checkpoint",
         plan.heap_size_label(),
         median_of(|failover| failover.ready.records as f64 / 1e6),
     );
     let note = format!(
-        "its end {} ms, its successor's process {} ms, index {} ms, replay {} ms, the rest of its opening {} ms, \
-         from there to the commits {} ms",
+        "process exit {} ms, new process {} ms, index {} ms, replay {} ms, remaining startup \
+         {} ms, until the commits {} ms",
         median_of(|failover| ms_between(failover.killed_at_ns, failover.exited_at_ns)),
         median_of(|failover| ms_between(failover.exited_at_ns, failover.ready.started_at_ns)),
         median_of(|failover| ms_between(0, failover.ready.load_ns)),

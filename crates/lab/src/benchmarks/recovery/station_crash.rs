@@ -1,5 +1,5 @@
-//! A station is killed while it works; a successor takes over its number. What counts is the
-//! successor's first commit: as a new process, and as one that was waiting for its turn.
+//! Time from killing a busy station to the first commit of its replacement, which takes over the
+//! station number. The replacement is either a new process or a standby process.
 
 use std::time::Duration;
 
@@ -11,11 +11,10 @@ use crate::process::{Affinity, Process, Server, ServerConfig};
 use crate::roles::{CounterClient, FirstCommit, Role};
 use crate::timing::{Plan, monotonic_ns, ms_between};
 
-/// Which station dies.
 const VICTIM_STATION: u32 = 1;
-/// The victim works until it is killed.
+/// Round duration for the victim, long enough that it is still committing when it is killed.
 const WORK_MS: &str = "600000";
-/// It is killed after so long.
+/// Time that the victim runs before it is killed.
 const KILL_AFTER: Duration = Duration::from_millis(5);
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -28,8 +27,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         spawn_rounds.push((replace_station(&address, false)?, baseline));
         standby_rounds.push((replace_station(&address, true)?, baseline));
     }
-    let description =
-        "from the kill of a station to the first commit of a successor, a new process, p50";
+    let description = "from killing a station to the first commit of a new process, p50";
     let crash = Measurement::with_baseline(
         "station-death",
         description,
@@ -37,7 +35,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         PROCESS_START_BASELINE,
         &spawn_rounds,
     );
-    let description = "the same, and the successor's process waits already";
+    let description = "from killing a station to the first commit of a standby process";
     Ok(vec![
         crash.target(Target::ValueAtMost(10.0)),
         Measurement::with_baseline(
@@ -50,7 +48,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     ])
 }
 
-/// Milliseconds from the kill of a station at work to its successor's first commit.
+/// Kills a busy station and returns the milliseconds until its replacement's first commit.
 fn replace_station(address: &str, use_standby: bool) -> Result<f64> {
     let station = Some(VICTIM_STATION);
     let mut victim = Process::spawn_role(
@@ -88,7 +86,9 @@ fn replace_station(address: &str, use_standby: bool) -> Result<f64> {
     };
     let output = process.read_line()?;
     let committed = output.split_whitespace().last();
-    let committed: u64 = committed.context("a station says three times")?.parse()?;
+    let committed: u64 = committed
+        .context("the station printed no timestamps")?
+        .parse()?;
     process.shutdown()?;
     Ok(ms_between(killed, committed))
 }

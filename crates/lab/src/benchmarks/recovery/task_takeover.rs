@@ -1,5 +1,4 @@
-//! A station that runs an activity falls silent, or dies; another station notices and runs the
-//! activity again.
+//! Time until another station restarts the task of a station that hangs or crashes (`silence`).
 
 use std::time::Duration;
 
@@ -13,18 +12,19 @@ use crate::process::{Affinity, Process, Server, ServerConfig};
 use crate::roles::Role;
 use crate::timing::{Plan, monotonic_ns, ms_between};
 
-/// The page server drops a station that is silent for longer.
+/// Time after which the page server removes a silent station.
 const FAILURE_TIMEOUT: Duration = Duration::from_millis(300);
-/// Rounds are long, so a few will do.
+/// Limit on the number of rounds, because each one is slow.
 const MAX_ROUNDS: usize = 11;
 
-/// Never ends on the station whose number it is given; returns at once on any other.
+/// A task that blocks forever on the station given as its argument, and completes immediately on
+/// any other.
 struct BlockOnVictim;
 
 impl Task for BlockOnVictim {
     const NAME: &'static str = "sit";
     type Argument = u32;
-    /// When it ran.
+    /// The monotonic time at which the task ran, in nanoseconds.
     type Output = u64;
 
     fn run(context: TaskContext<'_, Self>, victim: u32) -> plurix::Result<Done<Self>> {
@@ -39,7 +39,7 @@ impl Task for BlockOnVictim {
     }
 }
 
-/// Joins, says its number, and runs such activities.
+/// Joins the cluster, prints the station number, and executes [`BlockOnVictim`] tasks.
 pub(crate) fn run_victim(address: &Address) -> Result<()> {
     let mut station = Station::join(address, Options::default())?;
     station.register::<BlockOnVictim>();
@@ -65,10 +65,9 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         ));
         crashed.push(takeover_ms(&server, &mut station, Failure::Crash)?);
     }
-    let description = "from SIGSTOP of a station to its activity's run on another";
-    let hang =
-        Measurement::with_baseline("silence", description, "ms", "the timeout as set", &hung);
-    let description = "from SIGKILL of a station to its activity's run on another";
+    let description = "from SIGSTOP of a station until its task restarts on another";
+    let hang = Measurement::with_baseline("silence", description, "ms", "failure timeout", &hung);
+    let description = "from SIGKILL of a station until its task restarts on another";
     Ok(vec![
         hang.target(Target::ExcessAtMost(20.0)),
         Measurement::new("station-death-work", description, "ms", crashed),
@@ -77,12 +76,13 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
 
 #[derive(Debug, Clone, Copy)]
 enum Failure {
-    /// It is stopped, and its connection stays open.
+    /// The process is stopped, and its connection stays open.
     Hang,
     Crash,
 }
 
-/// Milliseconds from the failure of a station until its activity runs on `station`.
+/// Injects `failure` into a new station and returns the milliseconds until its task runs on
+/// `station`.
 fn takeover_ms(server: &Server, station: &mut Station, failure: Failure) -> Result<f64> {
     let join = server.address.to_string();
     let mut victim = Process::spawn_role(&Role::TaskVictim { join }, Affinity::Any)?;
@@ -101,6 +101,6 @@ fn takeover_ms(server: &Server, station: &mut Station, failure: Failure) -> Resu
     station.wait_all()?;
     drop(stopped);
     let ran = station.transaction(|tx| tx.take_result(spawned))?;
-    let ran = ran.context("an activity that was waited for has a result")?;
+    let ran = ran.context("the completed task has no result")?;
     Ok(ms_between(failed, ran))
 }

@@ -1,5 +1,7 @@
-//! Stations that read a heap which they do not have, from one page server and from three, when each has a network of its
-//! own that is the bound. On one machine processors would be the bound, and three servers have no more of those.
+//! Throughput of uncached reads from three page servers, against one.
+//!
+//! Each server has its own bandwidth-limited link. Without the limit, the CPUs of this machine
+//! would be the bottleneck, and more servers would not help.
 
 use std::path::Path;
 use std::thread;
@@ -17,10 +19,10 @@ use crate::link_emulator::LinkConfig;
 use crate::measurement::{Measurement, Target};
 use crate::timing::Plan;
 
-/// What each server's network carries: slow enough for both processors to keep up with three.
+/// Bandwidth of each server's link, low enough that two CPUs can saturate three links.
 const BYTES_PER_SECOND: f64 = 40e6;
 const STATIONS: usize = 3;
-/// What each station reads.
+/// Number of pages that each station reads.
 const PAGES: u64 = 4096;
 const MAX_ROUNDS: usize = 7;
 
@@ -43,14 +45,15 @@ pub(super) fn run(plan: &Plan, directory: &Path) -> Result<Measurement> {
             read_rate(&standalone.address()?)?,
         ));
     }
-    let description = "three stations read 16 MiB that they do not have; each of three page servers can send 40 MB/s";
-    let baseline = "the same with one page server".to_owned();
+    let description =
+        "three stations read 16 MiB uncached from three page servers with 40 MB/s each";
+    let baseline = "one page server".to_owned();
     let measurement =
         Measurement::with_baseline("replicated-reads", description, "MB/s", baseline, &rounds);
     Ok(measurement.target(Target::RatioAtLeast(1.5)))
 }
 
-/// How much new stations read in a second, all together, in MB.
+/// Reads the pages on newly joined stations and returns their total throughput in MB/s.
 fn read_rate(address: &Address) -> Result<f64> {
     let join = |_| Station::join(address, Options::default());
     let mut stations: Vec<_> = (0..STATIONS).map(join).collect::<plurix::Result<_>>()?;
@@ -62,7 +65,7 @@ fn read_rate(address: &Address) -> Result<f64> {
         let readers: Vec<_> = readers.collect();
         let results = readers
             .into_iter()
-            .map(|reader| reader.join().expect("it does not panic"));
+            .map(|reader| reader.join().expect("reader thread panicked"));
         results.collect::<plurix::Result<()>>()
     })?;
     let bytes = STATIONS as u64 * PAGES * PAGE_BYTES as u64;

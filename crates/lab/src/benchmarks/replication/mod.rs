@@ -1,6 +1,9 @@
-//! Three page servers with one log: what a commit costs that a majority has, against one server and against two raw
-//! round trips, which it cannot do without; how much they send stations that read; and how long stations wait when the
-//! leader is killed, or stopped.
+//! Three replicated page servers (`servers`).
+//!
+//! - Latency of a quorum commit, against the two raw round trips that it needs.
+//! - Commit throughput, against a standalone server, Redis and etcd.
+//! - Read throughput with follower reads.
+//! - Failover time when the leader is killed or stopped.
 
 mod follower_reads;
 
@@ -31,20 +34,20 @@ use crate::roles::{CounterClient, Role};
 use crate::timing::{Latencies, Plan, monotonic_ns, ms_between};
 
 const SERVERS: usize = 3;
-/// Between machines that are far apart.
+/// An emulated link with a round-trip time of 2 ms.
 const WAN_LINK: LinkConfig = LinkConfig {
     delay: Duration::from_millis(1),
     bytes_per_second: None,
 };
 const STATIONS: u64 = 2;
-/// Processes of the measurement of commits a second.
+/// Number of client processes in the throughput benchmark.
 const CLIENTS: u64 = 16;
 const COUNTERS: u64 = 10_000;
-/// Pages that the transactions of one station write.
+/// Number of pages that each station writes to.
 const PAGES: u64 = 64;
-/// Rounds of deaths are long, so a few will do.
+/// Limit on the number of failover rounds, because each one is slow.
 const MAX_FAILURES: usize = 11;
-/// The stations end.
+/// Value of the failure timestamp that stops the stations.
 const STOP: u64 = u64::MAX;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -61,7 +64,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     Ok(measurements)
 }
 
-/// What each page server is like, also one that is alone.
+/// Returns the configuration for all page servers, including the standalone baseline.
 fn server_config() -> ServerConfig {
     let checkpoints = CheckpointConfig {
         interval: Some(Duration::from_secs(1)),
@@ -73,7 +76,7 @@ fn server_config() -> ServerConfig {
     }
 }
 
-/// The processes of several page servers, or of one.
+/// The processes of one or more page servers.
 struct Cluster {
     roles: Vec<Role>,
     addresses: Vec<String>,
@@ -81,10 +84,11 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Starts so many page servers, perhaps each with a way between it and everybody else.
+    /// Starts `count` page servers. If `link` is set, each is reached through its own emulated
+    /// link.
     fn start(directory: &Path, count: usize, link: Option<LinkConfig>) -> Result<Self> {
         let name = |index| format!("server-{index}");
-        // Where each listens, and where it is reached.
+        // The listen address and the advertised address of each server.
         let endpoints = |index| -> Result<(String, String)> {
             let Some(link) = link else {
                 let socket = directory.join(name(index)).join("socket");
@@ -116,7 +120,7 @@ impl Cluster {
         let roles: Vec<_> = (0..count).map(role).collect();
         let start = |role| Process::spawn_role(role, Affinity::Any);
         let mut servers: Vec<_> = roles.iter().map(start).collect::<Result<_>>()?;
-        // Each is ready when all are there.
+        // A server only reports that it is ready after all servers have started.
         for server in &mut servers {
             server.read_line()?;
         }
@@ -131,13 +135,13 @@ impl Cluster {
         Ok(self.addresses.join(",").parse()?)
     }
 
-    /// Which of them leads.
+    /// Returns the index of the current leader.
     fn leader(&self) -> Result<usize> {
         let status = plurix::status(&self.address()?, None)?;
         let leader = status.servers.iter().find(|server| server.role == "leader");
-        let leader = leader.context("a server leads")?;
+        let leader = leader.context("the cluster has no leader")?;
         let found = self.addresses.iter().position(|it| *it == leader.address);
-        found.context("it is one of three")
+        found.context("the leader has an unknown address")
     }
 }
 
@@ -150,7 +154,7 @@ fn write(station: &mut Station, random: &mut SplitMix64, base: u64) -> plurix::R
     })
 }
 
-/// One station, against two round trips of the same bytes.
+/// Measures the commit latency of one station against two raw round trips of the same size.
 fn latency(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Measurement> {
     let sizes = message_sizes()?;
     let wait_mode = WaitMode::Spinning;
@@ -160,21 +164,21 @@ fn latency(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Measureme
     let mut station = Station::join(&cluster.address()?, Options::default())?;
     let mut random = SplitMix64::new(1);
     let leader = cluster.servers[cluster.leader()?].as_ref();
-    let leader = leader.context("it was started")?;
+    let leader = leader.context("the leader's process is not running")?;
     let mut rounds = Vec::new();
     for _ in 0..plan.rounds {
         let operation = || write(&mut station, &mut random, 0);
         let (measured, raw) = baseline.measure_round(leader, plan, operation)?;
         rounds.push((measured.p50(), 2.0 * raw.p50()));
     }
-    let description = "a commit that two of three page servers have, all on this machine, p50";
-    let baseline = format!("two of {}", Transport::Unix.describe_round_trip(sizes));
+    let description = "commit on 2 of 3 page servers, all on this machine, p50";
+    let baseline = format!("2 × {}", Transport::Unix.describe_round_trip(sizes));
     let measurement =
         Measurement::with_baseline("replicated-commit", description, "µs", baseline, &rounds);
     Ok(measurement.target(Target::RatioAtMost(1.3)))
 }
 
-/// The same between machines that are far apart.
+/// Measures the commit latency of one station over emulated links with added delay.
 fn wan_latency(plan: &Plan, cluster: &Cluster) -> Result<Measurement> {
     let sizes = message_sizes()?;
     let mut baseline = EchoBaseline::start_remote(sizes, WAN_LINK)?;
@@ -182,17 +186,16 @@ fn wan_latency(plan: &Plan, cluster: &Cluster) -> Result<Measurement> {
     let mut random = SplitMix64::new(2);
     let mut rounds = Vec::new();
     for _ in 0..plan.rounds {
-        // Nobody is in another one's way.
+        // The servers do not compete for CPUs here, so neither needs to be paused.
         let operation = || write(&mut station, &mut random, 0);
         let measured = Latencies::measure(plan.warm_up(), plan.round_trips, operation)?;
         let raw = || baseline.client.round_trip();
         let raw = Latencies::measure(plan.warm_up(), plan.round_trips, raw)?;
         rounds.push((measured.p50() / 1e3, 2.0 * raw.p50() / 1e3));
     }
-    let description =
-        "a commit that two of three page servers have, all 2 ms apart there and back, p50";
+    let description = "commit on 2 of 3 page servers, 2 ms round-trip time, p50";
     let baseline = format!(
-        "two of a raw round trip, TCP, {} + {} bytes",
+        "2 × raw round trip, TCP, {} + {} bytes",
         sizes.request, sizes.reply
     );
     let measurement = Measurement::with_baseline(
@@ -205,7 +208,8 @@ fn wan_latency(plan: &Plan, cluster: &Cluster) -> Result<Measurement> {
     Ok(measurement.target(Target::RatioAtMost(1.3)))
 }
 
-/// Commits a second of many stations, against one page server, against Redis with a replica, and against etcd.
+/// Measures the commit throughput of many stations against a standalone page server, Redis with a
+/// replica, and etcd.
 fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Measurement>> {
     let single = directory.join("single");
     std::fs::create_dir(&single)?;
@@ -232,15 +236,16 @@ fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Me
     };
     let description =
         "increments of 10 000 random counters, 16 station processes, three page servers";
-    let submitted_description = "the same, submitted without waiting";
+    let submitted_description =
+        "asynchronous counter increments, 16 station processes, three page servers";
     let redis_description = "Redis with a replica: WATCH, GET, MULTI+SET+EXEC, then WAIT 1";
     let etcd_description = "three etcd servers with their files in memory: Range, then Txn";
-    // Each with what it is compared with.
+    // Name, description, baseline and target of each comparison.
     let mut comparisons = [
         (
             "replicated-counters",
             description,
-            "the same with one page server",
+            "standalone page server",
             Target::RatioAtLeast(0.5),
         ),
         (
@@ -249,7 +254,7 @@ fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Me
             etcd_description,
             Target::RatioAtLeast(10.0),
         ),
-        // It has no majorities, and so no target: each answer needs its one replica.
+        // No target, because Redis has no quorum: each reply waits for its only replica.
         (
             "replicated-redis",
             description,
@@ -277,7 +282,7 @@ fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Me
             (submitted, redis),
         ];
         for ((_, rounds), (measured, baseline_rate)) in comparisons.iter_mut().zip(pairs) {
-            // The first round only warms up, and what is not installed has no rate.
+            // Skip the warm-up round, and systems that are not installed (rate 0).
             if round > 0 && baseline_rate > 0.0 {
                 rounds.push((measured, baseline_rate));
             }
@@ -291,7 +296,7 @@ fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Me
     Ok(measurements.collect())
 }
 
-/// Processes that increment counters when they are told, spread over these addresses.
+/// Spawns the counter clients and distributes them round-robin over the addresses in `join`.
 fn spawn_clients(
     role: fn(CounterClient) -> Role,
     join: &[String],
@@ -315,7 +320,7 @@ fn spawn_clients(
     (1..=CLIENTS).zip(join).map(client).collect()
 }
 
-/// How the leader is lost.
+/// How the leader fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum LeaderFailure {
     Killed,
@@ -337,13 +342,14 @@ fn leader_failover(plan: &Plan, cluster: &mut Cluster) -> Result<Vec<Measurement
             .into_iter()
             .map(|failure| measure_failover(plan, cluster, failure, &failed_at, &receivers))
             .collect();
-        // Also if it went wrong.
+        // Stop the stations after an error too.
         failed_at.store(STOP, Ordering::Release);
         results
     })
 }
 
-/// Commits again and again; after each loss, says when the first transaction was committed that began after it.
+/// Commits in a loop. After each leader failure, sends the commit time of the first transaction
+/// that started after the failure.
 fn commit_loop(
     address: &Address,
     seed: u64,
@@ -361,7 +367,7 @@ fn commit_loop(
         write(&mut station, &mut random, PAGES * seed)?;
         if failure_time != seen {
             seen = failure_time;
-            // Whoever waits for this is there, or has failed.
+            // The receiver is only dropped if the benchmark has failed.
             let _ = sender.send(monotonic_ns());
         }
     }
@@ -376,10 +382,12 @@ fn measure_failover(
 ) -> Result<Measurement> {
     let mut times = Vec::new();
     for _ in 0..plan.pairs.min(MAX_FAILURES) {
-        // All have caught up by then.
+        // Let all followers catch up.
         thread::sleep(Duration::from_millis(1500));
         let index = cluster.leader()?;
-        let leader = cluster.servers[index].take().context("it was started")?;
+        let leader = cluster.servers[index]
+            .take()
+            .context("the leader is not running")?;
         let failure_time = monotonic_ns();
         match failure {
             LeaderFailure::Killed => leader.kill()?,
@@ -391,7 +399,7 @@ fn measure_failover(
         failed_at.store(failure_time, Ordering::Release);
         let mut recovered_at = 0;
         for receiver in receivers {
-            recovered_at = recovered_at.max(receiver.recv().context("a station could not go on")?);
+            recovered_at = recovered_at.max(receiver.recv().context("a station failed")?);
         }
         times.push(ms_between(failure_time, recovered_at));
         match &cluster.servers[index] {
@@ -405,13 +413,9 @@ fn measure_failover(
     }
     let (name, how, max_ms) = match failure {
         LeaderFailure::Killed => ("leader-killed", "killed", 100.0),
-        LeaderFailure::Stopped => (
-            "leader-stopped",
-            "stopped, as one that has lost its network",
-            1000.0,
-        ),
+        LeaderFailure::Stopped => ("leader-stopped", "stopped (like a network failure)", 1000.0),
     };
-    let description = format!("the leader of three is {how}, until two stations commit again");
+    let description = format!("leader of three is {how}: time until two stations commit again");
     let measurement = Measurement::new(name, description, "ms", times);
     Ok(measurement.target(Target::ValueAtMost(max_ms)))
 }

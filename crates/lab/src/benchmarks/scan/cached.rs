@@ -1,4 +1,4 @@
-//! A scan of what is here, against a copy of as many bytes.
+//! Scan of cached pages, against a `memcpy` of the same size.
 
 use std::hint::black_box;
 use std::time::Instant;
@@ -45,18 +45,13 @@ pub(super) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let target = Target::RatioAtLeast(0.6);
     let measurement = |name: &str, description: &str, rounds: &[(f64, f64)]| {
         let description = format!("{heap} {description}");
-        Measurement::with_baseline(name, description, "GB/s", "memcpy of as many bytes", rounds)
+        Measurement::with_baseline(name, description, "GB/s", "memcpy, same size", rounds)
     };
     let [large, pages, vector] = &rounds;
-    let per_page = "that are here, read by tx.get of a page each";
+    let per_page = "cached, one tx.get per page";
     Ok(vec![
-        measurement(
-            "scan-cached-large",
-            "that are here, read by tx.get of 1 MiB each",
-            large,
-        )
-        .target(target),
+        measurement("scan-cached-large", "cached, one tx.get per MiB", large).target(target),
         measurement("scan-cached-pages", per_page, pages).target(target),
-        measurement("scan-vector", "of a vector, read by the same loop", vector),
+        measurement("scan-vector", "in a Vec, same loop", vector),
     ])
 }

@@ -1,5 +1,5 @@
-//! A scan of what is not here, against a raw stream of as many bytes over the same transport. What the
-//! stream does not pay for is memory: the system has to find and clear a page for each that comes.
+//! Scan of uncached pages, against a raw stream of the same size over the same transport. Unlike
+//! the stream, the scan also pays for the kernel to allocate and zero each page.
 
 use std::hint::black_box;
 use std::time::Instant;
@@ -17,7 +17,7 @@ use crate::measurement::{Measurement, Target, format_median};
 use crate::process::Transport;
 use crate::timing::Plan;
 
-/// Bytes of one frame of the raw stream, about those of a batch of the page server.
+/// Frame size of the raw stream, which is about the size of a page server's batch.
 const FRAME_BYTES: usize = 64 << 10;
 
 pub(super) fn run(plan: &Plan, transport: Transport) -> Result<Measurement> {
@@ -46,13 +46,13 @@ pub(super) fn run(plan: &Plan, transport: Transport) -> Result<Measurement> {
     }
     let (name, transport_name) = (transport.name(), transport.description());
     let description = format!(
-        "{} that are not here, read in order, {transport_name}",
+        "sequential read of {} uncached, {transport_name}",
         plan.heap_size_label()
     );
-    let baseline = format!("a raw stream of frames of 64 KiB, {transport_name}");
+    let baseline = format!("raw stream of 64 KiB frames, {transport_name}");
     let note = format!(
-        "{} × a stream that is put into new memory of a heap; {} of 100 pages were missed, the others had \
-         come before",
+        "{} × the rate of a stream that also installs its pages; {}% of the pages missed, the \
+         rest were prefetched",
         format_median(adjusted_ratios),
         format_median(misses)
     );
@@ -66,7 +66,7 @@ pub(super) fn run(plan: &Plan, transport: Transport) -> Result<Measurement> {
     Ok(measurement.target(Target::RatioAtLeast(0.6)).note(note))
 }
 
-/// Puts as many pages into the new memory of a heap; returns how many GB/s that are.
+/// Installs `pages` pages into newly reserved heap memory and returns the throughput in GB/s.
 fn install_rate(pages: u64) -> Result<f64> {
     let bytes = pages * PAGE_BYTES as u64;
     let heap = HeapMemory::reserve(bytes)?;

@@ -1,5 +1,5 @@
-//! Scans: a heap read from its first page to its last, when all of it is here and when none of it is, and
-//! a heap of which most is never here.
+//! Sequential scans of a cached and an uncached heap, and skewed access to a heap that is larger
+//! than the cache.
 
 mod cached;
 mod cold;
@@ -27,7 +27,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     Ok(measurements)
 }
 
-/// A page server of `pages` pages that were written, on the second processor.
+/// Starts a page server on the second CPU and fills `pages` pages with random data.
 fn start_filled_server(directory: &Path, transport: Transport, pages: u64) -> Result<Server> {
     let config = ServerConfig {
         transport,
@@ -41,7 +41,7 @@ fn start_filled_server(directory: &Path, transport: Transport, pages: u64) -> Re
     Ok(server)
 }
 
-/// Reads `pages` pages in one transaction, `pages_per_access` by one access.
+/// Sums the first `pages` pages in one transaction.
 fn scan(station: &mut Station, pages: u64, pages_per_access: u64) -> plurix::Result<u64> {
     station.transaction(|tx| {
         let mut sum = 0u64;
@@ -53,7 +53,7 @@ fn scan(station: &mut Station, pages: u64, pages_per_access: u64) -> plurix::Res
     })
 }
 
-/// Bytes moved in so long, in GB/s.
+/// Returns the throughput in GB/s.
 fn gb_per_second(bytes: u64, time: Duration) -> f64 {
     bytes as f64 / time.as_secs_f64() / 1e9
 }

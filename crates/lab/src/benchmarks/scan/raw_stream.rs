@@ -1,5 +1,5 @@
-//! The floor of a cold scan: somebody on the other processor sends frames, and this side takes them into
-//! one buffer, and nothing else.
+//! Baseline for a cold scan: a sender on another CPU streams frames, and the receiver copies them
+//! into a single buffer.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -14,9 +14,9 @@ use crate::machine;
 use crate::message_sizes::MessageSizes;
 use crate::process::{Affinity, Transport, WaitMode};
 
-/// Bytes of a request for a frame.
+/// Size of the request for one frame.
 const REQUEST_BYTES: usize = 40;
-/// Frames asked for that have not come.
+/// Number of outstanding frame requests.
 const FRAMES_IN_FLIGHT: u64 = 8;
 
 pub(super) enum RawStream {
@@ -57,7 +57,7 @@ impl RawStream {
         let (mut sender_rings, descriptor) = Rings::create()?;
         let rings = Rings::open(&descriptor)?;
         let done = Arc::new(AtomicBool::new(false));
-        let sender_cpu = machine::allowed_cpu(1).context("this process may use no processor")?;
+        let sender_cpu = machine::allowed_cpu(1).context("the CPU affinity mask is empty")?;
         let sender_done = done.clone();
         let sender = thread::spawn(move || {
             machine::pin(sender_cpu)?;
@@ -77,7 +77,7 @@ impl RawStream {
         })
     }
 
-    /// Takes so many bytes.
+    /// Receives at least `bytes` bytes.
     pub(super) fn receive(&mut self, bytes: u64) -> Result<()> {
         match self {
             Self::Socket { baseline, frame } => {
@@ -101,7 +101,7 @@ impl Drop for RawStream {
     fn drop(&mut self) {
         if let Self::Shared { done, sender, .. } = self {
             done.store(true, Ordering::Relaxed);
-            // What failed there has failed here before.
+            // Ignore the sender's result: the receiver has already seen any error.
             let _ = sender.take().map(JoinHandle::join);
         }
     }

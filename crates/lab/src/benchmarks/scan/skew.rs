@@ -1,5 +1,5 @@
-//! Small transactions on a heap of 16 times the cache, of which a tenth gets nine of ten accesses, against
-//! the same ones by a station that has all of the heap.
+//! Small transactions on a heap that is 16 times the cache size, where 90% of the accesses go to
+//! 10% of the pages. The baseline is a station that caches the whole heap.
 
 use std::time::Instant;
 
@@ -15,9 +15,8 @@ use crate::measurement::{Measurement, format_median};
 use crate::process::Transport;
 use crate::timing::Plan;
 
-/// The heap, in caches.
 const HEAP_TO_CACHE_RATIO: u64 = 16;
-/// Objects that a transaction reads; it changes the last of them.
+/// Number of objects that a transaction reads. It also updates the last one.
 const READS: u64 = 4;
 
 pub(super) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -31,7 +30,7 @@ pub(super) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let mut small_cache = Station::join(&server.address, options)?;
     scan(&mut full_cache, pages, CHUNK_PAGES)?;
     let mut random = SplitMix64::new(11);
-    // Until the small cache holds what it will.
+    // Warm up the small cache.
     run_round(plan, &mut small_cache, pages, &mut random)?;
     let (mut rounds, mut misses) = (Vec::new(), Vec::new());
     for _ in 0..plan.throughput_rounds {
@@ -41,18 +40,18 @@ pub(super) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         misses.push(missed);
     }
     let description = format!(
-        "transactions that read {READS} objects and change one, {} at 90/10, a cache of a 16th",
+        "transactions with {READS} reads and 1 write, {} with 90/10 skew, 1/16 cached",
         plan.heap_size_label()
     );
-    let baseline = "the same with all of the heap here";
+    let baseline = "whole heap cached";
     let measurement = Measurement::with_baseline("heap-16x", description, "1/s", baseline, &rounds);
     Ok(vec![measurement.note(format!(
-        "{} misses a transaction",
+        "{} misses per transaction",
         format_median(misses)
     ))])
 }
 
-/// Works for a round; returns transactions a second, and misses of each.
+/// Runs one round. Returns the transactions per second and the misses per transaction.
 fn run_round(
     plan: &Plan,
     station: &mut Station,
@@ -81,7 +80,7 @@ fn run_round(
     ))
 }
 
-/// A page: one of the tenth that is used most, nine times of ten, and these lie apart.
+/// Returns a random page. Nine of ten calls choose from the hot set, which is every tenth page.
 fn choose_page(random: &mut SplitMix64, pages: u64) -> u64 {
     let hot = pages / 10;
     if random.next_below(10) < 9 {

@@ -1,5 +1,5 @@
-//! What two workers of two stations do to be measured: one of them takes the times, the other is the
-//! one that is asked.
+//! The team program for the microbenchmarks. One station's worker measures, and the other station
+//! responds.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -8,40 +8,40 @@ use plurix::team::{Consistency, Phase, Program, Region, RegionOptions, Setup, Wo
 use plurix_wire::PAGE_BYTES;
 use serde::{Deserialize, Serialize};
 
-/// One page in so many is fetched, in an order in which nothing is asked for ahead.
+/// Distance between accessed pages. Together with the access order, it defeats prefetching.
 const STRIDE: usize = 7;
-/// Changed pages under each lock.
+/// Number of pages that change in a critical section.
 const PAGES_PER_LOCK: usize = 1;
 
-/// What is measured.
+/// The operation to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Kind {
-    /// The first load from a page that the other one has, which waits at a barrier.
+    /// First load from a remote page, while its home waits at a barrier.
     Fault,
-    /// The same while the other one computes.
+    /// First load from a remote page, while its home is computing.
     FaultBusy,
-    /// The first load from a sequential page that the other one owns.
+    /// First load from a sequential page that the other station owns.
     SequentialLoad,
-    /// The first store to a sequential page that the other one has a copy of.
+    /// First store to a sequential page of which the other station has a cached copy.
     SequentialStore,
-    /// A barrier between which nobody writes.
+    /// A barrier without preceding writes.
     Barrier,
-    /// A barrier before which both change a byte of each page.
+    /// A barrier after both workers have changed one byte of each page.
     ChangedOne,
-    /// A barrier before which both change half of the bytes of each page, every second one.
+    /// A barrier after the workers have changed alternating bytes of each page.
     ChangedHalf,
-    /// To take a lock that was last held here, and give it back.
+    /// Acquire and release a lock that this station held last.
     LockHere,
-    /// To take a lock that was last held by the other one.
+    /// Acquire and release a lock that the other station held last.
     LockThere,
 }
 
-/// See the module's text.
+/// A team program that times one kind of operation.
 pub(crate) struct Microbenchmark {
     pub(crate) kind: Kind,
-    /// How often.
+    /// Number of repetitions.
     pub(crate) count: usize,
-    /// Whether this station takes the times.
+    /// Set on the station that records the times.
     pub(crate) is_measuring: bool,
 }
 
@@ -58,7 +58,7 @@ impl Microbenchmark {
     }
 }
 
-/// Microseconds of each operation; nothing at the one that is asked.
+/// Latency of each operation in microseconds. Empty on the responding station.
 type Times = Vec<f64>;
 
 impl Program for Microbenchmark {
@@ -80,8 +80,9 @@ impl Program for Microbenchmark {
         region: &Region<u8>,
         phase: u64,
     ) -> plurix::Result<Phase<Times>> {
-        // At first the memory of both is touched, so that no time is that of the kernel to find some. In the end one
-        // has all pages, and the other one none; or copies of them, where these are in the way.
+        // The first three phases touch the memory on both stations, so that kernel page allocation
+        // is not measured. Afterwards one station has all pages. The other has none or, for
+        // `SequentialStore`, cached copies that must be invalidated.
         if phase < 3 {
             let all = 0..self.pages() * PAGE_BYTES;
             let leaves_copies = self.kind == Kind::SequentialStore;
@@ -132,7 +133,7 @@ impl Microbenchmark {
     fn fault(&self, worker: &Worker<'_>, region: Region<u8>) -> plurix::Result<Times> {
         if !self.is_measuring {
             if self.kind == Kind::FaultBusy {
-                // For as long as the other one may need.
+                // Stay busy for as long as the measuring station may need.
                 let end = Instant::now() + Duration::from_micros(100) * self.count as u32;
                 let mut value = 1_u64;
                 while Instant::now() < end {
@@ -163,7 +164,8 @@ impl Microbenchmark {
         })
     }
 
-    /// Bytes of pages, each once, back and forth by strides: no page follows the one before.
+    /// Returns byte offsets of pages, alternating between both ends of the region so that no access
+    /// is sequential.
     fn page_offsets(&self) -> impl Iterator<Item = usize> + use<> {
         let count = self.count;
         let pages = (0..count).map(move |page| match page % 2 {
@@ -194,7 +196,7 @@ impl Microbenchmark {
             }
             let begin = Instant::now();
             worker.barrier()?;
-            // Who comes last waits for nothing but the barrier.
+            // The last worker to arrive waits only for the barrier itself.
             let waits = worker.gather(micros(begin.elapsed()))?;
             let min_wait = waits.into_iter().fold(f64::INFINITY, f64::min);
             times.push(min_wait / self.pages() as f64);

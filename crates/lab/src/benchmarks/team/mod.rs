@@ -1,5 +1,5 @@
-//! Teams: what a fault, a barrier and a lock cost between two stations, against a raw
-//! round trip of the same bytes.
+//! Latency of page faults, barriers and locks between two stations of a team, against a raw round
+//! trip of the same size.
 
 mod microbenchmark;
 
@@ -21,12 +21,12 @@ use crate::roles::Role;
 use crate::timing::{Latencies, Plan};
 use microbenchmark::{Kind, Microbenchmark};
 
-/// Bytes of a message that carries no page.
+/// Size of a message without page data.
 const SMALL_MESSAGE_BYTES: usize = 16;
-/// Longer than any measurement.
+/// Busy-poll duration, long enough that the stations never sleep.
 const SPIN: Duration = Duration::from_secs(10);
 
-/// The station that is asked.
+/// The station that serves the requests of the measuring station.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Responder {
     join: String,
@@ -52,7 +52,7 @@ impl Responder {
 fn team_options(name: &str, transport: Transport) -> TeamOptions {
     let mut options = TeamOptions::new(name).stations(2);
     options.shm_transport = transport == Transport::Shared;
-    // By themselves, members on one host meet at a Unix socket, however they have joined.
+    // Stations on one host use a Unix socket by default, regardless of how they joined the cluster.
     options.listen = (transport == Transport::Tcp).then(|| Address::Tcp("127.0.0.1:0".to_owned()));
     options.spin = SPIN;
     options.read_ahead = 1;
@@ -82,19 +82,15 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
 impl Kind {
     fn description(self) -> &'static str {
         match self {
-            Self::Fault => "a load from a page of an idle station",
-            Self::FaultBusy => "the same of a station that computes",
-            Self::SequentialLoad => "a load from a sequential page of an idle station",
-            Self::SequentialStore => {
-                "a store to a sequential page that an idle station has a copy of"
-            }
-            Self::Barrier => "a barrier, nothing written",
-            Self::ChangedOne => "a barrier, a byte of 1024 pages changed by both, each page",
-            Self::ChangedHalf => {
-                "a barrier, half the bytes of 256 pages changed by each, each page"
-            }
-            Self::LockHere => "a lock last held here",
-            Self::LockThere => "a lock last held by the other, with one page changed",
+            Self::Fault => "read fault on a page of an idle station",
+            Self::FaultBusy => "read fault on a page of a busy station",
+            Self::SequentialLoad => "read fault on a sequential page of an idle station",
+            Self::SequentialStore => "write fault on a sequential page that an idle station caches",
+            Self::Barrier => "barrier without writes",
+            Self::ChangedOne => "barrier after both write 1 byte in each of 1024 pages, per page",
+            Self::ChangedHalf => "barrier after both write half the bytes of 256 pages, per page",
+            Self::LockHere => "lock last held by this station",
+            Self::LockThere => "lock last held by the other station, one page changed",
         }
     }
 
@@ -106,7 +102,8 @@ impl Kind {
             Self::ChangedHalf => Target::ValueAtMost(8.0),
             Self::LockHere => Target::ValueAtMost(0.2),
             Self::LockThere => Target::RatioAtMost(2.0),
-            // The fault itself comes on top of the round trip: see the benchmark of bare faults.
+            // Allow for the trap in addition to the round trip. The `fault-bare` benchmark measures
+            // its cost.
             Self::Fault | Self::SequentialLoad | Self::SequentialStore => Target::RatioAtMost(1.2),
         }
     }
@@ -115,7 +112,7 @@ impl Kind {
 fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), transport)?;
-    // Who computes must be able to give way to who answers for it.
+    // Do not pin a busy station: its worker must not starve the thread that serves its pages.
     let is_busy = kind == Kind::FaultBusy;
     let affinity = if is_busy {
         Affinity::Any
@@ -167,7 +164,7 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
     Ok(measurement.note(format!("p99 {} µs", format_median(p99s))))
 }
 
-/// One team of two stations, of which this process is one.
+/// Runs one two-station team, with this process as the measuring station.
 fn run_team(
     server: &Server,
     transport: Transport,

@@ -1,9 +1,9 @@
-//! A team that changes a fifth of its memory between two recovery lines, and takes down when each of its
-//! phases began and ended.
+//! A workload that changes a fifth of the team's memory between checkpoints and records the start
+//! and end time of each phase.
 //!
 //! ```text
-//!   cut ─► first pass ─► second pass ─► empty phases … ─► one until a line is due ─► cut
-//!          pages are closed, and copied                   the last phase of a cycle
+//!   checkpoint ─► first pass ─► second pass ─► empty phases … ─► wait phase ─► checkpoint
+//!                 (copy-on-write faults)                         (until a checkpoint is due)
 //! ```
 
 use std::sync::{Mutex, PoisonError};
@@ -14,29 +14,29 @@ use plurix::team::{Phase, Worker};
 use super::WorkerPages;
 use crate::timing::monotonic_ns;
 
-/// Phases of a cycle.
+/// Number of phases between two checkpoints.
 pub(super) const PHASES: u64 = 64;
-/// Of these, the first ones store to the pages that change.
+/// Number of phases at the start of a cycle that write to the changed pages.
 pub(super) const PASSES: u64 = 2;
-/// One page in so many changes.
+/// Every fifth extent of pages changes.
 const CHANGE_STRIDE: usize = 5;
-/// Who waits for a time asks the clock for so long at its end: to be woken takes longer than a barrier.
+/// Time spent spinning at the end of a sleep, because waking a thread takes longer than a barrier.
 const SPIN_TIME: Duration = Duration::from_millis(5);
 
-/// See the module's text.
+/// The state of the cyclic workload on one station.
 pub(super) struct Cycles {
-    /// Neighbours that change together.
+    /// Number of adjacent pages that change together.
     extent_pages: usize,
     interval: Duration,
-    /// How many are measured, besides the first one, which has all pages in its line.
+    /// Number of measured cycles, excluding the first, which follows the full checkpoint.
     count: u64,
-    /// When each phase began and ended.
+    /// Start and end time of each phase.
     timestamps: Mutex<Vec<(u64, u64)>>,
 }
 
 impl Cycles {
     pub(super) fn new(extent_pages: usize, interval: Duration, count: u64) -> Self {
-        // The last phase and one barrier more.
+        // Add the initial and the final phase.
         let phases = (count + 1) * PHASES + 2;
         Self {
             extent_pages,
@@ -46,7 +46,7 @@ impl Cycles {
         }
     }
 
-    /// Says what was taken down.
+    /// Prints the recorded timestamps, one phase per line.
     pub(super) fn print_timestamps(&self) {
         let timestamps = self
             .timestamps
@@ -87,7 +87,7 @@ impl Cycles {
         }
         let (cycle, at) = ((phase - 1) / PHASES, (phase - 1) % PHASES);
         if cycle > self.count {
-            // The last line shall be taken as well.
+            // Let the last checkpoint complete.
             sleep_until(begin + 3 * self.interval);
             return Ok(Phase::Done(()));
         }
@@ -95,7 +95,8 @@ impl Cycles {
             let is_changed = |page: usize| (page / self.extent_pages).is_multiple_of(CHANGE_STRIDE);
             own.touch(worker, phase as u8, is_changed)?;
         } else if at == PHASES - 1 {
-            // The first line has five times the pages of any other, and must be on disk.
+            // The first checkpoint is five times larger than the others, and must reach the disk
+            // first.
             let intervals = if cycle == 0 { 5 } else { 1 };
             sleep_until(begin + intervals * self.interval);
         }

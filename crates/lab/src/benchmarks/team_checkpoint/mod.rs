@@ -1,5 +1,5 @@
-//! Recovery lines of teams: what they cost who computes, how fast they are taken, and how soon a team
-//! goes on from one when a station was killed.
+//! Team checkpoints (the `lines-*` benchmarks): their overhead, pause time and throughput, and the
+//! recovery time after a station is killed.
 
 mod cycles;
 pub(super) mod overhead;
@@ -21,33 +21,33 @@ use crate::roles::Role;
 use crate::timing::monotonic_ns;
 use cycles::Cycles;
 
-/// The one team of a page server.
+/// Name of the team. Each page server runs only one.
 const TEAM: &str = "lines";
 const STATIONS: u16 = 2;
 
-/// What a team does to be measured.
+/// The write pattern of the measured team.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Workload {
-    /// A fifth of the pages changes between two lines, in runs of 64 pages.
+    /// A fifth of the pages changes between checkpoints, in extents of 64 pages.
     Contiguous,
-    /// The same, and no two of these pages are neighbours.
+    /// A fifth of the pages changes between checkpoints, and no two changed pages are adjacent.
     Scattered,
-    /// All pages change before each line, and it is said when.
+    /// All pages change before each checkpoint, when the benchmark requests it on stdin.
     Full,
-    /// There is a line, and the team waits for one of its stations to die.
+    /// The team takes one checkpoint and then waits for a station to be killed.
     AwaitFailure,
 }
 
-/// A station of such a team, with one worker.
+/// One station of the measured team, with a single worker.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct CheckpointStation {
     join: String,
     workload: Workload,
-    /// Of the team's memory.
+    /// Size of the team's memory in pages.
     pages: usize,
-    /// From one line to the next, at least.
+    /// Minimum time between checkpoints.
     interval: Duration,
-    /// How many lines are measured.
+    /// Number of checkpoints to measure.
     checkpoints: u64,
 }
 
@@ -85,7 +85,8 @@ impl CheckpointStation {
     }
 }
 
-/// Lives in a team whose memory is so many pages, and says how many lines there were.
+/// Runs `phase` in a team with `pages` pages of memory, then prints the number of checkpoints
+/// taken.
 fn run_team(
     station: &mut Station,
     team: &TeamOptions,
@@ -97,7 +98,7 @@ fn run_team(
     Ok(())
 }
 
-/// A program on so many pages, and what a worker does in a phase.
+/// A team program with one region of `pages` pages and a closure as its phase function.
 struct PagesProgram<F> {
     pages: usize,
     phase: F,
@@ -128,7 +129,7 @@ where
     }
 }
 
-/// A worker's pages of the team's memory.
+/// A worker's share of the team's memory.
 struct WorkerPages {
     region: Region<u8>,
     pages: Range<usize>,
@@ -139,11 +140,11 @@ impl WorkerPages {
         self.pages.start * PAGE_BYTES..self.pages.end * PAGE_BYTES
     }
 
-    /// Writes all of their bytes: they are kept at the worker's station from then on.
+    /// Writes every byte, which makes the worker's station the home of these pages.
     fn fill(&self, worker: &Worker<'_>) -> plurix::Result<()> {
         for page in self.pages.clone() {
             let begin = page * PAGE_BYTES;
-            // No page is all zeros, or as the next one.
+            // Every page is nonzero.
             let value = page as u8 | 1;
             let mut bytes = worker.write(self.region, begin..begin + PAGE_BYTES)?;
             bytes.fill(value);
@@ -151,7 +152,7 @@ impl WorkerPages {
         Ok(())
     }
 
-    /// Stores a byte to each of those that are chosen by their number.
+    /// Writes one byte to each page whose number `is_selected` accepts.
     fn touch(
         &self,
         worker: &Worker<'_>,
@@ -172,7 +173,7 @@ fn print_value(label: &str, number: u64) {
     println!("{label} {number}");
 }
 
-/// Starts both stations of a team on `server`.
+/// Spawns both stations of a team that joins `server`.
 fn spawn_team(
     server: &Server,
     workload: Workload,
@@ -201,19 +202,20 @@ fn spawn_station(
     Process::spawn_role(&station, Affinity::Any)
 }
 
-/// The number that a station says under this name, after whatever else.
+/// Skips the station's output until a line with `name`, and returns that line's value.
 fn read_value(station: &mut Process, name: &str) -> Result<u64> {
     loop {
         let line = station.read_line()?;
         if let Some((_, number)) = line.split_once(' ').filter(|(label, _)| *label == name) {
             return number
                 .parse()
-                .with_context(|| format!("a station said: {line}"));
+                .with_context(|| format!("invalid output from a station: {line}"));
         }
     }
 }
 
-/// A page server that takes a checkpoint of each line of 16 MiB or more, as the whole memory is, and none by time.
+/// Starts a page server without periodic checkpoints. It still takes a heap checkpoint after each
+/// team checkpoint of at least 16 MiB, which includes every full one.
 fn start_server(directory: &std::path::Path) -> Result<Server> {
     let config = CheckpointConfig::on_shutdown(CheckpointStrategy::NonBlocking);
     Server::start(directory, config)

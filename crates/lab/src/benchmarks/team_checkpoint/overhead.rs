@@ -1,5 +1,6 @@
-//! What recovery lines cost a whole program: a fixed amount of work without them, with them, and with
-//! workers that wait for them, in turns. Needs the `plurix` program beside this one.
+//! Slowdown of a whole program by team checkpoints. A fixed workload runs without checkpoints, with
+//! non-blocking checkpoints and with blocking checkpoints. Requires the `plurix` executable in the
+//! same directory.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -11,7 +12,7 @@ use crate::measurement::{Measurement, Target};
 use crate::plurix_cli;
 use crate::timing::{Plan, Scale};
 
-/// What a program may take of the time without lines, by strategy.
+/// Each strategy with its target run time, relative to a run without checkpoints.
 const STRATEGIES: [(CheckpointStrategy, Target); 2] = [
     (CheckpointStrategy::NonBlocking, Target::RatioAtMost(1.05)),
     (CheckpointStrategy::Blocking, Target::None),
@@ -33,21 +34,21 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let measurements = measurements.map(|((strategy, target), rounds)| {
         let name = format!("lines-overhead-{strategy}");
         let description = format!(
-            "{}, {strategy} lines each {} s",
+            "{}, {strategy} checkpoint every {} s",
             workload.description(),
             workload.interval_s
         );
-        let baseline = "the same without lines and checkpoints";
+        let baseline = "no checkpoints";
         let checkpoints = checkpoints[&Some(strategy)];
         let measurement = Measurement::with_baseline(name, description, "s", baseline, &rounds);
         measurement
             .target(target)
-            .note(format!("{checkpoints} lines in the last run"))
+            .note(format!("{checkpoints} checkpoints in the last run"))
     });
     Ok(measurements.collect())
 }
 
-/// Jacobi's method by two stations.
+/// Jacobi iteration on two stations.
 struct Workload {
     side: u32,
     iterations: u32,
@@ -59,7 +60,7 @@ impl Workload {
         let (side, iterations, interval_s) = match plan.scale {
             Scale::Quick => (512, 1000, 0.1),
             Scale::Short => (2048, 2000, 1.0),
-            // The first two lines cost more, for the memory that the next ones use again.
+            // Run longer, because the first two checkpoints allocate memory that later ones reuse.
             Scale::Full => (2048, 4000, 1.0),
         };
         Self {
@@ -76,7 +77,7 @@ impl Workload {
         format!("Jacobi, {side} × {side}, {iterations} iterations, 2 stations")
     }
 
-    /// Seconds that it takes, and how many lines there are.
+    /// Runs the workload. Returns its run time in seconds and the number of checkpoints.
     fn run(&self, program: &Path, strategy: Option<CheckpointStrategy>) -> Result<[f64; 2]> {
         let strategy = strategy.map_or("none", CheckpointStrategy::name);
         let arguments = [
@@ -91,7 +92,7 @@ impl Workload {
         let fact = |name: &str| {
             summary["facts"][name]
                 .as_f64()
-                .with_context(|| format!("the summary of a team tells its {name}"))
+                .with_context(|| format!("the run summary has no '{name}'"))
         };
         Ok([fact("team seconds")?, fact("recovery lines")?])
     }

@@ -1,5 +1,5 @@
-//! How long workers stop at a barrier that is a cut, beside the barriers that are none; and what their
-//! first stores cost after it.
+//! Time for which workers pause at a checkpoint barrier in addition to a normal barrier, and the
+//! cost of their first writes after the checkpoint.
 
 use std::time::Duration;
 
@@ -11,10 +11,10 @@ use crate::measurement::{Measurement, Percentiles, Target};
 use crate::process::Process;
 use crate::timing::{Plan, ms_between};
 
-/// From one line to the next, for 1 GiB; less for less memory.
+/// Checkpoint interval for 1 GiB of memory. It scales with the memory size.
 const INTERVAL: Duration = Duration::from_millis(1500);
 const MIN_INTERVAL: Duration = Duration::from_millis(200);
-/// Cuts are seconds apart, so some will do.
+/// Limit on the number of checkpoints, because they are seconds apart.
 const MAX_CHECKPOINTS: usize = 21;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
@@ -37,7 +37,7 @@ fn measure(plan: &Plan, workload: Workload, limit_ms: f64) -> Result<Vec<Measure
         let completed = read_value(station, "lines")?;
         ensure!(
             completed == checkpoints + 2,
-            "{completed} lines were taken instead of {}: one took longer than {interval:?}",
+            "got {completed} checkpoints, expected {}: a checkpoint took longer than {interval:?}",
             checkpoints + 2
         );
         phases.push(PhaseTimes::read(station, (checkpoints + 1) * PHASES + 2)?);
@@ -57,7 +57,7 @@ fn measure(plan: &Plan, workload: Workload, limit_ms: f64) -> Result<Vec<Measure
     ))
 }
 
-/// When each phase of a station began and ended.
+/// Start and end time of each phase on one station.
 struct PhaseTimes(Vec<(u64, u64)>);
 
 impl PhaseTimes {
@@ -66,7 +66,8 @@ impl PhaseTimes {
             let line = station.read_line()?;
             let words = line.split_once(' ').map(|(_, timestamps)| timestamps);
             let timestamps = words.and_then(|timestamps| timestamps.split_once(' '));
-            let (begin, end) = timestamps.with_context(|| format!("a station said: {line}"))?;
+            let (begin, end) =
+                timestamps.with_context(|| format!("invalid output from a station: {line}"))?;
             Ok((begin.parse()?, end.parse()?))
         };
         (0..count).map(read_phase).collect::<Result<_>>().map(Self)
@@ -78,19 +79,19 @@ impl PhaseTimes {
     }
 }
 
-/// The cut behind a cycle, and what follows it, in milliseconds.
+/// Timings of one checkpoint cycle, in milliseconds.
 struct Cycle {
     checkpoint_barrier: f64,
-    /// The median of its barriers that are no cuts.
+    /// Median duration of the barriers without a checkpoint.
     plain_barrier: f64,
-    /// Of both workers, the mean.
+    /// Duration of the first write pass, averaged over both workers.
     first_pass: f64,
     second_pass: f64,
 }
 
 impl Cycle {
     fn from_phases(stations: [&PhaseTimes; 2], cycle: u64) -> Self {
-        // From when the last one has come until the last one goes on.
+        // A barrier lasts from the last arrival to the last departure.
         let barrier = |phase_index: u64| {
             let arrivals = stations
                 .iter()
@@ -126,21 +127,21 @@ fn measurements(
 ) -> Vec<Measurement> {
     let (name, pattern) = match workload {
         Workload::Scattered => ("scattered", "single pages"),
-        _ => ("runs", "runs of 64 pages"),
+        _ => ("runs", "extents of 64 pages"),
     };
     let pauses = cycles
         .iter()
         .map(|cycle| cycle.checkpoint_barrier - cycle.plain_barrier);
     let longest = pauses.clone().fold(0.0, f64::max);
     let heap = plan.heap_size_label();
-    // A fifth of what one station keeps.
+    // Each of the two stations changes a fifth of its half of the pages.
     let pages = plan.heap_pages as f64 / 10.0;
     let pass = |cycle: &Cycle| {
         let per_page = |ms: f64| ms * 1e3 / pages;
         (per_page(cycle.first_pass), per_page(cycle.second_pass))
     };
     let description = format!(
-        "the longest stop at {} cuts, {heap}, two stations, 20 % changed, {pattern}",
+        "longest pause in {} checkpoints, {heap}, two stations, 20% changed, {pattern}",
         cycles.len()
     );
     let max_pause = Measurement::new(
@@ -149,16 +150,16 @@ fn measurements(
         "ms",
         vec![longest],
     );
-    let description = "the stop at each of them: the barrier that is a cut, less the median of those that are none";
+    let description = "pause per checkpoint: checkpoint barrier minus the median normal barrier";
     let all = Measurement::new(
         format!("lines-stop-{name}"),
         description,
         "ms",
         pauses.collect(),
     );
-    let description = format!("the first stores behind the cut, {pattern}, each page");
+    let description = format!("first writes after a checkpoint, {pattern}, per page");
     let passes: Vec<_> = cycles.iter().map(pass).collect();
-    let (name, baseline) = (format!("lines-store-{name}"), "the same stores once more");
+    let (name, baseline) = (format!("lines-store-{name}"), "second write pass");
     let stores = Measurement::with_baseline(name, description, "µs", baseline, &passes);
     vec![max_pause.target(Target::ValueAtMost(limit_ms)), all, stores]
 }

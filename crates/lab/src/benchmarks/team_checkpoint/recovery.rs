@@ -1,5 +1,5 @@
-//! One of two stations of a team is killed, and another process started in its place; the team goes on
-//! from its recovery line, whose pages are fetched as they are touched.
+//! Team recovery time. One of two stations is killed and replaced by a new process. The team
+//! resumes from its checkpoint and fetches the pages on demand.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -17,19 +17,19 @@ use crate::message_sizes::MessageSizes;
 use crate::process::{Affinity, Process, Transport, WaitMode};
 use crate::timing::{Plan, monotonic_ns, ms_between};
 
-/// Rounds are long, so a few will do.
+/// Limit on the number of rounds, because each one is slow.
 const MAX_ROUNDS: usize = 21;
-/// The barrier behind the first phase is a cut; the second phase does not end.
+/// Short enough that a checkpoint follows the first phase. The second phase never ends.
 const INTERVAL: Duration = Duration::from_millis(1);
-/// What each worker reads of the line, at most.
+/// Maximum amount of checkpoint data that each worker reads in the timed section.
 const READ_BYTES: usize = 64 << 20;
-/// How often workers meet while they wait for a death.
+/// Time between barriers while the workers wait for a failure.
 const BARRIER_INTERVAL: Duration = Duration::from_millis(1);
-/// The team computes for so long before a station dies.
+/// Time that the team runs before a station is killed.
 const SETTLE_TIME: Duration = Duration::from_millis(200);
 
-/// Has one line taken; whenever it goes on from there, it says so, reads some pages, and computes until a
-/// station dies.
+/// Phase 0 fills the memory, which is then checkpointed. Phase 1 runs after every recovery: it
+/// prints a timestamp, reads the pages, and loops until a station fails.
 pub(super) fn phase(
     worker: &mut Worker<'_>,
     own: &WorkerPages,
@@ -44,12 +44,12 @@ pub(super) fn phase(
     let (first, rest) = bytes.split_at(read_bytes(own.pages.len()));
     touch_pages(first);
     print_value("read", monotonic_ns());
-    // A station that dies shall have all of its memory.
+    // Fetch the rest, so that the station has all of its pages when it is killed.
     touch_pages(rest);
     drop(bytes);
     print_value("whole", monotonic_ns());
     loop {
-        // Not behind a phase, so that there is no other line.
+        // This barrier does not end the phase, so it triggers no further checkpoint.
         if let Err(error) = worker.barrier() {
             print_value("noticed", monotonic_ns());
             return Err(error);
@@ -58,15 +58,15 @@ pub(super) fn phase(
     }
 }
 
-/// Loads a byte of each page, one after the other: a compiler that is free to may load several at once, in
-/// an order in which nothing is asked for ahead.
+/// Loads one byte of each page in ascending order. `black_box` stops the compiler from reordering
+/// the loads, which would defeat prefetching.
 fn touch_pages(bytes: &[u8]) {
     for page in bytes.chunks(PAGE_BYTES) {
         black_box(page[0]);
     }
 }
 
-/// What is read first of so many pages.
+/// Returns the number of bytes that a worker with `pages` pages reads in the timed section.
 fn read_bytes(pages: usize) -> usize {
     (pages * PAGE_BYTES).min(READ_BYTES)
 }
@@ -91,7 +91,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let mut recoveries = Vec::new();
     for _ in 0..plan.pairs.min(MAX_ROUNDS) {
         std::thread::sleep(SETTLE_TIME);
-        // The older one, so that each rank dies as often.
+        // Kill the older station, so that both ranks fail equally often.
         let [victim, survivor] = stations;
         let start = || spawn_station(&server, workload, pages, INTERVAL, 1);
         let (mut recovery, replacement) = Recovery::measure(victim, start, survivor)?;
@@ -105,27 +105,28 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     Ok(measurements(plan, read, &recoveries))
 }
 
-/// When what happened, in milliseconds since the kill.
+/// Timeline of one recovery, in milliseconds since the kill.
 #[derive(Debug, Default)]
 struct Recovery {
-    /// The victim was gone.
+    /// The killed process has exited.
     exited: f64,
-    /// The survivor's worker knew.
+    /// The surviving worker has detected the failure.
     detected: f64,
-    /// The successor's main function,
+    /// The replacement process has started.
     started: f64,
-    /// and when it was a member of the cluster.
+    /// The replacement has joined the cluster.
     joined: f64,
-    /// All workers were in a phase,
+    /// All workers have resumed their phase.
     resumed: f64,
-    /// and had read their part.
+    /// All workers have read their pages.
     read: f64,
-    /// What as many bytes took through a raw socket.
+    /// Baseline: time to transfer the same number of bytes through a raw socket.
     transfer_ms: f64,
 }
 
 impl Recovery {
-    /// Kills one station of a team and starts another one; returns those that live then, the older first.
+    /// Kills `victim` and spawns its replacement. Returns the timeline and the two running
+    /// stations, the older one first.
     fn measure(
         victim: Process,
         start: impl FnOnce() -> Result<Process>,
@@ -167,10 +168,10 @@ fn measurements(plan: &Plan, read: usize, recoveries: &[Recovery]) -> Vec<Measur
     });
     let (heap, mib) = (plan.heap_size_label(), read >> 20);
     let description =
-        format!("from the kill of a station until all workers compute again, {heap}, two stations");
+        format!("from killing a station until all workers resume, {heap}, two stations");
     let note = format!(
-        "{} deaths; after the kill the station was gone at {} ms, the other one knew at {}, the new process \
-         began at {}, had joined at {}; each had read {mib} MiB at {}",
+        "{} kills; process exited after {} ms, failure detected after {}, replacement started \
+         after {} and joined after {}; each worker had read {mib} MiB after {}",
         recoveries.len(),
         format_median(all(|recovery| recovery.exited)),
         format_median(all(|recovery| recovery.detected)),
@@ -181,12 +182,8 @@ fn measurements(plan: &Plan, read: usize, recoveries: &[Recovery]) -> Vec<Measur
     let resumed = all(|recovery| recovery.resumed).collect();
     let measurement = Measurement::new("lines-death", description, "ms", resumed);
     let measurement = measurement.target(Target::ValueAtMost(100.0)).note(note);
-    let description =
-        format!("both workers read {mib} MiB each, page by page, of which nothing is there yet");
-    let (baseline, reading) = (
-        "as many bytes through one raw Unix socket",
-        reading.collect::<Vec<_>>(),
-    );
+    let description = format!("both workers read {mib} MiB of uncached pages sequentially");
+    let (baseline, reading) = ("raw Unix socket, same size", reading.collect::<Vec<_>>());
     vec![
         measurement,
         Measurement::with_baseline("lines-death-read", description, "MB/s", baseline, &reading),

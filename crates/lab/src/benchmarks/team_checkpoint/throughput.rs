@@ -1,5 +1,4 @@
-//! How fast a line of the whole memory of a team is in the heap of the page server, and on disk, while
-//! nobody computes.
+//! Time for a full checkpoint of an idle team to reach the page server's heap, and then the disk.
 
 use std::io::BufRead as _;
 use std::time::{Duration, Instant};
@@ -16,23 +15,24 @@ use crate::message_sizes::MessageSizes;
 use crate::process::{Affinity, Transport, WaitMode};
 use crate::timing::{Plan, monotonic_ns, ms_between};
 
-/// Rounds are long, so a few will do.
+/// Limit on the number of rounds, because each one is slow.
 const MAX_ROUNDS: usize = 7;
-/// Each barrier behind a phase is a cut.
+/// Short enough that a checkpoint follows every phase.
 const INTERVAL: Duration = Duration::from_millis(1);
-/// What a raw transfer moves at a time.
+/// Message size of the socket baseline.
 const CHUNK_BYTES: usize = 1 << 20;
-/// Images that nobody needs any more are removed meanwhile.
+/// Time for the server to delete obsolete checkpoint files.
 const CLEANUP_DELAY: Duration = Duration::from_millis(500);
 
-/// Changes all of the worker's pages, each time that a line comes from its standard input, so often.
+/// Waits for a line on stdin and then changes all of the worker's pages. Finishes after
+/// `checkpoints` repetitions.
 pub(super) fn phase(
     checkpoints: u64,
     worker: &Worker<'_>,
     own: &WorkerPages,
     phase: u64,
 ) -> plurix::Result<Phase<()>> {
-    // The first line is not measured.
+    // The first checkpoint is not measured.
     if phase == 0 {
         own.fill(worker)?;
         return Ok(Phase::Continue);
@@ -78,7 +78,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         let barrier_at_ns = barrier_times
             .into_iter()
             .max()
-            .context("there are stations")?;
+            .context("the team has no stations")?;
         let checkpoint = server.next_checkpoint()?;
         let rate = |seconds: f64| bytes as f64 / 1e6 / seconds;
         std::thread::sleep(CLEANUP_DELAY);
@@ -88,7 +88,8 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         }
         let sent = rate(started.elapsed().as_secs_f64());
         let written = rate(disk::time_direct_write(directory.path(), checkpoint.bytes)?);
-        // The page server begins a checkpoint as soon as it has the line.
+        // The page server starts a heap checkpoint as soon as it has received the team's
+        // checkpoint.
         heap.push((
             rate(ms_between(barrier_at_ns, checkpoint.started_at_ns) / 1e3),
             sent,
@@ -98,14 +99,14 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
             written,
         ));
     }
-    // They end together.
+    // Signal both stations before waiting, because neither can finish without the other.
     stations.iter_mut().try_for_each(|it| it.send_line("end"))?;
     stations
         .into_iter()
         .try_for_each(|it| it.shutdown().map(drop))?;
     let measurement = |name, until, baseline, rounds: &[(f64, f64)]| {
         let description = format!(
-            "from a cut until a line of {} is {until}",
+            "from the barrier until a checkpoint of {} is {until}",
             plan.heap_size_label()
         );
         Measurement::with_baseline(name, description, "MB/s", baseline, rounds)
@@ -113,14 +114,14 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     Ok(vec![
         measurement(
             "lines-speed-heap",
-            "in the page server's heap, nobody computes",
-            "as many bytes through one raw Unix socket, in pieces of 1 MiB",
+            "in the page server's heap, idle team",
+            "raw Unix socket, 1 MiB messages, same size",
             &heap,
         ),
         measurement(
             "lines-speed-disk",
             "on disk",
-            "the same bytes with O_DIRECT in pieces of 1 MiB, fdatasync",
+            "O_DIRECT writes of 1 MiB + fdatasync, same size",
             &disk,
         ),
     ])

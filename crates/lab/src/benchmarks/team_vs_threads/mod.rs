@@ -1,16 +1,15 @@
-//! Whole programs of two stations with one worker each, against the same programs on two threads of one
-//! process.
+//! Whole programs on two stations with one worker each, against the same programs on two threads of
+//! one process (`programs`).
 //!
 //! ```text
-//!   lab          threads of this process          memory of its own
-//!   lab ───────┐
-//!              ├── a team: each a process         weak memory
-//!   lab member ┘        page server beside them
+//!   baseline:  benchmark process, two threads          process-local memory
+//!   team:      benchmark process ─┬─ page server       weak consistency
+//!              helper process ────┘
 //! ```
 //!
-//! Both times begin before the first array is touched, and end when the result is known to all: that
-//! includes the arrays' initialisation, their distribution and the checksum. What processes cost before,
-//! to start and to find each other, is in neither.
+//! Both times run from the first access to an array until all workers know the result. They include
+//! initialization, data distribution and the checksum, and exclude process startup and joining the
+//! team.
 
 mod program;
 
@@ -25,10 +24,10 @@ use crate::roles::Role;
 use crate::timing::Plan;
 use program::{Problem, Program, Run};
 
-/// Workers on either side.
+/// Number of workers in both the team and the baseline.
 const WORKERS: u16 = 2;
 
-/// The station of a team that is not this process.
+/// The team's second station, which runs in a helper process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Member {
     join: String,
@@ -61,25 +60,25 @@ fn measure(plan: &Plan, size: &Problem, target: f64) -> Result<Measurement> {
         let team = run_team(&*program, size)?;
         ensure!(
             team.output == threads.output,
-            "{}: the team has found {:x?}, and the threads {:x?}",
+            "{}: team result {:x?} differs from thread result {:x?}",
             size.description(),
             team.output,
             threads.output
         );
-        // As rates, so that the ratio is that of the speeds.
+        // Use rates, so that the ratio is the relative speed.
         let rate = |run: &Run| 1.0 / run.time.as_secs_f64();
         rounds.push((rate(&team), rate(&threads)));
     }
     let name = format!("program-{}", size.name());
-    let description = format!("{}, 2 stations with 1 worker", size.description());
-    let baseline = "the same by 2 threads of one process";
+    let description = format!("{}, 2 stations with 1 worker each", size.description());
+    let baseline = "2 threads in one process";
     Ok(
         Measurement::with_baseline(name, description, "runs/s", baseline, &rounds)
             .target(Target::RatioAtLeast(target)),
     )
 }
 
-/// One run by a team of two, of which this process is one, with a page server of its own.
+/// Runs the program once on a new page server, with this process and a helper as the stations.
 fn run_team(program: &dyn Program, size: &Problem) -> Result<Run> {
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), ServerConfig::default())?;
@@ -92,7 +91,7 @@ fn run_team(program: &dyn Program, size: &Problem) -> Result<Run> {
     let ns = other
         .read_line()?
         .parse()
-        .context("a time in nanoseconds")?;
+        .context("invalid run time from the helper")?;
     run.time = run.time.max(Duration::from_nanos(ns));
     other.shutdown()?;
     Ok(run)

@@ -1,4 +1,4 @@
-//! The programs that are measured, as threads and as stations of a team run them.
+//! The measured programs, with adapters that run them on threads or on a team.
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -22,7 +22,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::timing::ProgramSizes;
 
-/// The programs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum Kind {
     Jacobi,
@@ -36,35 +35,37 @@ pub(super) enum Kind {
     Water,
 }
 
-/// A program and how much there is to do for it, as a process of the team is told.
+/// A program and its problem size, as passed to the helper process.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Problem {
     program: Kind,
-    /// Points or elements along a side, keys, bodies or molecules.
+    /// Side length, or number of keys, bodies or molecules. For the FFT, the base-2 logarithm of
+    /// the number of points.
     side: u64,
-    /// Iterations or steps.
+    /// Number of iterations or time steps.
     iterations: u64,
-    /// Of a sort.
+    /// Input file, for `Sort` only.
     keys: Option<PathBuf>,
 }
 
-/// What a run took, and all that it has found, bit for bit.
+/// Run time and raw result bytes of one run.
 #[derive(Debug)]
 pub(super) struct Run {
     pub(super) time: Duration,
     pub(super) output: Vec<u8>,
 }
 
-/// A program that was found possible.
+/// A program with validated options.
 pub(super) trait Program {
-    /// The whole run by threads of this process.
+    /// Runs the program on `workers` threads of this process.
     fn run_threads(&self, workers: u16) -> Result<Run>;
 
-    /// The whole run, as one of the stations of a team of `stations` with one worker each.
+    /// Runs the program as one of `stations` stations, each with one worker.
     fn run_station(&self, join: &Address, stations: u16) -> Result<Run>;
 }
 
-/// What is measured, each with the least speed that it shall have against threads. Makes the file `keys`.
+/// Returns each problem with its minimum speed relative to threads. Generates the sort input at
+/// `keys`.
 pub(super) fn sizes(sizes: &ProgramSizes, keys: &Path) -> Result<[(Problem, f64); 9]> {
     sort::generate(keys, sizes.keys, 1)?;
     let size = |program, side, iterations| Problem {
@@ -109,7 +110,7 @@ impl Problem {
             Kind::Sort => {
                 let keys = self.keys.as_deref();
                 Box::new(FileSort(Sort::new(
-                    keys.context("a sort has a file of keys")?,
+                    keys.context("the sort benchmark needs a key file")?,
                 )?))
             }
             Kind::Lu => Box::new(Lu::new(LuOptions {
@@ -142,19 +143,19 @@ impl Problem {
         format!("{:?}", self.program).to_lowercase()
     }
 
-    /// For a reader.
+    /// Describes the problem for reports.
     pub(super) fn description(&self) -> String {
         let (side, iterations) = (self.side, self.iterations);
         match self.program {
-            Kind::Jacobi => format!("Jacobi's method on {side}² points, {iterations} iterations"),
-            Kind::Sor => format!("over-relaxation of {side}² points, {iterations} iterations"),
-            Kind::Matmul => format!("a product of matrices of {side}²"),
-            Kind::Sort => format!("a sort of {side} keys"),
-            Kind::Lu => format!("factors of a matrix of {side}²"),
-            Kind::Fft => format!("a Fourier transform of 2^{side} points"),
-            Kind::Radix => format!("a radix sort of {side} keys"),
-            Kind::Barnes => format!("{iterations} steps of {side} stars"),
-            Kind::Water => format!("{iterations} steps of {side} molecules"),
+            Kind::Jacobi => format!("Jacobi, {side}² points, {iterations} iterations"),
+            Kind::Sor => format!("SOR, {side}² points, {iterations} iterations"),
+            Kind::Matmul => format!("matrix multiplication, {side}² elements"),
+            Kind::Sort => format!("sort, {side} keys"),
+            Kind::Lu => format!("LU factorization, {side}² elements"),
+            Kind::Fft => format!("FFT, 2^{side} points"),
+            Kind::Radix => format!("radix sort, {side} keys"),
+            Kind::Barnes => format!("Barnes-Hut, {side} bodies, {iterations} steps"),
+            Kind::Water => format!("Water, {side} molecules, {iterations} steps"),
         }
     }
 }
@@ -174,7 +175,7 @@ impl<P: SyntheticProgram> Program for P {
     }
 }
 
-/// A sort, whose input is a file.
+/// The sort program, which reads its input from a file.
 struct FileSort(Sort);
 
 impl Program for FileSort {
@@ -210,13 +211,13 @@ where
         .collect();
     ensure!(
         output.windows(2).all(|pair| pair[0] == pair[1]),
-        "workers have found different results: {output:x?}"
+        "workers returned different results: {output:x?}"
     );
     Ok(Run {
         time: elapsed,
         output: output
             .into_iter()
             .next()
-            .context("a station has a worker")?,
+            .context("the station has no workers")?,
     })
 }

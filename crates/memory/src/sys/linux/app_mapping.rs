@@ -1,5 +1,6 @@
-//! The program's side of a view: one mapping where the kernel likes it, or several at addresses that the program has
-//! chosen. Its bytes have addresses that follow from the first one's in both cases.
+//! The application mapping of a view: either one mapping at a kernel-chosen address, or several
+//! segments at fixed addresses. In both cases, a byte's address is the base address plus its
+//! offset.
 
 #![allow(unsafe_code)]
 
@@ -15,7 +16,7 @@ use rustix::mm::{MapFlags, ProtFlags, mmap};
 use super::{Mapped, map_pages, with_page_advice};
 use crate::view::FixedAddresses;
 
-/// See the module's text.
+/// The mapped segments through which the application accesses a view.
 pub(super) struct AppMapping {
     base: NonNull<c_void>,
     bytes: usize,
@@ -23,10 +24,10 @@ pub(super) struct AppMapping {
     segments: Vec<Mapped>,
 }
 
-// SAFETY: mappings belong to the process, not to a thread; `base` is only a number to reckon with.
+// SAFETY: mappings are not tied to a thread, and `base` is only used for address arithmetic.
 unsafe impl Send for AppMapping {}
 
-// SAFETY: a shared reference only tells where bytes are.
+// SAFETY: a shared reference only exposes addresses.
 unsafe impl Sync for AppMapping {}
 
 impl AppMapping {
@@ -57,7 +58,8 @@ impl AppMapping {
         let flags = MapFlags::SHARED | MapFlags::NORESERVE | MapFlags::FIXED;
         let map = |segment: &Range<usize>| {
             let address = base.as_ptr().wrapping_byte_add(segment.start);
-            // SAFETY: who made the wanted has promised that nobody relies on what is there.
+            // SAFETY: the caller of `FixedAddresses::new` guaranteed that this range may be
+            // replaced.
             let mapped = unsafe {
                 mmap(
                     address,
@@ -79,7 +81,7 @@ impl AppMapping {
         })
     }
 
-    /// Has other memory from now on, of the same length.
+    /// Remaps all segments to `memory`, which must have the same size as the previous memfd.
     pub(super) fn replace(&self, memory: &OwnedFd, protection: ProtFlags) -> io::Result<()> {
         let offset_of = |segment: &Mapped| {
             segment
@@ -92,7 +94,7 @@ impl AppMapping {
         segments.try_for_each(|segment| segment.replace(memory, offset_of(segment), protection))
     }
 
-    /// Address of byte `at`.
+    /// Returns the address of byte `at`.
     pub(super) fn pointer(&self, at: usize) -> *mut c_void {
         self.base.as_ptr().wrapping_byte_add(at)
     }
@@ -101,7 +103,7 @@ impl AppMapping {
         self.base.cast()
     }
 
-    /// What of `range` is mapped.
+    /// Returns the subranges of `range` that are mapped.
     pub(super) fn mapped_ranges(&self, range: Range<usize>) -> Vec<Range<usize>> {
         match &self.placement {
             Some(placement) => placement.intersect(range).collect(),

@@ -1,21 +1,21 @@
-//! Functions of the C library that hand buffers to the kernel, for buffers whose pages are closed.
+//! Replacements for libc's I/O functions that support buffers in protected pages of a view.
 //!
-//! A page of a view that is closed to the program raises a signal when the program touches it, and none
-//! when the kernel does: the system call fails with `EFAULT`. Safe code such as `file.write_all(&slice)`
-//! cannot know that. So these functions take the places of the C library's own, for the standard library and
-//! all others in the program, and touch such pages before they try again:
+//! When the application accesses a protected page, it receives a signal. When the kernel does, the
+//! system call just fails with `EFAULT`, which safe code such as `file.write_all(&slice)` does not
+//! expect. These functions override the libc symbols for the whole program, including the standard
+//! library, and fault in the buffer's pages:
 //!
-//! - *Out of memory* (`write`, `send`): the call fails first, and has done nothing.
-//! - *Into memory* (`read`, `recv`): a datagram that the kernel cannot store is lost, and so is the count
-//!   of an eventfd. So the pages are touched before the call.
+//! - *Output* (`write`, `send`): the call is tried first. It has no effect if it fails with
+//!   `EFAULT`, so the pages are then faulted in and the call is retried.
+//! - *Input* (`read`, `recv`): the pages are faulted in before the call, because the kernel drops a
+//!   datagram or an eventfd count that it cannot copy out.
 //!
-//! As many pages are touched as a datagram can have. For longer buffers the call does a part, as it may,
-//! and whoever wants all of it calls again. A program without views pays a load and a branch, before calls
-//! of the second kind.
+//! Each call faults in enough pages for the largest datagram. A longer buffer may result in a short
+//! read or write, which callers must handle anyway. A program without views pays one load and one
+//! branch before each input call.
 //!
-//! Not served are system calls that do not go through the C library (`rustix` makes its own, and `io_uring` makes
-//! none), and what the C library does itself, such as `fwrite`. These functions are no cancellation points of
-//! `pthread_cancel`.
+//! This does not cover system calls that bypass libc (`rustix`, `io_uring`), or calls within libc,
+//! such as those of `fwrite`. The replacements are not cancellation points for `pthread_cancel`.
 
 #![allow(unsafe_code)]
 
@@ -28,19 +28,19 @@ use libc::{iovec, off_t, size_t, sockaddr, socklen_t, ssize_t, syscall};
 
 use crate::view::{is_any_view_registered, prefault};
 
-/// Pages touched for one call: 256 KiB.
+/// Maximum number of pages faulted in per call (256 KiB).
 const PAGES_MAX: usize = 64;
-/// Others may close the pages again before the kernel comes to them.
+/// Maximum number of retries. The protocol may protect the pages again before the kernel uses them.
 const RETRIES_MAX: u32 = 1000;
 
-/// Which way the bytes go.
+/// Whether a system call reads from its buffers (`Out`) or writes to them (`In`).
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Direction {
     Out,
     In,
 }
 
-/// Where the bytes are, as the arguments of a call say it.
+/// The buffer arguments of a system call.
 #[derive(Clone, Copy)]
 enum Buffers {
     One(*const c_void, size_t),
@@ -49,10 +49,10 @@ enum Buffers {
     Message(*const msghdr),
 }
 
-/// Makes a system call, and sees to it that the kernel reaches its buffers.
+/// Makes a system call, faulting in the view pages of its buffers as needed.
 ///
 /// # Safety
-/// The caller may use these buffers so.
+/// `buffers` must be valid for a transfer in `direction`.
 #[inline]
 unsafe fn with_prefault(
     direction: Direction,
@@ -60,12 +60,12 @@ unsafe fn with_prefault(
     call: impl Fn() -> c_long,
 ) -> ssize_t {
     if direction == Direction::In && is_any_view_registered() {
-        // SAFETY: by the caller's promise.
+        // SAFETY: guaranteed by the caller.
         unsafe { prefault_buffers(direction, buffers) };
     }
     let mut result = call();
     for _ in 0..RETRIES_MAX {
-        // SAFETY: by the caller's promise.
+        // SAFETY: guaranteed by the caller.
         if result >= 0
             || !is_possible_view_fault()
             || !unsafe { prefault_buffers(direction, buffers) }
@@ -77,21 +77,21 @@ unsafe fn with_prefault(
     result as ssize_t
 }
 
-/// Whether a call of this thread has failed because the kernel could not reach some memory, and there are
-/// views.
+/// Returns whether this thread's last call failed with `EFAULT` while a view is registered.
 #[cold]
 fn is_possible_view_fault() -> bool {
-    // SAFETY: only tells where this thread's error number is.
+    // SAFETY: `__errno_location` has no preconditions.
     let errno_pointer = unsafe { libc::__errno_location() };
-    // SAFETY: it is this thread's own.
+    // SAFETY: the pointer refers to this thread's `errno`.
     let errno = unsafe { *errno_pointer };
     errno == libc::EFAULT && is_any_view_registered()
 }
 
-/// Touches the first pages of the buffers that lie in views; returns whether there were any.
+/// Faults in up to [`PAGES_MAX`] pages of `buffers` that are in views. Returns whether there were
+/// any.
 ///
 /// # Safety
-/// As [`with_prefault`].
+/// Same as [`with_prefault`].
 #[cold]
 unsafe fn prefault_buffers(direction: Direction, buffers: Buffers) -> bool {
     let (list, count) = match buffers {
@@ -102,7 +102,7 @@ unsafe fn prefault_buffers(direction: Direction, buffers: Buffers) -> bool {
         }
         Buffers::List(list, count) => (list, usize::try_from(count).unwrap_or(0)),
         #[cfg(target_env = "gnu")]
-        // SAFETY: by the caller's promise.
+        // SAFETY: guaranteed by the caller.
         Buffers::Message(message) => match unsafe { message.as_ref() } {
             Some(message) => (message.msg_iov.cast_const(), message.msg_iovlen),
             None => return false,
@@ -112,7 +112,7 @@ unsafe fn prefault_buffers(direction: Direction, buffers: Buffers) -> bool {
         return false;
     }
     let mut touched = 0;
-    // SAFETY: by the caller's promise.
+    // SAFETY: guaranteed by the caller.
     for buffer in unsafe { slice::from_raw_parts(list, count) } {
         let start = buffer.iov_base.expose_provenance();
         let addresses = start..start.saturating_add(buffer.iov_len);
@@ -121,16 +121,16 @@ unsafe fn prefault_buffers(direction: Direction, buffers: Buffers) -> bool {
     touched > 0
 }
 
-/// Defines functions as the C library has them: which way the bytes go, the arguments, where the buffers
-/// are, and the system call.
+/// Defines replacements for libc functions. Each entry gives the transfer direction, the signature,
+/// the buffer arguments and the system call.
 macro_rules! functions {
     ($($direction:ident $name:ident($($argument:ident: $kind:ty),*) $buffers:ident($($where:expr),*)
         => $($passed:expr),*;)*) => {$(
         #[unsafe(no_mangle)]
         unsafe extern "C" fn $name($($argument: $kind),*) -> ssize_t {
-            // SAFETY: the arguments are passed on as they are, in the order that the kernel wants.
+            // SAFETY: the arguments are forwarded unchanged, in the order that the kernel expects.
             let call = || unsafe { syscall($($passed),*) };
-            // SAFETY: the caller promises what the C library asks for.
+            // SAFETY: the caller upholds the contract of the libc function.
             unsafe { with_prefault(Direction::$direction, Buffers::$buffers($($where),*), call) }
         }
     )*};
@@ -180,7 +180,7 @@ functions! {
         => libc::SYS_getrandom, to, length, flags;
 }
 
-// Elsewhere the C library's header of a message is not the kernel's.
+// Only glibc's `msghdr` has the same layout as the kernel's.
 #[cfg(target_env = "gnu")]
 functions! {
     Out sendmsg(socket: c_int, message: *const msghdr, flags: c_int) Message(message)

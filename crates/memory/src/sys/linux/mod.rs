@@ -1,6 +1,6 @@
-//! Mappings on Linux: one memfd for a heap, anonymous memory for tables, files for log segments,
-//! sealed memfds for what two processes share. In modules of their own: the memory of a view, and
-//! the signals by which page faults reach this process.
+//! Linux memory backend. Heaps use a memfd, tables use anonymous memory, log segments use file
+//! mappings, and memory shared between processes uses sealed memfds. The submodules implement page
+//! protection for views and the page fault signal handler.
 
 #![allow(unsafe_code)]
 
@@ -33,7 +33,7 @@ pub(crate) use signals::AlternateStack;
 pub(super) use signals::install_fault_handler;
 pub use trap_baseline::TrapBaseline;
 
-/// Nobody can shorten or lengthen what bears these.
+/// The seals that prevent a memfd from shrinking or growing.
 const LENGTH_SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW);
 
 /// One mapping, unmapped when dropped.
@@ -42,20 +42,20 @@ pub(super) struct Mapped {
     bytes: usize,
 }
 
-// SAFETY: a mapping belongs to the process, not to a thread.
+// SAFETY: a mapping is not tied to a thread.
 unsafe impl Send for Mapped {}
 
-// SAFETY: a shared reference only tells where it begins, or advises the kernel.
+// SAFETY: a shared reference only exposes the base address and `madvise` calls.
 unsafe impl Sync for Mapped {}
 
-/// A shared mapping of a memfd that nobody else holds: the descriptor is closed on return.
+/// Maps a new memfd and closes its descriptor, so that the mapping is the only way to access it.
 pub(super) fn heap(bytes: usize) -> io::Result<Mapped> {
     let memory = create_memfd("plurix-heap", MemfdFlags::empty())?;
     ftruncate(&memory, bytes as u64)?;
     map_pages(&memory, bytes, read_write())
 }
 
-/// A shared mapping of pages that come and go one by one.
+/// Creates a shared mapping of `memory` whose pages are allocated and released individually.
 fn map_pages(memory: &OwnedFd, bytes: usize, protection: ProtFlags) -> io::Result<Mapped> {
     let flags = MapFlags::SHARED | MapFlags::NORESERVE;
     with_page_advice(map(memory, bytes, protection, flags)?)
@@ -66,18 +66,19 @@ fn with_page_advice(mapped: Mapped) -> io::Result<Mapped> {
     Ok(mapped)
 }
 
-/// Tells the kernel that pages of a mapping come and go one by one, and that no child process has them.
+/// Excludes a mapping from child processes and core dumps, and disables huge pages because its
+/// pages are managed individually.
 fn advise_pages(mapped: &Mapped) -> io::Result<()> {
     mapped.advise(Advice::LinuxDontFork)?;
     mapped.advise(Advice::LinuxDontDump)?;
     match mapped.advise(Advice::LinuxNoHugepage) {
-        // The kernel was built without huge pages, which is what is wanted.
+        // `EINVAL` means that the kernel was built without huge pages, which has the same effect.
         Ok(()) | Err(Errno::INVAL) => Ok(()),
         Err(error) => Err(error.into()),
     }
 }
 
-/// A view's memory, all of it closed to the program.
+/// Creates the memory of a view, with all pages inaccessible to the application.
 pub(super) fn view(
     bytes: usize,
     mechanism: Mechanism,
@@ -93,7 +94,7 @@ pub(super) fn view(
     }
 }
 
-/// A memfd for pages that several views have.
+/// Creates a sealed memfd for pages that several views share.
 pub(super) fn create_host_pages(bytes: usize) -> io::Result<OwnedFd> {
     if bytes as u64 > heap_bytes_max() {
         return Err(Errno::FBIG.into());
@@ -104,7 +105,7 @@ pub(super) fn create_host_pages(bytes: usize) -> io::Result<OwnedFd> {
     Ok(memory)
 }
 
-/// Refuses what could be shortened, or has another length.
+/// Checks that `memory` is sealed against resizing and has size `bytes`.
 pub(super) fn check_sealed_size(memory: &OwnedFd, bytes: usize) -> io::Result<()> {
     let is_sealed = fcntl_get_seals(memory)?.contains(LENGTH_SEALS);
     match is_sealed && fstat(memory)?.st_size == bytes as i64 {
@@ -113,7 +114,7 @@ pub(super) fn check_sealed_size(memory: &OwnedFd, bytes: usize) -> io::Result<()
     }
 }
 
-/// One memfd mapped twice: for the program with `protection`, and for the protocol.
+/// Maps a new memfd twice: with `protection` for the application, and writable for the protocol.
 fn map_twice(
     bytes: usize,
     protection: ProtFlags,
@@ -125,7 +126,7 @@ fn map_twice(
     Ok((app, map_pages(&memory, bytes, read_write())?))
 }
 
-/// Private zeroed memory that costs nothing until touched.
+/// Maps private, zeroed, lazily allocated memory.
 pub(super) fn table(bytes: usize) -> io::Result<Mapped> {
     let mapped = anonymous(bytes, read_write(), MapFlags::empty())?;
     mapped.advise(Advice::LinuxDontFork)?;
@@ -140,12 +141,12 @@ pub(super) fn file(file: &File, bytes: usize) -> io::Result<Mapped> {
     Ok(mapped)
 }
 
-/// To truncate a file beyond RLIMIT_FSIZE raises SIGXFSZ, which ends the process: a memfd is a file.
+/// Returns `RLIMIT_FSIZE`. Growing a memfd beyond it raises `SIGXFSZ`, which kills the process.
 pub(super) fn heap_bytes_max() -> u64 {
     getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX)
 }
 
-/// A shared mapping of a memfd whose length is sealed, and its descriptor.
+/// Creates and maps a memfd with a sealed size. Returns the mapping and the descriptor.
 pub(super) fn shared(bytes: usize) -> io::Result<(Mapped, OwnedFd)> {
     if bytes as u64 > heap_bytes_max() {
         return Err(Errno::FBIG.into());
@@ -157,7 +158,7 @@ pub(super) fn shared(bytes: usize) -> io::Result<(Mapped, OwnedFd)> {
     Ok((mapped, memory))
 }
 
-/// A shared mapping of such a memfd.
+/// Maps a memfd that was created by [`shared`], after checking its seals and size.
 pub(super) fn open_shared(memory: &OwnedFd, bytes: usize) -> io::Result<Mapped> {
     check_sealed_size(memory, bytes)?;
     let mapped = map(memory, bytes, read_write(), MapFlags::SHARED)?;
@@ -169,7 +170,8 @@ pub(super) fn open_shared(memory: &OwnedFd, bytes: usize) -> io::Result<Mapped> 
 fn create_memfd(name: &str, flags: MemfdFlags) -> io::Result<OwnedFd> {
     let flags = flags | MemfdFlags::CLOEXEC;
     match memfd_create(name, flags | MemfdFlags::NOEXEC_SEAL) {
-        // Kernels before 6.3 do not know the flag; some later ones are set up to insist on it.
+        // Kernels before 6.3 reject `NOEXEC_SEAL`, while some newer ones are configured to require
+        // it.
         Err(Errno::INVAL) => Ok(memfd_create(name, flags)?),
         result => Ok(result?),
     }
@@ -186,7 +188,7 @@ fn map(
     Ok(Mapped::new(base, bytes))
 }
 
-/// Private zeroed memory, with further `flags`.
+/// Maps private zeroed memory, with additional `flags`.
 fn anonymous(bytes: usize, protection: ProtFlags, flags: MapFlags) -> io::Result<Mapped> {
     let flags = flags | MapFlags::PRIVATE | MapFlags::NORESERVE;
     // SAFETY: the kernel chooses an unused range.
@@ -200,36 +202,36 @@ fn read_write() -> ProtFlags {
 
 impl Mapped {
     fn new(base: *mut c_void, bytes: usize) -> Self {
-        let base = NonNull::new(base).expect("the kernel maps nothing at address zero unasked");
+        let base = NonNull::new(base).expect("mmap does not return address zero unless requested");
         Self { base, bytes }
     }
 
-    /// Address of byte `at`.
+    /// Returns the address of byte `at`.
     fn pointer(&self, at: usize) -> *mut c_void {
         self.base.as_ptr().wrapping_byte_add(at)
     }
 
-    /// Has the pages of `memory` from `start` on in the place of those that it had.
+    /// Remaps this address range to `memory` at offset `start`, discarding the previous mapping.
     fn replace(&self, memory: &OwnedFd, start: usize, protection: ProtFlags) -> io::Result<()> {
         let flags = MapFlags::SHARED | MapFlags::NORESERVE | MapFlags::FIXED;
         let (base, bytes) = (self.base.as_ptr(), self.bytes);
-        // SAFETY: the range is this mapping's own, and its owner gives up what it had.
+        // SAFETY: this mapping owns the range, and its owner no longer needs the old contents.
         unsafe { mmap(base, bytes, protection, flags, memory, start as u64) }?;
         advise_pages(self)
     }
 
-    /// Returns the memory behind `range` to the system.
+    /// Releases the physical memory of `range`.
     ///
     /// # Safety
-    /// The range lies in this mapping, and nobody relies on its contents.
+    /// The range must be within this mapping, and its contents must no longer be needed.
     unsafe fn remove(&self, range: Range<usize>) -> Result<(), Errno> {
-        // SAFETY: by the caller's promise.
+        // SAFETY: guaranteed by the caller.
         unsafe { madvise(self.pointer(range.start), range.len(), Advice::LinuxRemove) }
     }
 
-    /// Advice that leaves the contents as they are.
+    /// Calls `madvise` on the whole mapping. `advice` must not change the contents.
     fn advise(&self, advice: Advice) -> Result<(), Errno> {
-        // SAFETY: the range is this mapping's own, and the advice leaves its contents alone.
+        // SAFETY: this mapping owns the range, and the advice does not change its contents.
         unsafe { madvise(self.base.as_ptr(), self.bytes, advice) }
     }
 }
@@ -240,20 +242,20 @@ impl Memory for Mapped {
     }
 
     fn release(&mut self, range: Range<usize>) -> bool {
-        // SAFETY: the caller's range lies in this mapping, and `&mut self` stands for its contents.
+        // SAFETY: the caller checked the bounds, and `&mut self` grants exclusive access.
         unsafe { self.remove(range) }.is_ok()
     }
 
     fn populate(&self, range: Range<usize>) -> bool {
         let advice = Advice::LinuxPopulateWrite;
-        // SAFETY: the caller's range lies in this mapping, and the advice leaves its contents alone.
+        // SAFETY: the caller checked the bounds, and the advice does not change the contents.
         unsafe { madvise(self.pointer(range.start), range.len(), advice) }.is_ok()
     }
 }
 
 impl Drop for Mapped {
     fn drop(&mut self) {
-        // SAFETY: the range is this mapping's own, and no reference into it outlives its owner.
+        // SAFETY: this mapping owns the range, and no reference into it outlives its owner.
         let result = unsafe { munmap(self.base.as_ptr(), self.bytes) };
         debug_assert!(result.is_ok(), "unmapping a whole mapping cannot fail");
     }

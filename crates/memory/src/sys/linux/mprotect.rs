@@ -1,9 +1,11 @@
-//! Pages closed by `mprotect`, for kernels that refuse a userfaultfd. Each change of protection from
-//! one page to the next costs the kernel an area, and a process may have some 65 000 of them.
+//! Page protection with `mprotect`, the fallback where userfaultfd is unavailable. Each protection
+//! boundary between adjacent pages needs another virtual memory area (VMA), and a process may have
+//! about 65,000 of them.
 //!
-//! So a page may be shut here although the view has it open. When areas run short, a whole stretch of
-//! pages is shut, which makes one area of it. Whoever touches such a page faults, and the view opens it
-//! again without asking the protocol ([`AccessControl::remap`]).
+//! When VMAs run short, a whole chunk of pages is made inaccessible, which merges it into one VMA.
+//! The hardware protection can therefore be stricter than the view's access table. The next access
+//! to such a page faults, and the view restores it without calling the protocol
+//! ([`AccessControl::remap`]).
 
 #![allow(unsafe_code)]
 
@@ -20,12 +22,12 @@ use super::{AppMapping, Mapped, map_twice, read_write};
 use crate::sys::{AccessControl, Memory};
 use crate::view::{Access, FixedAddresses};
 
-/// What is shut at once when areas run short.
+/// Size of the chunk that is made inaccessible when VMAs run short.
 const CHUNK_BYTES: usize = 128 << 20;
-/// The areas that a process may have, unless the kernel says otherwise.
+/// The default of `vm.max_map_count`, used if the actual value cannot be read.
 const DEFAULT_MAX_MAP_COUNT: usize = 65_530;
 
-/// See the module's text.
+/// The `mprotect` page protection backend.
 pub(super) struct Mprotect {
     app: AppMapping,
     alias: Mapped,
@@ -33,12 +35,13 @@ pub(super) struct Mprotect {
     vmas: Mutex<VmaBudget>,
 }
 
-/// How many areas each stretch of the program's mapping may have. Neighbours that became alike again are
-/// counted twice: then a stretch is shut for nothing, which costs one fault.
+/// Upper bound on the number of VMAs in each chunk of the application mapping. VMAs that the kernel
+/// has merged again are still counted, so a chunk may be revoked needlessly, at the cost of one
+/// fault.
 struct VmaBudget {
     chunks: Vec<usize>,
     total: usize,
-    /// The rest is for other views, and for whatever else the process maps.
+    /// This view's share of the VMA limit. The rest is left for other views and mappings.
     max_total: usize,
 }
 
@@ -53,7 +56,7 @@ impl VmaBudget {
         }
     }
 
-    /// All of `range` gets one protection.
+    /// Updates the estimates after all of `range` was given the same protection.
     fn record_change(&mut self, range: &Range<usize>) {
         let first = range.start / CHUNK_BYTES;
         for (index, vmas) in self.chunks.iter_mut().enumerate().skip(first) {
@@ -68,7 +71,7 @@ impl VmaBudget {
         }
     }
 
-    /// The stretch that has the most of them.
+    /// Returns the byte range of the chunk with the most VMAs.
     fn most_fragmented(&self) -> Range<usize> {
         let chunks = self.chunks.iter().enumerate();
         let most_fragmented = chunks.max_by_key(|(_, vmas)| **vmas);
@@ -88,8 +91,8 @@ impl Mprotect {
         })
     }
 
-    /// Changes the protection of `range`; shuts others first if there would be too many areas. Returns
-    /// the number of system calls.
+    /// Changes the protection of `range`, first revoking fragmented chunks if the VMA budget would
+    /// be exceeded. Returns the number of system calls.
     fn set(&self, range: Range<usize>, access: Access) -> Result<u64, Errno> {
         let mut vmas = self.vmas.lock().unwrap_or_else(PoisonError::into_inner);
         let mut calls = 1;
@@ -104,7 +107,7 @@ impl Mprotect {
         }
         let mut result = self.protect(range.clone(), access);
         if result == Err(Errno::NOMEM) && vmas.total > 0 {
-            // Others of the process need as many.
+            // Other mappings have used up the VMA limit. Merge the whole view and retry.
             self.protect(0..self.bytes, Access::None)?;
             vmas.record_change(&(0..usize::MAX));
             result = self.protect(range.clone(), access);
@@ -122,8 +125,8 @@ impl Mprotect {
         };
         for mapped in self.app.mapped_ranges(range) {
             let start = self.app.pointer(mapped.start);
-            // SAFETY: the range lies in this mapping; protection changes no byte, and who touches what
-            // is closed is made to wait by the fault's handler.
+            // SAFETY: the range is within this mapping, and `mprotect` changes no data. A thread
+            // that accesses a protected page blocks in the fault handler.
             unsafe { mprotect(start, mapped.len(), flags) }?;
         }
         Ok(())
@@ -157,7 +160,7 @@ impl AccessControl for Mprotect {
     }
 
     fn discard(&self, range: Range<usize>) -> bool {
-        // SAFETY: the range lies in the mapping, and the caller gives its contents up.
+        // SAFETY: the range is within the mapping, and the caller no longer needs its contents.
         unsafe { self.alias.remove(range) }.is_ok()
     }
 }

@@ -1,5 +1,5 @@
-//! Page faults that the kernel does not serve come to the faulting thread as signals. The handler
-//! asks whether the address is one of ours; if not, it does what would have been done without it.
+//! `SIGSEGV` and `SIGBUS` handler for page faults. It offers each fault to a callback, and forwards
+//! the faults that are outside any view to the previously installed handler.
 
 #![allow(unsafe_code)]
 
@@ -16,12 +16,12 @@ use rustix::mm::{MapFlags, MprotectFlags, mprotect};
 use super::{Mapped, anonymous, read_write};
 use crate::sys::{FaultCallback, Memory, Trap};
 
-/// What runs in the thread that has a signal.
+/// A signal handler with the `SA_SIGINFO` signature.
 type Handler = extern "C" fn(c_int, *mut siginfo_t, *mut c_void);
 
-/// Who is asked.
+/// The callback that resolves page faults.
 static CALLBACK: OnceLock<FaultCallback> = OnceLock::new();
-/// What handled each signal before.
+/// The action that was installed for `SIGSEGV` before this module's handler.
 static PREVIOUS_SIGSEGV: OnceLock<sigaction> = OnceLock::new();
 static PREVIOUS_SIGBUS: OnceLock<sigaction> = OnceLock::new();
 
@@ -36,14 +36,14 @@ fn install(signal: c_int, previous: &OnceLock<sigaction>) -> io::Result<()> {
     if previous.get().is_some() {
         return Ok(());
     }
-    // Kept before the handler can run, which needs it.
+    // Save the previous action first, because the handler needs it as soon as it is installed.
     let old = swap_action(signal, None)?;
     previous.get_or_init(|| old);
     swap_action(signal, Some(&action_for(on_fault))).map(drop)
 }
 
-/// Runs `handler` on the thread's alternate stack. Not deferred: the protocol runs in the handler, and a fault
-/// of its own must not hang.
+/// Returns an action that runs `handler` on the thread's alternate stack. It sets `SA_NODEFER`
+/// because the protocol runs inside the handler, and a nested fault must not hang.
 pub(super) fn action_for(handler: Handler) -> sigaction {
     let mut action = default_action();
     action.sa_sigaction = handler as usize;
@@ -52,39 +52,39 @@ pub(super) fn action_for(handler: Handler) -> sigaction {
 }
 
 fn default_action() -> sigaction {
-    // SAFETY: all fields are plain numbers, or an optional function; zero is SIG_DFL.
+    // SAFETY: all fields are integers or an optional function pointer, and zero means `SIG_DFL`.
     unsafe { mem::zeroed() }
 }
 
-/// Sets what handles `signal`, if anything is given; returns what did so before.
+/// Installs `action` for `signal`, if given, and returns the previous action.
 pub(super) fn swap_action(signal: c_int, action: Option<&sigaction>) -> io::Result<sigaction> {
     let mut old = default_action();
     let new = action.map_or(ptr::null(), ptr::from_ref);
-    // SAFETY: both point to actions, or `new` to nothing, which sets nothing.
+    // SAFETY: `old` is a valid action. `new` is valid or null, and null changes nothing.
     match unsafe { sigaction(signal, new, &mut old) } {
         0 => Ok(old),
         _ => Err(io::Error::last_os_error()),
     }
 }
 
-/// Runs in the thread that faulted, on its alternate stack if it has one.
+/// The signal handler. It runs in the faulting thread, on its alternate stack if it has one.
 extern "C" fn on_fault(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
-    // SAFETY: only tells where this thread's error number is.
+    // SAFETY: `__errno_location` has no preconditions.
     let errno = unsafe { libc::__errno_location() };
-    // SAFETY: it is this thread's own, at an address that stays.
+    // SAFETY: the pointer refers to this thread's `errno`, whose address is stable.
     let saved_errno = unsafe { errno.read() };
-    // SAFETY: the kernel passes what SA_SIGINFO promises.
+    // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`.
     let siginfo = unsafe { &*info };
     if !try_handle(signal, siginfo, context) {
         forward_signal(signal, info, context);
     }
-    // SAFETY: as above.
+    // SAFETY: the pointer refers to this thread's `errno`.
     unsafe { errno.write(saved_errno) };
 }
 
 fn try_handle(signal: c_int, info: &siginfo_t, context: *mut c_void) -> bool {
     let trap = match (signal, info.si_code) {
-        // SEGV_MAPERR and SEGV_ACCERR; others are of no page, and what somebody sent is no fault.
+        // `SEGV_MAPERR` and `SEGV_ACCERR`. Other codes, such as from `kill`, are not page faults.
         (libc::SIGSEGV, 1 | 2) => Trap::Segv,
         (libc::SIGBUS, libc::BUS_ADRERR) => Trap::Bus,
         _ => return false,
@@ -92,21 +92,21 @@ fn try_handle(signal: c_int, info: &siginfo_t, context: *mut c_void) -> bool {
     let Some(callback) = CALLBACK.get() else {
         return false;
     };
-    // SAFETY: faults at addresses carry one.
+    // SAFETY: `si_addr` is valid for the signal codes matched above.
     let address = unsafe { info.si_addr() }.addr();
     callback(trap, address, is_store(context.cast()))
 }
 
-/// Whether the access was a store: bit 1 of the page fault's error code.
+/// Returns whether the access was a store, from bit 1 of the page fault error code.
 #[cfg(target_arch = "x86_64")]
 fn is_store(context: *mut ucontext_t) -> Option<bool> {
-    // SAFETY: the kernel passes the thread's registers.
+    // SAFETY: the kernel passes the thread's saved registers.
     let registers = unsafe { &(*context).uc_mcontext.gregs };
     Some(registers[libc::REG_ERR as usize] & 1 << 1 != 0)
 }
 
-/// Whether the access was a store: `WnR` of the exception syndrome, which is among the records
-/// behind the registers.
+/// Returns whether the access was a store, from the `WnR` bit of the exception syndrome. The
+/// syndrome is in one of the records that follow the saved registers.
 #[cfg(target_arch = "aarch64")]
 fn is_store(context: *mut ucontext_t) -> Option<bool> {
     const ESR_MAGIC: u32 = 0x4553_5201;
@@ -118,15 +118,15 @@ fn is_store(context: *mut ucontext_t) -> Option<bool> {
         .map_addr(|address| address.next_multiple_of(16))
         .cast::<u32>();
     loop {
-        // SAFETY: each record begins with its magic number; the last one is zero.
+        // SAFETY: each record starts with a magic number, which is zero for the terminator.
         let magic = unsafe { record.read() };
-        // SAFETY: its length follows.
+        // SAFETY: the record's length follows the magic number.
         let length = unsafe { record.wrapping_add(1).read() };
         if magic == 0 || length == 0 {
             return None;
         }
         if magic == ESR_MAGIC {
-            // SAFETY: the syndrome follows.
+            // SAFETY: in an ESR record, the syndrome follows the length.
             let syndrome = unsafe { record.wrapping_add(2).cast::<u64>().read_unaligned() };
             return Some(syndrome & WRITE_NOT_READ != 0);
         }
@@ -134,13 +134,13 @@ fn is_store(context: *mut ucontext_t) -> Option<bool> {
     }
 }
 
-/// Elsewhere nobody tells.
+/// The access type is unknown on other architectures.
 #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
 fn is_store(_context: *mut ucontext_t) -> Option<bool> {
     None
 }
 
-/// Does what would have been done without this handler.
+/// Forwards a signal to the previously installed handler, or applies the default action.
 fn forward_signal(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
     let previous = match signal {
         libc::SIGSEGV => PREVIOUS_SIGSEGV.get(),
@@ -148,39 +148,39 @@ fn forward_signal(signal: c_int, info: *mut siginfo_t, context: *mut c_void) {
     };
     let handler = previous.map_or(libc::SIG_DFL, |action| action.sa_sigaction);
     if handler == libc::SIG_DFL || handler == libc::SIG_IGN {
-        // The instruction faults again and ends the process, as the kernel does even where such a
-        // fault is ignored.
+        // Restore the default action, so that the retried instruction kills the process. The kernel
+        // does the same for a fault whose signal is ignored.
         let _ = swap_action(signal, Some(&default_action()));
-        // SAFETY: the kernel passes what SA_SIGINFO promises.
+        // SAFETY: with `SA_SIGINFO`, the kernel passes a valid `siginfo_t`.
         let code = unsafe { (*info).si_code };
         if code <= 0 && handler == libc::SIG_DFL {
-            // Somebody sent it, and no instruction will repeat it.
-            // SAFETY: raises a signal in this thread.
+            // The signal was sent by a process, so no instruction will raise it again.
+            // SAFETY: `raise` only sends a signal to this thread.
             unsafe { libc::raise(signal) };
         }
     } else if previous.is_some_and(|action| action.sa_flags & libc::SA_SIGINFO != 0) {
-        // SAFETY: who installed it with this flag gave a function of this type.
+        // SAFETY: a handler that was installed with `SA_SIGINFO` has this signature.
         let handler = unsafe { mem::transmute::<usize, Handler>(handler) };
         handler(signal, info, context);
     } else {
-        // SAFETY: who installed it without the flag gave a function of this type.
+        // SAFETY: a handler that was installed without `SA_SIGINFO` has this signature.
         let handler = unsafe { mem::transmute::<usize, extern "C" fn(c_int)>(handler) };
         handler(signal);
     }
 }
 
-/// A stack for the handlers of the thread that installed it, until it is dropped there. Its lowest
-/// page is closed, so that too deep a handler ends the process and damages nothing.
+/// An alternate signal stack, which must be dropped on the thread that installed it. Its lowest
+/// page is a guard page, so a stack overflow kills the process instead of corrupting memory.
 pub(crate) struct AlternateStack {
     previous: stack_t,
     _memory: Mapped,
 }
 
 impl AlternateStack {
-    /// Gives this thread an alternate stack of `bytes`, whole pages.
+    /// Installs an alternate stack for this thread. `bytes` must be a whole number of pages.
     pub(crate) fn install(bytes: usize) -> io::Result<Self> {
         let memory = anonymous(bytes + PAGE_BYTES, read_write(), MapFlags::STACK)?;
-        // SAFETY: the page is the lowest of a mapping that nobody uses yet.
+        // SAFETY: this is the first page of a new mapping that is not yet in use.
         unsafe { mprotect(memory.pointer(0), PAGE_BYTES, MprotectFlags::empty()) }?;
         let stack = stack_t {
             ss_sp: memory.base().as_ptr().wrapping_add(PAGE_BYTES).cast(),
@@ -199,19 +199,19 @@ impl Drop for AlternateStack {
         let result = swap_alternate_stack(&self.previous);
         assert!(
             result.is_ok(),
-            "a thread cannot give back the stack that it runs on"
+            "cannot remove the alternate signal stack while running on it"
         );
     }
 }
 
-/// Sets this thread's alternate stack; returns the one before.
+/// Sets this thread's alternate stack and returns the previous one.
 fn swap_alternate_stack(stack: &stack_t) -> io::Result<stack_t> {
     let mut previous = stack_t {
         ss_sp: ptr::null_mut(),
         ss_flags: libc::SS_DISABLE,
         ss_size: 0,
     };
-    // SAFETY: what is set is no stack, or memory that stays until another one is set.
+    // SAFETY: `stack` is either disabled or refers to memory that stays valid until it is replaced.
     match unsafe { libc::sigaltstack(stack, &mut previous) } {
         0 => Ok(previous),
         _ => Err(io::Error::last_os_error()),

@@ -1,5 +1,5 @@
-//! The floor under every page fault that a program serves itself: a trap, a handler that does
-//! nothing, and the return. For the laboratory.
+//! Benchmark baseline for user-level page fault handling: the cost of a trap, an empty signal
+//! handler and the return.
 
 #![allow(unsafe_code)]
 
@@ -15,18 +15,18 @@ use rustix::mm::{MapFlags, ProtFlags};
 use super::signals::{action_for, swap_action};
 use super::{Mapped, anonymous};
 
-/// Length of the one instruction that faults here.
+/// Length of the faulting instruction in [`TrapBaseline::trap`].
 const INSTRUCTION_BYTES: i64 = 2;
 
-/// A trap on a closed page, a handler that only returns behind the instruction, and the return. For
-/// the laboratory: while it exists it has `SIGSEGV` for itself, and nothing else may fault in the process.
+/// Triggers page faults whose handler only skips the faulting instruction, for benchmarks. It
+/// replaces the `SIGSEGV` handler until it is dropped, so nothing else in the process may fault.
 pub struct TrapBaseline {
     protected_page: Mapped,
     previous_action: sigaction,
 }
 
 impl TrapBaseline {
-    /// Refuses where the processor's instruction is not known.
+    /// Installs the signal handler. Fails on architectures other than x86-64.
     pub fn new() -> io::Result<Self> {
         if !cfg!(target_arch = "x86_64") {
             return Err(io::ErrorKind::Unsupported.into());
@@ -37,12 +37,13 @@ impl TrapBaseline {
         })
     }
 
-    /// One trap and its return.
+    /// Triggers one page fault and returns from it.
     #[inline]
     pub fn trap(&mut self) {
         let protected_page = self.protected_page.pointer(0);
         #[cfg(target_arch = "x86_64")]
-        // SAFETY: `mov al, [rdi]` of a closed page faults, and the handler skips its two bytes.
+        // SAFETY: `mov al, [rdi]` faults on the protected page, and the handler skips its two
+        // bytes.
         unsafe {
             asm!(".byte 0x8a, 0x07", in("rdi") protected_page, out("al") _, options(nostack));
         }
@@ -53,7 +54,7 @@ impl TrapBaseline {
 
 impl Drop for TrapBaseline {
     fn drop(&mut self) {
-        // What was there before is never refused.
+        // Restoring the previous action cannot fail.
         let _ = swap_action(libc::SIGSEGV, Some(&self.previous_action));
     }
 }
@@ -62,7 +63,7 @@ extern "C" fn skip(_signal: c_int, _info: *mut siginfo_t, context: *mut c_void) 
     #[cfg(target_arch = "x86_64")]
     {
         let context = context.cast::<libc::ucontext_t>();
-        // SAFETY: the kernel passes the thread's registers, and takes them back on return.
+        // SAFETY: the kernel passes the thread's saved registers, and restores them on return.
         let registers = unsafe { &mut (*context).uc_mcontext.gregs };
         registers[libc::REG_RIP as usize] += INSTRUCTION_BYTES;
     }

@@ -1,21 +1,23 @@
-//! Pages closed by a userfaultfd whose faults come to the faulting thread itself, as `SIGBUS`.
+//! Page protection with userfaultfd, configured to deliver faults to the faulting thread as
+//! `SIGBUS`.
 //!
 //! ```text
 //!            CONTINUE with WP                 WRITEPROTECT, mode 0
-//!   closed ───────────────────────► readable ─────────────────────► writable
+//!   unmapped ─────────────────────► readable ─────────────────────► writable
 //!     │ ▲                             │   ▲                           │
 //!     │ └────────── DONTNEED ─────────┘   └──── WRITEPROTECT, WP ─────┘
 //!     └──────────────────────── CONTINUE ─────────────────────────────▲
 //! ```
 //!
-//! `COPY` and `ZEROPAGE` open a page as well that the memfd does not have yet, and give it its bytes.
+//! `COPY` and `ZEROPAGE` fill and map a page that does not exist in the memfd yet.
 //!
-//! A closed page is one without an entry in the page table of the program's mapping. Its bytes stay
-//! in the memfd, so that a fault on it is MINOR; a page that was never filled raises MISSING.
-//! `CONTINUE` maps what the memfd has, which is therefore touched through the alias first.
+//! An inaccessible page has no page table entry in the application mapping. Its contents stay in
+//! the memfd, so an access raises a `MINOR` fault, or a `MISSING` fault if the page was never
+//! filled. `CONTINUE` only maps pages that exist in the memfd, so a missing page is first touched
+//! through the alias.
 //!
-//! The mapping is registered for one process alone (`UFFD_USER_MODE_ONLY`), which any user may do;
-//! a system call that touches what is closed gets `EFAULT`. Source: the kernel's
+//! The descriptor handles only user-mode faults (`UFFD_USER_MODE_ONLY`), which requires no
+//! privileges. A system call that accesses a protected page fails with `EFAULT`. See the kernel's
 //! `Documentation/admin-guide/mm/userfaultfd.rst` and `include/uapi/linux/userfaultfd.h`.
 
 #![allow(unsafe_code)]
@@ -96,7 +98,7 @@ struct Copy {
     source: u64,
     length: u64,
     mode: u64,
-    /// Answer: bytes copied, or an error's number, negative.
+    /// Output: the number of bytes copied, or a negated `errno`.
     copied: i64,
 }
 
@@ -105,11 +107,11 @@ struct Copy {
 struct Continue {
     range: UffdRange,
     mode: u64,
-    /// Answer: bytes mapped, or an error's number, negative.
+    /// Output: the number of bytes mapped, or a negated `errno`.
     mapped: i64,
 }
 
-/// See the module's text.
+/// The userfaultfd page protection backend.
 pub(super) struct Userfault {
     descriptor: OwnedFd,
     app: AppMapping,
@@ -120,7 +122,7 @@ pub(super) struct Userfault {
 impl Userfault {
     pub(super) fn new(bytes: usize, placement: Option<&FixedAddresses>) -> io::Result<Self> {
         let flags = USER_MODE_ONLY | UserfaultfdFlags::CLOEXEC | UserfaultfdFlags::NONBLOCK;
-        // SAFETY: what the descriptor can do to memory is done below, to our own mapping alone.
+        // SAFETY: the descriptor is private to this type and is only used on its own mapping.
         let descriptor = unsafe { userfaultfd(flags) }.map_err(with_call_name("userfaultfd"))?;
         let mut handshake = Handshake {
             api: API,
@@ -130,9 +132,9 @@ impl Userfault {
                 | FEATURE_WP_SHMEM,
             ioctls: 0,
         };
-        // SAFETY: this is the type of the argument, which the kernel reads and fills.
+        // SAFETY: the argument has the type that this ioctl reads and writes.
         let argument = unsafe { Updater::<UFFDIO_API, _>::new(&mut handshake) };
-        // SAFETY: the call only agrees on features.
+        // SAFETY: this ioctl only negotiates features.
         unsafe { ioctl(&descriptor, argument) }.map_err(with_call_name("UFFDIO_API"))?;
         let (app, alias) = map_twice(bytes, read_write(), placement)?;
         let backend = Self {
@@ -154,9 +156,9 @@ impl Userfault {
                 mode: REGISTER_MISSING | REGISTER_WP | REGISTER_MINOR,
                 ioctls: 0,
             };
-            // SAFETY: this is the type of the argument, which the kernel reads and fills.
+            // SAFETY: the argument has the type that this ioctl reads and writes.
             let argument = unsafe { Updater::<UFFDIO_REGISTER, _>::new(&mut register) };
-            // SAFETY: the range is our own mapping, which nobody knows yet.
+            // SAFETY: the range is this type's own mapping, which is not yet in use.
             unsafe { ioctl(&self.descriptor, argument) }?;
         }
         Ok(())
@@ -169,8 +171,8 @@ impl Userfault {
         }
     }
 
-    /// Maps the pages of `range`, which are closed; where `skip_mapped`, those that are not stay as
-    /// they are. Returns how many system calls that took.
+    /// Maps the unmapped pages of `range` with `UFFDIO_CONTINUE`. If `skip_mapped` is set, pages
+    /// that are already mapped are left unchanged. Returns the number of system calls.
     fn map_existing(&self, range: Range<usize>, mode: u64, skip_mapped: bool) -> io::Result<u64> {
         let (mut at, mut calls, mut touched) = (range.start, 0, None);
         while at < range.end {
@@ -179,17 +181,17 @@ impl Userfault {
                 mode,
                 mapped: 0,
             };
-            // SAFETY: this is the type of the argument, which the kernel reads and fills.
+            // SAFETY: the argument has the type that this ioctl reads and writes.
             let argument = unsafe { Updater::<UFFDIO_CONTINUE, _>::new(&mut page) };
-            // SAFETY: the range lies in our mapping, and gets the bytes that the memfd has.
+            // SAFETY: the range is within our mapping, and the ioctl maps existing memfd contents.
             let result = unsafe { ioctl(&self.descriptor, argument) };
             calls += 1;
             match result {
                 Ok(()) => break,
-                // A part was mapped; or nothing, because the mapping was just being changed.
+                // Partial progress, or none because the mapping was being changed concurrently.
                 Err(Errno::AGAIN) => at += usize::try_from(page.mapped).unwrap_or(0),
                 Err(Errno::EXIST) if skip_mapped => at += PAGE_BYTES,
-                // The memfd never had this page; now it has it, zeroed.
+                // The page does not exist in the memfd yet. Touching it allocates a zeroed page.
                 Err(Errno::FAULT) if touched != Some(at) => {
                     self.touch(at);
                     touched = Some(at);
@@ -200,21 +202,23 @@ impl Userfault {
         Ok(calls)
     }
 
-    /// Maps zeroed pages that stores are let into; returns how many bytes of them, and whether more can be.
+    /// Maps writable zeroed pages. Returns the number of bytes mapped and the result of the ioctl.
     fn map_zeros(&self, range: Range<usize>) -> (i64, Result<(), Errno>) {
         let mut pages = Continue {
             range: self.addresses(range),
             mode: 0,
             mapped: 0,
         };
-        // SAFETY: this is the type of the argument, which the kernel reads and fills.
+        // SAFETY: the argument has the type that this ioctl reads and writes.
         let argument = unsafe { Updater::<UFFDIO_ZEROPAGE, _>::new(&mut pages) };
-        // SAFETY: the range lies in our mapping, and pages that are there already are refused.
+        // SAFETY: the range is within our mapping, and the kernel refuses to replace existing
+        // pages.
         let result = unsafe { ioctl(&self.descriptor, argument) };
         (pages.mapped, result)
     }
 
-    /// Maps pages with these bytes; returns as [`map_zeros`](Self::map_zeros).
+    /// Maps pages filled with `bytes`. Returns the number of bytes mapped and the result of the
+    /// ioctl.
     fn map_copies(&self, range: Range<usize>, bytes: &[u8], mode: u64) -> (i64, Result<(), Errno>) {
         let UffdRange { start, length } = self.addresses(range);
         let mut pages = Copy {
@@ -224,26 +228,26 @@ impl Userfault {
             mode,
             copied: 0,
         };
-        // SAFETY: this is the type of the argument, which the kernel reads and fills.
+        // SAFETY: the argument has the type that this ioctl reads and writes.
         let argument = unsafe { Updater::<UFFDIO_COPY, _>::new(&mut pages) };
-        // SAFETY: the range lies in our mapping, and pages that are there already are refused; the
-        // kernel reads no more than `bytes`.
+        // SAFETY: the range is within our mapping, and the kernel refuses to replace existing
+        // pages. It reads no more than `bytes`.
         let result = unsafe { ioctl(&self.descriptor, argument) };
         (pages.copied, result)
     }
 
     fn touch(&self, at: usize) {
-        // SAFETY: the byte lies in the alias, whose bytes are reached by atomic accesses.
+        // SAFETY: the byte is within the alias, which is accessed atomically.
         let byte = unsafe { AtomicU8::from_ptr(self.alias.pointer(at).cast()) };
         byte.load(Ordering::Relaxed);
     }
 
-    /// The kernel takes the mark off and leaves the entries of the page table read-only, so that the
-    /// first store to each page would trap once more, into the kernel alone. All at once is cheaper.
+    /// Makes the page table entries of `range` writable with one call. Removing write protection
+    /// leaves them read-only, so the first store to each page would otherwise take a kernel fault.
     fn make_writable(&self, range: Range<usize>) {
         let start = self.app.pointer(range.start);
-        // SAFETY: the range lies in our mapping; no byte changes. Kernels before 5.14 do not know
-        // how, and pages that were taken from the mapping are passed over: those trap.
+        // SAFETY: the range is within our mapping, and no data changes. Errors are ignored: on
+        // kernels before 5.14, and for pages that were unmapped, the first store faults instead.
         let _ = unsafe { madvise(start, range.len(), Advice::LinuxPopulateWrite) };
     }
 
@@ -254,14 +258,14 @@ impl Userfault {
                 range: self.addresses(range.clone()),
                 mode,
             };
-            // SAFETY: this is the type of the argument, which the kernel reads.
+            // SAFETY: the argument has the type that this ioctl reads.
             let argument = unsafe { Updater::<UFFDIO_WRITEPROTECT, _>::new(&mut pages) };
-            // SAFETY: the range lies in our mapping; protection changes no byte.
+            // SAFETY: the range is within our mapping, and changing protection changes no data.
             let result = unsafe { ioctl(&self.descriptor, argument) };
             calls += 1;
             match result {
                 Ok(()) => return Ok(calls),
-                // The mapping was just being changed, so that nothing was done.
+                // The mapping was being changed concurrently, and the call had no effect.
                 Err(Errno::AGAIN) => {}
                 Err(error) => return Err(with_call_name("UFFDIO_WRITEPROTECT")(error)),
             }
@@ -282,8 +286,8 @@ impl AccessControl for Userfault {
         match (from, to) {
             (_, Access::None) => {
                 let start = self.app.pointer(range.start);
-                // SAFETY: the range lies in our mapping; of a shared one this drops the entries of
-                // the page table, and the bytes stay in the memfd.
+                // SAFETY: the range is within our mapping. For a shared mapping, this only drops
+                // the page table entries, and the contents stay in the memfd.
                 unsafe { madvise(start, range.len(), Advice::LinuxDontNeed) }?;
                 Ok(1)
             }
@@ -306,15 +310,15 @@ impl AccessControl for Userfault {
                 (Access::Write, true) => self.map_zeros(rest),
                 (Access::Write, false) => self.map_copies(rest, &bytes[done..], 0),
                 (Access::Read, false) => self.map_copies(rest, &bytes[done..], COPY_WP),
-                // The kernel has no way to do it at once.
+                // No single ioctl supports these combinations.
                 (Access::Read, true) | (Access::None, _) => break,
             };
             calls += 1;
             match result {
                 Ok(()) => done = range.len(),
-                // A part was mapped; or nothing, because the mapping was just being changed.
+                // Partial progress, or none because the mapping was being changed concurrently.
                 Err(Errno::AGAIN) => done += usize::try_from(mapped).unwrap_or(0),
-                // There is memory, or none left: the long way, whoever goes it will see.
+                // The page exists, or memory ran out. The caller's slow path handles both.
                 Err(_) => break,
             }
         }
@@ -327,7 +331,7 @@ impl AccessControl for Userfault {
             Access::Read => self.map_existing(range, CONTINUE_WP, true).map(drop),
             Access::Write => {
                 self.map_existing(range.clone(), 0, true)?;
-                // A page that was there may have kept a mark, if the kernel once stopped half-way.
+                // A mapped page may still be write-protected if an earlier call failed partway.
                 self.write_protect(range, 0).map(drop)
             }
         }
@@ -342,9 +346,9 @@ impl AccessControl for Userfault {
     fn unprotect_all(&self) -> io::Result<()> {
         for mapped in self.app.mapped_ranges(0..self.bytes) {
             let mut range = self.addresses(mapped);
-            // SAFETY: this is the type of the argument, which the kernel reads.
+            // SAFETY: the argument has the type that this ioctl reads.
             let argument = unsafe { Updater::<UFFDIO_UNREGISTER, _>::new(&mut range) };
-            // SAFETY: the range is our own mapping, which becomes an ordinary one.
+            // SAFETY: the range is our own mapping, which becomes an ordinary shared mapping.
             unsafe { ioctl(&self.descriptor, argument) }
                 .map_err(with_call_name("UFFDIO_UNREGISTER"))?;
         }
@@ -352,12 +356,12 @@ impl AccessControl for Userfault {
     }
 
     fn discard(&self, range: Range<usize>) -> bool {
-        // SAFETY: the range lies in the mapping, and the caller gives its contents up.
+        // SAFETY: the range is within the mapping, and the caller no longer needs its contents.
         unsafe { self.alias.remove(range) }.is_ok()
     }
 }
 
-/// Says which call failed, and keeps the kind of its failure.
+/// Returns a function that prefixes an error with the name of the failed call, keeping its kind.
 fn with_call_name(call: &'static str) -> impl Fn(Errno) -> io::Error {
     move |error| {
         let error = io::Error::from(error);

@@ -1,4 +1,4 @@
-//! Slices: who gets them, who does not, and when they come back.
+//! Tests of run-time borrow checking for slices, cells and atomic copies.
 
 use super::*;
 use crate::AccessError;
@@ -11,7 +11,7 @@ fn range(offset: u64, length: u64, kind: BorrowKind) -> BorrowedRange {
     }
 }
 
-/// An emulated view, all open.
+/// Returns an emulated view in which all pages are writable.
 fn writable_view() -> View {
     let mut view = emulated(bytes_in_pages(4));
     view.set_access(PageRange::new(PageNumber(0), 4), Access::Write)
@@ -93,7 +93,7 @@ fn cell_is_atomic_and_excludes_slices() {
     assert_eq!(sum.compare_exchange(-1200, 8), Ok(-1200));
     assert_eq!((sum.swap(9), sum.load()), (8, 9));
     assert!(handle.slice::<u8>(15, 2).is_err() && handle.slice_mut::<u8>(8, 1).is_err());
-    assert!(handle.cell::<u32>(12).is_err(), "of another size");
+    assert!(handle.cell::<u32>(12).is_err(), "different size");
     assert!(handle.cell::<u64>(12).is_err(), "not aligned");
     drop(sum);
     assert!(handle.slice_mut::<u8>(8, 8).is_ok());
@@ -158,7 +158,7 @@ fn applying_diff_to_borrowed_emulated_page_panics() {
     builder.push_cache_line(PageNumber(0), 0, 1, &[0; 64]);
     let diffs = builder.finish();
     let diff = diffs.pages().next().unwrap();
-    assert_panics("is lent", || view.apply(&diff));
+    assert_panics("is borrowed", || view.apply(&diff));
 }
 
 #[test]
@@ -184,14 +184,14 @@ fn atomic_copies_may_race_but_exclude_slices() {
         Err(AccessError::AlreadyBorrowed { .. })
     ));
     assert!(handle.store_from(0, &[7; 8]).is_ok());
-    // The same word: its other bytes would be stored again.
+    // These bytes share a word with the slice, and the copy would rewrite the whole word.
     assert!(matches!(
         handle.store_from(9, &[7; 2]),
         Err(AccessError::AlreadyBorrowed { .. })
     ));
     drop(slice);
 
-    // Two numbers that change together are never seen apart, if they are one word.
+    // Two numbers within one word are always updated atomically.
     handle.store_from(64, &[0; 8]).unwrap();
     std::thread::scope(|scope| {
         scope.spawn(|| {

@@ -1,4 +1,4 @@
-//! From the program's first touch to the protocol and back.
+//! End-to-end tests of page fault handling.
 
 use std::io::{IoSlice, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::AsRawFd as _;
@@ -12,15 +12,15 @@ use rustix::io::Errno;
 
 use super::*;
 
-/// The simplest protocol there is: page `n` is full of `n`, and is opened as it was wanted, together
-/// with the pages behind it that belong to one run.
+/// A minimal protocol. On a fault, it fills each page `n` of the surrounding block with the byte
+/// `n` and grants the required access.
 pub(super) struct Station {
     pub(super) view: Mutex<View>,
     faults: Mutex<Vec<(u32, Access)>>,
     block_pages: u32,
 }
 
-/// What the view calls; it does not keep the station.
+/// Fault handler that holds only a weak reference to its station.
 struct StationHandler(Weak<Station>);
 
 impl FaultHandler for StationHandler {
@@ -47,7 +47,7 @@ impl FaultHandler for StationHandler {
             }
             view.set_access(range, required).unwrap();
         }
-        // What the callback leaves behind must not be seen by the program.
+        // Clobber `errno`. The application must not observe this.
         let _ = rustix::io::read(std::fs::File::open("/").unwrap(), &mut [0]);
     }
 }
@@ -70,7 +70,7 @@ impl Station {
         self.view.lock().unwrap().set_access(range, access).unwrap();
     }
 
-    /// Has the next store to `page` ask.
+    /// Write-protects `page`, so that the next store faults.
     fn protect(&self, page: u32) {
         let mut view = self.view.lock().unwrap();
         if view.access(PageNumber(page)) == Access::Write {
@@ -93,7 +93,7 @@ pub(super) fn stations(block_pages: u32) -> Vec<Arc<Station>> {
     views.map(|view| Station::new(view, block_pages)).collect()
 }
 
-/// Runs `program` by every mechanism, where page faults are served.
+/// Runs `program` with fault handling enabled, once for each hardware mechanism.
 fn for_each_mechanism(block_pages: u32, program: impl Fn(&Station, &ViewHandle)) {
     for station in stations(block_pages) {
         let handle = station.handle();
@@ -101,7 +101,7 @@ fn for_each_mechanism(block_pages: u32, program: impl Fn(&Station, &ViewHandle))
     }
 }
 
-/// Whether each byte of `page` is `value`, by the program's side.
+/// Returns whether every byte of `page` equals `value` in the application mapping.
 fn is_full_of(handle: &ViewHandle, page: u64, value: u8) -> bool {
     let slice = handle.slice::<u8>(page * 4096, 4096).unwrap();
     slice.iter().all(|&byte| byte == value)
@@ -195,9 +195,9 @@ fn page_unmapped_by_kernel_is_remapped_without_handler() {
 fn errno_is_preserved_across_fault() {
     for_each_mechanism(1, |station, handle| {
         let slice = handle.slice::<u8>(4096, 1).unwrap();
-        // SAFETY: only tells where this thread's error number is.
+        // SAFETY: `__errno_location` has no preconditions.
         let errno = unsafe { libc::__errno_location() };
-        // SAFETY: it is this thread's own.
+        // SAFETY: the pointer refers to this thread's `errno`.
         unsafe { errno.write(77) };
         let byte = slice[0];
         // SAFETY: as above.
@@ -228,7 +228,7 @@ fn file_and_socket_io_works_on_protected_pages() {
         file.read_exact_at(&mut target, length as u64 + 2).unwrap();
         assert!(target[..] == last[..]);
 
-        // A datagram that cannot be stored is lost.
+        // The kernel drops a datagram that it cannot copy out, so a retry would not help here.
         let (one, other) = UnixDatagram::pair().unwrap();
         let source = handle.slice::<u8>(50 * 4096 + 5, length).unwrap();
         let mut target = handle.slice_mut::<u8>(57 * 4096 + 5, length - 5).unwrap();
@@ -246,7 +246,7 @@ fn invalid_buffer_still_fails_with_efault() {
         let invalid_address = std::ptr::without_provenance_mut(16);
         let result = match descriptor == writer.as_raw_fd() {
             true => {
-                // SAFETY: the kernel refuses the address.
+                // SAFETY: the kernel rejects the address with `EFAULT`.
                 unsafe { libc::write(descriptor, invalid_address, 8) }
             }
             false => {
@@ -311,7 +311,7 @@ fn threads_fault_concurrently_in_several_views() {
     }
 }
 
-/// Never answers, until it is told to.
+/// Fault handler that blocks until the test releases it.
 #[derive(Default)]
 struct BlockingHandler {
     entered: Mutex<bool>,
@@ -380,7 +380,7 @@ fn view_can_be_dropped_during_concurrent_faults() {
             });
             wait.recv().unwrap();
             (0..round % 50 * 20).for_each(|_| std::hint::spin_loop());
-            // The last reference may be the one that a callback holds.
+            // A running fault handler may now hold the last reference to the station.
             drop(station);
             programs
                 .into_iter()

@@ -1,4 +1,4 @@
-//! Views at addresses that the program has chosen: what C programs have.
+//! Tests of views at fixed addresses, as used by C programs.
 
 use std::ptr::with_exposed_provenance_mut;
 use std::sync::Mutex;
@@ -7,10 +7,10 @@ use super::*;
 use crate::with_fault_stack;
 
 const PAGE: u64 = PAGE_BYTES as u64;
-/// No process has anything there by itself.
+/// An address at which a process normally has no mapping.
 const ADDRESS: usize = 0x1357_0000_0000;
 
-/// Opens each page that is touched.
+/// Fault handler that grants every requested access.
 struct GrantingHandler(Arc<Mutex<View>>);
 
 impl FaultHandler for GrantingHandler {
@@ -31,10 +31,10 @@ fn segments_are_mapped_at_requested_addresses() {
     {
         let address = ADDRESS + (index << 30);
         let segments = vec![2 * PAGE..4 * PAGE, 6 * PAGE..8 * PAGE];
-        // SAFETY: nothing is mapped there, and nobody else uses these addresses.
+        // SAFETY: nothing is mapped at these addresses, and no other test uses them.
         let addresses = unsafe { FixedAddresses::new(address, 2 * PAGE, segments) };
         let Ok(view) = View::reserve_at(8 * PAGE, Some(mechanism), Some(&addresses)) else {
-            // `native_views` says which one this machine lacks.
+            // `native_views` reports unavailable mechanisms.
             continue;
         };
         let view = Arc::new(Mutex::new(view));
@@ -44,7 +44,7 @@ fn segments_are_mapped_at_requested_addresses() {
         with_fault_stack(|| {
             for (page, value) in values {
                 let pointer = with_exposed_provenance_mut::<u64>(address + page * PAGE_BYTES);
-                // SAFETY: the page lies in a part, and is opened when it is touched.
+                // SAFETY: the page is within a segment, and the fault handler makes it writable.
                 unsafe { pointer.write_volatile(value) };
             }
         })
@@ -56,7 +56,7 @@ fn segments_are_mapped_at_requested_addresses() {
             assert_eq!(
                 bytes[..8],
                 value.to_le_bytes(),
-                "page {page} by {mechanism}"
+                "page {page} with {mechanism}"
             );
         }
         assert_eq!(view.access(PageNumber(4)), Access::None);

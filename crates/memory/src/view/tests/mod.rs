@@ -1,5 +1,5 @@
-//! The rules of a view, one example each, by every mechanism that this machine has. What needs page
-//! faults is in [`faults`], what ends the process in [`subprocess`].
+//! Unit tests for views, run with every available protection mechanism. Tests that need page faults
+//! are in [`faults`], and tests that kill the process are in [`subprocess`].
 
 mod borrows;
 #[cfg(all(target_os = "linux", not(miri)))]
@@ -19,14 +19,14 @@ use crate::testing::assert_panics;
 
 const PAGES: u64 = 64;
 
-/// A view of each mechanism that works here.
+/// Returns one view for each available mechanism.
 fn views(bytes: u64) -> Vec<View> {
     let mut views = native_views(bytes);
     views.push(emulated(bytes));
     views
 }
 
-/// A view of each mechanism that faults; says which one this machine lacks.
+/// Returns one view for each available hardware mechanism, and reports the others as skipped.
 fn native_views(bytes: u64) -> Vec<View> {
     if cfg!(any(not(target_os = "linux"), miri)) {
         return Vec::new();
@@ -37,7 +37,10 @@ fn native_views(bytes: u64) -> Vec<View> {
         let report_skip = |error: &Error| {
             let reason = std::error::Error::source(error).map(ToString::to_string);
             let reason = reason.unwrap_or_default();
-            plurix_skip::skip("page-faults", format!("no view by {mechanism}: {reason}"));
+            plurix_skip::skip(
+                "page-faults",
+                format!("{mechanism} is unavailable: {reason}"),
+            );
         };
         view.inspect_err(report_skip).ok()
     });
@@ -52,7 +55,7 @@ fn bytes_in_pages(pages: u64) -> u64 {
     pages * PAGE_BYTES as u64
 }
 
-/// Fills a page and opens it.
+/// Fills a page and sets its access level.
 fn fill_page(view: &mut View, page: u32, bytes: Option<&PageBytes>, access: Access) {
     view.fill(PageNumber(page), bytes);
     view.set_access(PageNumber(page).into(), access).unwrap();
@@ -70,7 +73,7 @@ fn page_of(view: &View, page: u32) -> PageBytes {
     bytes
 }
 
-/// Whether each byte of pages 3 to 18 is the number of its page, by the program's side.
+/// Returns whether every byte of pages 3 to 18 equals its page number in the application mapping.
 fn is_numbered(view: &View) -> bool {
     let handle = view.handle();
     let slice = handle.slice::<u8>(3 * 4096, 16 * 4096).unwrap();
@@ -78,7 +81,7 @@ fn is_numbered(view: &View) -> bool {
     bytes.all(|(at, byte)| usize::from(*byte) == 3 + at / 4096)
 }
 
-/// Stores by the program's side.
+/// Writes `bytes` through the application mapping.
 fn store(view: &View, offset: u64, bytes: &[u8]) {
     let handle = view.handle();
     let mut slice = handle.slice_mut::<u8>(offset, bytes.len()).unwrap();
@@ -107,7 +110,7 @@ fn new_view_is_page_rounded_and_inaccessible() {
 }
 
 #[test]
-#[cfg_attr(miri, ignore = "there is no address space to spare")]
+#[cfg_attr(miri, ignore = "needs too much address space")]
 fn terabyte_view_is_allocated_lazily() {
     for mut view in native_views(1 << 40) {
         let last = (view.len() / 4096 - 1) as u32;
@@ -134,7 +137,7 @@ fn best_mechanism_is_selected_by_default() {
 #[test]
 fn warm_cache_leaves_page_unchanged() {
     for mut view in views(bytes_in_pages(PAGES)) {
-        // One that never had memory, and one that has bytes from before.
+        // Page 0 was never allocated, and page 1 has old contents.
         fill_page(&mut view, 1, Some(&[7; PAGE_BYTES]), Access::Read);
         view.set_access(PageNumber(1).into(), Access::None).unwrap();
         for (page, before) in [(0, 0), (1, 7)] {
@@ -162,7 +165,7 @@ fn scattered_pages_are_write_protected_in_one_call() {
         view.set_access(range, Access::Read).unwrap();
         assert!(view.system_calls() - before <= 1, "{}", view.mechanism());
         assert!(range.pages().all(|page| view.access(page) == Access::Read));
-        // A page between that is closed stays out of it.
+        // Repeat with an inaccessible page in the middle of the range.
         view.set_access(PageNumber(3).into(), Access::Write)
             .unwrap();
         view.set_access(PageNumber(5).into(), Access::Write)
@@ -311,7 +314,7 @@ fn fill_and_map_handles_allocated_and_unallocated_pages() {
                 assert_eq!(page_of(&view, 5)[7..9], [1, 2]);
             }
             view.set_access(range, Access::None).unwrap();
-            // Then some pages have memory, of which one was never filled.
+            // Leave some pages allocated for the next round, including one that was never filled.
             view.discard(PageRange::new(PageNumber(4), 1 + round as u32 % 6));
             view.set_access(PageNumber(7).into(), Access::Read).unwrap();
             view.set_access(PageNumber(7).into(), Access::None).unwrap();
@@ -344,7 +347,7 @@ fn diffs_from_two_stations_merge_in_one_page() {
             view.set_access(PageNumber(4).into(), Access::Write)
                 .unwrap();
         }
-        // Different bytes of one word, and a whole line.
+        // Write different bytes of one word, and a whole cache line.
         store(&home, 4 * 4096 + 8, &[2]);
         store(&other, 4 * 4096 + 9, &[3, 4]);
         store(&other, 4 * 4096 + 4032, &[5; 64]);
@@ -360,7 +363,7 @@ fn diffs_from_two_stations_merge_in_one_page() {
         home.set_access(PageNumber(4).into(), Access::Read).unwrap();
         let home_diff = diff_of(&mut home, 4);
         let changed: usize = home_diff.pages().map(|page| page.changed_bytes()).sum();
-        assert_eq!(changed, 1, "bytes of others must not come back as ours");
+        assert_eq!(changed, 1, "remote changes must not appear in a local diff");
         other.apply(&home_diff.pages().next().unwrap());
 
         let mut expected = [1; PAGE_BYTES];
@@ -396,7 +399,7 @@ fn pooled_buffers_are_not_reused_while_referenced() {
             view.set_access(range, Access::None).unwrap();
         }
         assert!(retained.iter().all(|(copy, bytes)| copy == bytes));
-        // They may outlive the view.
+        // Copies may outlive the view.
         drop(view);
         assert!(retained.iter().all(|(copy, bytes)| copy == bytes));
     }
@@ -425,17 +428,15 @@ fn precondition_violations_panic_with_message() {
     let (page, range) = (PageNumber(0), PageRange::new(PageNumber(0), 2));
     let [mut readable, mut twin] = [4096; 2].map(emulated);
     fill_page(&mut readable, 0, None, Access::Read);
-    assert_panics("is open", || readable.fill(page, None));
+    assert_panics("is accessible", || readable.fill(page, None));
     twin.create_twin(page);
     assert_panics("has a twin", || twin.fill(page, None));
     twin.set_access(page.into(), Access::Write).unwrap();
     assert_panics("protect it first", || diff_of(&mut twin, 0));
-    assert_panics("leave the view", || {
-        readable.set_access(range, Access::Read)
-    });
+    assert_panics("out of bounds", || readable.set_access(range, Access::Read));
     let mut large = emulated(bytes_in_pages(PAGES));
     let one_page = [0; PAGE_BYTES];
-    assert_panics("have other bytes", || {
+    assert_panics("data length", || {
         large.fill_and_map(range, &one_page, Access::Read)
     });
 }

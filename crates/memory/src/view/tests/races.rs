@@ -1,5 +1,5 @@
-//! The protocol at work in a page while the program is at work in it, by accesses that a test alone
-//! may make: no reference stands for bytes that both touch.
+//! Tests in which the protocol and the application access a page concurrently. They use raw
+//! pointers, so that no reference covers the contended bytes.
 
 use std::sync::atomic::AtomicBool;
 use std::thread;
@@ -7,11 +7,11 @@ use std::thread;
 use super::faults::stations;
 use super::*;
 
-/// Increments the byte at `at` of the program's side.
+/// Increments the byte at offset `at` of the application mapping.
 fn increment(handle: &ViewHandle, at: usize) {
     let byte = handle.raw_pointer(at);
-    // SAFETY: the byte lies in the view, which lives as long as the handle; no reference stands for
-    // it, and this thread alone stores to it.
+    // SAFETY: the byte is in the view, which the handle keeps alive. No reference covers it, and
+    // only this thread writes it.
     let old = unsafe { byte.read_volatile() };
     // SAFETY: as above.
     unsafe { byte.write_volatile(old.wrapping_add(1)) };
@@ -38,7 +38,7 @@ fn no_store_is_lost_between_write_protect_and_copy() {
                 with_fault_stack(work).unwrap()
             });
             for _ in 0..PROTECTIONS {
-                // Not under the lock, which the handler wants.
+                // Wait without holding the view's lock, which the fault handler needs.
                 while shared.access(PageNumber(1)) < Access::Write {
                     thread::yield_now();
                 }
@@ -52,7 +52,7 @@ fn no_store_is_lost_between_write_protect_and_copy() {
                 } else {
                     mirror.fill(PageNumber(1), Some(&before));
                 }
-                assert!(page_of(&view, 1) == before, "a store passed the protection");
+                assert!(page_of(&view, 1) == before, "a protected page was modified");
                 view.create_twin(PageNumber(1));
             }
             stop.store(true, Ordering::Relaxed);
@@ -71,7 +71,7 @@ fn no_store_is_lost_between_write_protect_and_copy() {
             "{} lost a store",
             view.mechanism()
         );
-        assert!(page_of(&mirror, 1) == expected, "a difference lost a store");
+        assert!(page_of(&mirror, 1) == expected, "a diff lost a store");
     }
 }
 
@@ -87,7 +87,7 @@ fn applying_diff_preserves_concurrent_adjacent_stores() {
             fill_page(&mut view, 0, None, Access::Write);
             let stop = AtomicBool::new(false);
             let passes = thread::scope(|scope| {
-                // Odd bytes of the first word are the program's, the others come from elsewhere.
+                // The application writes the odd bytes of the first word, and diffs write the rest.
                 let program = scope.spawn(|| {
                     let mut passes = 0_usize;
                     while !stop.load(Ordering::Relaxed) {

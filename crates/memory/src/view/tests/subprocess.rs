@@ -1,5 +1,5 @@
-//! What ends a process, or uses up what it has, each in a process of its own: this test program,
-//! run again for one test that is ignored otherwise.
+//! Tests that kill the process or exhaust its resources. Each one re-executes the test binary to
+//! run a scenario through an otherwise ignored test.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, Output, Stdio};
@@ -9,13 +9,13 @@ use super::*;
 
 const SCENARIO_VARIABLE: &str = "PLURIX_VIEW_SCENE";
 
-/// Plays `scenario` in a process of its own.
+/// Runs `scenario` in a child process.
 fn run_scenario(scenario: &str) -> Output {
     let program = std::env::current_exe().unwrap();
     let mut command = Command::new(program);
     command.args([
         "--exact",
-        "view::tests::deaths::scenario_entry_point",
+        "view::tests::subprocess::scenario_entry_point",
         "--ignored",
         "--nocapture",
     ]);
@@ -34,24 +34,24 @@ fn stderr_of(output: &Output) -> String {
 }
 
 #[test]
-#[ignore = "the tests below run it, in a process of its own"]
+#[ignore = "run in a child process by the tests below"]
 fn scenario_entry_point() {
     match std::env::var(SCENARIO_VARIABLE).as_deref() {
-        Ok("foreign segment") => with_view(|| read_byte(16)),
-        Ok("foreign bus") => with_view(read_past_end_of_file),
+        Ok("unrelated sigsegv") => with_view(|| read_byte(16)),
+        Ok("unrelated sigbus") => with_view(read_past_end_of_file),
         Ok("overflow") => with_view(|| assert!(recurse(1) > 0)),
-        Ok("nobody to ask") => {
+        Ok("no handler") => {
             let view = native_views(4096).remove(0);
             view.handle().slice::<u8>(0, 1).unwrap().to_vec();
         }
         Ok("panic") => panic_in_the_callback(),
         Ok("many views") => many_views(),
         Ok("many mappings") => many_mappings(),
-        other => panic!("no scene {other:?}"),
+        other => panic!("unknown scenario {other:?}"),
     }
 }
 
-/// Runs `f` once faults are caught, and shown to be.
+/// Runs `f` after verifying that page fault handling is active.
 fn with_view(f: fn()) {
     let stations = stations(1);
     with_fault_stack(|| {
@@ -64,7 +64,7 @@ fn with_view(f: fn()) {
 }
 
 fn read_byte(address: usize) {
-    // SAFETY: there is nothing; this is to end the process.
+    // SAFETY: none. This invalid read is meant to kill the process.
     unsafe { std::ptr::with_exposed_provenance::<u8>(address).read_volatile() };
 }
 
@@ -78,7 +78,7 @@ fn read_past_end_of_file() {
     std::hint::black_box(byte);
 }
 
-#[expect(unconditional_recursion, reason = "it is to overflow the stack")]
+#[expect(unconditional_recursion, reason = "overflows the stack deliberately")]
 fn recurse(depth: u64) -> u64 {
     let frame = std::hint::black_box([depth; 100]);
     recurse(frame[3] + 1) + frame[5]
@@ -88,7 +88,7 @@ struct PanickingHandler;
 
 impl FaultHandler for PanickingHandler {
     fn fault(&self, _page: PageNumber, _required: Access) {
-        panic!("on purpose");
+        panic!("deliberate panic");
     }
 }
 
@@ -108,16 +108,16 @@ fn many_views() {
     assert!(new().set_fault_handler(Arc::new(PanickingHandler)).is_ok());
 }
 
-/// Asks nobody: what is not open stays shut.
+/// Panics on any fault, because spurious faults must be resolved without the protocol.
 struct UnreachableHandler;
 
 impl FaultHandler for UnreachableHandler {
     fn fault(&self, page: PageNumber, _required: Access) {
-        panic!("{page} is open");
+        panic!("unexpected fault on accessible page {page}");
     }
 }
 
-/// Every other page of 600 MiB is open, which would take more mappings than there may be.
+/// Makes every other page of 600 MiB accessible, which would exceed `vm.max_map_count`.
 fn many_mappings() {
     const PAGES: u32 = 150 << 10;
     let mut view = View::reserve(bytes_in_pages(PAGES.into()), Some(Mechanism::Mprotect)).unwrap();
@@ -143,15 +143,15 @@ fn many_mappings() {
         }
     };
     with_fault_stack(access_pages).unwrap();
-    // There are some left for others.
+    // Enough VMAs must remain for other mappings.
     let others: Result<Vec<_>, _> = (0..100).map(|_| View::reserve(4096, None)).collect();
     assert_eq!(others.unwrap().len(), 100);
 }
 
 #[test]
 fn faults_outside_views_still_kill_process() {
-    assert_eq!(signal_of("foreign segment"), Some(libc::SIGSEGV));
-    assert_eq!(signal_of("foreign bus"), Some(libc::SIGBUS));
+    assert_eq!(signal_of("unrelated sigsegv"), Some(libc::SIGSEGV));
+    assert_eq!(signal_of("unrelated sigbus"), Some(libc::SIGBUS));
 }
 
 #[test]
@@ -163,7 +163,7 @@ fn stack_overflow_is_still_reported() {
 
 #[test]
 fn fault_without_handler_kills_process() {
-    let signal = signal_of("nobody to ask");
+    let signal = signal_of("no handler");
     assert!([Some(libc::SIGBUS), Some(libc::SIGSEGV)].contains(&signal));
 }
 
@@ -171,7 +171,7 @@ fn fault_without_handler_kills_process() {
 fn panic_in_fault_handler_aborts_process() {
     let output = run_scenario("panic");
     assert_eq!(output.status.signal(), Some(libc::SIGABRT));
-    assert!(stderr_of(&output).contains("the handler of a page fault panicked"));
+    assert!(stderr_of(&output).contains("page fault handler panicked"));
 }
 
 #[test]

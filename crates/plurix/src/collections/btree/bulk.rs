@@ -1,4 +1,4 @@
-//! Operations on many entries of a map at once.
+//! Bulk operations on a B+-tree: extend, clear and destroy.
 
 use std::cmp::Ordering;
 
@@ -13,8 +13,9 @@ use crate::plain::Plain;
 use crate::transaction::Transaction;
 
 impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
-    /// Inserts what `entries` yields. Entries in rising order behind all that are there, as of a sorted
-    /// input into an empty map, are appended without a search, and fill the leaves.
+    /// Inserts every entry of `entries`. Ascending keys that are greater than all existing keys are
+    /// appended without a search and fill the leaves completely, which makes loading sorted input
+    /// fast.
     pub fn extend<'q>(
         self,
         tx: &mut Transaction<'_>,
@@ -37,7 +38,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ok(())
     }
 
-    /// Where in the last leaf `key` belongs if it is behind all keys.
+    /// Returns the position of `key` in the last leaf if `key` is greater than all existing keys.
     fn append_position(
         self,
         tx: &Transaction<'_>,
@@ -65,10 +66,10 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ok(())
     }
 
-    /// Frees the map with all its entries; what the values point to stays. O(n).
+    /// Frees the map and its entries, but not the memory that the values point to. O(n).
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
         self.free_all(tx)?;
-        // A handle that is left over somewhere is told that there is no map any more.
+        // Clear the fingerprint so that using a stale handle fails.
         *tx.get_mut(self.root_info_ptr())? = RootInfo::new_zeroed();
         tx.free(self.inner()).or_corrupt(WHAT)
     }
@@ -79,8 +80,8 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     }
 }
 
-/// Frees a node and all below it. `separator` is the key above that leads to it, whose memory its first
-/// entry may share.
+/// Frees a subtree. `separator` is the ancestor key that leads to the subtree, and may share memory
+/// with the subtree's first key.
 fn free_tree<K: OrderedKey, V: Plain>(
     tx: &mut Transaction<'_>,
     offset: u64,
@@ -93,7 +94,7 @@ fn free_tree<K: OrderedKey, V: Plain>(
     let node = Branch::<K>::new(offset);
     let head = *node.header(tx, level)?;
     let children = node.entries(tx, &head, 0)?;
-    // The node goes first: of one that is met twice, the second time tells.
+    // Free the node before its children, so that a second visit is detected as corruption.
     node.free(tx)?;
     free_tree::<K, V>(tx, head.link, level - 1, separator)?;
     for (key, child) in children {

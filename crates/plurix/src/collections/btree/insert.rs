@@ -1,4 +1,4 @@
-//! Adding entries, and splitting nodes that are full.
+//! B+-tree insertion and node splitting.
 
 use super::node::{Branch, Node, Position};
 use super::path::{Descent, Path};
@@ -9,7 +9,7 @@ use crate::plain::Plain;
 use crate::transaction::Transaction;
 
 impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
-    /// Makes `value` the value of `key`; returns the one before.
+    /// Sets the value of `key` and returns the previous value.
     pub fn insert(
         self,
         tx: &mut Transaction<'_>,
@@ -31,8 +31,8 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         }
     }
 
-    /// Makes `value` the value of `key` without reading the one before, so that of many who set the
-    /// same key at once none runs again; returns whether there was one.
+    /// Sets the value of `key` without reading the previous value, so concurrent updates of the
+    /// same key do not conflict. Returns whether the key existed.
     pub fn set(self, tx: &mut Transaction<'_>, key: K::Query<'_>, value: V) -> Result<bool> {
         let (path, position) = self.locate(tx, key)?;
         match position {
@@ -49,7 +49,8 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         }
     }
 
-    /// The value of `key`, to be changed in place; `make` makes one if there is none.
+    /// Returns the value of `key` for modification in place, first inserting the result of `make`
+    /// if the key is absent.
     ///
     /// ```
     /// # use plurix::collections::HeapBTreeMap;
@@ -78,7 +79,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         self.get_mut(tx, key)?.or_corrupt(WHAT)
     }
 
-    /// The way to the leaf of `key`, and where it is in it.
+    /// Returns the path to the leaf for `key`, and the key's position in that leaf.
     pub(super) fn locate(
         self,
         tx: &Transaction<'_>,
@@ -90,8 +91,8 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ok((path, position))
     }
 
-    /// Adds an entry that is not there, at `position` of the path's leaf; returns whether the leaf had
-    /// room, so that the path is still the way to it.
+    /// Inserts a new entry at `position` in the path's leaf. Returns false if the leaf was split,
+    /// which invalidates the path.
     pub(super) fn add(
         self,
         tx: &mut Transaction<'_>,
@@ -108,7 +109,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
             leaf.insert(tx, position, entry)?;
             return Ok(true);
         }
-        // Behind the last entry of all, more will follow: what is there stays together.
+        // An append suggests sequential insertion, so leave the leaf full instead of halving it.
         let at_end = position == head.count() && path.is_last::<K>(tx)?;
         let from = if at_end { position } else { head.count() / 2 };
         let mut moved = leaf.entries(tx, &head, from)?;
@@ -125,7 +126,8 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ok(false)
     }
 
-    /// Adds a child behind the one that the path goes to, level by level as long as nodes are full.
+    /// Inserts `child` after the path's child in the parent node, splitting full ancestors as
+    /// needed.
     fn add_child(
         self,
         tx: &mut Transaction<'_>,
@@ -155,7 +157,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         self.add_root(tx, path, added)
     }
 
-    /// Puts a new root above the old one and the node that was split from it.
+    /// Creates a new root above the old root and its new sibling.
     fn add_root(self, tx: &mut Transaction<'_>, path: &Path, child: (K, u64)) -> Result<()> {
         let level = path.root_level + 1;
         if usize::from(level) >= LEVELS_MAX {
@@ -169,7 +171,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     }
 }
 
-/// Puts an entry among those that are moved to a new node.
+/// Inserts an entry into the list of entries that are moving to a new node.
 fn insert_moved<E>(moved: &mut Vec<E>, position: usize, entry: E) -> Result<()> {
     if position > moved.len() {
         return Err(corrupt(WHAT));

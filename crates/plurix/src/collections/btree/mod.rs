@@ -1,19 +1,20 @@
-//! An ordered map: a B+-tree, whose inner nodes change only when nodes are split or merged (Bayer and
-//! McCreight, "Organization and Maintenance of Large Ordered Indexes", 1972; Comer, "The Ubiquitous
-//! B-Tree", 1979).
+//! An ordered map, implemented as a B+-tree whose inner nodes change only on splits and merges
+//! (Bayer and McCreight, "Organization and Maintenance of Large Ordered Indexes", 1972; Comer, "The
+//! Ubiquitous B-Tree", 1979).
 //!
 //! ```text
-//!  header, line 0: fingerprint, root, level of the root
-//!  header, lines 1..9: how many entries were added less removed, by arena
+//!  header, cache line 0:     fingerprint, root, level of the root
+//!  header, cache lines 1..9: entries added minus entries removed, striped by arena
 //!
 //!            inner node: keys, children
 //!            /         |          \
 //!        leaf ──link──► leaf ──link──► leaf: keys, values
 //! ```
 //!
-//! A key in an inner node is a copy of the first key that its child had when it was made. Keys that have
-//! memory of their own, as strings do, share it with this copy; if such a key is removed from its leaf,
-//! the copy in the inner node keeps the memory until it goes itself. A copy is told by its bytes.
+//! A separator key in an inner node is a copy of the first key that its child had when the child
+//! was created. A key that owns heap memory, such as a string, shares that memory with its
+//! separator copy. If the key is removed from its leaf, the separator owns the memory until it is
+//! removed too. Copies are recognized by bytewise equality.
 
 mod bulk;
 mod insert;
@@ -32,9 +33,9 @@ use crate::transaction::Transaction;
 use node::Node;
 
 const WHAT: &str = "ordered map";
-/// Levels of a tree; it has far fewer nodes than this allows.
+/// Maximum height of a tree, which is far more than any heap can fill.
 const LEVELS_MAX: usize = 16;
-/// Counters of entries, on a line each: stations with other arenas touch other ones.
+/// Number of entry counters. Each has its own cache line, so that different arenas do not conflict.
 const STRIPES: usize = 8;
 
 #[crate::plain]
@@ -44,7 +45,7 @@ struct Inner {
     counts: [[u64; 8]; STRIPES],
 }
 
-/// The header's first line.
+/// The first cache line of the header.
 #[crate::plain]
 struct RootInfo {
     fingerprint: u64,
@@ -54,20 +55,21 @@ struct RootInfo {
 }
 
 handle!(
-    /// An ordered map in the heap: a B+-tree.
+    /// An ordered map in the heap, implemented as a B+-tree.
     ///
     /// | operation | cost | reads | writes |
     /// |---|---|---|---|
-    /// | [`get`](HeapBTreeMap::get), [`contains`](HeapBTreeMap::contains) | O(log n) | header, a node of each level, the value but for `contains` | |
-    /// | [`get_mut`](HeapBTreeMap::get_mut), [`set`](HeapBTreeMap::set) of a key that is there | O(log n) | the same; the value but for `set` | the value |
-    /// | [`insert`](HeapBTreeMap::insert), [`remove`](HeapBTreeMap::remove) | O(log n) | the same | the leaf's first line, key, value; a count |
-    /// | [`range`](HeapBTreeMap::range), n entries | O(log n + n) | the leaves' keys and values | |
-    /// | [`len`](HeapBTreeMap::len) | O(1) | counts, of which there are eight | |
+    /// | [`get`](HeapBTreeMap::get), [`contains`](HeapBTreeMap::contains) | O(log n) | header, one node per level; `get` also reads the value | |
+    /// | [`get_mut`](HeapBTreeMap::get_mut), [`set`](HeapBTreeMap::set) of an existing key | O(log n) | header, one node per level; `get_mut` also reads the value | the value |
+    /// | [`insert`](HeapBTreeMap::insert), [`remove`](HeapBTreeMap::remove) | O(log n) | as for `get` | the leaf's header, key, value; one counter |
+    /// | [`range`](HeapBTreeMap::range), k entries | O(log n + k) | the leaves' keys and values | |
+    /// | [`len`](HeapBTreeMap::len) | O(1) | all eight counters | |
     ///
-    /// So who changes a value conflicts with those alone who read or change a value in the same line;
-    /// searches do not read it. Who adds or removes a key conflicts with all who search in its leaf,
-    /// which has some 50 keys, and a hundred times less often with others, where the leaf is split or
-    /// merged. `len` conflicts with whoever adds or removes any key.
+    /// Updating a value conflicts only with transactions that access a value in the same cache
+    /// line, because searches do not read values. Inserting or removing a key conflicts with every
+    /// search of the same leaf, which holds about 50 keys. About one in a hundred such operations
+    /// splits or merges a leaf and also conflicts with other searches. `len` conflicts with every
+    /// insertion and removal.
     ///
     /// ```
     /// use plurix::collections::HeapBTreeMap;
@@ -96,7 +98,7 @@ handle!(
 );
 
 impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
-    /// An empty map.
+    /// Creates an empty map.
     pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
         let root = Node::<K, V>::create(tx, 0, 0, &[])?;
         let anchor = RootInfo {
@@ -115,11 +117,12 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         )
     }
 
-    /// How many entries there are. O(1), but it conflicts with whoever adds or removes one.
+    /// Returns the number of entries. This is O(1), but conflicts with every insertion and removal.
     ///
     /// # Errors
-    /// [`LayoutMismatch`](crate::ErrorKind::LayoutMismatch) if this is no map from `K` to `V`,
-    /// [`Corrupt`](crate::ErrorKind::Corrupt) if it is damaged, and as [`Transaction::get`].
+    /// [`LayoutMismatch`](crate::ErrorKind::LayoutMismatch) if this is not a map from `K` to `V`,
+    /// [`Corrupt`](crate::ErrorKind::Corrupt) if the map is corrupt, and the errors of
+    /// [`Transaction::get`].
     pub fn len(self, tx: &Transaction<'_>) -> Result<u64> {
         self.root_info(tx)?;
         let mut sum = 0u64;
@@ -129,19 +132,19 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ok(sum)
     }
 
-    /// Whether there are no entries. Reads the first leaf, not the counts.
+    /// Returns whether the map is empty. Reads the first leaf, not the counters.
     pub fn is_empty(self, tx: &Transaction<'_>) -> Result<bool> {
         Ok(self.first(tx)?.is_none())
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`.
     #[inline]
     pub fn get<'t>(self, tx: &'t Transaction<'_>, key: K::Query<'_>) -> Result<Option<&'t V>> {
         let value = self.value_ptr(tx, key)?;
         value.map(|at| tx.get(at).or_corrupt(WHAT)).transpose()
     }
 
-    /// The value of `key`, to be changed in place.
+    /// Returns the value of `key` for modification in place.
     pub fn get_mut<'t>(
         self,
         tx: &'t mut Transaction<'_>,
@@ -151,12 +154,13 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         value.map(|at| tx.get_mut(at).or_corrupt(WHAT)).transpose()
     }
 
-    /// Whether `key` is there. Does not read its value.
+    /// Returns whether the map contains `key`, without reading its value.
     pub fn contains(self, tx: &Transaction<'_>, key: K::Query<'_>) -> Result<bool> {
         Ok(self.value_ptr(tx, key)?.is_some())
     }
 
-    /// Where the value of `key` is until the transaction, or another one, adds or removes a key.
+    /// Returns a pointer to the value of `key`, valid until any transaction inserts or removes a
+    /// key.
     fn value_ptr(self, tx: &Transaction<'_>, key: K::Query<'_>) -> Result<Option<Ptr<V>>> {
         let leaf = self.find_leaf(tx, key)?;
         let head = leaf.header(tx, 0)?;
@@ -166,12 +170,12 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         }
     }
 
-    /// The first entry.
+    /// Returns the entry with the smallest key.
     pub fn first<'t>(self, tx: &'t Transaction<'_>) -> Result<Option<(&'t K, &'t V)>> {
         self.iter(tx)?.next().transpose()
     }
 
-    /// The last entry.
+    /// Returns the entry with the largest key.
     pub fn last<'t>(self, tx: &'t Transaction<'_>) -> Result<Option<(&'t K, &'t V)>> {
         self.iter(tx)?.next_back().transpose()
     }
@@ -192,7 +196,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ptr::at(self.0.saturating_add(within as u64))
     }
 
-    /// Counts entries that were added, or removed if it is negative.
+    /// Adds `delta` to this station's entry counter.
     fn adjust_len(self, tx: &mut Transaction<'_>, delta: i64) -> Result<()> {
         let count = tx.get_mut(self.count_ptr(tx.start.arena % STRIPES))?;
         *count = count.wrapping_add_signed(delta);
@@ -200,7 +204,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     }
 }
 
-/// Whether two keys are one, which shares its memory.
+/// Whether two keys are bytewise copies and therefore share any heap memory that they own.
 fn is_same_key<K: OrderedKey>(a: &K, b: &K) -> bool {
     a.as_bytes() == b.as_bytes()
 }

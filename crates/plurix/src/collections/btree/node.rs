@@ -1,14 +1,15 @@
-//! A node: up to 50 entries in slots, and a line that says in which order they are. Leaves hold keys
-//! and values, inner nodes hold keys and children.
+//! B+-tree nodes. A node has up to 50 unsorted slots and a permutation that gives their key order.
+//! Leaves hold keys and values; inner nodes hold keys and children.
 //!
 //! ```text
-//!  line 0:  link, check, level, how many, order of slots     whoever adds or removes writes this
-//!  then     keys, by slot                                    searches read line 0 and these
-//!  then     values, by slot, from a new line on              whoever changes a value writes here
+//!  cache line 0:  link, magic, level, count, permutation    written by insertions and removals
+//!  then           keys, by slot                             searches read the header and the keys
+//!  then           values, by slot, cache-line aligned       written by value updates
 //! ```
 //!
-//! An entry that is added takes any free slot, so a few bytes of the order move and no entry does
-//! (Mao, Kohler and Morris, "Cache Craftiness for Fast Multicore Key-Value Storage", EuroSys 2012).
+//! A new entry takes any free slot, so an insertion moves only a few bytes of the permutation and
+//! no entries (Mao, Kohler and Morris, "Cache Craftiness for Fast Multicore Key-Value Storage",
+//! EuroSys 2012).
 
 use std::cmp::Ordering;
 use std::marker::PhantomData;
@@ -21,26 +22,26 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// Slots that the order has room for.
+/// Maximum number of slots, limited by the size of the permutation.
 const SLOTS_MAX: usize = 50;
-/// A node is no longer than this if it then has so many slots: a size class of the allocator, and a
-/// page. One of larger entries is as long as it must be.
+/// Preferred node sizes as (bytes, minimum slots): an allocator size class, then a page. The first
+/// size that fits its minimum number of slots is used. Nodes with larger entries grow as needed.
 const SIZES: [(usize, usize); 2] = [(1344, 16), (4096, 8)];
-/// Slots of a node of the largest entries.
+/// Number of slots when the entries are too large for the preferred sizes.
 const SLOTS_MIN: usize = 8;
 
-/// The first line of a node.
+/// The first cache line of a node.
 #[crate::plain]
 #[repr(C, align(64))]
 pub(super) struct NodeHeader {
-    /// Of a leaf, the next one; of an inner node, the child for what is before its first key.
+    /// In a leaf, the next leaf. In an inner node, the child for keys less than the first key.
     pub(super) link: u64,
-    /// Tells a node from what else may be there.
+    /// Identifies this memory as a node with the expected key and value types.
     magic: u32,
-    /// Zero of leaves.
+    /// Height above the leaves, which are at level zero.
     level: u8,
     count: u8,
-    /// The slots of the entries in order.
+    /// The permutation: slot indices in key order.
     order: [u8; SLOTS_MAX],
 }
 
@@ -49,12 +50,12 @@ impl NodeHeader {
         usize::from(self.count)
     }
 
-    /// The slots that have entries, in order.
+    /// The occupied slots, in key order.
     fn slots(&self) -> &[u8] {
         &self.order[..self.count().min(SLOTS_MAX)]
     }
 
-    /// The first slot that has none.
+    /// The first unoccupied slot.
     fn free_slot(&self) -> usize {
         let slots = self.slots().iter();
         let bits = slots.map(|slot| 1u64.checked_shl((*slot).into()).unwrap_or(0));
@@ -62,7 +63,7 @@ impl NodeHeader {
     }
 }
 
-/// A node at an offset; of an inner one, `V` is the offset of a child.
+/// A typed pointer to a node. In an inner node, `V` is the offset of a child.
 #[derive(Clone, Copy)]
 pub(super) struct Node<K, V> {
     pub(super) offset: u64,
@@ -72,13 +73,13 @@ pub(super) struct Node<K, V> {
 /// An inner node.
 pub(super) type Branch<K> = Node<K, u64>;
 
-/// Where a key is among a node's entries, or where it would be.
+/// The position of a key in a node (`Ok`), or the position at which to insert it (`Err`).
 pub(super) type Position = std::result::Result<usize, usize>;
 
 impl<K: OrderedKey, V: Plain> Node<K, V> {
-    /// How many entries a node has at most.
+    /// Maximum number of entries in a node.
     pub(super) const SLOTS: usize = {
-        assert!(size_of::<K>() > 0 && size_of::<V>() > 0, "it has bytes");
+        assert!(size_of::<K>() > 0 && size_of::<V>() > 0, "zero-sized type");
         assert!(align_of::<K>() <= LINE_BYTES && align_of::<V>() <= LINE_BYTES);
         let (mut found, mut size) = (0, 0);
         while size < SIZES.len() && found == 0 {
@@ -93,10 +94,10 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         }
         if found == 0 { SLOTS_MIN } else { found }
     };
-    /// Where its values begin.
+    /// Offset of the values within a node, in bytes.
     const VALUES_OFFSET: usize =
         LINE_BYTES + (Self::SLOTS * size_of::<K>()).next_multiple_of(LINE_BYTES);
-    /// Its length.
+    /// Size of a node, in bytes.
     const BYTES: usize = Self::bytes_of(Self::SLOTS);
     const MAGIC: u32 = (<K as Plain>::LAYOUT.0 ^ <V as Plain>::LAYOUT.0.rotate_left(7)) as u32 | 1;
 
@@ -110,12 +111,12 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         Self { offset, entry }
     }
 
-    /// How many nodes a heap can hold.
+    /// Upper bound on the number of nodes in the heap.
     pub(super) fn count_max(tx: &Transaction<'_>) -> u64 {
         blocks::blocks_max(tx, Self::BYTES)
     }
 
-    /// Makes a node.
+    /// Allocates a node that contains `entries`.
     pub(super) fn create(
         tx: &mut Transaction<'_>,
         level: u8,
@@ -144,12 +145,12 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     }
 
     pub(super) fn free(self, tx: &mut Transaction<'_>) -> Result<()> {
-        // What still leads here is told that there is no node any more.
+        // Clear the magic so that a dangling link is detected.
         self.header_mut(tx)?.magic = 0;
         blocks::free(tx, self.offset, Self::BYTES, WHAT)
     }
 
-    /// Its first line, once that is seen to be one of a node of this level.
+    /// Returns the header after validating that this is a node at `level`.
     #[inline]
     pub(super) fn header<'t>(self, tx: &'t Transaction<'_>, level: u8) -> Result<&'t NodeHeader> {
         let head = tx
@@ -163,12 +164,11 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         }
     }
 
-    /// Its first line, to be changed.
     pub(super) fn header_mut<'t>(self, tx: &'t mut Transaction<'_>) -> Result<&'t mut NodeHeader> {
         tx.get_mut(Ptr::at(self.offset)).or_corrupt(WHAT)
     }
 
-    /// The slot of entry `position`.
+    /// Returns the slot of the entry at `position`.
     #[inline]
     fn slot(head: &NodeHeader, position: usize) -> Result<usize> {
         match head.slots().get(position) {
@@ -189,12 +189,12 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         at.map(Ptr::at).or_corrupt(WHAT)
     }
 
-    /// Where the value of entry `position` is.
+    /// Returns a pointer to the value of the entry at `position`.
     pub(super) fn value(self, head: &NodeHeader, position: usize) -> Result<Ptr<V>> {
         self.value_at(Self::slot(head, position)?)
     }
 
-    /// The key of entry `position`.
+    /// Returns the key of the entry at `position`.
     pub(super) fn key<'t>(
         self,
         tx: &'t Transaction<'_>,
@@ -205,7 +205,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         tx.get(key).or_corrupt(WHAT)
     }
 
-    /// Entry `position`, copied.
+    /// Returns a copy of the entry at `position`.
     pub(super) fn entry(
         self,
         tx: &Transaction<'_>,
@@ -216,7 +216,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         Ok((*self.key(tx, head, position)?, value))
     }
 
-    /// Entries from `from` on, copied.
+    /// Returns copies of the entries from position `from` onward.
     pub(super) fn entries(
         self,
         tx: &Transaction<'_>,
@@ -228,7 +228,8 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
             .collect()
     }
 
-    /// Where `query` is. All keys are read as one: who changes one of them writes line 0, too.
+    /// Binary search for `query`. Reading all keys as one slice adds no conflicts, because any
+    /// transaction that changes a key also writes the header.
     #[inline]
     pub(super) fn search(
         self,
@@ -251,7 +252,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         Ok(Err(low))
     }
 
-    /// Adds an entry at `position`, for which there is room.
+    /// Inserts an entry at `position`. The node must not be full.
     pub(super) fn insert(
         self,
         tx: &mut Transaction<'_>,
@@ -270,7 +271,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         tx.set(self.value_at(slot)?, value).or_corrupt(WHAT)
     }
 
-    /// Removes entry `position`, which is there.
+    /// Removes the entry at `position`, which must exist.
     pub(super) fn remove(self, tx: &mut Transaction<'_>, position: usize) -> Result<()> {
         let head = self.header_mut(tx)?;
         let count = head.count();
@@ -282,7 +283,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         Ok(())
     }
 
-    /// Removes all entries from `from` on.
+    /// Removes all entries from position `from` onward.
     pub(super) fn truncate(self, tx: &mut Transaction<'_>, from: usize) -> Result<()> {
         let head = self.header_mut(tx)?;
         head.count = head.count.min(from as u8);
@@ -291,7 +292,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
 }
 
 impl<K: OrderedKey> Branch<K> {
-    /// Child `index`, of one more than there are keys.
+    /// Returns child `index`. An inner node has one more child than it has keys.
     #[inline]
     pub(super) fn child(
         self,

@@ -1,4 +1,4 @@
-//! The way from the root to a leaf.
+//! Root-to-leaf paths in a B+-tree.
 
 use super::node::{Branch, Node, Position};
 use super::{HeapBTreeMap, LEVELS_MAX, WHAT};
@@ -7,16 +7,15 @@ use crate::error::{OrCorrupt as _, Result};
 use crate::plain::Plain;
 use crate::transaction::Transaction;
 
-/// A node for each level from the root to a leaf, and which child follows.
+/// A root-to-leaf path: the node at each level and the child taken from it.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Path {
-    /// By level; of the leaf, 0 stands for a child.
+    /// (node offset, child index) for each level. The leaf's child index is 0.
     nodes: [(u64, usize); LEVELS_MAX],
-    /// The root's level.
     pub(super) root_level: u8,
 }
 
-/// Which child of each node to go to.
+/// Which child to follow at each node.
 #[derive(Clone, Copy)]
 pub(super) enum Descent<Q> {
     First,
@@ -33,12 +32,12 @@ impl Path {
         self.node(0)
     }
 
-    /// The child that follows the node of `level`.
+    /// Index of the child taken from the node at `level`.
     pub(super) fn child(&self, level: u8) -> usize {
         self.nodes[usize::from(level)].1
     }
 
-    /// Whether the leaf is the last one, as far as the nodes above know.
+    /// Whether the path takes the last child at every level.
     pub(super) fn is_last<K: OrderedKey>(&self, tx: &Transaction<'_>) -> Result<bool> {
         for level in 1..=self.root_level {
             let head = self.node::<K, u64>(level).header(tx, level)?;
@@ -49,7 +48,7 @@ impl Path {
         Ok(true)
     }
 
-    /// The key that everything in the leaf is at or behind; `None` for the first leaf.
+    /// Returns the separator key that is the leaf's lower bound, or `None` for the first leaf.
     pub(super) fn separator<K: OrderedKey>(&self, tx: &Transaction<'_>) -> Result<Option<K>> {
         for level in 1..=self.root_level {
             if let Some(entry) = self.child(level).checked_sub(1) {
@@ -61,7 +60,7 @@ impl Path {
         Ok(None)
     }
 
-    /// The way to the leaf before; `None` if this is the first one.
+    /// Returns the path to the previous leaf, or `None` for the first leaf.
     pub(super) fn previous_leaf<K: OrderedKey>(
         mut self,
         tx: &Transaction<'_>,
@@ -78,7 +77,7 @@ impl Path {
         Ok(None)
     }
 
-    /// Goes on from `node` of `level` to a leaf.
+    /// Extends the path from `node`, which is at `level`, down to a leaf.
     fn descend<K: OrderedKey>(
         &mut self,
         tx: &Transaction<'_>,
@@ -102,7 +101,7 @@ impl Path {
     }
 }
 
-/// The child for a key that was searched among those of an inner node.
+/// Converts the result of a search in an inner node to the index of the child to follow.
 #[inline]
 fn child_index(position: Position) -> usize {
     match position {
@@ -112,7 +111,7 @@ fn child_index(position: Position) -> usize {
 }
 
 impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
-    /// The leaf in which `query` is, if it is anywhere.
+    /// Returns the only leaf that can contain `query`.
     #[inline]
     pub(super) fn find_leaf(self, tx: &Transaction<'_>, query: K::Query<'_>) -> Result<Node<K, V>> {
         let (mut node, root_level) = self.root(tx)?;
@@ -124,7 +123,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ok(Node::new(node))
     }
 
-    /// The way to a leaf.
+    /// Returns the path to the leaf that `descent` selects.
     pub(super) fn path(self, tx: &Transaction<'_>, descent: Descent<K::Query<'_>>) -> Result<Path> {
         let (root, root_level) = self.root(tx)?;
         let mut path = Path {
@@ -135,7 +134,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ok(path)
     }
 
-    /// The root and its level.
+    /// Returns the root's offset and level.
     #[inline]
     pub(super) fn root(self, tx: &Transaction<'_>) -> Result<(u64, u8)> {
         let anchor = self.root_info(tx)?;

@@ -1,4 +1,4 @@
-//! Iterating over the entries, or a range of them, from either end.
+//! Double-ended iteration over a range of B+-tree entries.
 
 use std::cmp::Ordering;
 use std::marker::PhantomData;
@@ -12,36 +12,37 @@ use crate::error::{OrCorrupt as _, Result};
 use crate::plain::Plain;
 use crate::transaction::Transaction;
 
-/// Entries of a [`HeapBTreeMap`] in order; made by [`HeapBTreeMap::range`] and
-/// [`HeapBTreeMap::iter`]. After an error it ends.
+/// An iterator over the entries of a [`HeapBTreeMap`] in key order, created by
+/// [`HeapBTreeMap::range`] and [`HeapBTreeMap::iter`]. It ends after the first error.
 #[derive(Debug)]
 pub struct BTreeRange<'t, 's, K: OrderedKey, V: Plain> {
     tx: &'t Transaction<'s>,
     cursors: Option<Cursors>,
-    /// More leaves than these are in no heap.
+    /// Upper bound on the remaining leaves, used to detect cycles.
     leaves_left: u64,
     entry: PhantomData<fn() -> (K, V)>,
 }
 
-/// What is left of a range: at least one entry.
+/// The two ends of the remaining range, which contains at least one entry.
 #[derive(Debug)]
 struct Cursors {
-    /// The leaf of the first entry, and where it is there.
+    /// Leaf and position of the first entry.
     front: (u64, usize),
-    /// The way to the leaf of the last entry.
+    /// Path to the leaf of the last entry.
     back: Path,
-    /// Behind that entry.
+    /// One past the position of the last entry in its leaf.
     end: usize,
 }
 
 impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
-    /// All entries, in order of their keys; from the last on with [`rev`](Iterator::rev).
+    /// Iterates over all entries in key order. Use [`rev`](Iterator::rev) for descending order.
     pub fn iter<'t, 's>(self, tx: &'t Transaction<'s>) -> Result<BTreeRange<'t, 's, K, V>> {
         let all: (Bound<K::Query<'_>>, _) = (Bound::Unbounded, Bound::Unbounded);
         self.range(tx, all)
     }
 
-    /// The entries whose keys are in `range`, in order; from the last on with [`rev`](Iterator::rev).
+    /// Iterates in key order over the entries whose keys are in `range`. Use [`rev`](Iterator::rev)
+    /// for descending order.
     ///
     /// ```
     /// # use plurix::collections::HeapBTreeMap;
@@ -87,7 +88,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
 }
 
 impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
-    /// The first entry at or behind a bound.
+    /// Finds the first entry that satisfies a lower bound.
     fn seek_front(
         &mut self,
         map: HeapBTreeMap<K, V>,
@@ -101,7 +102,8 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
         self.forward(path.leaf::<K, V>().offset, position)
     }
 
-    /// The last entry before a bound, if there is one: the way to its leaf, and the position behind it.
+    /// Finds the last entry that satisfies an upper bound. Returns the path to its leaf, and its
+    /// position plus one.
     fn seek_back(
         &mut self,
         map: HeapBTreeMap<K, V>,
@@ -119,8 +121,8 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
         self.backward(path, end)
     }
 
-    /// The way to the leaf of `key`, and where it is there, or so many entries `skip`; if it is not
-    /// there, where it would be.
+    /// Returns the path to the leaf for `key`, and the key's position plus `skip`. If the key is
+    /// absent, the position is its insertion point.
     fn seek(
         &self,
         map: HeapBTreeMap<K, V>,
@@ -132,7 +134,8 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
         Ok((path, position.unwrap_or_else(|position| position)))
     }
 
-    /// The entry at `position` of a leaf, or the first one behind.
+    /// Returns the first entry at or after `position` in `leaf`, following the leaf links if
+    /// necessary.
     fn forward(&mut self, leaf: u64, position: usize) -> Result<Option<(u64, usize)>> {
         let (mut leaf, mut position) = (leaf, position);
         loop {
@@ -148,7 +151,7 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
         }
     }
 
-    /// The way to the leaf that has an entry before `end`, or of those before it; there is one.
+    /// Moves back to the nearest leaf that has an entry before `end`. Such an entry must exist.
     fn backward(&mut self, path: Path, end: usize) -> Result<(Path, usize)> {
         let (mut path, mut end) = (path, end);
         while end == 0 {

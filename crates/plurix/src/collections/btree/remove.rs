@@ -1,4 +1,4 @@
-//! Removing entries, and merging nodes that are nearly empty.
+//! B+-tree removal and merging of underfull nodes.
 
 use super::node::{Branch, Node};
 use super::path::Path;
@@ -9,8 +9,8 @@ use crate::plain::Plain;
 use crate::transaction::Transaction;
 
 impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
-    /// Removes `key`; returns its value. A leaf of which a quarter is left is merged with a neighbour
-    /// if both together leave a quarter free.
+    /// Removes `key` and returns its value. A leaf that is at most a quarter full is merged with a
+    /// sibling if the result is at most three quarters full.
     pub fn remove(self, tx: &mut Transaction<'_>, key: K::Query<'_>) -> Result<Option<V>> {
         let (path, position) = self.locate(tx, key)?;
         match position {
@@ -35,8 +35,8 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         Ok(entry)
     }
 
-    /// Merges the nodes of the path that have little in them with ones beside them, from the leaf on, and takes
-    /// away roots that have one child.
+    /// Merges the underfull nodes on the path with their siblings, from the leaf upward, and
+    /// removes roots that have only one child.
     fn merge(self, tx: &mut Transaction<'_>, path: &Path) -> Result<()> {
         let mut is_merged = merge_node::<K, V>(tx, path, 0, |_, _| None)?;
         for level in 1..path.root_level {
@@ -61,7 +61,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
 }
 
 impl<K: PlainKey + Ord, V: Plain> HeapBTreeMap<K, V> {
-    /// Removes the first entry.
+    /// Removes and returns the entry with the smallest key.
     pub fn pop_first(self, tx: &mut Transaction<'_>) -> Result<Option<(K, V)>> {
         match self.first(tx)?.map(|(key, _)| *key) {
             Some(key) => Ok(self.remove(tx, key)?.map(|value| (key, value))),
@@ -69,7 +69,7 @@ impl<K: PlainKey + Ord, V: Plain> HeapBTreeMap<K, V> {
         }
     }
 
-    /// Removes the last entry.
+    /// Removes and returns the entry with the largest key.
     pub fn pop_last(self, tx: &mut Transaction<'_>) -> Result<Option<(K, V)>> {
         match self.last(tx)?.map(|(key, _)| *key) {
             Some(key) => Ok(self.remove(tx, key)?.map(|value| (key, value))),
@@ -78,8 +78,9 @@ impl<K: PlainKey + Ord, V: Plain> HeapBTreeMap<K, V> {
     }
 }
 
-/// Merges the path's node of `level` with one beside it if there is little in it; returns whether it did.
-/// `separator_entry` makes an entry of the first child of an inner node that goes.
+/// Merges the path's node at `level` with a sibling if it is underfull, and returns whether it did.
+/// For inner nodes, `separator_entry` builds the entry for the first child of the node that is
+/// removed.
 fn merge_node<K: OrderedKey, V: Plain>(
     tx: &mut Transaction<'_>,
     path: &Path,
@@ -120,8 +121,8 @@ fn merge_node<K: OrderedKey, V: Plain>(
     Ok(true)
 }
 
-/// The path's child of its node of `level`, with one beside it, and the entry between them; `None` if
-/// the node has one child.
+/// Returns the path's child of the node at `level` and an adjacent sibling, with the position of
+/// the separator between them. Returns `None` if the node has only one child.
 fn sibling_pair<K: OrderedKey>(
     tx: &Transaction<'_>,
     path: &Path,
@@ -140,8 +141,8 @@ fn sibling_pair<K: OrderedKey>(
     Ok(Some((left, children)))
 }
 
-/// Whether nodes with so many entries become one: with room left, lest it be split again at once. An
-/// empty one always goes.
+/// Whether to merge two nodes with `left` and `right` entries. The result must leave free slots, so
+/// that it does not split again immediately. An empty node is merged whenever the entries fit.
 fn can_merge(left: usize, right: usize, slots: usize) -> bool {
     let is_empty = left == 0 || right == 0;
     left + right <= if is_empty { slots } else { slots * 3 / 4 }

@@ -1,13 +1,13 @@
-//! The directory of a map: links, the slots that hold them, and the way from the root to a leaf.
+//! The directory of a hash map: links, slots, and the lookup from the root to a leaf.
 //!
 //! ```text
-//!  link       where it leads, a multiple of 64 │ code: the depth of a leaf, or the size of a node
-//!  hash       root: 12 bits at most │ node: 6 │ node: 6 │ …              │ tag: the last 8
-//!  depth      how many bits of the hash, from the first on, the keys of a leaf have in common
+//!  link       target offset, a multiple of 64 │ code: depth of a leaf, or size of a node
+//!  hash       root: up to 12 bits │ node: 6 │ node: 6 │ …              │ tag: low 8 bits
+//!  depth      number of leading hash bits that all keys of a leaf share
 //! ```
 //!
-//! A node is nothing but slots, each a link of eight bytes. A leaf whose depth is less than that of the
-//! node's slots is what several slots, side by side, lead to.
+//! A directory node is an array of slots, each holding an eight-byte link. If a leaf's depth is
+//! less than the depth of the node's slots, several adjacent slots point to that leaf.
 
 use super::WHAT;
 use crate::collections::blocks;
@@ -15,24 +15,24 @@ use crate::error::{OrCorrupt as _, Result, corrupt};
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// The largest depth: what is left of a hash beside it tells where in a leaf a key may be.
+/// Maximum depth of a leaf. The remaining hash bits are used for the tag.
 pub(super) const DEPTH_MAX: u32 = 57;
-/// Bits by which a node grows: the smallest node fills a line.
+/// Number of hash bits by which a node grows. The smallest node fills one cache line.
 pub(super) const BITS_STEP: u32 = 3;
 const ROOT_BITS_MAX: u32 = 12;
 const INNER_BITS_MAX: u32 = 6;
-/// The code of a link to a node of no bits, were there one; each step adds one.
+/// Base of the link codes for nodes: the code is this value plus `bits / BITS_STEP`.
 const NODE_CODE: u64 = 59;
 const CODE_MASK: u64 = 63;
 
-/// Where the links of a directory begin.
+/// The slot array of a directory node.
 pub(super) type Slots = Ptr<[u64]>;
 
-/// What a slot holds; zero for nothing.
+/// The contents of a slot. Zero means empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Link(pub(super) u64);
 
-/// What a link leads to.
+/// A decoded [`Link`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Target {
     Nothing,
@@ -68,20 +68,20 @@ impl Link {
     }
 }
 
-/// A slot of a directory. The map's header counts as a node of one slot and no bits.
+/// The location of a directory slot. The map's header acts as a node with one slot and zero bits.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Slot {
-    /// Where the node's slots begin.
+    /// Heap offset of the node's slot array.
     pub(super) node: u64,
-    /// Bits of the hash by which the node tells its slots apart.
+    /// Number of hash bits that index the node's slots.
     pub(super) bits: u32,
-    /// Bits of the hash before them.
+    /// Number of hash bits consumed by the node's ancestors.
     pub(super) base: u32,
     pub(super) index: u64,
 }
 
 impl Slot {
-    /// The slot that holds the root's link, at `at`.
+    /// The header slot at offset `at`, which holds the root link.
     #[inline]
     pub(super) fn root(at: u64) -> Self {
         Self {
@@ -92,7 +92,8 @@ impl Slot {
         }
     }
 
-    /// The slot for `hash` in a node of `bits` at `at` that this slot leads to.
+    /// Returns the slot for `hash` in this slot's child node, which is at offset `at` and has
+    /// `bits` index bits.
     #[inline]
     pub(super) fn child(self, at: u64, bits: u32, hash: u64) -> Result<Self> {
         let base = self.depth();
@@ -107,7 +108,7 @@ impl Slot {
         })
     }
 
-    /// Bits of the hash that lead to this slot.
+    /// Number of hash bits that select this slot.
     #[inline]
     pub(super) fn depth(self) -> u32 {
         self.base + self.bits
@@ -123,7 +124,7 @@ impl Slot {
         Ptr::slice_at(self.node, 1 << self.bits)
     }
 
-    /// The slots that a leaf of `depth` fills, this one among them.
+    /// The range of slots, including this one, that point to a leaf of `depth`.
     pub(super) fn leaf_slots(self, depth: u32) -> Result<Slots> {
         if depth < self.base || depth > self.depth() {
             return Err(corrupt(WHAT));
@@ -133,7 +134,7 @@ impl Slot {
         Ok(Ptr::slice_at(self.node.wrapping_add(first * 8), count))
     }
 
-    /// How many bits the node may come to have.
+    /// Maximum number of index bits to which the node may grow.
     pub(super) fn bits_max(self) -> u32 {
         match (self.bits, self.base) {
             (0, _) => 0,
@@ -143,21 +144,21 @@ impl Slot {
     }
 }
 
-/// Where the way to a key ends.
+/// The result of a directory lookup.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Walk {
-    /// The slot that leads to the node of `slot`; none for the root's.
+    /// The slot that points to the node containing `slot`, or `None` if `slot` is the header slot.
     pub(super) parent: Option<Slot>,
     pub(super) slot: Slot,
-    /// The leaf there, and its depth.
+    /// Offset and depth of the leaf that `slot` points to.
     pub(super) leaf: Option<(u64, u32)>,
 }
 
-/// Goes from the root's slot, whose link is `link`, to where the keys of `hash` are.
+/// Follows the directory from the header slot `root`, which holds `link`, to the slot for `hash`.
 #[inline]
 pub(super) fn walk(tx: &Transaction<'_>, root: Slot, link: Link, hash: u64) -> Result<Walk> {
     let (mut parent, mut slot, mut link) = (None, root, link);
-    // Each round takes bits of the hash, and there are only so many.
+    // The loop terminates because each iteration consumes hash bits.
     loop {
         match link.target()? {
             Target::Node { at, bits } => {
@@ -180,13 +181,12 @@ pub(super) fn walk(tx: &Transaction<'_>, root: Slot, link: Link, hash: u64) -> R
     }
 }
 
-/// What `slot` holds.
 #[inline]
 pub(super) fn read(tx: &Transaction<'_>, slot: Slot) -> Result<Link> {
     tx.get(slot.ptr()).copied().map(Link).or_corrupt(WHAT)
 }
 
-/// A node of as many slots as there are `links`.
+/// Allocates a directory node that contains `links`.
 pub(super) fn alloc(tx: &mut Transaction<'_>, links: &[u64]) -> Result<u64> {
     let node = blocks::allocate(tx, size_of_val(links))?;
     tx.set_slice(Slots::slice_at(node, links.len() as u64), links)?;

@@ -1,5 +1,5 @@
-//! How a map grows: a leaf that is full splits alone, and a node whose slots no longer tell its leaves
-//! apart is made larger, or gets a node below it.
+//! Hash map growth. A full leaf splits independently. If its directory node has too few slots for
+//! the split, the node is enlarged or gets a child node.
 
 use super::directory::{self, BITS_STEP, DEPTH_MAX, Link, Slot, Walk};
 use super::leaf::{self, LeafLayout, hash_prefix, head_mut};
@@ -10,7 +10,8 @@ use crate::plain::Plain;
 use crate::transaction::Transaction;
 
 impl<K: Key, V: Plain> HeapMap<K, V> {
-    /// Makes a leaf for `hash`, where none is, of as many slots as are empty and belong together.
+    /// Creates a leaf for `hash`, which has none. The leaf covers the largest aligned range of
+    /// empty slots around the slot for `hash`.
     pub(super) fn add_leaf(tx: &mut Transaction<'_>, walk: &Walk, hash: u64) -> Result<u64> {
         let slot = walk.slot;
         let mut depth = slot.depth();
@@ -27,7 +28,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         Ok(leaf)
     }
 
-    /// Makes room in the full leaf at the end of `walk`; the way to it is another one afterwards.
+    /// Performs one growth step for the full leaf at the end of `walk`, which invalidates `walk`.
     pub(super) fn grow_at(tx: &mut Transaction<'_>, walk: &Walk, hash: u64) -> Result<()> {
         let (leaf, depth) = walk.leaf.or_corrupt(WHAT)?;
         if depth == DEPTH_MAX {
@@ -46,7 +47,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         }
     }
 
-    /// Moves the entries whose next bit of the hash is set to a leaf of their own.
+    /// Splits a leaf by the next hash bit: entries with that bit set move to a new leaf.
     fn split(tx: &mut Transaction<'_>, slot: Slot, leaf: u64, depth: u32, hash: u64) -> Result<()> {
         let old = *leaf::head(tx, leaf, Self::FINGERPRINT, hash_prefix(hash, depth))?;
         let bit = 1 << (63 - depth);
@@ -87,7 +88,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     }
 }
 
-/// Moves entries of a leaf to the beginning of an empty one.
+/// Moves the entries at `indices` to the start of the empty leaf `to`.
 fn move_entries<K: Key, V: Plain>(
     tx: &mut Transaction<'_>,
     from: u64,
@@ -106,7 +107,7 @@ fn move_entries<K: Key, V: Plain>(
     Ok(())
 }
 
-/// Replaces the node at the end of `walk` by one of eight slots for each of its.
+/// Replaces the directory node at the end of `walk` with one that has eight times as many slots.
 fn enlarge(tx: &mut Transaction<'_>, walk: &Walk) -> Result<()> {
     let parent = walk.parent.or_corrupt(WHAT)?;
     let old = walk.slot.node();

@@ -1,4 +1,4 @@
-//! All of a map: the way through its leaves, and iterators over what is in them.
+//! Depth-first traversal of a hash map, and the iterators built on it.
 
 use std::marker::PhantomData;
 
@@ -10,32 +10,32 @@ use crate::error::{Result, corrupt};
 use crate::plain::Plain;
 use crate::transaction::Transaction;
 
-/// What is found on the way.
+/// An item visited by a [`Traversal`].
 pub(super) enum Visit<'t> {
     Leaf {
         at: u64,
-        /// See [`place`].
+        /// The leaf's [`hash_prefix`].
         prefix: u64,
         head: &'t LeafHeader,
     },
-    /// A node, after all that is below it.
+    /// A directory node, visited after all of its descendants.
     Node(Slots),
 }
 
-/// The way through the leaves, in the order of their hashes. The map may change behind it, but not
-/// before it.
+/// A traversal of the leaves in hash order. Parts of the map that were already visited may be
+/// modified, but the rest must not be.
 ///
-/// It ends, whatever it finds: each node on the way takes bits of the hash, of which there are only so
-/// many; below each node is a leaf; and a leaf that was met before is at the wrong place.
+/// It terminates even on a corrupt map: each node consumes some of the finitely many hash bits,
+/// each node must have a leaf below it, and a leaf that is visited twice has the wrong prefix.
 pub(super) struct Traversal {
     fingerprint: u64,
     stack: Vec<Frame>,
 }
 
 struct Frame {
-    /// The next slot to look at.
+    /// The next slot to visit.
     slot: Slot,
-    /// What the hashes of all keys below the node begin with.
+    /// The hash prefix shared by all keys below this node.
     prefix: u64,
     has_children: bool,
 }
@@ -85,7 +85,8 @@ impl Traversal {
                     let count = slot.leaf_slots(depth)?.len() as u64;
                     frame.slot.index = slot.index + count;
                     let prefix = hash_prefix(hash, depth);
-                    // It checks that the first slot of the leaf was met first, too.
+                    // The prefix check also verifies that this is the first slot that points to the
+                    // leaf.
                     let head = leaf::head(tx, at, self.fingerprint, prefix)?;
                     if slot.index % count != 0 {
                         return Err(corrupt(WHAT));
@@ -98,18 +99,18 @@ impl Traversal {
     }
 }
 
-/// All that a map consists of.
+/// All blocks that a map consists of.
 #[derive(Default)]
 pub(super) struct Allocations {
-    /// Where each leaf is, and its [`place`].
+    /// The offset and [`hash_prefix`] of each leaf.
     pub(super) leaves: Vec<(u64, u64)>,
     pub(super) nodes: Vec<Slots>,
 }
 
-/// The entries of a [`HeapMap`]; ends with the first error.
+/// An iterator over the entries of a [`HeapMap`]. It ends after the first error.
 pub struct Iter<'t, K: Key, V: Plain> {
     tx: &'t Transaction<'t>,
-    /// None after an error.
+    /// `None` after the last entry or an error.
     traversal: Option<Traversal>,
     leaf: u64,
     tags: Option<&'t LeafHeader>,
@@ -179,7 +180,7 @@ impl<'t, K: Key, V: Plain> Iterator for Iter<'t, K, V> {
     }
 }
 
-/// The keys of a [`HeapMap`]; ends with the first error.
+/// An iterator over the keys of a [`HeapMap`]. It ends after the first error.
 #[derive(Debug)]
 pub struct Keys<'t, K: Key, V: Plain>(pub(super) Iter<'t, K, V>);
 
@@ -191,7 +192,7 @@ impl<'t, K: Key, V: Plain> Iterator for Keys<'t, K, V> {
     }
 }
 
-/// The values of a [`HeapMap`]; ends with the first error.
+/// An iterator over the values of a [`HeapMap`]. It ends after the first error.
 #[derive(Debug)]
 pub struct Values<'t, K: Key, V: Plain>(pub(super) Iter<'t, K, V>);
 
@@ -210,7 +211,7 @@ impl<K: Key, V: Plain> std::fmt::Debug for Iter<'_, K, V> {
 }
 
 impl<K: Key, V: Plain> HeapMap<K, V> {
-    /// All leaves and nodes.
+    /// Collects all leaves and directory nodes.
     pub(super) fn allocations(self, tx: &Transaction<'_>) -> Result<Allocations> {
         let (root, _) = self.root(tx)?;
         let mut traversal = Traversal::new(root, Self::FINGERPRINT);

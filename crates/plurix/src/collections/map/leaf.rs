@@ -1,14 +1,14 @@
-//! The leaves of a map: entries, and a line that says which of them may be the one.
+//! Hash map leaves: the entries, preceded by a cache line of tags that filter lookups.
 //!
 //! ```text
-//!  line 0     48 tags, a byte each │ fingerprint │ place
-//!  line 1..   entries: key, value; key, value; …
+//!  cache line 0     48 one-byte tags │ fingerprint │ prefix
+//!  cache lines 1..  entries: key, value; key, value; …
 //! ```
 //!
-//! A tag is zero for an entry that is free, else the last byte of the key's hash. Eight tags are
-//! compared at once, within a word (Mula; the same idea as in Google's Swiss tables). The place is what
-//! the hashes of all keys here begin with, and how many bits of them: who comes here by a damaged link
-//! finds another one.
+//! A tag is zero for a vacant entry, and otherwise the low byte of the key's hash. Eight tags are
+//! compared in parallel within one word (Mula; the same idea as in Google's Swiss tables). The
+//! prefix holds the leading hash bits that all keys in the leaf share, and their number. It detects
+//! a corrupt link that points to the wrong leaf.
 
 use std::marker::PhantomData;
 
@@ -21,19 +21,19 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// Words of tags.
+/// Number of 64-bit words of tags.
 const TAG_WORDS: usize = 6;
 const SLOTS_MAX: usize = 8 * TAG_WORDS;
 const LOW_BITS: u64 = 0x0101_0101_0101_0101;
 const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
-/// Sizes of leaves, of those that the allocator has and that are whole lines.
+/// Candidate leaf sizes: allocator size classes that are multiples of the cache line size.
 const SIZES: [usize; 7] = [192, 256, 320, 448, 640, 896, 1344];
-/// A leaf has room for so many entries if the entries are small enough.
+/// Preferred minimum number of entries per leaf, if the entries are small enough.
 const SLOTS_PREFERRED: usize = 18;
-/// A leaf has room for so many entries at least.
+/// Minimum number of entries per leaf.
 const SLOTS_MIN: usize = 8;
 
-/// The first line of a leaf.
+/// The first cache line of a leaf.
 #[crate::plain]
 pub(super) struct LeafHeader {
     tags: [u64; TAG_WORDS],
@@ -41,16 +41,16 @@ pub(super) struct LeafHeader {
     prefix: u64,
 }
 
-/// A leaf, and which of its entries.
+/// The offset of a leaf and the index of an entry in it.
 pub(super) type Entry = (u64, usize);
 
-/// How entries of `K` and `V` lie in a leaf.
+/// The layout of a leaf with keys `K` and values `V`.
 pub(super) struct LeafLayout<K, V>(PhantomData<fn() -> (K, V)>);
 
 impl<K: Plain, V: Plain> LeafLayout<K, V> {
-    /// Where in an entry the value is.
+    /// Offset of the value within an entry.
     const VALUE_OFFSET: usize = size_of::<K>().next_multiple_of(align_of::<V>());
-    /// Bytes from one entry to the next.
+    /// Size of an entry, in bytes.
     const STRIDE: usize = {
         let align = if align_of::<K>() > align_of::<V>() {
             align_of::<K>()
@@ -59,11 +59,11 @@ impl<K: Plain, V: Plain> LeafLayout<K, V> {
         };
         assert!(
             align <= CACHE_LINE_BYTES,
-            "keys and values of a map are aligned to a line at most"
+            "key and value alignment must not exceed a cache line"
         );
         (Self::VALUE_OFFSET + size_of::<V>()).next_multiple_of(align)
     };
-    /// Bytes of a leaf.
+    /// Size of a leaf, in bytes.
     const BYTES: usize = {
         let mut index = 0;
         let mut bytes = 0;
@@ -82,13 +82,13 @@ impl<K: Plain, V: Plain> LeafLayout<K, V> {
         }
         bytes
     };
-    /// Entries of a leaf.
+    /// Number of entries per leaf.
     pub(super) const SLOTS: usize = {
         let fit = (Self::BYTES - CACHE_LINE_BYTES) / Self::STRIDE;
         if fit < SLOTS_MAX { fit } else { SLOTS_MAX }
     };
 
-    /// A leaf without entries for keys of `place`.
+    /// Allocates an empty leaf for keys with the given hash prefix.
     pub(super) fn alloc(tx: &mut Transaction<'_>, fingerprint: u64, prefix: u64) -> Result<u64> {
         let leaf = blocks::allocate(tx, Self::BYTES)?;
         let head = LeafHeader {
@@ -101,24 +101,21 @@ impl<K: Plain, V: Plain> LeafLayout<K, V> {
     }
 
     pub(super) fn free(tx: &mut Transaction<'_>, leaf: u64) -> Result<()> {
-        // Who comes here by a link that was left must not take it for a leaf.
+        // Clear the fingerprint so that a dangling link is detected.
         head_mut(tx, leaf)?.fingerprint = 0;
         blocks::free(tx, leaf, Self::BYTES, WHAT)
     }
 
-    /// The key of an entry.
     #[inline]
     pub(super) fn key<'t>(tx: &'t Transaction<'_>, entry: Entry) -> Result<&'t K> {
         tx.get(Self::key_at(entry)).or_corrupt(WHAT)
     }
 
-    /// Its value.
     #[inline]
     pub(super) fn value<'t>(tx: &'t Transaction<'_>, entry: Entry) -> Result<&'t V> {
         tx.get(Self::value_at(entry)).or_corrupt(WHAT)
     }
 
-    /// Its value, to be changed in place.
     #[inline]
     pub(super) fn value_mut<'t>(tx: &'t mut Transaction<'_>, entry: Entry) -> Result<&'t mut V> {
         tx.get_mut(Self::value_at(entry)).or_corrupt(WHAT)
@@ -135,15 +132,15 @@ impl<K: Plain, V: Plain> LeafLayout<K, V> {
         Ptr::at(leaf.wrapping_add(at as u64))
     }
 
-    /// Puts an entry where none is. Whoever might write there reads the leaf's tags, so that it need not
-    /// count as read.
+    /// Fills a vacant entry with a blind write. This is safe because any concurrent writer of the
+    /// entry reads the leaf's tags, and so conflicts there.
     #[inline]
     pub(super) fn put(tx: &mut Transaction<'_>, entry: Entry, (key, value): (K, V)) -> Result<()> {
         tx.set(Self::key_at(entry), key).or_corrupt(WHAT)?;
         tx.set(Self::value_at(entry), value).or_corrupt(WHAT)
     }
 
-    /// The entry of the key that `query` means.
+    /// Returns the index of the entry whose key equals `query`.
     #[inline]
     pub(super) fn find(
         tx: &Transaction<'_>,
@@ -160,7 +157,8 @@ impl<K: Plain, V: Plain> LeafLayout<K, V> {
             let mut matches = zero_bytes(head.tags[word] ^ pattern);
             while matches != 0 {
                 let index = word * 8 + matches.trailing_zeros() as usize / 8;
-                // A byte after one that matches may seem to match, too; those without an entry, too.
+                // `zero_bytes` can report false positives after a true match, including vacant
+                // entries.
                 if index < Self::SLOTS
                     && head.tag(index) != 0
                     && Self::key(tx, (leaf, index))?.matches(tx, query)?
@@ -173,7 +171,7 @@ impl<K: Plain, V: Plain> LeafLayout<K, V> {
         Ok(None)
     }
 
-    /// An entry that is free.
+    /// Returns the index of a vacant entry.
     #[inline]
     pub(super) fn vacant(head: &LeafHeader) -> Option<usize> {
         (0..Self::SLOTS.div_ceil(8)).find_map(|word| {
@@ -204,26 +202,27 @@ impl LeafHeader {
         self.prefix = prefix;
     }
 
-    /// The entries in use, ascending.
+    /// Indices of the occupied entries, in ascending order.
     pub(super) fn used(&self, slots: usize) -> impl Iterator<Item = usize> + use<> {
         let tags = self.tags;
         (0..slots).filter(move |index| tags[index / 8] >> (index % 8 * 8) as u8 & 0xff != 0)
     }
 }
 
-/// What the keys of a leaf of `depth`, `hash` among their hashes, have in common.
+/// Encodes the leading `depth` bits of `hash`, together with `depth`. All keys in a leaf of that
+/// depth have the same value.
 #[inline]
 pub(super) fn hash_prefix(hash: u64, depth: u32) -> u64 {
     (hash & !(u64::MAX >> depth)) | u64::from(depth)
 }
 
-/// The last byte of a hash, but never zero.
+/// The low byte of a hash, with zero mapped to one.
 #[inline]
 pub(super) fn tag(hash: u64) -> u8 {
     (hash as u8).max(1)
 }
 
-/// The head of the leaf at `leaf`, which must be one of `place` in a map of this `fingerprint`.
+/// Returns the header of the leaf at offset `leaf` after validating its fingerprint and prefix.
 #[inline]
 pub(super) fn head<'t>(
     tx: &'t Transaction<'_>,
@@ -244,7 +243,7 @@ pub(super) fn head_mut<'t>(tx: &'t mut Transaction<'_>, leaf: u64) -> Result<&'t
     tx.get_mut(Ptr::<LeafHeader>::at(leaf)).or_corrupt(WHAT)
 }
 
-/// The highest bit of each byte that is zero, and of some after such a byte.
+/// Sets the high bit of each zero byte of `word`. Bytes above a zero byte may be false positives.
 #[inline]
 fn zero_bytes(word: u64) -> u64 {
     word.wrapping_sub(LOW_BITS) & !word & HIGH_BITS

@@ -1,19 +1,19 @@
-//! A hash map of which stations change different parts at once, and which grows part by part.
+//! A hash map that grows incrementally and lets stations modify different parts concurrently.
 //!
 //! ```text
-//!  header      fingerprint, root │ where the stripes of its length are
+//!  header      fingerprint, root │ striped length counter
 //!                │
-//!  root        [ ][ ][ ][ ] …     up to 4096 slots, by the first bits of the hash
+//!  root        [ ][ ][ ][ ] …     up to 4096 slots, indexed by the leading bits of the hash
 //!               │   └┬─┘
-//!  leaf  ◄──────┘    └──────► leaf             several slots may lead to one leaf
+//!  leaf  ◄──────┘    └──────► leaf             several slots may point to one leaf
 //!   tags │ key, value; …
 //! ```
 //!
-//! The directory is an extendible hash (Fagin, Nievergelt, Pippenger, Strong, ACM TODS 4:3, 1979) whose
-//! upper part stops growing at some size; further bits of the hash are told apart by small directories
-//! below it, as in a hash trie. So no growth concerns more than a small part of a large map, and
-//! whoever writes elsewhere goes on. [`directory`] is the directory, [`leaf`] what it leads to, [`grow`] how
-//! both grow, [`shrink`] how they end.
+//! The directory uses extendible hashing (Fagin, Nievergelt, Pippenger, Strong, ACM TODS 4:3,
+//! 1979), but the root stops growing at a fixed size. Further hash bits are resolved by small
+//! directories below it, as in a hash trie. Growth therefore affects only a small part of a large
+//! map and does not conflict with writes elsewhere. [`directory`] and [`leaf`] define the nodes;
+//! [`grow`] and [`shrink`] restructure them.
 
 mod directory;
 mod grow;
@@ -37,7 +37,7 @@ use directory::{Link, Slot, Walk, walk};
 use iter::Traversal;
 use leaf::{Entry, LeafLayout, hash_prefix, head_mut, tag};
 
-/// The name for what is damaged.
+/// Name of this structure in corruption errors.
 const WHAT: &str = "map";
 
 handle! {
@@ -46,22 +46,23 @@ handle! {
     /// | operation | time | reads | writes |
     /// |---|---|---|---|
     /// | [`get`](Self::get), [`contains_key`](Self::contains_key) | O(1) | header, a slot in each of 1 to 3 directories, the leaf's tags, the entry | – |
-    /// | [`get_mut`](Self::get_mut), [`update`](Self::update), [`insert`](Self::insert) of a key that is there | O(1) | the same | the value |
-    /// | [`insert`](Self::insert) of a new key, [`remove`](Self::remove) | O(1) amortised | the same | the leaf's tags, the entry, this station's part of the length |
-    /// | [`len`](Self::len), [`is_empty`](Self::is_empty) | O(stations) | all parts of the length | – |
-    /// | [`iter`](Self::iter), [`retain`](Self::retain), [`clear`](Self::clear) | O(n) | all | |
+    /// | [`get_mut`](Self::get_mut), [`update`](Self::update), [`insert`](Self::insert) of an existing key | O(1) | as for `get` | the value |
+    /// | [`insert`](Self::insert) of a new key, [`remove`](Self::remove) | O(1) amortized | as for `get` | the leaf's tags, the entry, this station's stripe of the length |
+    /// | [`len`](Self::len), [`is_empty`](Self::is_empty) | O(stations) | all stripes of the length | – |
+    /// | [`iter`](Self::iter), [`retain`](Self::retain), [`clear`](Self::clear) | O(n) | everything | |
     ///
-    /// A directory is as deep as the map is large: one up to some 50,000 entries, two up to some 4
-    /// million. Stations that work on different keys conflict if one of them inserts or removes a key of
-    /// the same leaf (some 16 to 20 of all keys), and when values share a line. A leaf that is full
-    /// splits alone, which writes one or two lines of a directory. Only a small map, whose upper
-    /// directory grows (four times, up to some 10,000 entries), makes all others run again.
+    /// The directory has one level up to about 50,000 entries and two levels up to about 4 million.
+    /// Operations on different keys conflict if their values share a cache line, or if one of them
+    /// inserts or removes a key in the same leaf, which holds about 16 to 20 keys. A full leaf
+    /// splits independently, which writes one or two cache lines of a directory. Only growth of the
+    /// root directory conflicts with all other operations, and that happens four times, up to about
+    /// 10,000 entries.
     ///
-    /// Entries lie in leaves and move when these split; large values (above 64 bytes) are better kept
-    /// behind a [`Ptr`].
+    /// Entries are stored in the leaves and move when a leaf splits, so values larger than 64 bytes
+    /// are better stored through a [`Ptr`].
     ///
-    /// The hash has no seed: who may choose keys at will can choose them so that
-    /// [`HashCollision`](crate::ErrorKind::HashCollision) is what an insertion returns.
+    /// The hash function has no random seed. An attacker who controls the keys can make an
+    /// insertion fail with [`HashCollision`](crate::ErrorKind::HashCollision).
     ///
     /// ```
     /// use plurix::collections::HeapMap;
@@ -83,7 +84,7 @@ handle! {
     /// # Ok::<_, plurix::Error>(())
     /// ```
     HeapMap [K: Key, V: Plain],
-    /// What a [`HeapMap`] leads to.
+    /// The header of a [`HeapMap`].
     MapHeader holds Header
 }
 
@@ -93,7 +94,7 @@ struct Header {
     stripes: Stripes,
 }
 
-/// The line that everybody reads; written when the root changes.
+/// The cache line that every operation reads. It is written only when the root changes.
 #[plain]
 struct RootInfo {
     fingerprint: u64,
@@ -101,11 +102,12 @@ struct RootInfo {
     _unused: [u64; 6],
 }
 
-/// The entry that a key has, or else one that it can have.
+/// The entry that holds a key (`Ok`), or a vacant entry for it (`Err`).
 type EntrySearch = std::result::Result<Entry, Entry>;
 
 impl<K: Key, V: Plain> HeapMap<K, V> {
-    /// Makes an empty map. It takes 640 bytes, and a leaf (192 to 1344 bytes) with the first entry.
+    /// Creates an empty map. It occupies 640 bytes, and the first insertion allocates a leaf of 192
+    /// to 1344 bytes.
     pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
         let root_info = RootInfo {
             fingerprint: Self::FINGERPRINT,
@@ -116,7 +118,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         Self::make(tx, Header { root_info, stripes })
     }
 
-    /// A new map with `entries`.
+    /// Creates a map that contains `entries`.
     pub fn from_entries<'q>(
         tx: &mut Transaction<'_>,
         entries: impl IntoIterator<Item = (K::Query<'q>, V)>,
@@ -126,7 +128,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         Ok(map)
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`.
     #[inline]
     pub fn get<'t>(self, tx: &'t Transaction<'_>, key: K::Query<'_>) -> Result<Option<&'t V>> {
         let entry = self.find(tx, K::hash_of(key), key)?;
@@ -135,7 +137,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
             .transpose()
     }
 
-    /// The values of several keys.
+    /// Returns the values of several keys.
     pub fn get_many<'t, 'q>(
         self,
         tx: &'t Transaction<'_>,
@@ -144,12 +146,12 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         keys.into_iter().map(|key| self.get(tx, key)).collect()
     }
 
-    /// Whether there is a value of `key`.
+    /// Returns whether the map contains `key`.
     pub fn contains_key(self, tx: &Transaction<'_>, key: K::Query<'_>) -> Result<bool> {
         Ok(self.find(tx, K::hash_of(key), key)?.is_some())
     }
 
-    /// The value of `key`, to be changed in place.
+    /// Returns the value of `key` for modification in place.
     pub fn get_mut<'t>(
         self,
         tx: &'t mut Transaction<'_>,
@@ -160,7 +162,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         value.transpose()
     }
 
-    /// Changes the value of `key`, if there is one; returns what `change` does.
+    /// Modifies the value of `key`, if present, and returns the result of `change`.
     pub fn update<R>(
         self,
         tx: &mut Transaction<'_>,
@@ -170,11 +172,13 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         Ok(self.get_mut(tx, key)?.map(change))
     }
 
-    /// Lets `key` have `value`; returns the one it had before. A key that is there stays as it is.
+    /// Sets the value of `key` and returns the previous value. An existing stored key is not
+    /// replaced.
     ///
     /// # Errors
-    /// As [`get`](Self::get); [`OutOfMemory`](crate::ErrorKind::OutOfMemory);
-    /// [`HashCollision`](crate::ErrorKind::HashCollision); what [`Key::store`] returns.
+    /// [`OutOfMemory`](crate::ErrorKind::OutOfMemory),
+    /// [`HashCollision`](crate::ErrorKind::HashCollision), and the errors of [`get`](Self::get) and
+    /// [`Key::store`].
     pub fn insert(
         self,
         tx: &mut Transaction<'_>,
@@ -194,7 +198,8 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         }
     }
 
-    /// The value of `key`, to be changed in place; `make` makes one if there is none.
+    /// Returns the value of `key` for modification in place, first inserting the result of `make`
+    /// if the key is absent.
     ///
     /// ```
     /// # use plurix::collections::{HeapMap, HeapStr};
@@ -228,7 +233,8 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     /// Inserts all `entries`.
     ///
     /// # Errors
-    /// As [`insert`](Self::insert); those before the one that failed are in the map.
+    /// The errors of [`insert`](Self::insert). Entries before the one that failed remain in the
+    /// map.
     pub fn extend<'q>(
         self,
         tx: &mut Transaction<'_>,
@@ -240,7 +246,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         Ok(())
     }
 
-    /// Removes `key`; returns the value it had.
+    /// Removes `key` and returns its value.
     pub fn remove(self, tx: &mut Transaction<'_>, key: K::Query<'_>) -> Result<Option<V>> {
         let hash = K::hash_of(key);
         match self.find(tx, hash, key)? {
@@ -249,36 +255,36 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         }
     }
 
-    /// How many entries there are. Whoever asks runs again if anybody inserts or removes meanwhile,
-    /// unless the transaction changes nothing.
+    /// Returns the number of entries. Unless the transaction is read-only, it restarts after any
+    /// concurrent insertion or removal.
     pub fn len(self, tx: &Transaction<'_>) -> Result<usize> {
         self.root(tx)?;
         let sum = striped_sum::sum(tx, self.stripes())?;
         usize::try_from(sum).ok().or_corrupt(WHAT)
     }
 
-    /// Whether there is none; conflicts as [`len`](Self::len) does.
+    /// Returns whether the map is empty. Conflicts in the same way as [`len`](Self::len).
     pub fn is_empty(self, tx: &Transaction<'_>) -> Result<bool> {
         Ok(self.len(tx)? == 0)
     }
 
-    /// All entries, in an order that means nothing but is the same in each run.
+    /// Iterates over all entries in an arbitrary but deterministic order.
     pub fn iter<'t>(self, tx: &'t Transaction<'t>) -> Result<Iter<'t, K, V>> {
         let (root, _) = self.root(tx)?;
         Ok(Iter::new(tx, Traversal::new(root, Self::FINGERPRINT)))
     }
 
-    /// All keys, in the order of [`iter`](Self::iter).
+    /// Iterates over all keys, in the order of [`iter`](Self::iter).
     pub fn keys<'t>(self, tx: &'t Transaction<'t>) -> Result<Keys<'t, K, V>> {
         self.iter(tx).map(Keys)
     }
 
-    /// All values, in the order of [`iter`](Self::iter).
+    /// Iterates over all values, in the order of [`iter`](Self::iter).
     pub fn values<'t>(self, tx: &'t Transaction<'t>) -> Result<Values<'t, K, V>> {
         self.iter(tx).map(Values)
     }
 
-    /// The slot that the root's link is in, and the link.
+    /// Returns the header slot that holds the root link, and that link.
     #[inline]
     fn root(self, tx: &Transaction<'_>) -> Result<(Slot, Link)> {
         let root_info = tx.get(Ptr::<RootInfo>::at(self.inner().offset()))?;
@@ -297,7 +303,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         striped_sum::add(tx, self.stripes(), delta)
     }
 
-    /// The entry that `key`, of this `hash`, has.
+    /// Finds the entry of `key`, whose hash is `hash`.
     #[inline]
     fn find(self, tx: &Transaction<'_>, hash: u64, key: K::Query<'_>) -> Result<Option<Entry>> {
         let (root, link) = self.root(tx)?;
@@ -309,7 +315,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         Ok(index.map(|index| (leaf, index)))
     }
 
-    /// The entry that `key` has, or one that it can have, if need be after making room.
+    /// Finds the entry of `key` or a vacant entry for it, growing the map if necessary.
     fn find_or_reserve(
         self,
         tx: &mut Transaction<'_>,
@@ -330,12 +336,13 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
             if let Some(index) = LeafLayout::<K, V>::vacant(head) {
                 return Ok(Err((leaf, index)));
             }
-            // Each time the leaf becomes deeper or its node larger, and both have an end.
+            // The loop terminates: each call deepens the leaf or enlarges its node, and both are
+            // bounded.
             Self::grow_at(tx, &lookup, hash)?;
         }
     }
 
-    /// Puts a new entry where none is.
+    /// Stores a new key and value in a vacant entry.
     fn insert_at(
         self,
         tx: &mut Transaction<'_>,

@@ -1,4 +1,4 @@
-//! A hash map whose values are collections of its own.
+//! A hash map that owns its values, which are collections.
 
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
@@ -9,11 +9,11 @@ use crate::plain::{Layout, Plain};
 use crate::transaction::Transaction;
 
 handle! {
-    /// A hash map in the heap whose values are collections: strings, vectors, further maps.
+    /// A hash map in the heap whose values are collections, such as strings, vectors or other maps.
     ///
-    /// The map makes each value and frees it, with its entry or with the map. So there is no way to put
-    /// a collection in that somebody else frees, or to lose one by taking it out. In all else it is a
-    /// [`HeapMap`] of handles, and costs and conflicts as one.
+    /// The map creates each value, and frees it when the entry is removed or the map is destroyed.
+    /// Values cannot be moved in or out, which prevents double frees and leaks. Otherwise it
+    /// behaves like a [`HeapMap`] of handles, with the same costs and conflicts.
     ///
     /// ```
     /// use plurix::collections::{HeapStr, HeapString, HeapVec, OwningMap};
@@ -23,20 +23,20 @@ handle! {
     ///     let towns = tx.named::<OwningMap<u32, HeapString>>("towns")?;
     ///     towns.get_or_create(tx, 89073)?.set(tx, "Ulm")?;
     ///     towns.get_or_create(tx, 89073)?.push_str(tx, " (Donau)")?;
-    ///     let town = towns.get(tx, 89073)?.expect("it was made just now");
+    ///     let town = towns.get(tx, 89073)?.expect("created above");
     ///     assert_eq!(town.as_str(tx)?, "Ulm (Donau)");
-    ///     assert!(towns.remove(tx, 89073)?); // and the string is freed
+    ///     assert!(towns.remove(tx, 89073)?); // also frees the string
     ///
     ///     let friends = tx.named::<OwningMap<HeapStr, HeapVec<u64>>>("friends")?;
     ///     friends.get_or_create(tx, "Ada")?.extend_from_slice(tx, &[3, 5])?;
-    ///     friends.destroy(tx) // with all vectors
+    ///     friends.destroy(tx) // also frees all vectors
     /// })?;
     /// # Ok::<_, plurix::Error>(())
     /// ```
     OwningMap [K: Key, C: Collection] leads to MapHeader<K, Owned<C>>
 }
 
-/// What an [`OwningMap`] keeps of a value.
+/// The stored form of a value in an [`OwningMap`].
 #[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable, KnownLayout)]
 #[repr(transparent)]
 pub struct Owned<C: Collection>(C);
@@ -50,17 +50,17 @@ impl<C: Collection> Plain for Owned<C> {
 }
 
 impl<K: Key, C: Collection> OwningMap<K, C> {
-    /// Makes an empty map.
+    /// Creates an empty map.
     pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
         Ok(Self::from_ptr(HeapMap::create(tx)?.as_ptr()))
     }
 
-    /// The value of `key`.
+    /// Returns the value of `key`.
     pub fn get(self, tx: &Transaction<'_>, key: K::Query<'_>) -> Result<Option<C>> {
         Ok(self.map().get(tx, key)?.map(|value| value.0))
     }
 
-    /// The value of `key`; an empty one is made if there is none.
+    /// Returns the value of `key`, creating an empty collection if the key is absent.
     pub fn get_or_create(self, tx: &mut Transaction<'_>, key: K::Query<'_>) -> Result<C> {
         if let Some(value) = self.get(tx, key)? {
             return Ok(value);
@@ -70,23 +70,23 @@ impl<K: Key, C: Collection> OwningMap<K, C> {
         Ok(value)
     }
 
-    /// Removes `key` and frees its value; returns whether there was one.
+    /// Removes `key` and frees its value. Returns whether the key existed.
     pub fn remove(self, tx: &mut Transaction<'_>, key: K::Query<'_>) -> Result<bool> {
         let value = self.map().remove(tx, key)?;
         value.map_or(Ok(false), |value| value.0.destroy(tx).map(|()| true))
     }
 
-    /// How many entries there are; conflicts as [`HeapMap::len`] does.
+    /// Returns the number of entries. Conflicts in the same way as [`HeapMap::len`].
     pub fn len(self, tx: &Transaction<'_>) -> Result<usize> {
         self.map().len(tx)
     }
 
-    /// Whether there is none; conflicts as [`len`](Self::len) does.
+    /// Returns whether the map is empty. Conflicts in the same way as [`len`](Self::len).
     pub fn is_empty(self, tx: &Transaction<'_>) -> Result<bool> {
         self.map().is_empty(tx)
     }
 
-    /// All entries, in an order that means nothing but is the same in each run.
+    /// Iterates over all entries in an arbitrary but deterministic order.
     pub fn iter<'t>(
         self,
         tx: &'t Transaction<'t>,
@@ -98,7 +98,7 @@ impl<K: Key, C: Collection> OwningMap<K, C> {
     /// Removes all entries and frees their values.
     ///
     /// # Errors
-    /// As [`HeapMap::clear`].
+    /// The errors of [`HeapMap::clear`].
     pub fn clear(self, tx: &mut Transaction<'_>) -> Result<()> {
         let values: Vec<C> = self
             .iter(tx)?
@@ -108,7 +108,7 @@ impl<K: Key, C: Collection> OwningMap<K, C> {
         self.map().clear(tx)
     }
 
-    /// Frees the map with all its values.
+    /// Frees the map and all of its values.
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
         self.clear(tx)?;
         self.map().destroy(tx)

@@ -1,5 +1,4 @@
-//! How a map gets rid of things: a leaf that has lost its last entry is freed, and a node that has lost
-//! its last leaf.
+//! Removal from a hash map. Empty leaves and empty directory nodes are freed.
 
 use super::directory::{self, Link, walk};
 use super::leaf::{self, Entry, LeafLayout, head_mut};
@@ -10,7 +9,7 @@ use crate::plain::Plain;
 use crate::transaction::Transaction;
 
 impl<K: Key, V: Plain> HeapMap<K, V> {
-    /// Takes an entry out of the leaf for `hash`; returns its value.
+    /// Removes an entry from the leaf for `hash` and returns its value.
     pub(super) fn remove_entry(
         self,
         tx: &mut Transaction<'_>,
@@ -31,7 +30,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         Ok(value)
     }
 
-    /// Frees the leaf for `hash`, which is empty, and the nodes that are empty without it.
+    /// Frees the empty leaf for `hash`, and any directory nodes that become empty as a result.
     fn prune(self, tx: &mut Transaction<'_>, hash: u64) -> Result<()> {
         let (root, link) = self.root(tx)?;
         let found = walk(tx, root, link, hash)?;
@@ -56,8 +55,8 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         }
     }
 
-    /// Removes all entries for which `keep` returns false. O(n); reads all, and writes what
-    /// [`remove`](Self::remove) does of those removed.
+    /// Removes all entries for which `keep` returns false. O(n). Reads every entry, and writes the
+    /// same as [`remove`](Self::remove) for each removed one.
     ///
     /// ```
     /// # use plurix::collections::HeapMap;
@@ -74,7 +73,8 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     /// ```
     ///
     /// # Errors
-    /// What `keep` returns, when some entries may have been removed; as [`remove`](Self::remove).
+    /// The errors of `keep`, in which case some entries may already have been removed, and the
+    /// errors of [`remove`](Self::remove).
     pub fn retain(
         self,
         tx: &mut Transaction<'_>,
@@ -86,7 +86,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
                 let key = LeafLayout::<K, V>::key(tx, (leaf, index))?;
                 let value = LeafLayout::<K, V>::value(tx, (leaf, index))?;
                 if !keep(tx, key, value)? {
-                    // The place leads to the leaf as the key's hash does.
+                    // The prefix selects the same leaf as the key's full hash.
                     self.remove_entry(tx, (leaf, index), prefix)?;
                 }
             }
@@ -94,11 +94,12 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         Ok(())
     }
 
-    /// Removes all entries and frees their memory. O(n); conflicts with everybody who uses the map.
+    /// Removes all entries and frees their memory. O(n). Conflicts with every other use of the map.
     ///
     /// # Errors
-    /// As [`get`](Self::get); [`TooLarge`](crate::ErrorKind::TooLarge), when the transaction ends, if
-    /// it changes more than one can: then remove parts of it first.
+    /// The errors of [`get`](Self::get). The commit fails with
+    /// [`TooLarge`](crate::ErrorKind::TooLarge) if the changes exceed the commit size limit; in
+    /// that case, first remove entries in several transactions.
     pub fn clear(self, tx: &mut Transaction<'_>) -> Result<()> {
         let allocations = self.allocations(tx)?;
         for (leaf, prefix) in allocations.leaves {
@@ -119,7 +120,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         striped_sum::reset(tx, self.stripes())
     }
 
-    /// Frees the map and all that is its own. What its values lead to is the program's to free.
+    /// Frees the map and the memory that it owns, but not the memory that its values point to.
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
         self.clear(tx)?;
         striped_sum::destroy(tx, self.stripes())?;

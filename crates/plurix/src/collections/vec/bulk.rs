@@ -1,4 +1,4 @@
-//! Operations on many elements of a vector at once.
+//! Bulk operations on a vector.
 
 use super::{HeapVec, SEGMENTS_MAX, WHAT};
 use crate::collections::blocks;
@@ -7,12 +7,12 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// Bytes that are lent as one slice. A slice is read as a whole once all of its pages are here, so a
-/// longer one would be looked at again for each page that has to be fetched.
+/// Maximum size of a borrowed slice. A slice can be read only when all of its pages are cached, so
+/// a longer one would be rechecked for every page that is fetched.
 const CHUNK_BYTES: usize = 64 << 10;
-/// Bytes that are asked for before they are needed.
+/// Prefetch distance for sequential reads, in bytes.
 const PREFETCH_BYTES: usize = 1 << 20;
-/// Elements of an iterator that are appended together.
+/// Number of elements that `extend` appends at a time.
 const BATCH: usize = 256;
 
 impl<T: Plain> HeapVec<T> {
@@ -40,7 +40,7 @@ impl<T: Plain> HeapVec<T> {
         Ok(())
     }
 
-    /// Appends what `values` yields.
+    /// Appends every element of `values`.
     pub fn extend(
         self,
         tx: &mut Transaction<'_>,
@@ -58,8 +58,8 @@ impl<T: Plain> HeapVec<T> {
         }
     }
 
-    /// Calls `visit` with all elements in order, in slices as long as they can be lent; the fastest way
-    /// to read a vector.
+    /// Calls `visit` with consecutive slices that together contain all elements in order. This is
+    /// the fastest way to read a vector.
     ///
     /// ```
     /// # use plurix::collections::HeapVec;
@@ -85,7 +85,7 @@ impl<T: Plain> HeapVec<T> {
         Ok(())
     }
 
-    /// The elements from `index` on, as far as they lie together and before `end`; at least one.
+    /// Returns a non-empty contiguous slice that starts at `index` and ends at or before `end`.
     pub(super) fn slice_from<'t>(
         self,
         tx: &'t Transaction<'_>,
@@ -96,7 +96,7 @@ impl<T: Plain> HeapVec<T> {
         let location = Self::locate(index);
         let segment_left = Self::segment_length(location.segment) - location.index;
         let available = segment_left.min(end - index);
-        // Pieces begin at multiples of their length, and what follows is on its way meanwhile.
+        // Chunks are aligned to their length, and the following data is prefetched.
         let count = available.min(Self::CHUNK_LEN - location.index % Self::CHUNK_LEN);
         let prefetch_len = (PREFETCH_BYTES / size_of::<T>()) as u64;
         if location
@@ -110,14 +110,14 @@ impl<T: Plain> HeapVec<T> {
             .or_corrupt(WHAT)
     }
 
-    /// All elements, copied.
+    /// Copies all elements into a `Vec`.
     pub fn to_vec(self, tx: &Transaction<'_>) -> Result<Vec<T>> {
         let mut values = Vec::new();
         self.for_each_slice(tx, |slice| values.extend_from_slice(slice))?;
         Ok(values)
     }
 
-    /// Removes all elements from `length` on. Their memory stays the vector's. O(1).
+    /// Shortens the vector to `length` elements and retains the capacity. O(1).
     pub fn truncate(self, tx: &mut Transaction<'_>, length: u64) -> Result<()> {
         if length < self.len(tx)? {
             *tx.get_mut(self.length_at())? = length;
@@ -125,7 +125,7 @@ impl<T: Plain> HeapVec<T> {
         Ok(())
     }
 
-    /// Frees the memory that no element needs. O(log n).
+    /// Frees all unused segments. O(log n).
     pub fn shrink_to_fit(self, tx: &mut Transaction<'_>) -> Result<()> {
         let kept = match self.len(tx)?.checked_sub(1) {
             Some(last) => Self::locate(last).segment + 1,
@@ -140,10 +140,10 @@ impl<T: Plain> HeapVec<T> {
         self.free_segments(tx, 0)
     }
 
-    /// Frees the vector with all its elements; what they point to stays. O(log n).
+    /// Frees the vector and its elements, but not the memory that the elements point to. O(log n).
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
         self.clear(tx)?;
-        // A handle that is left over somewhere is told that there is no vector any more.
+        // Clear the fingerprint so that using a stale handle fails.
         *tx.get_mut(Ptr::<u64>::at(self.0))? = 0;
         tx.free(self.inner()).or_corrupt(WHAT)
     }

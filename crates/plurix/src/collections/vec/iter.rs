@@ -5,7 +5,7 @@ use crate::error::Result;
 use crate::plain::Plain;
 use crate::transaction::Transaction;
 
-/// The elements of a [`HeapVec`] in order; made by [`HeapVec::iter`]. After an error it ends.
+/// An iterator over a [`HeapVec`], created by [`HeapVec::iter`]. It ends after the first error.
 #[derive(Debug)]
 pub struct Iter<'t, 's, T: Plain> {
     tx: &'t Transaction<'s>,
@@ -16,7 +16,7 @@ pub struct Iter<'t, 's, T: Plain> {
 }
 
 impl<T: Plain> HeapVec<T> {
-    /// All elements, in order. Reads the length once, and each element.
+    /// Iterates over the elements in order. Reads the length once.
     ///
     /// ```
     /// # use plurix::collections::HeapVec;

@@ -1,12 +1,14 @@
-//! A vector whose elements never move: segments of doubling size, found by a table.
+//! A vector whose elements never move. It consists of segments of doubling size and a segment
+//! table.
 //!
 //! ```text
-//!  header, lines 0..6: fingerprint, table ──► segments of B, 2B, 4B, … elements
-//!  header, line 6:     length
+//!  header, cache lines 0..6: fingerprint, table ──► segments of B, 2B, 4B, … elements
+//!  header, cache line 6:     length
 //! ```
 //!
-//! With B a power of two, element `i` is in segment `log2(i / B + 1)` (Brodnik, Carlsson, Demaine,
-//! Munro and Sedgewick, "Resizable Arrays in Optimal Time and Space", WADS 1999, in its simplest form).
+//! With B a power of two, element `i` is in segment `log2(i / B + 1)`. This is the simplest form of
+//! Brodnik, Carlsson, Demaine, Munro and Sedgewick, "Resizable Arrays in Optimal Time and Space",
+//! WADS 1999.
 
 mod bulk;
 mod iter;
@@ -21,9 +23,9 @@ use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
 const WHAT: &str = "vector";
-/// Segments that a vector has at most; the last has more elements than any heap.
+/// Maximum number of segments. The last one would be larger than any heap.
 const SEGMENTS_MAX: usize = 47;
-/// Elements of the first segment take a line at least.
+/// Target size of the first segment, in bytes.
 const FIRST_SEGMENT_BYTES: usize = LINE_BYTES;
 
 #[crate::plain]
@@ -36,20 +38,20 @@ struct Inner {
 }
 
 handle!(
-    /// A vector in the heap, of plain values that never move once they are pushed.
+    /// A vector of plain values in the heap. Elements never move once they are pushed.
     ///
     /// | operation | cost | reads | writes |
     /// |---|---|---|---|
-    /// | [`get`](HeapVec::get), [`get_mut`](HeapVec::get_mut), [`set`](HeapVec::set) | O(1) | length, table; the element but for `set` | the element but for `get` |
+    /// | [`get`](HeapVec::get), [`get_mut`](HeapVec::get_mut), [`set`](HeapVec::set) | O(1) | length, table, the element (except `set`) | the element (except `get`) |
     /// | [`push`](HeapVec::push), [`pop`](HeapVec::pop) | O(1) | length, table | length, the element |
     /// | [`slot`](HeapVec::slot) | O(1) | table | |
     /// | [`extend_from_slice`](HeapVec::extend_from_slice), iterating | O(n) | length, table | |
     ///
-    /// The table has lines of its own, which are written only when a segment is added: as often as the
-    /// vector has doubled. The length has a line of its own, too, so two stations that push conflict,
-    /// and whoever asks for an element by its index conflicts with who pushes. Who knows that an
-    /// element is there keeps its [`ptr`](HeapVec::ptr), or asks for its [`slot`](HeapVec::slot), and
-    /// conflicts with nobody but writers of that element's line.
+    /// The segment table has its own cache lines, which are written only when the vector doubles.
+    /// The length also has its own cache line, so a push conflicts with other pushes and with every
+    /// bounds-checked access by index. To avoid that, keep an element's [`ptr`](HeapVec::ptr), or
+    /// use [`slot`](HeapVec::slot) if the element is known to exist. Such an access conflicts only
+    /// with writes to the element's cache line.
     ///
     /// ```
     /// use plurix::collections::HeapVec;
@@ -71,7 +73,7 @@ handle!(
     VecHeader holds Inner
 );
 
-/// Where an element is: segment, and index within it.
+/// The location of an element: its segment and its index within that segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Location {
     segment: usize,
@@ -79,18 +81,18 @@ struct Location {
 }
 
 impl<T: Plain> HeapVec<T> {
-    /// Elements of the first segment: a power of two.
+    /// Number of elements in the first segment, a power of two.
     const FIRST_SEGMENT_LEN: u64 = {
-        assert!(size_of::<T>() > 0, "a value in the heap has bytes");
+        assert!(size_of::<T>() > 0, "zero-sized elements are not supported");
         assert!(
             align_of::<T>() <= LINE_BYTES,
-            "elements are aligned to lines"
+            "element alignment must not exceed a cache line"
         );
         let fit = (FIRST_SEGMENT_BYTES / size_of::<T>()) as u64;
         if fit == 0 { 1 } else { fit.next_power_of_two() }
     };
 
-    /// An empty vector.
+    /// Creates an empty vector.
     pub fn create(tx: &mut Transaction<'_>) -> Result<Self> {
         let inner = Inner {
             fingerprint: Self::FINGERPRINT,
@@ -101,37 +103,37 @@ impl<T: Plain> HeapVec<T> {
         Self::make(tx, inner)
     }
 
-    /// How many elements there are. O(1); reads the length.
+    /// Returns the number of elements. O(1).
     ///
     /// # Errors
-    /// [`ErrorKind::LayoutMismatch`] if this is no vector of `T`, [`ErrorKind::Corrupt`] if it is
-    /// damaged, and as [`Transaction::get`].
+    /// [`ErrorKind::LayoutMismatch`] if this is not a vector of `T`, [`ErrorKind::Corrupt`] if the
+    /// vector is corrupt, and the errors of [`Transaction::get`].
     #[inline]
     pub fn len(self, tx: &Transaction<'_>) -> Result<u64> {
         self.check(tx)?;
         tx.get(self.length_at()).copied()
     }
 
-    /// Whether there are no elements.
+    /// Returns whether the vector is empty.
     pub fn is_empty(self, tx: &Transaction<'_>) -> Result<bool> {
         Ok(self.len(tx)? == 0)
     }
 
-    /// Element `index`; `None` beyond the end.
+    /// Returns element `index`, or `None` if it is out of bounds.
     #[inline]
     pub fn get<'t>(self, tx: &'t Transaction<'_>, index: u64) -> Result<Option<&'t T>> {
         let value = self.ptr(tx, index)?;
         value.map(|at| tx.get(at).or_corrupt(WHAT)).transpose()
     }
 
-    /// Element `index`, to be changed in place; `None` beyond the end.
+    /// Returns element `index` for modification in place, or `None` if it is out of bounds.
     #[inline]
     pub fn get_mut<'t>(self, tx: &'t mut Transaction<'_>, index: u64) -> Result<Option<&'t mut T>> {
         let value = self.ptr(tx, index)?;
         value.map(|at| tx.get_mut(at).or_corrupt(WHAT)).transpose()
     }
 
-    /// Replaces element `index` without reading it; returns whether there is one.
+    /// Replaces element `index` without reading it. Returns false if `index` is out of bounds.
     pub fn set(self, tx: &mut Transaction<'_>, index: u64, value: T) -> Result<bool> {
         match self.ptr(tx, index)? {
             Some(ptr) => tx.set(ptr, value).map(|()| true).or_corrupt(WHAT),
@@ -139,8 +141,9 @@ impl<T: Plain> HeapVec<T> {
         }
     }
 
-    /// Where element `index` is, as long as it is in the vector; `None` beyond the end. Reads the
-    /// length, but whoever uses the pointer later does not.
+    /// Returns a pointer to element `index`, or `None` if it is out of bounds. The pointer is valid
+    /// as long as the element is in the vector. This call reads the length, but later uses of the
+    /// pointer do not.
     ///
     /// ```
     /// # use plurix::collections::HeapVec;
@@ -163,10 +166,11 @@ impl<T: Plain> HeapVec<T> {
         self.slot(tx, index)?.or_corrupt(WHAT).map(Some)
     }
 
-    /// Where element `index` is or was, without asking for the length: for who knows that it is there,
-    /// and does not want to conflict with who pushes. `None` if the vector has no memory for it.
-    /// Beyond the end it leads to whatever was left there, even if another station shortens the vector
-    /// at the same time.
+    /// Returns a pointer to the storage of element `index` without reading the length, and
+    /// therefore without conflicting with pushes. Returns `None` if that storage is not allocated.
+    ///
+    /// Use this only if the element is known to exist. Past the end, the pointer leads to stale
+    /// data, and a concurrent truncation by another station is not detected.
     #[inline]
     pub fn slot(self, tx: &Transaction<'_>, index: u64) -> Result<Option<Ptr<T>>> {
         self.check(tx)?;
@@ -181,7 +185,7 @@ impl<T: Plain> HeapVec<T> {
         Self::element(segment, location.index).map(Some)
     }
 
-    /// Appends `value`; returns its index. O(1): no other element moves.
+    /// Appends `value` and returns its index. O(1), and no other element moves.
     pub fn push(self, tx: &mut Transaction<'_>, value: T) -> Result<u64> {
         let index = self.len(tx)?;
         let ptr = self.reserve_slot(tx, index)?;
@@ -190,7 +194,7 @@ impl<T: Plain> HeapVec<T> {
         Ok(index)
     }
 
-    /// Removes the last element. Its memory stays the vector's, for the next push; see
+    /// Removes and returns the last element. The capacity is retained; see
     /// [`shrink_to_fit`](Self::shrink_to_fit).
     pub fn pop(self, tx: &mut Transaction<'_>) -> Result<Option<T>> {
         let Some(last) = self.len(tx)?.checked_sub(1) else {
@@ -201,7 +205,8 @@ impl<T: Plain> HeapVec<T> {
         Ok(value)
     }
 
-    /// Removes element `index` and puts the last one in its place; `None` beyond the end. O(1).
+    /// Removes and returns element `index`, replacing it with the last element. Returns `None` if
+    /// `index` is out of bounds. O(1).
     pub fn swap_remove(self, tx: &mut Transaction<'_>, index: u64) -> Result<Option<T>> {
         let Some(found) = self.get(tx, index)?.copied() else {
             return Ok(None);
@@ -211,7 +216,7 @@ impl<T: Plain> HeapVec<T> {
         Ok(Some(found))
     }
 
-    /// The pointer to the place of element `index`, in a segment that is made if need be.
+    /// Returns a pointer to the storage of element `index`, allocating its segment if necessary.
     fn reserve_slot(self, tx: &mut Transaction<'_>, index: u64) -> Result<Ptr<T>> {
         let location = Self::locate(index);
         if location.segment >= SEGMENTS_MAX {
@@ -245,7 +250,7 @@ impl<T: Plain> HeapVec<T> {
         }
     }
 
-    /// Elements of a segment.
+    /// Number of elements in `segment`.
     fn segment_length(segment: usize) -> u64 {
         Self::FIRST_SEGMENT_LEN << segment
     }

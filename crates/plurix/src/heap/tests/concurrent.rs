@@ -1,4 +1,4 @@
-//! Several stations at once, allocating and freeing each other's blocks.
+//! Tests in which stations concurrently allocate blocks and free each other's blocks.
 
 use super::{MIB, cluster, run};
 use crate::station::Station;
@@ -9,7 +9,7 @@ const ROUNDS: u64 = 400;
 
 type Slots = [Ptr<[u8]>; SLOTS];
 
-/// Frees what is in a slot, or fills it, as a linear congruential generator says (Knuth's MMIX).
+/// Repeatedly frees or fills a slot chosen by a linear congruential generator (Knuth's MMIX).
 fn churn(station: &mut Station, slots: Ptr<Slots>, seed: u64) -> Result<()> {
     let mut random = seed;
     for _ in 0..ROUNDS {

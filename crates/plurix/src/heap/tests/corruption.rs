@@ -1,4 +1,4 @@
-//! Wrong frees and a damaged heap: a typed error, no panic, no endless loop.
+//! Invalid frees and heap corruption must cause typed errors, never a panic or an endless loop.
 
 use proptest::prelude::*;
 
@@ -23,7 +23,7 @@ fn invalid_frees_are_rejected() {
             ("slab header", tx.free(Ptr::<[u64; 4]>::at(at & !4095))),
             ("part", tx.free(part(0..5000))),
             ("rest", tx.free(part(4096..10_000))),
-            ("value in a run", tx.free(Ptr::<u64>::at(extent))),
+            ("value in an extent", tx.free(Ptr::<u64>::at(extent))),
         ] {
             assert!(is_invalid_free(freed), "{what}");
         }
@@ -70,7 +70,7 @@ fn heap_too_small_for_metadata_is_rejected() {
     assert!(crate::Cluster::start(options).is_err());
 }
 
-/// Some use of everything; must end whatever the heap holds.
+/// Exercises all heap operations. Must terminate regardless of the heap's contents.
 fn exercise(station: &mut Station) -> Result<()> {
     station.transaction(|tx| {
         let mut blocks = Vec::new();
@@ -103,7 +103,7 @@ proptest! {
                 let word = tx.get_mut(Ptr::<u32>::at(base + at * 4))?;
                 *word = match how {
                     0 => value,
-                    // Plausible page numbers and counts lead further than random ones.
+                    // Plausible page numbers and counts pass more checks than random ones.
                     1 => value % 512,
                     _ => *word ^ (1 << (value % 32)),
                 };

@@ -1,4 +1,4 @@
-//! Blocks larger than one commit can carry: fresh, used, freed, and made zero again.
+//! Tests of allocating, freeing and zeroing blocks that exceed the commit size limit.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::heap::zero_fill;
 use crate::station::Station;
 use crate::{ErrorKind, Ptr, Result};
 
-/// Written in one transaction, well below what a commit can carry.
+/// Number of bytes written per transaction, well below the commit size limit.
 const FILL_CHUNK_BYTES: u64 = 6 * MIB;
 
 fn alloc_zeroed(station: &mut Station, bytes: u64) -> Result<Ptr<[u8]>> {
@@ -23,7 +23,7 @@ fn free(station: &mut Station, block: Ptr<[u8]>) {
     run(station, |tx| tx.free(block));
 }
 
-/// Fills `range` of a block, in as many transactions as it takes.
+/// Fills `range` of a block, using as many transactions as necessary.
 fn fill(station: &mut Station, block: Ptr<[u8]>, range: std::ops::Range<u64>, value: u8) {
     let mut at = range.start;
     while at < range.end {
@@ -40,7 +40,7 @@ fn is_all(station: &mut Station, block: Ptr<[u8]>, value: u8) -> bool {
     compared.unwrap()
 }
 
-/// Makes a block of `bytes`, fills it and frees it.
+/// Allocates a block of `bytes` bytes, fills it with nonzero data and frees it.
 fn dirty_and_free(station: &mut Station, bytes: u64) -> Ptr<[u8]> {
     let block = alloc_zeroed(station, bytes).unwrap();
     fill(station, block, 0..bytes, 0xee);
@@ -48,8 +48,7 @@ fn dirty_and_free(station: &mut Station, bytes: u64) -> Ptr<[u8]> {
     block
 }
 
-/// Checks the heap, and that free pages of which the allocator does not know that they were
-/// written are zero.
+/// Checks the heap's consistency, and that all free pages outside the dirty ranges are zero.
 fn check(station: &mut Station) {
     station.latest().unwrap();
     station.check_heap().unwrap();
@@ -102,7 +101,7 @@ fn aborted_large_allocation_leaves_heap_unchanged() {
     let before = station.check_heap().unwrap();
     let aborted = station.transaction(|tx| {
         tx.alloc_slice::<u8>(30 << 20)?;
-        Err::<(), _>(tx.abort("enough"))
+        Err::<(), _>(tx.abort("intentional abort"))
     });
     assert!(matches!(aborted.unwrap_err().kind(), ErrorKind::Aborted(_)));
     assert_eq!(station.check_heap().unwrap(), before);
@@ -117,7 +116,7 @@ fn partial_zeroing_is_continued_by_another_station() {
     let range = PageRange::new(PageNumber::containing(used.offset()), pages);
     let zero_chunk = |station: &mut Station| station.transaction(|tx| zero_fill(tx, range));
     assert!(zero_chunk(first).unwrap());
-    // It goes no further; nothing is lost.
+    // The first station stops after one chunk, as if it had failed. No memory leaks.
     check(second);
     assert_eq!(second.usage().unwrap().free_pages, all_pages(second));
     let again = alloc_zeroed(second, 30 * MIB).unwrap();
@@ -125,7 +124,7 @@ fn partial_zeroing_is_continued_by_another_station() {
     first.latest().unwrap();
     assert!(
         !zero_chunk(first).unwrap(),
-        "what is allocated is left alone"
+        "allocated pages must not be zeroed"
     );
     check(first);
 }
@@ -138,7 +137,7 @@ fn zeroing_skips_pages_that_are_already_zero() {
     free(station, sparse);
     let before = station.statistics();
     let again = alloc_zeroed(station, 200 * MIB).unwrap();
-    // Each piece is noted, one of them has bytes.
+    // Each 4 MiB chunk costs one commit to update the dirty range. Only one has nonzero data.
     assert!(station.statistics().commits - before.commits <= 200 / 4 + 1);
     assert!(is_all(station, again, 0));
 }

@@ -1,4 +1,4 @@
-//! Tests of the heap's management, on a cluster in this process with a small heap.
+//! Tests of the allocator and the name directory, using an embedded cluster with a small heap.
 
 mod concurrent;
 mod corruption;
@@ -21,13 +21,13 @@ fn cluster(stations: usize, heap_bytes: u64) -> Cluster {
     Cluster::start(options).unwrap()
 }
 
-/// The stations of such a cluster, which leave before it ends.
+/// Starts a cluster and joins `N` stations. The tuple order drops the stations before the cluster.
 fn stations<const N: usize>(heap_bytes: u64) -> ([Station; N], Cluster) {
     let cluster = cluster(0, heap_bytes);
     ([(); N].map(|()| cluster.join().unwrap()), cluster)
 }
 
-/// Runs a transaction that succeeds.
+/// Runs a transaction that is expected to succeed.
 fn run<R>(station: &mut Station, body: impl FnMut(&mut Transaction<'_>) -> Result<R>) -> R {
     station.transaction(body).unwrap()
 }
@@ -40,7 +40,7 @@ fn is_invalid_free(result: Result<()>) -> bool {
     matches!(result, Err(error) if matches!(error.kind(), ErrorKind::InvalidFree { .. }))
 }
 
-/// Free pages of a heap in which nothing is allocated.
+/// Number of free pages in an empty heap.
 fn all_pages(station: &mut Station) -> u64 {
     station.usage().unwrap().program_pages
 }
@@ -96,7 +96,7 @@ fn aborted_transaction_leaves_heap_unchanged() {
         for value in 0..1000u64 {
             tx.alloc(value)?;
         }
-        Err::<(), _>(tx.abort("enough"))
+        Err::<(), _>(tx.abort("intentional abort"))
     });
     assert!(aborted.is_err());
     assert_eq!(station.check_heap().unwrap(), before);
@@ -126,7 +126,7 @@ fn unused_memory_is_not_zeroed_again() {
     let ([station], _) = &mut stations(64 * MIB);
     let used = run(station, |tx| tx.alloc_slice_from(&[1u8; 10_000]));
     run(station, |tx| tx.free(used));
-    // More than one commit can carry, and its first pages were used.
+    // This slice exceeds the commit size limit, and only its first pages were used before.
     let large = run(station, |tx| tx.alloc_slice::<u64>(4 << 20));
     let sample = station.transaction(|tx| {
         Ok([0, 1000, 4_000_000].map(|at| *tx.get(large.get(at).unwrap()).unwrap()))
@@ -179,7 +179,7 @@ fn allocations_are_aligned_to_type_and_cache_line() {
 #[test]
 fn concurrent_allocations_do_not_conflict() {
     let (pair, _) = &mut stations::<2>(16 * MIB);
-    // The first allocation of an arena takes pages from all; after it the stations are apart.
+    // An arena's first allocation uses the shared buddy allocator. Later ones stay in the arena.
     for station in pair.iter_mut() {
         run(station, |tx| tx.alloc([0u64; 4]));
     }

@@ -1,10 +1,10 @@
-//! Running out of memory, and getting going again.
+//! Tests of running out of memory and recovering from it.
 
 use super::{MIB, all_pages, is_out_of_memory, run, stations};
 use crate::Ptr;
 use crate::station::Station;
 
-/// Allocates blocks of `bytes` until there is no room, in several transactions.
+/// Allocates blocks of `bytes` bytes, in several transactions, until the heap is full.
 fn fill(station: &mut Station, bytes: usize) -> Vec<Ptr<[u8]>> {
     let mut all = Vec::new();
     loop {
@@ -40,7 +40,8 @@ fn full_heap_rejects_allocations_until_blocks_are_freed() {
     let pages = all_pages(station);
     for (bytes, blocks_per_page) in [(48, 84.0), (4096, 1.0), (2016, 2.0), (12_288, 1.0 / 4.0)] {
         let blocks = fill(station, bytes);
-        // Three pages are cut from four; what is left is too small for three more.
+        // A three-page extent takes a four-page block, and the remaining page is too small to
+        // reuse.
         let expected = pages as f64 * blocks_per_page;
         assert!(blocks.len() as f64 > expected * 0.9, "{bytes}");
         station.check_heap().unwrap();
@@ -75,7 +76,7 @@ fn freed_memory_is_reused_across_arenas_and_sizes() {
     assert!(is_out_of_memory(
         &second.transaction(|tx| tx.alloc_slice::<u8>(64))
     ));
-    // One free block in an arena of the other station is enough.
+    // One free block in the other station's arena is enough.
     run(second, |tx| tx.free(small[5]));
     let again = run(second, |tx| tx.alloc_slice::<u8>(64));
     assert_eq!(again.offset(), small[5].offset());

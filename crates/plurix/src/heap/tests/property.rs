@@ -1,4 +1,4 @@
-//! Random programs on one to three stations, against a model.
+//! Property test that compares random allocation sequences on one to three stations with a model.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,13 @@ use crate::heap::size_classes::AllocRequest;
 use crate::station::Station;
 use crate::{ErrorKind, Ptr, Result};
 
-/// What is done with a block: which thing, to which, and how.
+/// (operation kind, block index or size, fill byte).
 type Operation = (u8, usize, u8);
 
-/// What a station does in one transaction, and whether that commits.
+/// One transaction: (station, operations, whether it commits).
 type Program = (usize, Vec<Operation>, bool);
 
-/// What the heap should hold: blocks by offset, each filled with one byte.
+/// The expected heap contents: blocks by offset, each filled with one byte value.
 #[derive(Debug, Clone, Default)]
 struct Model(BTreeMap<u64, (Ptr<[u8]>, u8)>);
 
@@ -36,7 +36,7 @@ impl Model {
         self.0.insert(start, (block, fill));
     }
 
-    /// Bytes of all blocks, rounded up as the allocator does.
+    /// Total size of all blocks, rounded up in the same way as by the allocator.
     fn bytes(&self) -> u64 {
         let rounded = self.0.values().map(|(block, _)| {
             let bytes = block.len() as u64;
@@ -55,14 +55,14 @@ fn execute(
     model: &Model,
     (_, operations, commits): &Program,
 ) -> Result<Model> {
-    // The model knows what the other stations did, so this one must.
+    // The model includes the commits of all stations, so this station must catch up.
     station.latest()?;
     station.transaction(|tx| {
         let mut model = model.clone();
         for &(what, number, fill) in operations {
             match what {
                 0..4 => {
-                    // Small ones, and now and then larger ones.
+                    // Mostly small sizes, with occasional larger ones.
                     let max_bytes = [200, 200, 200, 200, 2100, 2100, 20_000, 20_000, 300_000];
                     let bytes = number / max_bytes.len() % max_bytes[number % max_bytes.len()];
                     let block = match fill {
@@ -95,7 +95,7 @@ fn execute(
         if *commits {
             Ok(model)
         } else {
-            Err(tx.abort("as told"))
+            Err(tx.abort("intentional abort"))
         }
     })
 }

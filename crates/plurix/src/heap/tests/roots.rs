@@ -1,4 +1,4 @@
-//! Roots: found by name, and only as what they are.
+//! Tests of root lookup by name and type.
 
 use super::{MIB, run, stations};
 use crate::{ErrorKind, Ptr};
@@ -55,7 +55,7 @@ fn root_name_must_have_1_to_64_bytes() {
 #[test]
 fn many_roots_are_set_replaced_and_removed() {
     let ([station], _) = &mut stations(8 * MIB);
-    // More than there are buckets, so that chains are walked and cut at every place.
+    // More roots than buckets, so that entries are found and removed at every chain position.
     let name = |index: u64| format!("root {index}");
     run(station, |tx| {
         for index in 0..2000 {

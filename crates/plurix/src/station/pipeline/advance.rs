@@ -1,4 +1,4 @@
-//! How submissions get on: closures that run, requests that are sent, answers that are taken.
+//! Advances the pipeline: runs queued closures, sends commit requests and processes responses.
 
 use std::sync::Arc;
 
@@ -14,23 +14,24 @@ use crate::station::Station;
 use crate::station::transaction_loop::RetryState;
 use crate::transaction::{AttemptStart, CommitCallbacks};
 
-/// So many requests are sent together while others are under way.
+/// Number of commit requests that are batched while others are in flight.
 const SEND_BATCH: u32 = 8;
-/// One that was refused so often runs alone, where it backs off and may ask for its turn.
+/// After this many rejections, a submission runs as an ordinary transaction, which backs off and
+/// can request the priority token.
 const REJECTIONS_MAX: u32 = 3;
 
-/// How far the oldest waiting submission got.
+/// The result of trying to start the oldest queued submission.
 enum LaunchResult {
-    /// It is in flight, or settled.
+    /// The submission is in flight or settled.
     Done,
-    /// Others have to be answered first.
+    /// Earlier commits must be acknowledged first.
     Blocked,
-    /// It has to run with nothing in flight.
+    /// The submission must run with no other commit in flight.
     Unpipelined,
 }
 
 impl Station {
-    /// Runs the closures that wait, as far as there is room.
+    /// Runs all queued closures, waiting for responses whenever the pipeline is full.
     pub(super) fn advance(&mut self) -> Result<()> {
         while !self.pipeline.queued.is_empty() {
             match self.launch()? {
@@ -47,7 +48,7 @@ impl Station {
         Ok(())
     }
 
-    /// Waits until something in flight is settled; if nothing is, there is nothing to wait for.
+    /// Waits until at least one in-flight commit is settled. Returns immediately if there is none.
     pub(super) fn await_responses(&mut self) -> Result<()> {
         let before = self.pipeline.in_flight.len();
         while !self.pipeline.in_flight.is_empty() && self.pipeline.in_flight.len() == before {
@@ -61,7 +62,7 @@ impl Station {
         Ok(())
     }
 
-    /// Begins the oldest that waits.
+    /// Tries to start the oldest queued submission.
     fn launch(&mut self) -> Result<LaunchResult> {
         if self.pipeline.queued[0].rejections >= REJECTIONS_MAX {
             return Ok(LaunchResult::Unpipelined);
@@ -90,7 +91,7 @@ impl Station {
         self.attempt_oldest(start)
     }
 
-    /// Runs the closure of the oldest that waits, in a transaction that has begun.
+    /// Runs the closure of the oldest queued submission in a transaction that has already begun.
     fn attempt_oldest(&mut self, start: AttemptStart) -> Result<LaunchResult> {
         let queued = self.pipeline.queued.pop_front();
         let mut queued = PanicGuard(queued);
@@ -109,7 +110,8 @@ impl Station {
         drop(submission);
         let request = executed.effects().map(|effects| match effects {
             Some(effects) => (self.pages.write_set(), effects),
-            // It is no less read for that: what it has seen may come to nothing.
+            // The closure failed, but its reads must still be validated: it may have seen changes
+            // that are later rejected.
             None => Default::default(),
         });
         let request = request.filter(|(writes, _)| writes.as_bytes().len() <= COMMIT_BYTES_MAX);
@@ -127,7 +129,7 @@ impl Station {
         Ok(LaunchResult::Done)
     }
 
-    /// Asks the leader for what has run.
+    /// Submits the commit request of a closure that has run.
     fn send(&mut self, queued: Queued, writes: WriteSet, on_commit: CommitCallbacks) {
         let reads = self.pages.read_set();
         if writes.is_empty() {
@@ -136,12 +138,12 @@ impl Station {
         let changes = !writes.is_empty();
         let mut driver = self.shared.driver();
         let Some(sequence) = driver.machine.submit(reads, writes, &mut self.pages) else {
-            // The life in which it ran has ended: it runs again in the next one.
+            // The closure's incarnation has ended, so it runs again in the next one.
             self.pipeline.queued.push_front(queued);
             return;
         };
         self.pipeline.unsent += 1;
-        // The leader has nothing else of this station to do, or enough has been collected.
+        // Send now if the leader has no other request from this station, or if the batch is full.
         if self.pipeline.in_flight.is_empty() || self.pipeline.unsent >= SEND_BATCH {
             driver.send_pending();
             self.pipeline.unsent = 0;
@@ -155,7 +157,7 @@ impl Station {
         });
     }
 
-    /// Takes what the machine has settled.
+    /// Processes the outcomes that the state machine has received.
     fn settle_responses(&mut self) {
         loop {
             let mut driver = self.shared.driver();
@@ -163,8 +165,11 @@ impl Station {
                 return;
             };
             let oldest = self.pipeline.in_flight.pop_front();
-            let oldest = oldest.expect("only what is in flight is settled");
-            assert_eq!(oldest.sequence, sequence, "in the order of submission");
+            let oldest = oldest.expect("only in-flight commits are settled");
+            assert_eq!(
+                oldest.sequence, sequence,
+                "outcomes arrive in submission order"
+            );
             match outcome {
                 Outcome::Committed(number) if oldest.writes => {
                     driver.metrics.record_pipelined_commit();
@@ -195,7 +200,7 @@ impl Station {
         }
     }
 
-    /// A submission was refused: it and all behind it wait again, in their order.
+    /// Requeues a rejected submission and all later ones, in order.
     fn requeue(&mut self, mut first: Queued, reason: CommitRejection) {
         first.rejections += match reason {
             CommitRejection::Conflict(_) | CommitRejection::PredecessorRejected => 1,
@@ -204,13 +209,13 @@ impl Station {
         let later = self.pipeline.in_flight.drain(..).map(|other| other.queued);
         let again: Vec<_> = std::iter::once(first).chain(later).collect();
         self.statistics.restarts += again.len() as u64;
-        debug!(target: "plurix::pipeline", count = again.len(), "run again");
+        debug!(target: "plurix::pipeline", count = again.len(), "requeued");
         for queued in again.into_iter().rev() {
             self.pipeline.queued.push_front(queued);
         }
     }
 
-    /// Runs the oldest that waits as an ordinary transaction.
+    /// Runs the oldest queued submission as an ordinary transaction.
     fn run_unpipelined(&mut self) {
         let mut queued = PanicGuard(self.pipeline.queued.pop_front());
         let submission = Arc::clone(queued.submission());
@@ -219,7 +224,7 @@ impl Station {
         self.settle(submission, result.err(), Vec::new());
     }
 
-    /// A submission has come to its end.
+    /// Records the final outcome of a submission and runs its commit callbacks.
     fn settle(
         &mut self,
         submission: Arc<dyn AnySubmission>,
@@ -228,7 +233,7 @@ impl Station {
     ) {
         submission.settle(error);
         effects.into_iter().for_each(|effect| effect());
-        // Only the handle would have another reference.
+        // No other reference exists, so the handle has been dropped.
         if Arc::strong_count(&submission) == 1
             && let Some(error) = submission.take_error()
         {
@@ -236,8 +241,8 @@ impl Station {
         }
     }
 
-    /// The station cannot go on: nobody learns what becomes of what is in flight, and what waits is not
-    /// run.
+    /// Fails the pipeline after a fatal station error. In-flight commits get an unknown outcome,
+    /// and queued submissions are not run.
     pub(super) fn fail(&mut self, error: Error) {
         self.settle_responses();
         if self.pipeline.queued.is_empty() {
@@ -248,12 +253,12 @@ impl Station {
         }
     }
 
-    /// The oldest that waits is told `reason`.
+    /// Settles all submissions with errors. The oldest queued one receives `reason`.
     fn abandon_all(&mut self, mut reason: Option<Error>) {
         if !self.pipeline.in_flight.is_empty() {
             self.shared.driver().abandon_pipeline(&mut self.pages);
         }
-        // The machine says of each that its outcome is unknown.
+        // The state machine now reports an unknown outcome for each in-flight commit.
         self.settle_responses();
         let not_run: Vec<_> = self.pipeline.queued.drain(..).collect();
         for queued in not_run {
@@ -263,7 +268,7 @@ impl Station {
     }
 }
 
-/// A submission that is settled as not run if its closure panics.
+/// Settles a submission as not run if its closure panics.
 struct PanicGuard(Option<Queued>);
 
 impl PanicGuard {

@@ -1,14 +1,14 @@
-//! Many transactions in flight: a station submits one after the other and waits for none.
+//! Pipelined transactions: a station submits transactions without waiting for their commits.
 //!
 //! ```text
-//!  submit --> waiting --closure runs--> in flight --Committed--> settled
+//!  submit --> queued --closure runs--> in flight --Committed--> settled
 //!                ^                          |
-//!                +--- with all behind it ---+ Refused
+//!                +--- with all later ones --+ Refused
 //! ```
 //!
-//! Each runs on the changes of those before it, which are not answered yet. One that is refused runs
-//! again, and all behind it in their order: closures are restartable, so nobody else notices. What the
-//! protocol has to do with it is in `plurix_protocol`'s `station/pipeline.rs`.
+//! Each transaction sees the unacknowledged changes of its predecessors. If one is rejected, it and
+//! all later ones run again in order, which is invisible to the program because closures are
+//! restartable. The protocol side is in `station/pipeline.rs` of `plurix_protocol`.
 
 mod advance;
 mod submission;
@@ -25,22 +25,22 @@ use crate::transaction::{CommitCallbacks, Transaction};
 pub use submission::Commit;
 use submission::{AnySubmission, Submission, UnreportedError};
 
-/// The submissions of one station that are not settled.
+/// A station's submitted transactions that have no final outcome yet.
 #[derive(Default)]
 pub(crate) struct Pipeline {
-    /// Their closures are to run, in this order.
+    /// Submissions whose closures have yet to run, in order.
     queued: VecDeque<Queued>,
-    /// Their closures have run, and the leader was asked.
+    /// Submissions whose closures have run and whose commits await the leader's response.
     in_flight: VecDeque<InFlight>,
-    /// Requests that were not handed to the connection yet.
+    /// Number of commit requests not yet passed to the connection.
     unsent: u32,
-    /// The first error that nobody asked for, because the handle of its submission was dropped.
+    /// The first error of a submission whose handle was dropped.
     unreported: UnreportedError,
 }
 
 struct Queued {
     submission: Arc<dyn AnySubmission>,
-    /// How often it was refused.
+    /// Number of times the leader has rejected this submission.
     rejections: u32,
 }
 
@@ -64,14 +64,15 @@ impl Pipeline {
 }
 
 impl Station {
-    /// Runs `body` as a [transaction](Self::transaction) and does not wait for its commit: the handle
-    /// does. What is submitted next runs on its changes; all commits are in the order of submission. If
-    /// others were faster, `body` runs again, and after it those submitted behind it, while any call of
-    /// this station waits or submits.
+    /// Runs `body` as a [transaction](Self::transaction) without waiting for its commit, and
+    /// returns a handle to wait on. Later submissions see its changes, and all commit in submission
+    /// order. After a conflict, `body` and all later submissions run again during any call on this
+    /// station that waits or submits.
     ///
-    /// As many as the page server remembers (64) are in flight; then this call waits for the oldest. A
-    /// [`transaction`](Self::transaction) waits for all of them first. An error of a submission whose
-    /// handle was dropped is kept for [`flush`](Self::flush).
+    /// At most 64 commits are in flight, which is the number of outcomes that the page server
+    /// retains. Beyond that, this call waits for the oldest one. [`transaction`](Self::transaction)
+    /// first waits for all of them. If a submission fails after its handle was dropped,
+    /// [`flush`](Self::flush) returns the error.
     ///
     /// ```
     /// # let mut cluster = plurix::Cluster::local(1)?;
@@ -89,11 +90,12 @@ impl Station {
     /// # Ok::<_, plurix::Error>(())
     /// ```
     ///
-    /// A closure that returns an error has not happened, and those behind it go on. It may have seen
-    /// what those before it had done; if that comes to nothing, it runs again. Requests are collected
-    /// for a moment and sent together; before this station's process turns to something else for long,
-    /// [`flush`](Self::flush) sees to it that all are answered. Dropping the station leaves open what
-    /// became of those that were not.
+    /// A closure that returns an error has no effect, and later submissions proceed. It may have
+    /// read its predecessors' changes, so it runs again if they are rejected.
+    ///
+    /// Commit requests are batched. Call [`flush`](Self::flush) before leaving the station idle for
+    /// a long time. If the station is dropped, the outcome of unacknowledged submissions is
+    /// unknown.
     pub fn submit<R: Send + 'static>(
         &mut self,
         body: impl FnMut(&mut Transaction<'_>) -> Result<R> + Send + 'static,
@@ -109,11 +111,11 @@ impl Station {
         Commit::new(submission, Arc::clone(&self.pipeline.unreported))
     }
 
-    /// Waits until everything that was submitted is settled.
+    /// Waits until every submitted transaction has committed or failed.
     ///
     /// # Errors
-    /// The first error of a submission whose handle was dropped since the last call; one with which
-    /// a closure gave up counts only if there is no other.
+    /// The first error, since the previous call, of a submission whose handle was dropped. An abort
+    /// by a closure is returned only if there is no other error.
     pub fn flush(&mut self) -> Result<()> {
         while !self.pipeline.is_empty() {
             self.progress();
@@ -121,13 +123,13 @@ impl Station {
         submission::take_unreported(&self.pipeline.unreported).map_or(Ok(()), Err)
     }
 
-    /// How many submissions are not settled yet.
+    /// Number of submitted transactions that have no final outcome yet.
     #[must_use]
     pub fn submitted(&self) -> usize {
         self.pipeline.queued.len() + self.pipeline.in_flight.len()
     }
 
-    /// Settles everything that was submitted before something that has to be alone.
+    /// Settles all submissions before an operation that requires an empty pipeline.
     pub(crate) fn drain_pipeline(&mut self) -> Result<()> {
         while !self.pipeline.is_empty() {
             self.advance()
@@ -137,7 +139,7 @@ impl Station {
         Ok(())
     }
 
-    /// Waits until something was settled. What goes wrong is told by the submissions.
+    /// Waits until at least one submission is settled. Errors are reported through the submissions.
     fn progress(&mut self) {
         let progressed = self.advance().and_then(|()| self.await_responses());
         if let Err(error) = progressed {

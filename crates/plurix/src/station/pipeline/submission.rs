@@ -1,4 +1,4 @@
-//! One submission: the closure, and what becomes of it.
+//! A submitted transaction: its closure, its result, and the handle that waits for it.
 
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -7,8 +7,8 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::station::Station;
 use crate::transaction::Transaction;
 
-/// An error that nobody asked for. The first one counts, but what a closure returned itself yields to
-/// what the program cannot know otherwise.
+/// The first error of a submission whose handle was dropped. An abort by the closure is replaced by
+/// any other error, which the program has no other way to learn.
 pub(super) type UnreportedError = Arc<Mutex<Option<Error>>>;
 
 pub(super) fn take_unreported(unreported: &UnreportedError) -> Option<Error> {
@@ -29,28 +29,28 @@ pub(super) fn store_unreported(unreported: &UnreportedError, error: Error) {
     }
 }
 
-/// What a pipeline does with a submission, whatever its closure returns.
+/// The pipeline's view of a submission, with the closure and result types erased.
 pub(super) trait AnySubmission: Send + Sync {
-    /// Runs the closure and keeps what it returns.
+    /// Runs the closure and stores its result.
     ///
     /// # Errors
-    /// Something, if the closure returns an error, which is kept unless the closure is to run again.
+    /// Fails if the closure fails. The closure's error is stored, unless it is a restart.
     fn run(&self, tx: &mut Transaction<'_>) -> Result<()>;
 
-    /// It has come to its end. An error counts instead of what the closure returned, unless that was
-    /// an error, too.
+    /// Marks the submission as settled. `error` replaces the closure's result, unless that result
+    /// is already an error.
     fn settle(&self, error: Option<Error>);
 
-    /// The error that it was settled with, if it was.
+    /// Takes the error of a settled submission, if it failed.
     fn take_error(&self) -> Option<Error>;
 }
 
-/// A closure and its answer.
+/// A closure and its result.
 pub(super) struct Submission<R, F>(Mutex<Inner<R, F>>);
 
 struct Inner<R, F> {
     body: F,
-    /// What the closure returned the last time.
+    /// The result of the closure's latest run.
     result: Option<Result<R>>,
     is_settled: bool,
 }
@@ -65,7 +65,7 @@ impl<R, F> Submission<R, F> {
     }
 
     fn inner(&self) -> MutexGuard<'_, Inner<R, F>> {
-        // A closure that panicked is not run again.
+        // Poisoning can be ignored, because a closure that panicked never runs again.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -86,7 +86,10 @@ where
             Err(error) if matches!(error.kind(), ErrorKind::Restart) => Err(error),
             Err(error) => {
                 inner.result = Some(Err(error));
-                Err(ErrorKind::Aborted("the submission keeps the reason".into()).into())
+                Err(
+                    ErrorKind::Aborted("the actual error is stored in the submission".into())
+                        .into(),
+                )
             }
         }
     }
@@ -108,7 +111,7 @@ where
     }
 }
 
-/// What a handle asks of a submission.
+/// The handle's view of a submission, with the closure type erased.
 trait SubmissionResult<R>: Send + Sync {
     fn is_settled(&self) -> bool;
     fn take(&self) -> Option<Result<R>>;
@@ -130,7 +133,7 @@ impl<R: Send, F: Send> SubmissionResult<R> for Submission<R, F> {
 }
 
 /// The handle of a transaction that was [submitted](Station::submit).
-#[must_use = "what becomes of the transaction is known once its handle was waited for, or the station flushed"]
+#[must_use = "the outcome is known only after waiting on this handle or flushing the station"]
 pub struct Commit<R> {
     submission: Arc<dyn SubmissionResult<R>>,
     unreported: UnreportedError,
@@ -147,19 +150,19 @@ impl<R: Send + 'static> Commit<R> {
         }
     }
 
-    /// Whether it has come to its end, as far as the station has heard.
+    /// Whether the station has learned the transaction's final outcome.
     #[must_use]
     pub fn is_settled(&self) -> bool {
         self.submission.is_settled()
     }
 
-    /// Waits until the transaction is in the heap, and with it all that were submitted before it;
-    /// returns what its closure returned. `station` is the one that it was submitted to.
+    /// Waits until this transaction and all earlier submissions are settled, and returns the
+    /// closure's result. `station` must be the station to which it was submitted.
     ///
     /// # Errors
-    /// What the closure returned, in which case the transaction has not happened; the errors of
-    /// [`Station::transaction`]; [`ErrorKind::NotRun`] if it has not happened because the station
-    /// came to its end, or is not that of this handle.
+    /// The closure's error, in which case the transaction has no effect, and the errors of
+    /// [`Station::transaction`]. [`ErrorKind::NotRun`] if the station became unusable before the
+    /// transaction ran, or is the wrong station.
     pub fn wait(self, station: &mut Station) -> Result<R> {
         while !self.submission.is_settled() && station.submitted() > 0 {
             station.progress();

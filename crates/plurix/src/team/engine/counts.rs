@@ -1,4 +1,4 @@
-//! What a station has done for its team, as its engine counts it.
+//! The protocol counters of a station's engine.
 
 use plurix_wire::message::peer::{SequentialMessage, ToPeer, WeakMessage};
 
@@ -6,31 +6,31 @@ use super::Core;
 use crate::plain;
 use crate::team::region_counts::RegionCounts;
 
-/// What a station has done for its team.
+/// The protocol counters of one station in a team.
 #[plain]
 #[derive(Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Counts {
-    /// Accesses that the protocol was asked for.
+    /// Page faults handled by the protocol.
     pub faults: u64,
-    /// Messages sent to others.
+    /// Messages sent to peers.
     pub messages: u64,
-    /// Bytes of pages and of changes that were sent.
+    /// Bytes of pages and diffs sent.
     pub bytes: u64,
-    /// Runs of pages that were asked of others.
+    /// Page ranges requested from peers.
     pub fetches: u64,
-    /// Messages with changed bytes that were sent.
+    /// Diff messages sent.
     pub diffs: u64,
-    /// Pages that came from others.
+    /// Pages received from peers.
     pub pages: u64,
-    /// Pages that others told to have written, at barriers, with locks and flags.
+    /// Pages named in the write notices received with barriers, locks and flags.
     pub write_notices: u64,
-    /// Phases and steps that ran again, since others were faster: those of transactional teams.
+    /// Transactional phases and atomic sections that were retried after a conflict.
     pub restarts: u64,
 }
 
 impl Counts {
-    /// Those of two stations.
+    /// Returns the field-wise sum.
     pub(in crate::team) fn merge(self, other: &Self) -> Self {
         Self {
             faults: self.faults + other.faults,
@@ -46,7 +46,7 @@ impl Counts {
 }
 
 impl Core {
-    /// What the station has done so far.
+    /// Returns the station's cumulative counters.
     pub(in crate::team) fn counts(&self) -> Counts {
         self.counts.merge(&Counts {
             pages: self.peer.pages_fetched(),
@@ -59,13 +59,13 @@ impl Core {
         })
     }
 
-    /// The same for each region.
+    /// Returns the station's cumulative counters for each region.
     pub(in crate::team) fn region_counts(&self) -> Vec<RegionCounts> {
         self.regions
             .counts(&self.peer.invalidation_counts().collect::<Vec<_>>())
     }
 
-    /// The protocol begins anew, and forgets what it has counted.
+    /// Saves the protocol's own counters before the protocol is reset.
     pub(super) fn carry_counts_over(&mut self) {
         self.counts = self.counts();
         self.regions

@@ -1,15 +1,16 @@
-//! The engine of a station in its team: its state machine, its memory and its connections, which whoever has
-//! the baton drives.
+//! The engine of a team's station: the protocol state machine, its memory view and its peer
+//! connections. The thread that holds the driver lock drives all three.
 //!
 //! ```text
-//!   worker    computes ── fault, barrier, lock ──► waits, and drives meanwhile ── ready ──► computes
-//!   service   sleeps at the gate ── something comes while nobody waits ──► drives
+//!   worker    computes ── fault, barrier, lock ──► drives while it waits ── ready ──► computes
+//!   service   sleeps on the poller ── input arrives while no worker waits ──► drives
 //! ```
 //!
-//! Whoever waits drives, as a station's program does. Those who compute are not disturbed: what others
-//! ask of this station meanwhile is the service's, which sleeps on the sockets. They are behind a gate: it
-//! is shut while a worker waits for an answer, for to wake the service as well would cost more than the
-//! answer, and it shuts itself when it has woken the service. Whoever puts the baton down opens it.
+//! A waiting worker drives the engine itself. Computing workers are never interrupted, because the
+//! service thread handles peer requests in the meantime. The poller is disarmed while a worker
+//! waits for a response, since also waking the service thread would cost more than the response
+//! itself. It also disarms itself when it wakes the service thread. The thread that releases the
+//! driver lock arms it again.
 
 mod counts;
 mod suspension;
@@ -37,43 +38,44 @@ use crate::team::wait_time::ns;
 pub use counts::Counts;
 pub(super) use suspension::ParkedWorkers;
 
-/// A worker that others have taken the processor from sleeps at once for no longer than this: it may be
-/// the one that answers for its station.
+/// Maximum time for which a worker sleeps without spinning after it was preempted. The limit is low
+/// because that worker may be serving its station's peers.
 const SPIN_BACKOFF_MAX: Duration = Duration::from_millis(4);
 
-/// What ties a station to one formation of its team.
+/// The parts of the engine that are replaced in each membership epoch.
 pub(super) struct EpochResources {
     pub(super) links: Links,
     pub(super) datagrams: Option<DatagramTransport>,
     pub(super) checkpoints: Checkpoints,
 }
 
-/// What whoever has the baton has.
+/// The engine state that the driver lock protects.
 pub(super) struct Core {
-    /// Before the memory, which goes slowly: others learn from their ends that this station is gone.
+    /// Declared before `peer` so that it is dropped first: unmapping is slow, and peers detect this
+    /// station's exit from the closed connections.
     links: Links,
-    /// Takes pages where the page server hears them, if it listens.
+    /// Sends pages as datagrams if snooping is enabled.
     datagrams: Option<DatagramTransport>,
     pub(super) peer: Peer<View>,
-    /// Connections that are watched for room as well, by rank.
+    /// Bit mask of the ranks whose connections are also polled for writability.
     write_blocked: u64,
     spinner: Spinner,
-    /// Whose connection the last look was at.
+    /// The rank whose connection was polled last.
     last_polled: usize,
-    /// When the protocol's time began.
+    /// The origin of the protocol's clock.
     origin: Instant,
-    /// When the service wakes by itself.
+    /// The time at which the poller's timer wakes the service thread.
     timer_deadline: Time,
-    /// What a worker has just asked for, and nobody has prepared for.
+    /// A page that a worker has just requested. The view prepares for it once the request is sent.
     pub(super) pending_fault: Option<PageNumber>,
-    /// A barrier has opened, which others may wait for, and they were not told.
+    /// Set if a barrier was released and the other waiting workers have not been notified.
     barrier_released: bool,
     failure: Option<TeamError>,
-    /// Is told of it first.
+    /// Called on a failure, before the workers continue.
     pub(super) on_failure: Option<fn(&TeamError)>,
-    /// Where workers wait who stay when a station is lost, if they can.
+    /// Where workers wait during recovery, if message logging allows them to be suspended.
     parked: Option<Arc<ParkedWorkers>>,
-    /// They have not been sent away by the failure.
+    /// Set if the current failure suspended the workers instead of aborting them.
     is_suspended: bool,
     local_barrier: LocalBarrier,
     pub(super) checkpoints: Checkpoints,
@@ -81,18 +83,18 @@ pub(super) struct Core {
     pub(super) regions: RegionTable,
 }
 
-/// The workers of this station at a barrier.
+/// Tracks the local workers that have arrived at the current barrier.
 #[derive(Debug, Default)]
 struct LocalBarrier {
     arrived: usize,
-    /// What each brings.
+    /// The workers' contributions, concatenated in worker order.
     contributions: Vec<u8>,
 }
 
-/// The engine; workers, the handler of faults and the service share it.
+/// A station's team engine, shared by the workers, the fault handler and the service thread.
 pub(super) struct Engine {
     monitor: Monitor<Core>,
-    /// What all stations have in common, if they are on one host.
+    /// The memory that all stations map, if they share host memory.
     pub(super) host_memory: OnceLock<HostMemory>,
 }
 
@@ -127,7 +129,7 @@ impl Engine {
             counts: Counts::default(),
             regions: RegionTable::default(),
         };
-        // Both sides begin awake.
+        // Both ends of a connection start awake.
         core.mark_awake();
         Ok(Self {
             monitor: Monitor::new(core, poller, spin),
@@ -135,7 +137,8 @@ impl Engine {
         })
     }
 
-    /// Drives until `ready` returns something, or lets another worker drive who waits as well.
+    /// Waits until `ready` returns a value. The caller drives the engine, unless another waiting
+    /// worker already does.
     pub(super) fn wait<R>(
         &self,
         mut ready: impl FnMut(&mut Core) -> Result<Option<R>, TeamError>,
@@ -149,7 +152,7 @@ impl Engine {
         })
     }
 
-    /// Has the protocol do something for which nobody waits.
+    /// Runs `act` on the protocol and sends the resulting messages, without waiting for a response.
     pub(super) fn with_peer<R>(
         &self,
         act: impl FnOnce(&mut Peer<View>) -> Result<R, ProtocolError>,
@@ -158,7 +161,8 @@ impl Engine {
         self.wait(|core| Ok(act.take().map(|act| act(&mut core.peer)).transpose()?))
     }
 
-    /// A barrier of stations, without their workers; returns what each has brought, by rank, if anybody has.
+    /// Runs a barrier among the stations, without their workers. Returns the contributions by rank,
+    /// or an empty list if no station contributed.
     pub(super) fn station_barrier(
         &self,
         contribution: Option<Vec<u8>>,
@@ -169,22 +173,22 @@ impl Engine {
         Ok(self.with(|core| core.peer.contributions().clone()))
     }
 
-    /// What the service does: drives when something comes and nobody else does, until the end.
+    /// Runs the service thread, which drives the engine when no worker does, until shutdown.
     pub(super) fn serve(&self) {
         self.monitor.serve();
     }
 
-    /// Takes the baton for a moment.
+    /// Runs `action` with the driver lock held.
     pub(super) fn with<R>(&self, action: impl FnOnce(&mut Core) -> R) -> R {
         self.monitor.with(action)
     }
 
-    /// Gives the team up, unless it has failed already.
+    /// Aborts the team and notifies the peers, unless the team has already failed.
     pub(super) fn abort(&self, reason: TeamError) {
         self.monitor.fail(|core| {
             if core.failure.is_none() {
                 core.peer.abort();
-                // Others find out by the end of the connection, if not by this.
+                // If this message is lost, the peers notice the closed connection.
                 let _ = core.flush();
                 core.fail(reason);
             }
@@ -192,8 +196,8 @@ impl Engine {
         });
     }
 
-    /// Leaves the team without a word, unless it has failed already: the others find this station lost, and
-    /// wait for whoever takes its place.
+    /// Leaves the team without notifying the peers, unless it has already failed. The peers treat
+    /// this station as failed and wait for a replacement.
     pub(super) fn abandon(&self) {
         self.monitor.fail(|core| {
             core.fail(TeamError::WorkerFailed);
@@ -201,20 +205,20 @@ impl Engine {
         });
     }
 
-    /// The team cannot go on as it is, but another one can be formed.
+    /// Reports a failure that ends the current membership epoch. The team may re-form.
     pub(super) fn report_failure(&self, reason: TeamError) {
         self.monitor.fail(|core| core.fail(reason));
     }
 
-    /// The recovery line of this cut is in the heap as this commit, or nowhere. The page server had heard so many pages of this
-    /// station's part before.
+    /// Records the result of a checkpoint: its commit number, or `None` if it was aborted.
+    /// `snooped` is the number of pages of this station's shard that the page server had snooped.
     pub(super) fn end_checkpoint(
         &self,
         barrier: CheckpointBarrier,
         number: Option<CommitNumber>,
         snooped: u64,
     ) {
-        // If the team cannot go on, nobody wants to know.
+        // The result is irrelevant if the team has failed.
         let _ = self.wait(|core| {
             core.checkpoints.end(barrier, number, snooped);
             core.peer.truncate_log(core.checkpoints.phases.committed);
@@ -227,7 +231,7 @@ impl Engine {
         self.with(|core| {
             let heartbeat = |rank: &Rank| {
                 let link = core.links[usize::from(rank.0)].as_mut()?;
-                // Queued data shows the peer as much as a heartbeat. An error shows in the next read.
+                // Queued data serves as a heartbeat. The next read reports any send error.
                 if core.failure.is_none() && !link.is_sending() {
                     let _ = link.send(&ToPeer::Heartbeat);
                 }
@@ -237,14 +241,14 @@ impl Engine {
         })
     }
 
-    /// Ends the service.
+    /// Stops the service thread.
     pub(super) fn shutdown(&self) {
         self.monitor.shutdown();
     }
 }
 
-/// What a wait at a barrier asks: has the protocol `arrive`, once, and returns what all have brought, one
-/// after the other, when the barrier has opened.
+/// Builds the wait condition for a barrier. It calls `arrive` once, and returns the concatenated
+/// contributions when the barrier is released.
 pub(super) fn at_barrier(
     arrive: impl FnOnce(&mut Core) -> Result<(), TeamError>,
 ) -> impl FnMut(&mut Core) -> Result<Option<Vec<u8>>, TeamError> {
@@ -261,8 +265,8 @@ pub(super) fn at_barrier(
 }
 
 impl Core {
-    /// Takes the recovery line that the first rank has brought to the barrier before, if there is one;
-    /// returns the phase that follows it.
+    /// Resumes from the checkpoint that rank 0 broadcast in the previous barrier, if there is one.
+    /// Returns the phase to run next.
     pub(super) fn resume_from_checkpoint(&mut self) -> Result<u64, TeamError> {
         let contributions = self.peer.contributions().first().and_then(Option::as_ref);
         let Some((epoch, checkpoint)) = contributions.and_then(|bytes| bytes.split_first_chunk())
@@ -281,8 +285,9 @@ impl Core {
         Ok(state.phase)
     }
 
-    /// The worker at this place, of so many at this station, comes to a barrier and brings some bytes. The barrier may be a cut if it
-    /// leads to the `next` phase.
+    /// Registers a local worker at a barrier with its contribution `bytes`. When all local workers
+    /// have arrived, the station arrives. A barrier with a `next_phase` may become a checkpoint
+    /// barrier.
     pub(super) fn arrive_at_barrier(
         &mut self,
         (local_index, local_count): (usize, usize),
@@ -311,12 +316,12 @@ impl Core {
         Ok(self.peer.arrive(contributions, kind)?)
     }
 
-    /// Whether all stations are on this host, and may share memory.
+    /// Returns whether all peers are on this host and connected through the shm transport.
     pub(super) fn all_peers_local(&self) -> bool {
         self.links.iter().flatten().all(Connection::uses_shm)
     }
 
-    /// Has the same memory as all others from now on.
+    /// Switches the view and the protocol to host-shared memory.
     pub(super) fn adopt_host_memory(
         &mut self,
         memory: &HostMemory,
@@ -326,7 +331,7 @@ impl Core {
         Ok(())
     }
 
-    /// Tells the protocol how late it is, if that matters.
+    /// Advances the protocol's clock, if the protocol currently needs the time.
     fn tick(&mut self) -> Result<(), TeamError> {
         if self.peer.needs_clock() {
             self.peer.tick(Time(ns(self.origin.elapsed())))?;
@@ -334,13 +339,13 @@ impl Core {
         Ok(())
     }
 
-    /// Whether the protocol has put something off until now.
+    /// Returns whether a protocol timeout has expired.
     fn is_timeout_due(&self) -> bool {
         let due = self.peer.next_timeout().0;
         due < u64::MAX && due <= ns(self.origin.elapsed())
     }
 
-    /// Asks whether a wait is over, unless the team has failed.
+    /// Evaluates the wait condition `ready`, or returns the team's failure.
     fn check_ready<R>(
         &mut self,
         ready: &mut impl FnMut(&mut Self) -> Result<Option<R>, TeamError>,
@@ -354,7 +359,7 @@ impl Core {
         Ok(result)
     }
 
-    /// Asks whether a wait is over, and sends what that has led to.
+    /// Evaluates the wait condition `ready`, and sends the resulting messages.
     fn check_and_flush<R>(
         &mut self,
         ready: &mut impl FnMut(&mut Self) -> Result<Option<R>, TeamError>,
@@ -368,7 +373,7 @@ impl Core {
             }
             let still_waiting = matches!(result, Ok(None));
             if !released || !still_waiting {
-                // Who has an answer tells the others anyway.
+                // If the wait is over, the monitor notifies the other workers anyway.
                 self.barrier_released = barrier_released && still_waiting;
                 return result;
             }
@@ -376,7 +381,7 @@ impl Core {
         }
     }
 
-    /// Whether the kernel has done all that the protocol asked of the memory.
+    /// Fails if the kernel rejected a memory operation of the protocol.
     fn check_memory(&mut self) -> Result<(), TeamError> {
         match self.peer.view_mut().take_failure() {
             Some(error) => Err(TeamError::Memory(Arc::new(error))),
@@ -384,12 +389,12 @@ impl Core {
         }
     }
 
-    /// Why the team cannot go on, if it cannot.
+    /// Returns the cause of the team's failure, if it has failed.
     pub(super) fn failure(&self) -> Option<&TeamError> {
         self.failure.as_ref()
     }
 
-    /// Takes what has come.
+    /// Reads and handles the pending input on all connections.
     fn receive(&mut self) -> Result<(), TeamError> {
         for rank in 0..self.links.len() {
             let Some(link) = &mut self.links[rank] else {
@@ -407,7 +412,7 @@ impl Core {
         Ok(())
     }
 
-    /// Takes those messages of another station that were read; returns whether there was one.
+    /// Handles the buffered messages from `rank`. Returns whether there were any.
     fn handle(&mut self, rank: usize) -> Result<bool, TeamError> {
         self.tick()?;
         let Some(link) = &mut self.links[rank] else {
@@ -427,9 +432,10 @@ impl Core {
         Ok(has_message)
     }
 
-    /// Sends what is due, as far as the connections take it; returns whether a barrier has opened by that.
+    /// Executes the protocol's pending commands and flushes the connections without blocking.
+    /// Returns whether that released a barrier.
     fn flush(&mut self) -> Result<bool, TeamError> {
-        // Workers that were sent away store anywhere, and others who stay must not get such pages.
+        // Aborted workers may write to any page, and suspended peers must not receive such pages.
         if self.failure.is_some() {
             return Ok(false);
         }
@@ -479,7 +485,7 @@ impl Core {
 
 impl StateMachine for Core {
     type Poller = EpollPoller;
-    /// Until when.
+    /// The time at which spinning ends.
     type SpinBudget = Instant;
 
     fn spin_budget(&self) -> Instant {
@@ -497,7 +503,7 @@ impl StateMachine for Core {
         let rounds = self.spinner.polls_per_yield();
         for _ in 0..rounds {
             for _ in 0..self.links.len() {
-                // Behind the last one, so that nobody who says much keeps others from being heard.
+                // Poll round-robin, so that a busy peer cannot starve the others.
                 self.last_polled = (self.last_polled + 1) % self.links.len();
                 let Some(link) = &mut self.links[self.last_polled] else {
                     continue;
@@ -507,7 +513,7 @@ impl StateMachine for Core {
                 } else {
                     1
                 };
-                // What fails shows itself when it is pumped.
+                // An error counts as input, so that `process_input` reports it.
                 if (0..polls).any(|_| link.poll_input().unwrap_or(true)) {
                     self.spinner.on_input();
                     return true;
@@ -517,11 +523,11 @@ impl StateMachine for Core {
         false
     }
 
-    /// What the last look has read. To look once more would cost a system call in which most often
-    /// nothing is found.
+    /// Handles only what the last poll has read. Polling again would cost a system call that
+    /// usually finds nothing.
     fn process_input(&mut self) {
         let received = match self.handle(self.last_polled) {
-            // A part of a message, or the end of a connection.
+            // The poll found a partial message or a closed connection.
             Ok(false) => self.receive(),
             handled => handled.map(drop),
         };
@@ -535,7 +541,7 @@ impl StateMachine for Core {
 
     fn on_wakeup(&mut self) {
         for link in self.links.iter_mut().flatten() {
-            // A failure shows itself in the next read.
+            // The next read reports any error.
             let _ = link.check_closed();
         }
         self.process_io();
@@ -549,13 +555,13 @@ impl StateMachine for Core {
         self.failure.is_some()
     }
 
-    /// Through shared memory nothing comes that could wake the service.
+    /// Messages on the shm transport do not make a socket readable while this side is awake.
     fn can_wake_poller(&self) -> bool {
         let mut links = self.links.iter().flatten();
         !links.all(Connection::uses_shm)
     }
 
-    /// Watches those connections for room that want some, and sets the alarm.
+    /// Updates the poller's timer and each connection's write interest.
     fn update_interest(&mut self, poller: &EpollPoller) {
         let due = self.peer.next_timeout();
         if due != std::mem::replace(&mut self.timer_deadline, due) {

@@ -1,12 +1,15 @@
-//! What becomes of a station's workers when its team cannot go on. Most often they are sent away: they run on with whatever is in
-//! memory until they ask the library. If a station was lost and this one has a whole [log](plurix_protocol::team::message_log), they are
-//! suspended instead: at their next touch of memory, or their next word to others, they sit down on a bench.
+//! What happens to a station's workers when the team fails.
+//!
+//! Normally the workers are aborted: they continue on invalid memory until their next library call
+//! returns the error. If a peer failed and this station has a complete [message
+//! log](plurix_protocol::team::message_log), they are suspended instead, and park at their next memory
+//! access or synchronization operation.
 //!
 //! ```text
-//!   at work ──fail──► suspended, bell ──renew──► the history is played ──► at work
-//!      │                  │    ▲                        │ fail
-//!      │                  │    └────────────────────────┘
-//!      └──────────────────┴──► sent away
+//!   running ──fail──► suspended ──begin_epoch──► log replay ──► running
+//!      │                  │    ▲                     │ fail
+//!      │                  │    └─────────────────────┘
+//!      └──────────────────┴──► aborted
 //! ```
 
 use std::ops::Range;
@@ -19,16 +22,16 @@ use plurix_protocol::team::message_log::BorrowedRanges;
 use super::{Core, Engine, EpochResources, LocalBarrier};
 use crate::team::TeamError;
 
-/// What the workers of a station that keeps a log have beside the engine.
+/// State for suspending the workers of a station that uses message logging.
 #[derive(Debug)]
 pub(in crate::team) struct ParkedWorkers {
     pub(in crate::team) local_workers: Range<usize>,
-    /// Of each of them. Whoever has the baton as well has taken that first.
+    /// The mutably borrowed ranges of each worker. Lock order: the driver lock comes first.
     borrows: Vec<Mutex<BorrowedRanges>>,
-    /// They are to wait.
+    /// Set while the local workers are paused for recovery.
     is_paused: Mutex<bool>,
     resumed: Condvar,
-    /// Calls the station's thread.
+    /// Wakes the station's own thread, which re-forms the team.
     waker: OnceLock<Weak<Sender<()>>>,
 }
 
@@ -43,7 +46,7 @@ impl ParkedWorkers {
         }
     }
 
-    /// What a worker was lent to be changed.
+    /// Returns the byte ranges that `worker` has mutably borrowed.
     pub(in crate::team) fn borrows(&self, worker: usize) -> MutexGuard<'_, BorrowedRanges> {
         let borrows = self.borrows[worker - self.local_workers.start].lock();
         borrows.unwrap_or_else(PoisonError::into_inner)
@@ -67,7 +70,8 @@ impl ParkedWorkers {
 }
 
 impl Engine {
-    /// Workers stay from now on when a station is lost, if they can; then the bell rings.
+    /// From now on, a peer failure suspends the workers if possible, and sends a message through
+    /// `waker`.
     pub(in crate::team) fn enable_suspension(
         &self,
         parked: &Arc<ParkedWorkers>,
@@ -77,7 +81,8 @@ impl Engine {
         self.with(|core| core.parked = Some(Arc::clone(parked)));
     }
 
-    /// As [`wait`](Self::wait), for a worker. While that is suspended, `ready` is not asked, and the loss is no error.
+    /// Like [`wait`](Self::wait), for worker threads. A suspended worker parks instead of returning
+    /// the failure, and `ready` is not called until it resumes.
     pub(in crate::team) fn wait_for_worker<R>(
         &self,
         mut ready: impl FnMut(&mut Core) -> Result<Option<R>, TeamError>,
@@ -102,15 +107,15 @@ impl Engine {
         }
     }
 
-    /// Why workers are suspended, if they are and the team has not formed anew.
+    /// Returns the failure that suspended the workers, if the team has not re-formed yet.
     pub(in crate::team) fn suspension_cause(&self) -> Option<TeamError> {
         self.with(|core| core.failure.clone().filter(|_| core.is_suspended))
     }
 
-    /// Takes suspended workers into another formation.
+    /// Moves the engine and its suspended workers into a new membership epoch.
     ///
     /// # Errors
-    /// Why the last one failed, if they were sent away meanwhile.
+    /// The failure of the previous epoch, if the workers have been aborted in the meantime.
     pub(in crate::team) fn begin_epoch(&self, resources: EpochResources) -> Result<(), TeamError> {
         let EpochResources {
             links,
@@ -134,7 +139,7 @@ impl Engine {
 }
 
 impl Core {
-    /// The team cannot go on.
+    /// Records the team's first failure, and suspends or aborts the workers.
     pub(super) fn fail(&mut self, error: TeamError) {
         if self.failure.is_some() {
             return;
@@ -146,21 +151,21 @@ impl Core {
         }
     }
 
-    /// Workers that are suspended cannot stay after all.
+    /// Aborts the workers if they are suspended.
     pub(super) fn abort_suspension(&mut self) {
         if std::mem::take(&mut self.is_suspended) {
             self.abort_workers();
         }
     }
 
-    /// The history is played, so workers go on.
+    /// Wakes the parked workers.
     pub(in crate::team) fn resume_workers(&self) {
         self.parked
             .iter()
             .for_each(|parked| parked.set_paused(false));
     }
 
-    /// Where workers are to wait, if they are.
+    /// Returns the place to park if the workers are suspended.
     fn parked_workers(&self) -> Option<Arc<ParkedWorkers>> {
         let are_aborted = self.failure.is_some() && !self.is_suspended;
         let parked = self.parked.as_ref();
@@ -169,23 +174,23 @@ impl Core {
             .cloned()
     }
 
-    /// Returns whether workers stay.
+    /// Tries to suspend the workers, and returns whether it succeeded.
     fn suspend(&mut self) -> bool {
         let Some(parked) = self.parked.clone() else {
             return false;
         };
-        // Nobody hears it when all workers have ended.
+        // The channel is closed if all workers have exited.
         let Some(waker) = parked.waker.get().and_then(Weak::upgrade) else {
             return false;
         };
-        // Slices that were lent may get more stores afterwards, so they stay lent.
+        // Borrowed slices may be written again after recovery, so the borrows stay recorded.
         if !self.peer.suspend(|worker| parked.borrows(worker).clone())
             || self.check_memory().is_err()
         {
             return false;
         }
         parked.set_paused(true);
-        // So the others learn that this formation is over.
+        // Closing the connections signals the end of this epoch to the peers.
         self.links.fill_with(|| None);
         waker.send(()).is_ok()
     }
@@ -194,7 +199,7 @@ impl Core {
         if let Some((on_failure, error)) = self.on_failure.zip(self.failure.as_ref()) {
             on_failure(error);
         }
-        // What cannot be opened faults again, and is told the same.
+        // A page that stays protected faults again, and the handler gets the same failure.
         let _ = self.peer.view_mut().abandon();
         self.resume_workers();
     }

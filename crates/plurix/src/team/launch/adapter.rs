@@ -12,14 +12,14 @@ use crate::team::{Phase, Program, Setup, TeamError, Worker};
 /// A read that `main` asks worker 0 to perform.
 pub(super) type Request = Box<dyn FnOnce(&Worker<'_>) + Send>;
 
-/// What `main` receives from worker 0.
+/// The values that worker 0 sends to `main`.
 type Outcome<P> = (
     <P as Program>::Output,
     <P as Program>::Data,
     Sender<Request>,
 );
 
-/// Contributed to the final barrier, to tell it from any barrier of the program itself.
+/// Contributed to the final barrier, to distinguish it from the program's own barriers.
 const FINISHED: u64 = u64::from_le_bytes(*b"finished");
 
 pub(super) struct Adapter<P: Program> {
@@ -84,7 +84,8 @@ impl<P: Program + Debug + Send> Adapter<P> {
             return Err(TeamError::CollectiveMismatch.into());
         }
         if let Some(process) = self.process {
-            // The second barrier keeps worker 0 from exiting before the others tolerate that.
+            // The second barrier keeps worker 0 from exiting before the other workers tolerate its
+            // exit.
             if worker.index() > 0 {
                 process.tolerate_failures();
                 // If this fails, worker 0 notices the failure too, or does not need this worker.

@@ -28,7 +28,8 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(super) struct Console {
     job: u64,
-    /// The membership of this worker. Once it has ended, the worker may publish nothing.
+    /// The incarnation of this worker's session. Once it has ended, the worker cannot publish
+    /// output.
     incarnation: Incarnation,
     /// Whether worker threads can lock standard output.
     can_flush: Arc<AtomicBool>,

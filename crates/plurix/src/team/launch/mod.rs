@@ -42,7 +42,7 @@ const WORKERS: &str = "PLURIX_WORKERS";
 ///
 /// ```
 /// use plurix::Result;
-/// use plurix::team::{Program, Region, Setup, Turn, Worker};
+/// use plurix::team::{Phase, Program, Region, Setup, Worker};
 ///
 /// #[derive(Debug)]
 /// struct Squares(usize);
@@ -55,12 +55,12 @@ const WORKERS: &str = "PLURIX_WORKERS";
 ///         setup.region(self.0)
 ///     }
 ///
-///     fn phase(&self, worker: &mut Worker<'_>, data: &Region<u64>, _: u64) -> Result<Turn<()>> {
-///         let part = worker.part(self.0);
-///         for (square, n) in worker.write(*data, part.clone())?.iter_mut().zip(part) {
+///     fn phase(&self, worker: &mut Worker<'_>, data: &Region<u64>, _: u64) -> Result<Phase<()>> {
+///         let range = worker.chunk(self.0);
+///         for (square, n) in worker.write(*data, range.clone())?.iter_mut().zip(range) {
 ///             *square = (n * n) as u64;
 ///         }
-///         Ok(Turn::Done(()))
+///         Ok(Phase::Done(()))
 ///     }
 /// }
 ///
@@ -88,7 +88,7 @@ pub fn launch<P>(program: P) -> Result<Finished<P>>
 where
     P: Program + Debug + Send + 'static,
 {
-    // Keeps the mark in the executable, where `plurix run` looks for it.
+    // Keeps the marker in the executable, where `plurix run` searches for it.
     std::hint::black_box(&job::MARKER);
     let process = Process::start()?;
     let program = Arc::new(program);

@@ -2,11 +2,11 @@
 //!
 //! | event | reaction |
 //! |---|---|
-//! | a peer or the session is lost | exit with [`EXIT_RESTART`]; the station restarts the process |
+//! | a peer or the session fails | exit with [`EXIT_RESTART`]; the station restarts the process |
 //! | this host cannot take part | exit with [`EXIT_RETRY`]; the job fails if that recurs |
 //! | this host cannot reach another | exit with [`EXIT_EXCLUDED`]; another host takes the slot |
 //! | the program returns an error or panics | pass it to `main`, whose exit code ends the job |
-//! | a peer is lost after the last phase | restart only if the result is still needed |
+//! | a peer fails after the last phase | restart only if the result is still needed |
 //!
 //! The process exits rather than rolling back in place, so that the program never computes or
 //! prints with the invalid memory of a failed team.
@@ -42,10 +42,10 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 const TEAM_TIMEOUT: Duration = Duration::from_secs(600);
 /// Upper bound of the interval at which a waiting process checks its condition again.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
-/// The writer of the output that all processes produce alike: before the call, and in setup.
+/// The writer index for output that is the same in all processes: before `launch`, and in setup.
 const STARTUP: usize = TEAM_SIZE_MAX as usize;
 
-/// Why the team has failed. Its memory is invalid from then on.
+/// The cause of the team's failure. Once it is set, the team's memory is invalid.
 static FAILURE: OnceLock<TeamError> = OnceLock::new();
 /// Set after the last phase, when a failure matters only to a process that still reads.
 static TOLERATES_FAILURES: AtomicBool = AtomicBool::new(false);
@@ -62,7 +62,7 @@ pub(super) struct Process {
     side: Mutex<Station>,
 }
 
-/// What the station passes in the environment.
+/// The configuration that the station passes in environment variables.
 struct Environment {
     address: Address,
     credentials: Credentials,
@@ -259,7 +259,7 @@ impl Process {
             let session = station.transaction(|tx| State::session(tx, self.job, slot));
             match session {
                 Ok(Some(session)) if session.incarnation == incarnation => {}
-                Ok(_) => restart(EXIT_RESTART, "the process that had the result was lost"),
+                Ok(_) => restart(EXIT_RESTART, "the process that held the result has failed"),
                 Err(error) => restart(EXIT_RESTART, &error.to_string()),
             }
             std::thread::sleep(POLL_PERIOD);
@@ -280,7 +280,8 @@ fn on_team_failure(reason: &TeamError) {
     }
 }
 
-/// The exit code that asks for a restart after `reason`, or `None` if the program is at fault.
+/// Returns the exit code that requests a restart after `reason`, or `None` if the program is at
+/// fault.
 fn restart_code(reason: &TeamError) -> Option<i32> {
     use TeamError::{
         AddressTooLong, CheckpointExpired, Connect, Finished, Full, IncompatibleCheckpoint,
@@ -297,7 +298,7 @@ fn restart_code(reason: &TeamError) -> Option<i32> {
         | CheckpointExpired(_) => Some(EXIT_RETRY),
         TeamError::RestartLimit { .. } => Some(EXIT_RETRY),
         TeamError::Excluded { .. } => Some(EXIT_EXCLUDED),
-        // The peer that gave up reports the cause, and ends the job.
+        // The peer that aborted reports the cause and ends the job.
         Protocol(ProtocolError::Aborted(_)) | Connect(_) | Full(_) | Finished => Some(EXIT_RESTART),
         _ => (reason.is_recoverable() || is_station_error(&reason.clone().into()))
             .then_some(EXIT_RESTART),

@@ -1,13 +1,14 @@
-//! A monitor (Hoare, CACM 1974) around the engine: who has the baton drives it, and those who wait wake each
-//! other. It is
-//! generic over what is driven and over what wakes the service, so that `loom` can try every way in which
-//! workers, service and peers may meet (`models`).
+//! A monitor (Hoare, CACM 1974) around the engine. The thread that holds the driver lock drives the
+//! state machine, and waiting threads wake each other.
+//!
+//! The monitor is generic over the state machine and the poller, so that `loom` can check all
+//! interleavings of workers, the service thread and peers (see `models`).
 //!
 //! ```text
-//!   worker    takes the baton, drives, looks ── ready ──► announces it, puts the baton down
-//!                │ too long: puts it down and sleeps until somebody announces something
-//!   another   watches the one who drives, then takes its place, or sleeps
-//!   service   sleeps at the gate ──► takes the baton, drives, announces, puts it down
+//!   first waiter    locks, polls and drives ── ready ──► notifies workers, unlocks
+//!                      │ spin budget used up: unlocks and sleeps until notified
+//!   other waiters   watch the driver's progress, then take over or sleep
+//!   service thread  sleeps on the poller ──► locks, drives, notifies workers, unlocks
 //! ```
 
 #[cfg(all(test, loom))]
@@ -30,96 +31,100 @@ use std::{
     thread,
 };
 
-/// A worker that sleeps looks again after so long, whatever happens: for the end of the process behind a
-/// connection is noticed by the service, and nothing else wakes it if that has ended. In a model no time
-/// passes: there a wake-up that is lost is a deadlock.
+/// Maximum time for which a worker sleeps before it polls again. Only the service thread notices
+/// that a peer's process has exited, and that thread may have stopped. Under `loom` the timeout
+/// never expires, so a lost wake-up is a deadlock.
 const SLEEP_TIMEOUT: Duration = Duration::from_millis(100);
-/// Looks of a worker that another one drives for, before it offers the processor to others.
+/// Spin iterations between two yields, while a worker waits for another one that drives.
 #[cfg(not(loom))]
 const SPINS_PER_YIELD: u32 = 64;
-/// Looks for the baton before sleeping on it: some microseconds.
+/// Attempts to take the driver lock before blocking on it. They take a few microseconds.
 #[cfg(not(loom))]
 const LOCK_SPINS: u32 = 100;
 #[cfg(loom)]
 const LOCK_SPINS: u32 = 1;
 
-/// What is driven: a state machine and its connections.
+/// A state machine and its connections, as driven by a [`Monitor`].
 pub(super) trait StateMachine {
-    /// What wakes the service when something comes.
+    /// The poller that wakes the service thread on input.
     type Poller: Poller;
-    /// For how long to look before sleeping.
+    /// Limits how long a waiter spins before it sleeps.
     type SpinBudget;
 
-    /// That of a wait which begins now.
+    /// Returns the spin budget for a wait that starts now.
     fn spin_budget(&self) -> Self::SpinBudget;
-    /// Nothing has come: whether to go on looking. Offers the processor to others.
+    /// Called when a poll found no input. Yields the CPU, and returns whether to keep polling.
     fn keep_spinning(&mut self, budget: &mut Self::SpinBudget) -> bool;
-    /// Looks some times whether anything has come.
+    /// Polls the connections a few times, and returns whether input has arrived.
     fn poll_input(&mut self) -> bool;
-    /// Takes what the last look has found, and maybe more.
+    /// Handles the input that the last poll found, and possibly more.
     fn process_input(&mut self);
-    /// Takes what has come and sends what is due.
+    /// Handles all pending input and sends all pending output.
     fn process_io(&mut self);
-    /// Takes what the gate has been woken by, besides, and returns.
+    /// Like [`process_io`](Self::process_io), but also consumes the event that woke the poller.
     fn on_wakeup(&mut self);
-    /// Whether a look of one who waits has brought about what others may wait for; asked once.
+    /// Returns whether evaluating a wait condition made progress that other workers may be waiting
+    /// for. Resets that state.
     fn take_progress(&mut self) -> bool;
-    /// Whether it cannot go on: then nothing that comes is of interest.
+    /// Returns whether the state machine has failed. Further input is then irrelevant.
     fn has_failed(&self) -> bool;
-    /// Whether something may come to the gate although nobody dozes.
+    /// Returns whether input can wake the poller even without a call to
+    /// [`prepare_sleep`](Self::prepare_sleep).
     fn can_wake_poller(&self) -> bool;
-    /// Has the gate wait for what is wanted.
+    /// Registers the events and timeouts that the state machine needs with `poller`.
     fn update_interest(&mut self, poller: &Self::Poller);
-    /// Says that nobody looks from here on; returns whether nothing has come meanwhile. If nothing `has_waiters`, what can
-    /// wait need wake nobody.
+    /// Signals to the peers that no thread is polling, so that they send a wake-up with their next
+    /// message. Returns `false` if input has arrived in the meantime. Without `has_waiters`,
+    /// deferrable messages need no wake-up.
     fn prepare_sleep(&self, has_waiters: bool) -> bool;
-    /// Says that somebody looks.
+    /// Signals to the peers that a thread is polling, so that they need not send wake-ups.
     fn mark_awake(&self);
 }
 
-/// Where the service sleeps.
+/// The wait mechanism of the service thread.
 pub(super) trait Poller {
-    /// Lets what comes, or is there, wake the service once.
+    /// Lets pending or future input wake the service thread once.
     fn arm(&self);
-    /// Lets it sleep, whatever comes.
+    /// Prevents input from waking the service thread.
     fn disarm(&self);
-    /// Sleeps until something comes, or the bell is rung; returns whether it can be told. Something that
-    /// comes disarms the gate.
+    /// Blocks until input arrives or [`wake`](Self::wake) is called. Input disarms the poller.
+    /// Returns `false` if waiting failed.
     fn sleep(&self) -> bool;
-    /// Wakes whoever sleeps here, and will.
+    /// Wakes the current and all future calls of [`sleep`](Self::sleep).
     fn wake(&self);
 }
 
-/// A lock around what is driven, and all that those who want it tell each other.
+/// The driver lock around a state machine, and the state that coordinates the threads using it.
 pub(super) struct Monitor<D: StateMachine> {
     shared: Mutex<Shared<D>>,
-    /// Somebody has driven.
+    /// Signaled when a thread has driven the state machine.
     progressed: Condvar,
-    /// Who wants the baton now.
+    /// Number of threads that are waiting for the driver lock.
     contenders: AtomicUsize,
-    /// Counts what workers may have waited for.
+    /// Incremented on each event that a worker may be waiting for.
     progress: AtomicU64,
-    /// How long to watch another one before sleeping.
+    /// How long a worker spins while another one drives, before it sleeps.
     spin: Duration,
     poller: D::Poller,
     is_shut_down: AtomicBool,
 }
 
-/// What whoever has the baton has.
+/// The state that the driver lock protects.
 pub(super) struct Shared<D> {
     machine: D,
-    /// Workers that sleep until somebody has driven.
+    /// Number of workers that are sleeping on `progressed`.
     sleepers: usize,
-    /// A worker drives while it waits, and holds the baton most of the time.
+    /// Set while a waiting worker drives. That worker holds the driver lock most of the time.
     has_driver: bool,
-    /// The gate is armed, or the service has been woken and is about to take the baton.
+    /// Set if the poller is armed, or if the service thread has been woken and is about to take the
+    /// lock.
     is_armed: bool,
 }
 
 type Guard<'a, D> = MutexGuard<'a, Shared<D>>;
 
 impl<D: StateMachine> Monitor<D> {
-    /// The gate is armed.
+    /// Creates a monitor. `poller` must be armed.
     pub(super) fn new(machine: D, poller: D::Poller, spin: Duration) -> Self {
         Self {
             shared: Mutex::new(Shared {
@@ -137,7 +142,8 @@ impl<D: StateMachine> Monitor<D> {
         }
     }
 
-    /// Drives until `ready` returns something, or lets another worker drive who waits as well.
+    /// Waits until `ready` returns a value. The caller drives the state machine, unless another
+    /// waiting worker already does.
     pub(super) fn wait<R>(&self, mut ready: impl FnMut(&mut D) -> Option<R>) -> R {
         let mut guard = self.take();
         let mut budget = guard.machine.spin_budget();
@@ -163,14 +169,15 @@ impl<D: StateMachine> Monitor<D> {
             if guard.machine.poll_input() {
                 guard.machine.process_input();
                 self.notify_workers(&guard);
-                // Where something has come, more may follow.
+                // More input is likely to follow, so restart the spin budget.
                 budget = guard.machine.spin_budget();
             } else if self.contenders.load(Ordering::Relaxed) > 0 {
                 guard = self.yield_lock(guard);
             } else if !guard.machine.keep_spinning(&mut budget) {
                 (is_driver, guard.has_driver) = (false, false);
                 if has_slept {
-                    // Only those who watch: two that wake each other before they sleep never sleep.
+                    // Notify only spinning workers. Two workers that woke each other before
+                    // sleeping would never sleep.
                     self.progress.fetch_add(1, Ordering::Release);
                 } else {
                     self.notify_workers(&guard);
@@ -182,14 +189,14 @@ impl<D: StateMachine> Monitor<D> {
         }
     }
 
-    /// What the service does: sleeps at the gate, and drives when something comes, until the end.
+    /// Runs the service thread: sleeps on the poller and handles input, until shutdown.
     pub(super) fn serve(&self) {
         while !self.is_shut_down.load(Ordering::Acquire) {
             if !self.poller.sleep() {
                 return;
             }
-            // Whoever has the baton may be about to sleep, and take the gate for open. So it is waited for:
-            // who drives gives it away when it is wanted.
+            // Wait for the lock, because its holder may be about to sleep in the belief that the
+            // poller is armed. A driving worker yields the lock to contenders.
             self.on_wakeup(self.take());
         }
     }
@@ -201,7 +208,7 @@ impl<D: StateMachine> Monitor<D> {
         self.release(guard);
     }
 
-    /// Takes the baton for a moment.
+    /// Runs `action` with the driver lock held.
     pub(super) fn with<R>(&self, action: impl FnOnce(&mut D) -> R) -> R {
         let mut guard = self.take();
         let result = action(&mut guard.machine);
@@ -209,26 +216,28 @@ impl<D: StateMachine> Monitor<D> {
         result
     }
 
-    /// Has what is driven fail, if it has not failed already: then nobody waits any more.
+    /// Runs `fail`, which must leave the state machine failed, and wakes all waiting workers.
     pub(super) fn fail(&self, fail: impl FnOnce(&mut D)) {
         let mut guard = self.take();
         fail(&mut guard.machine);
-        debug_assert!(guard.machine.has_failed(), "nobody would wake the service");
+        debug_assert!(
+            guard.machine.has_failed(),
+            "the state machine must have failed, because the poller is not armed again"
+        );
         self.notify_workers(&guard);
     }
 
-    /// Where the service sleeps.
     pub(super) fn poller(&self) -> &D::Poller {
         &self.poller
     }
 
-    /// Ends the service.
+    /// Stops the service thread.
     pub(super) fn shutdown(&self) {
         self.is_shut_down.store(true, Ordering::Release);
         self.poller.wake();
     }
 
-    /// Tells other workers that what they wait for may be there, or that nobody drives any more.
+    /// Notifies the other workers that their wait may be over, or that there is no driver any more.
     fn notify_workers(&self, guard: &Shared<D>) {
         self.progress.fetch_add(1, Ordering::Release);
         if guard.sleepers > 0 {
@@ -236,17 +245,17 @@ impl<D: StateMachine> Monitor<D> {
         }
     }
 
-    /// Lets those have the baton for a moment who want it, while this worker drives.
+    /// Briefly hands the driver lock to its contenders, while this worker remains the driver.
     fn yield_lock<'a>(&'a self, guard: Guard<'a, D>) -> Guard<'a, D> {
         drop(guard);
-        // Were it taken again at once, who sleeps on it would hardly ever get it.
+        // Locking again immediately would starve the threads that are blocked on the lock.
         while self.contenders.load(Ordering::Relaxed) > 0 {
             thread::yield_now();
         }
         self.take()
     }
 
-    /// Waits until the worker that drives has come upon something.
+    /// Waits until the driving worker has made progress.
     fn await_driver<'a>(&'a self, guard: Guard<'a, D>) -> Guard<'a, D> {
         let seen = self.progress.load(Ordering::Acquire);
         drop(guard);
@@ -256,14 +265,15 @@ impl<D: StateMachine> Monitor<D> {
         if is_new() { guard } else { self.sleep(guard) }
     }
 
-    /// Takes the baton.
+    /// Acquires the driver lock.
     fn take(&self) -> Guard<'_, D> {
         if let Ok(guard) = self.shared.try_lock() {
             guard.machine.mark_awake();
             return guard;
         }
         self.contenders.fetch_add(1, Ordering::Relaxed);
-        // Whoever drives gives it away when it sees that: that is sooner than a wake-up.
+        // Spin first: the driver yields the lock when it sees a contender, which is faster than a
+        // wake-up.
         let quick = (0..LOCK_SPINS).find_map(|_| {
             std::hint::spin_loop();
             self.shared.try_lock().ok()
@@ -277,7 +287,8 @@ impl<D: StateMachine> Monitor<D> {
         guard
     }
 
-    /// Puts the baton down, and sees to it that the service wakes when something comes.
+    /// Releases the driver lock. Unless a worker is driving, arms the poller for the service
+    /// thread.
     fn release(&self, mut guard: Guard<'_, D>) {
         if guard.has_driver {
             return;
@@ -291,14 +302,15 @@ impl<D: StateMachine> Monitor<D> {
         self.arm_poller(&mut guard);
     }
 
-    /// Takes what has come before one could doze, which others may sleep for.
+    /// Handles input that arrived before `prepare_sleep` succeeded, and notifies the workers that
+    /// may be waiting for it.
     fn process_io(&self, guard: &mut Shared<D>) {
         guard.machine.mark_awake();
         guard.machine.process_io();
         self.notify_workers(guard);
     }
 
-    /// Lets the service be woken.
+    /// Arms the poller, unless the state machine has failed.
     fn arm_poller(&self, guard: &mut Shared<D>) {
         if guard.machine.has_failed() {
             return;
@@ -309,14 +321,14 @@ impl<D: StateMachine> Monitor<D> {
         }
     }
 
-    /// Lets the service sleep, while somebody waits for an answer, if it could be woken.
+    /// Disarms the poller while a worker drives, if input could wake it.
     fn disarm_poller(&self, guard: &mut Shared<D>) {
         if guard.machine.can_wake_poller() && std::mem::take(&mut guard.is_armed) {
             self.poller.disarm();
         }
     }
 
-    /// Sleeps until somebody has driven.
+    /// Sleeps until another thread has driven the state machine.
     fn sleep<'a>(&'a self, mut guard: Guard<'a, D>) -> Guard<'a, D> {
         if !guard.has_driver && !guard.machine.prepare_sleep(true) {
             self.process_io(&mut guard);
@@ -334,7 +346,7 @@ impl<D: StateMachine> Monitor<D> {
     }
 }
 
-/// Looks for as long as `spin` whether something `condition`.
+/// Spins until `condition` holds, for at most `spin`.
 #[cfg(not(loom))]
 fn spin_until(spin: Duration, condition: impl Fn() -> bool) {
     let start = std::time::Instant::now();
@@ -350,6 +362,6 @@ fn spin_until(spin: Duration, condition: impl Fn() -> bool) {
     }
 }
 
-/// In a model no time passes: the look that follows is the only one.
+/// Time does not pass under `loom`, so the caller's next check is the only one.
 #[cfg(loom)]
 fn spin_until(_spin: Duration, _condition: impl Fn() -> bool) {}

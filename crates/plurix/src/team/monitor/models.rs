@@ -1,9 +1,9 @@
-//! The monitor of a team's station under `loom`: workers, the service and a peer, in every order of their steps.
-//! Nobody looks twice before sleeping and nobody's nap ends by itself, so that whoever is not woken sleeps
-//! for ever: that is a deadlock, which loom finds.
+//! `loom` models of the monitor, which explore the interleavings of workers, the service thread and
+//! a peer. Threads do not spin and sleeps never time out, so a lost wake-up is a deadlock that
+//! `loom` detects.
 //!
-//! Beneath is a kernel of one lock, with one connection: over a socket, or through shared memory, where
-//! the socket is for wake-ups alone. (That the rings themselves lose no wake-up is checked beside them.)
+//! The kernel is modeled as one lock and one connection. The connection is either a socket, or the
+//! shm transport with a socket for wake-ups only. The shm rings have their own models.
 
 use std::sync::Arc;
 
@@ -14,23 +14,23 @@ use plurix_memory::model_check::{explore_bounded, failure_message};
 use super::*;
 use Message::{Request, Response};
 
-/// What a peer may say.
+/// A message from the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Message {
-    /// What a worker waits for.
+    /// A response that a worker is waiting for.
     Response,
-    /// What is to be answered.
+    /// A request that this station must answer.
     Request,
 }
 
-/// How the two sides speak.
+/// The kind of connection to the peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Transport {
     Socket,
     SharedMemory,
 }
 
-/// The kernel of both sides, and the memory that they may share.
+/// Models the kernel and the shared memory between the station and its peer.
 struct MockKernel {
     transport: Transport,
     state: Mutex<State>,
@@ -39,14 +39,14 @@ struct MockKernel {
 
 #[derive(Default)]
 struct State {
-    /// What the peer has said and nobody has looked at.
+    /// Messages that the peer has sent and the station has not read.
     sent: Vec<Message>,
     answers: u32,
-    /// This side has said in the shared memory that it sleeps,
+    /// The station has set its sleep flag in shared memory.
     is_sleeping: bool,
-    /// and that what can wait need not wake it.
+    /// The station needs no wake-up for deferrable messages.
     is_deep: bool,
-    /// The socket has been written to, to wake this side.
+    /// The peer has written a wake-up to the socket.
     is_signalled: bool,
     is_armed: bool,
     is_woken: bool,
@@ -68,7 +68,7 @@ impl MockKernel {
         change(&mut self.state.lock().unwrap())
     }
 
-    /// What the peer does.
+    /// Sends a message from the peer to the station.
     fn send(&self, message: Message) {
         self.with(|state| {
             state.sent.push(message);
@@ -78,7 +78,7 @@ impl MockKernel {
         });
     }
 
-    /// What the peer does who has asked.
+    /// Blocks the peer until the station has answered a request.
     fn await_response(&self) {
         let mut state = self.state.lock().unwrap();
         while state.answers == 0 {
@@ -125,10 +125,10 @@ impl Poller for Arc<MockKernel> {
     }
 }
 
-/// What is driven.
+/// A minimal state machine that counts responses and answers requests.
 struct MockMachine {
     kernel: Arc<MockKernel>,
-    /// What was read and not yet taken.
+    /// Messages that have been read but not handled.
     input: Vec<Message>,
     responses: u32,
     requests: u32,
@@ -141,7 +141,7 @@ impl MockMachine {
         kernel.with(|state| self.input.append(&mut state.sent));
     }
 
-    /// A wait for `count` messages; nothing if that has failed.
+    /// The wait condition for `count` responses. Yields `Err` after a failure.
     fn responses(&mut self, count: u32) -> Option<Result<(), ()>> {
         self.flush();
         if self.has_failed {
@@ -227,11 +227,10 @@ impl StateMachine for MockMachine {
 }
 
 type Team = Monitor<MockMachine>;
-/// What the service does.
+/// The main function of the service thread.
 type Serve = fn(&Team);
 
-/// A station whose service does `serve`; `life` is what its first worker and others do. Then the service is
-/// ended.
+/// Runs `scenario` on a station whose service thread runs `serve`, and then stops that thread.
 fn station(
     transport: Transport,
     serve: Serve,
@@ -246,7 +245,8 @@ fn station(
         has_failed: false,
     };
     let team = Arc::new(Monitor::new(machine, Arc::clone(&kernel), Duration::ZERO));
-    // A station notes its handler of faults first: from then on it dozes while nobody looks.
+    // A real station locks once to install its fault handler. Releasing the lock sets the sleep
+    // flag.
     team.with(|_| ());
     let service = spawn_with(&team, serve);
     scenario(&team, &kernel);
@@ -254,7 +254,7 @@ fn station(
     service.join().unwrap();
 }
 
-/// Another thread that uses what is shared.
+/// Spawns a thread that runs `act` on `shared`.
 fn spawn_with<T: Send + Sync + 'static>(
     shared: &Arc<T>,
     act: impl FnOnce(&T) + Send + 'static,
@@ -263,7 +263,7 @@ fn spawn_with<T: Send + Sync + 'static>(
     thread::spawn(move || act(&shared))
 }
 
-/// What a peer does: it says something, or waits until it has got an answer.
+/// The peer's actions: `Some` sends a message, and `None` waits for an answer.
 type Script = &'static [Option<Message>];
 
 fn peer(kernel: &Arc<MockKernel>, script: Script) -> thread::JoinHandle<()> {
@@ -281,7 +281,7 @@ fn wait_for_responses(team: &Team, count: u32) {
     team.wait(|machine| machine.responses(count)).unwrap();
 }
 
-/// One worker waits for all that it is told, one thing after the other.
+/// One worker waits for each response in `script`, one after another.
 fn one_waits(transport: Transport, serve: Serve, script: Script) {
     station(transport, serve, |team, kernel| {
         let peer = peer(kernel, script);
@@ -293,7 +293,7 @@ fn one_waits(transport: Transport, serve: Serve, script: Script) {
     });
 }
 
-/// One worker waits, while another thread does something.
+/// One worker waits for a response while another thread runs `act`.
 fn one_waits_while(transport: Transport, serve: Serve, act: fn(&Team)) {
     station(transport, serve, |team, kernel| {
         let other = spawn_with(team, act);
@@ -304,7 +304,7 @@ fn one_waits_while(transport: Transport, serve: Serve, act: fn(&Team)) {
     });
 }
 
-/// The worker computes, and the peer asks.
+/// The peer sends a request while the worker computes.
 fn request_while_computing(transport: Transport, serve: Serve) {
     station(transport, serve, |_, kernel| {
         kernel.send(Request);
@@ -312,7 +312,7 @@ fn request_while_computing(transport: Transport, serve: Serve) {
     });
 }
 
-/// One worker waits for what never comes, and another gives up.
+/// One worker waits for a response that never arrives, and another one aborts the team.
 fn abort_while_waiting(transport: Transport, serve: Serve) {
     station(transport, serve, |team, _| {
         let other = spawn_with(team, |team: &Team| {
@@ -328,52 +328,57 @@ fn check_model(preemptions: usize, what: &str, model: fn(Transport, Serve)) {
         (Transport::Socket, "socket"),
         (Transport::SharedMemory, "memory"),
     ] {
-        let name = format!("team, {what}, by {label}");
+        let name = format!("team, {what}, over {label}");
         explore_bounded(preemptions, &name, move || model(transport, Team::serve));
     }
 }
 
 #[test]
 fn response_wakes_waiting_worker() {
-    check_model(3, "one waits", |transport, serve| {
+    check_model(3, "one wait", |transport, serve| {
         one_waits(transport, serve, &[Some(Response)])
     });
-    check_model(3, "one waits twice", |transport, serve| {
+    check_model(3, "two consecutive waits", |transport, serve| {
         one_waits(transport, serve, &[Some(Response), Some(Response)]);
     });
 }
 
 #[test]
 fn response_wakes_both_waiting_workers() {
-    check_model(2, "two wait", |transport, serve| {
+    check_model(2, "two waiters", |transport, serve| {
         one_waits_while(transport, serve, |team| wait_for_responses(team, 1));
     });
 }
 
 #[test]
 fn brief_lock_holder_loses_no_wakeup() {
-    check_model(2, "one waits, one looks", |transport, serve| {
-        one_waits_while(transport, serve, |team| team.with(|_| ()));
-    });
+    check_model(
+        2,
+        "one waiter and a brief lock holder",
+        |transport, serve| {
+            one_waits_while(transport, serve, |team| team.with(|_| ()));
+        },
+    );
 }
 
 #[test]
 fn peer_request_is_always_answered() {
-    check_model(3, "one is asked while it computes", request_while_computing);
-    check_model(2, "one is asked while it waits", |transport, serve| {
+    check_model(3, "request while computing", request_while_computing);
+    check_model(2, "request during a wait", |transport, serve| {
         one_waits(transport, serve, &[Some(Request), None, Some(Response)]);
     });
-    check_model(2, "one is asked after its wait", |transport, serve| {
+    check_model(2, "request after a wait", |transport, serve| {
         one_waits(transport, serve, &[Some(Response), Some(Request), None]);
     });
 }
 
 #[test]
 fn abort_wakes_waiting_worker() {
-    check_model(3, "one gives up", abort_while_waiting);
+    check_model(3, "abort during a wait", abort_while_waiting);
 }
 
-/// A service that does not wait for the baton sleeps while a worker takes the gate for open.
+/// If the service thread does not wait for the lock, it sleeps while a worker assumes that the
+/// poller is armed.
 #[test]
 fn service_that_only_tries_the_lock_deadlocks() {
     let try_lock_service: Serve = |team| {
@@ -395,7 +400,7 @@ fn service_that_only_tries_the_lock_deadlocks() {
     }
 }
 
-/// What comes while the baton is put down may be what a worker sleeps for.
+/// Input that arrives while the lock is being released may be what a sleeping worker waits for.
 #[test]
 fn release_without_notifying_workers_deadlocks() {
     let release_without_notify = |team: &Team| {
@@ -414,7 +419,7 @@ fn release_without_notifying_workers_deadlocks() {
     assert!(failure_message.starts_with("deadlock"), "{failure_message}");
 }
 
-/// What can wait for those who compute cannot wait for who sleeps.
+/// Messages may be deferred while workers compute, but not while a worker sleeps.
 #[test]
 fn deep_sleep_with_a_sleeping_worker_deadlocks() {
     let release_with_deep_sleep = |team: &Team| {

@@ -1,13 +1,14 @@
-//! A phase that changes more than one commit can hold.
+//! Phases whose writes exceed the commit size limit.
 //!
 //! ```text
-//!   the phase has run ── its changes, in parts, into the journal ──► one commit: it has happened, if all that it has
-//!                                                                       │        read is as it was
-//!   the next one ◄── all parts written ◄── part by part, each by a commit ◄┘
+//!   run the phase ──► journal its writes in chunks ──► one commit validates the read set
+//!                                                         │
+//!   next phase ◄── apply each chunk in its own commit ◄───┘
 //! ```
 //!
-//! Whoever takes over a worker whose station dies on the way writes the parts that are left. Others who read the same
-//! bytes in the same phase may see some of them: only a phase that one commit can hold is seen as a whole.
+//! If the worker's station fails while the chunks are being applied, its replacement applies the
+//! rest. A large phase is not isolated: workers that read the same bytes in the same phase may see
+//! only some of its writes.
 
 use plurix_wire::message::COMMIT_BYTES_MAX;
 use plurix_wire::{PageBytes, Sections, WriteSet};
@@ -19,16 +20,16 @@ use crate::ptr::Ptr;
 use crate::station::Station;
 use crate::team::TeamError;
 
-/// A part has about so many bytes.
+/// Approximate size of a journal chunk, in bytes.
 const CHUNK_BYTES: usize = 8 << 20;
 
-/// Whether changes had better not be one commit.
+/// Returns whether `changes` is too large for a single commit.
 pub(super) fn is_large(changes: &WriteSet) -> bool {
-    // Half of what it can hold leaves room for all that it says beside.
+    // Half of the limit leaves space for the rest of the commit request.
     changes.as_bytes().len() > COMMIT_BYTES_MAX / 2
 }
 
-/// The changes of whole pages, in parts.
+/// Splits `changes` into chunks at page boundaries.
 pub(super) fn chunks(changes: &WriteSet) -> impl Iterator<Item = &[u8]> {
     let mut rest = &changes.as_bytes()[..];
     std::iter::from_fn(move || {
@@ -45,7 +46,8 @@ pub(super) fn chunks(changes: &WriteSet) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Writes what is left of the changes of a phase that has happened, if there is one, and ends it by that.
+/// Applies the remaining chunks of the worker's committed large phase, if there is one, and then
+/// marks the phase as complete.
 pub(super) fn apply_journal(
     station: &mut Station,
     local: &LocalWorkers,
@@ -71,7 +73,7 @@ pub(super) fn apply_journal(
             let chunk = local.table.find(tx, entry)?.map(<[u8]>::to_vec);
             match &chunk {
                 Some(chunk) => {
-                    // The bytes beside them are read, so that those of others stay.
+                    // Read-modify-write each page, which preserves other workers' writes to it.
                     for section in Sections::new_unchecked(chunk) {
                         let page = Ptr::<PageBytes>::at(section.page().offset());
                         section.apply(tx.get_mut(page)?);

@@ -1,4 +1,4 @@
-//! What the workers of one station have in common in a transactional team.
+//! State shared by the workers of one station in a transactional team.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,21 +13,19 @@ use crate::team::region_counts::RegionTable;
 use crate::team::worker_sessions::WorkerSessions;
 use crate::team::{TeamError, TeamOptions};
 
-/// See the module's text.
+/// The sessions, progress table and team layout that a station's workers share.
 pub(super) struct LocalWorkers {
     pub(super) sessions: Arc<WorkerSessions>,
     pub(super) table: ProgressTable,
-    /// The life of the station.
     pub(super) incarnation: Incarnation,
-    /// Workers of the team,
+    /// Total number of workers in the team.
     pub(super) count: usize,
-    /// and at each station.
+    /// Number of workers per station.
     per_station: usize,
     pub(super) join_timeout: Duration,
 }
 
 impl LocalWorkers {
-    /// That of `station`, whose workers work at this desk.
     pub(super) fn new(
         station: &Station,
         team: &TeamOptions,
@@ -44,12 +42,13 @@ impl LocalWorkers {
         })
     }
 
-    /// The place of the station where a worker runs.
+    /// Returns the rank of the station that runs `worker`.
     pub(super) fn rank_of(&self, worker: usize) -> Rank {
         Rank((worker / self.per_station) as u16)
     }
 
-    /// Waits until all workers have come to the end of a phase, which was the last one if it `is_last`.
+    /// Waits until all workers have completed `phase`. Fails unless they agree on whether it was
+    /// the last one.
     pub(super) fn end_phase(&self, station: &mut Station, phase: u64, is_last: bool) -> Result<()> {
         let agree = self.wait(station, |tx| {
             for worker in 0..self.count {

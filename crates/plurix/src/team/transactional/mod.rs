@@ -1,21 +1,22 @@
-//! A team on the heap itself, by transactions: what each worker does in a phase happens as a whole, or not yet.
+//! Transactional teams, in which each phase of a worker is one heap transaction.
 //!
 //! ```text
-//!   worker 0   phase ── commit ─┐                     ┌─ next phase …
-//!   worker 1   phase ─ conflict, phase again ─ commit ┤
-//!   worker 2   phase ── dies ·· its successor: phase ── commit ─┘   all have: the barrier opens
+//!   worker 0   phase ── commit ─────────────────────────────┐
+//!   worker 1   phase ── conflict, retry ── commit ──────────┼─► barrier released ─► next phase
+//!   worker 2   phase ── fails; replacement retries ── commit┘
 //! ```
 //!
-//! How far each worker is, is in the heap with what it has done, so a barrier is no more than a look at that, and
-//! the death of a station costs the phases that it was in: nobody else goes back, or forms a new team. Stations of
-//! such a team have no connections but those to the page server. Each worker is a station of its own there.
+//! A worker's progress is committed together with its writes, so a barrier only has to read the
+//! progress of all workers. A station failure loses only the phases that were running on it: no
+//! other station rolls back, and the team does not re-form. Stations connect only to the page
+//! server, and each worker has its own session.
 //!
-//! - [`desk`] is what the heap has of the team.
-//! - [`phase`] is what a worker works on.
-//! - [`large_phase`] is what becomes of one that changes more than a commit can hold.
-//! - [`side_session`] is how it meets others before the end of a phase.
-//! - [`local`] is what workers of one station share.
-//! - [`takeover`] takes the places of the dead, if a team spreads.
+//! - [`progress`]: the team's progress table in the heap.
+//! - [`phase`]: a worker's view of a running phase.
+//! - [`large_phase`]: phases whose writes exceed the commit size limit.
+//! - [`side_session`]: synchronization within a phase.
+//! - [`local`]: state shared by the workers of one station.
+//! - [`takeover`]: takes over the ranks of failed stations in a shrinking team.
 
 mod large_phase;
 mod local;
@@ -49,7 +50,7 @@ use progress::ProgressTable;
 use side_session::SideSession;
 use takeover::run_with_takeover;
 
-/// Runs the program as one station of such a team, until all are done.
+/// Runs `program` as one station of a transactional team until all workers have finished.
 pub(super) fn run(
     station: &mut Station,
     team: &TeamOptions,
@@ -58,7 +59,9 @@ pub(super) fn run(
 ) -> Result<Report<OutputHandle>> {
     let rank = record::acquire_rank(station, team)?;
     let mut reports = run_with_takeover(station, team, program, rank)?.into_iter();
-    let mut report = reports.next().expect("it has lived itself");
+    let mut report = reports
+        .next()
+        .expect("the first report is this station's own");
     for other in reports {
         report.outputs.extend(other.outputs);
         report.waited.extend(other.waited);
@@ -71,7 +74,7 @@ pub(super) fn run(
     Ok(report)
 }
 
-/// Lives in one place of the team until all are done.
+/// Runs the workers of one rank until the team has finished.
 fn run_rank(
     station: &mut Station,
     team: &TeamOptions,
@@ -79,7 +82,7 @@ fn run_rank(
     rank: u16,
 ) -> Result<Report<OutputHandle>> {
     let local = claim_workers(station, team, program, rank)?;
-    info!(target: "plurix::team", team = team.name, rank, "the station has its place in the team");
+    info!(target: "plurix::team", team = team.name, rank, "joined the team");
     let own = usize::from(rank) * usize::from(team.workers);
     let own = own..own + usize::from(team.workers);
     let first = station.transaction(|tx| {
@@ -110,7 +113,7 @@ fn run_rank(
         let body = AssertUnwindSafe(|| run_worker(program, (&local, worker), waits, &phases));
         let result = catch_unwind(body);
         if !matches!(result, Ok(Ok(_))) {
-            // The others of this station wait for this worker.
+            // Release the local workers that are waiting for this one.
             local.sessions.interrupt_all();
         }
         result.unwrap_or_else(|panic| resume_unwind(panic))
@@ -161,7 +164,7 @@ pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     table.map_or(Ok(()), |table| table.destroy(tx))
 }
 
-/// Sets the team up, if nobody has, and has the workers of this station run here from now on.
+/// Runs setup if necessary, and assigns the workers of `rank` to this station.
 fn claim_workers(
     station: &mut Station,
     team: &TeamOptions,
@@ -195,7 +198,7 @@ fn claim_workers(
     Ok(Arc::new(LocalWorkers::new(station, team, table, regions)?))
 }
 
-/// One worker's life.
+/// Runs the phases of one worker.
 fn run_worker(
     program: &dyn ErasedProgram,
     (local, worker): (&Arc<LocalWorkers>, usize),
@@ -210,7 +213,7 @@ fn run_worker(
     let mut is_large = false;
     let mut phase = station.transaction(|tx| Ok(tx.get(slot)?.phases))?;
     if let Some(before) = phase.checked_sub(1) {
-        // Whoever had this place may have died while it waited there.
+        // The previous holder of this rank may have failed while it waited at this barrier.
         local.end_phase(&mut station, before, false)?;
     }
     loop {
@@ -219,7 +222,7 @@ fn run_worker(
             |is_large| run_phase(&mut station, program, context, waits, (phase, is_large));
         let outcome = match run(is_large) {
             Err(error) if matches!(error.kind(), ErrorKind::TooLarge { .. }) && !is_large => {
-                // Those behind it may be as long, which is then seen before they are sent.
+                // Later phases may be as large, so check their size before they are committed.
                 is_large = true;
                 run(is_large)?
             }
@@ -242,7 +245,8 @@ fn run_worker(
     }
 }
 
-/// Runs a phase until it has happened. The worker waits from then on. What a long one changes is still to be written.
+/// Runs a phase until it commits, and leaves the worker's wait clock running. The writes of a large
+/// phase are only journaled, and must still be applied.
 fn run_phase(
     station: &mut Station,
     program: &dyn ErasedProgram,
@@ -269,7 +273,7 @@ fn run_phase(
         };
         let outcome = program.phase(&mut handle, phase);
         let Memory::Heap(memory) = handle.memory else {
-            unreachable!("it was made of that")
+            unreachable!("the worker was created with heap memory")
         };
         let has_written = memory.slices.has_writes();
         let accesses = memory.slices.end();
@@ -288,7 +292,8 @@ fn run_phase(
         match outcome {
             Phase::Continue if is_journaled => slot.large_phase = phase + 1,
             Phase::Continue => slot.phases = phase + 1,
-            // It runs again if the station is lost before its results are in the heap: it must find the same.
+            // The last phase runs again if the station fails before it stores its results, and must
+            // then read the same data.
             Phase::Done(_) if has_written => return Err(TeamError::WriteInLastPhase.into()),
             Phase::Done(value) => {
                 slot.last = phase + 1;
@@ -300,7 +305,7 @@ fn run_phase(
     Ok(output.map_or(Phase::Continue, Phase::Done))
 }
 
-/// Why workers failed, if some did: the others of the station were interrupted then.
+/// Returns the root cause of the workers' errors, if any. Interruptions are only a consequence.
 fn root_cause<T>(failed: Vec<Result<T>>) -> Option<Error> {
     let mut errors: Vec<_> = failed.into_iter().filter_map(Result::err).collect();
     errors.sort_by_key(|error| matches!(error.kind(), ErrorKind::Interrupted));

@@ -1,4 +1,5 @@
-//! What a worker works on in a phase: slices of the heap in the phase's transaction, and others beside it.
+//! A worker's view of a transactional phase: heap slices in the phase's transaction, and a side
+//! session for synchronization.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -10,7 +11,8 @@ use crate::team::TeamError;
 use crate::team::wait_time::WaitClock;
 use crate::transaction::Slices;
 
-/// A phase, or a step within one, which has nobody beside it.
+/// The transaction of a running phase, or of an atomic section. An atomic section has no side
+/// session.
 pub(in crate::team) struct PhaseTransaction<'t> {
     pub(in crate::team) slices: Slices<'t>,
     pub(in crate::team) waits: WaitClock<'t>,
@@ -35,7 +37,8 @@ impl<'t> PhaseTransaction<'t> {
         Ok(side.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// The same, for what orders the worker's writes before those of others: there are none yet.
+    /// Returns the side session for an operation that would publish the worker's writes. Fails if
+    /// the phase has written anything, because its writes stay invisible until it commits.
     fn side_before_writes(&self) -> Result<MutexGuard<'t, SideSession>, TeamError> {
         match self.slices.has_writes() {
             true => Err(TeamError::SyncAfterWrite),
@@ -43,7 +46,7 @@ impl<'t> PhaseTransaction<'t> {
         }
     }
 
-    /// Brings some bytes to a meeting; returns what all workers have brought, one after the other.
+    /// Contributes `bytes` to a barrier. Returns the contributions of all workers, concatenated.
     pub(in crate::team) fn barrier(&self, bytes: &[u8]) -> Result<Vec<u8>> {
         let mut side = self.side_before_writes()?;
         self.waits.start();
@@ -52,7 +55,8 @@ impl<'t> PhaseTransaction<'t> {
         all
     }
 
-    /// Takes a step: a transaction of its own, in which `step` works on a phase that it gives back.
+    /// Runs `body` in its own transaction. `body` must return the [`PhaseTransaction`] that it is
+    /// given.
     pub(in crate::team) fn atomic_section<R: FromBytes + IntoBytes + Immutable>(
         &self,
         mut body: impl for<'s> FnMut(PhaseTransaction<'s>) -> (Result<R>, PhaseTransaction<'s>),

@@ -1,5 +1,5 @@
-//! What the heap holds of a transactional team beside its regions: how far each worker is, and what workers did
-//! with each other in the middle of a phase.
+//! The progress table of a transactional team. It is stored in the heap, and holds each worker's
+//! progress and the journals of its synchronization within the current phase.
 
 use plurix_wire::Incarnation;
 
@@ -9,62 +9,64 @@ use crate::plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-/// Where all of it is.
+/// The root of a transactional team's state in the heap.
 #[plain]
 pub(super) struct ProgressTable {
-    /// By worker.
+    /// The progress of each worker.
     pub(super) slots: Ptr<[WorkerSlot]>,
     section_results: Ptr<[Journal]>,
     contributions: Ptr<[Journal]>,
     changes: Ptr<[Journal]>,
     pub(super) flags: HeapMap<u32, u64>,
     pub(super) counters: HeapMap<u32, u64>,
-    /// One more than the rank of a station that has given the team up; else zero.
+    /// The rank of a station that has aborted the team, plus one. Zero if none has.
     pub(super) aborted_by: Ptr<u64>,
 }
 
-/// How far a worker is, in a line of its own: each phase's transaction writes it.
+/// The progress of one worker. It has its own cache line, because every phase's transaction writes
+/// it.
 #[plain]
 #[derive(Default)]
 #[repr(C, align(64))]
 pub(super) struct WorkerSlot {
-    /// The life of the station that it runs at.
+    /// The incarnation of the station that runs the worker.
     pub(super) incarnation: u64,
-    /// So many phases have happened.
+    /// Number of committed phases.
     pub(super) phases: u64,
-    /// One more than the phase with whose end it has come to that of the program; else zero. That one, which
-    /// changes nothing, runs again if its station is lost before it has left its results.
+    /// The worker's final phase plus one, or zero if it has not finished. The final phase is
+    /// read-only, and runs again if the station fails before it has stored its results.
     pub(super) last: u64,
-    /// One more than a phase that has happened, while what it changes is still being written; else zero.
+    /// The number of a committed phase whose journaled writes are still being applied, plus one.
+    /// Zero if there is none.
     pub(super) large_phase: u64,
-    /// So many parts of that are written.
+    /// Number of journal chunks of the large phase that have been applied.
     pub(super) chunks_applied: u64,
     unused: [u64; 3],
 }
 
-/// What a worker had from others in the phase that it is in, in this order; or what it brought them. A phase that
-/// runs again finds it here.
+/// An ordered record of one worker's operations in its current phase. A retry of the phase reads
+/// them from here.
 #[plain]
 #[repr(C, align(64))]
 struct Journal {
-    /// Of which phase it is.
+    /// The phase to which the entries belong.
     phase: u64,
     entries: HeapVec<Ptr<[u8]>>,
     unused: [u64; 6],
 }
 
-/// Which of a worker's journals.
+/// Selects one of a worker's journals.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum JournalKind {
-    /// The results of steps.
+    /// The results of atomic sections and counter operations.
     SectionResults,
-    /// What it brought to meetings.
+    /// The worker's contributions to barriers.
     Contributions,
-    /// What a phase changes that is too long for one commit, in parts.
+    /// The writes of a phase that is too large for one commit, in chunks.
     Changes,
 }
 
-/// Which entry of a journal.
+/// Identifies a journal entry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EntryKey {
     pub(super) kind: JournalKind,
@@ -74,7 +76,7 @@ pub(super) struct EntryKey {
 }
 
 impl ProgressTable {
-    /// One for so many workers, who have yet to begin.
+    /// Creates the table for `workers` workers that have not started yet.
     pub(super) fn create(tx: &mut Transaction<'_>, workers: usize) -> Result<Self> {
         Ok(Self {
             slots: tx.alloc_slice(workers)?,
@@ -108,12 +110,12 @@ impl ProgressTable {
         tx.free(self.aborted_by)
     }
 
-    /// Where the seat of a worker is.
+    /// Returns a pointer to the slot of `worker`.
     pub(super) fn slot(&self, worker: usize) -> Result<Ptr<WorkerSlot>> {
         self.slots.get(worker).or_corrupt("team")
     }
 
-    /// Has these workers run at the station of this life from now on.
+    /// Assigns `workers` to the station with this incarnation.
     pub(super) fn assign(
         &self,
         tx: &mut Transaction<'_>,
@@ -135,7 +137,7 @@ impl ProgressTable {
         journals.get(entry.worker).or_corrupt("team")
     }
 
-    /// An entry, if it was made.
+    /// Returns the contents of a journal entry, if it exists.
     pub(super) fn find<'t>(
         &self,
         tx: &'t Transaction<'_>,
@@ -149,8 +151,8 @@ impl ProgressTable {
         bytes.map(|bytes| tx.get(*bytes)).transpose()
     }
 
-    /// Makes the next entry of a journal. Those of phases before go: all workers have left them behind. So do all
-    /// others when the first one is made again.
+    /// Appends an entry to a journal. The journal is cleared first if it belongs to an earlier
+    /// phase, which all workers have completed, or if entry 0 is written again.
     pub(super) fn append(
         &self,
         tx: &mut Transaction<'_>,
@@ -170,7 +172,7 @@ impl ProgressTable {
             journal.phase = entry.phase;
             *tx.get_mut(ptr)? = journal;
         }
-        // A block has a byte at least.
+        // Heap blocks cannot be empty.
         let bytes = if bytes.is_empty() { &[0] } else { bytes };
         let block = tx.alloc_slice_from(bytes)?;
         journal.entries.push(tx, block)?;

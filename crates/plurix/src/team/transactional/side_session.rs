@@ -1,9 +1,10 @@
-//! A worker's second station, by which it meets others and takes steps with them in the middle of a phase. That
-//! is in the heap at once, while the phase's own transaction goes on at the first station.
+//! A worker's second session, for synchronization within a phase. Barriers, flags, counters and
+//! atomic sections commit immediately in this session, while the phase's own transaction stays
+//! open.
 //!
-//! All of it is in the worker's [journals](super::desk), in the order in which it happened. A phase that runs
-//! again, because of a conflict or because its station died, does the same up to there, and is given what it had:
-//! so each step happens once, however often its phase runs.
+//! Their results are recorded in order in the worker's [journals](super::progress). A phase that is
+//! retried after a conflict or a station failure repeats the same calls and gets the recorded
+//! results, so each operation takes effect exactly once.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -20,27 +21,26 @@ use crate::station::{Station, Statistics};
 use crate::team::TeamError;
 use crate::transaction::Transaction;
 
-/// While a worker waits for others, it looks this often whether they live.
+/// Interval at which a waiting worker checks that the awaited worker's station is alive.
 const LIVENESS_PERIOD: Duration = Duration::from_millis(250);
 
-/// See the module's text.
+/// A worker's second session, and its position in the journals of the current phase.
 pub(super) struct SideSession {
     local: Arc<LocalWorkers>,
     worker: usize,
     phase: u64,
     sections: u64,
     barriers: u64,
-    /// Once it was needed.
+    /// Opened on first use.
     station: Option<Station>,
-    /// What that has done and was counted.
+    /// The session's statistics when they were last added to the team's counters.
     reported: Statistics,
 }
 
-/// What a worker waits for is not there yet: it is this one's to bring, if that is known.
+/// A wait condition is not met yet. Contains the worker that is being waited for, if it is known.
 pub(super) struct Missing(pub(super) Option<usize>);
 
 impl SideSession {
-    /// That of a worker.
     pub(super) fn new(local: Arc<LocalWorkers>, worker: usize) -> Self {
         Self {
             local,
@@ -53,7 +53,7 @@ impl SideSession {
         }
     }
 
-    /// A phase begins, or begins again.
+    /// Resets the journal positions at the start of each attempt of `phase`.
     pub(super) fn begin(&mut self, phase: u64) {
         (self.phase, self.sections, self.barriers) = (phase, 0, 0);
         if let Some(station) = &self.station {
@@ -68,7 +68,7 @@ impl SideSession {
         if self.station.is_none() {
             self.station = Some(self.local.sessions.join()?);
         }
-        Ok(self.station.as_mut().expect("it has joined"))
+        Ok(self.station.as_mut().expect("the session was opened above"))
     }
 
     fn entry(&self, kind: JournalKind, index: u64) -> EntryKey {
@@ -80,7 +80,8 @@ impl SideSession {
         }
     }
 
-    /// Does something in a transaction of its own, unless this phase has done it before; returns what it came to.
+    /// Runs `act` in its own transaction and journals the result. If an earlier attempt of this
+    /// phase has run it, returns the journaled result instead.
     pub(super) fn run_once<R: FromBytes + IntoBytes + Immutable>(
         &mut self,
         mut act: impl FnMut(&mut Transaction<'_>) -> Result<R>,
@@ -100,7 +101,7 @@ impl SideSession {
         })
     }
 
-    /// Keeps what this phase changes, for [`apply_journal`](super::large_phase::apply_journal).
+    /// Journals the writes of this phase, for [`apply_journal`](super::large_phase::apply_journal).
     pub(super) fn journal_changes(&mut self, changes: &WriteSet) -> Result<()> {
         let (local, own) = (Arc::clone(&self.local), self.entry(JournalKind::Changes, 0));
         let station = self.station()?;
@@ -111,7 +112,7 @@ impl SideSession {
         Ok(())
     }
 
-    /// Brings some bytes to a meeting; returns what all workers have brought, one after the other.
+    /// Contributes `bytes` to a barrier. Returns the contributions of all workers, concatenated.
     pub(super) fn barrier(&mut self, bytes: &[u8]) -> Result<Vec<u8>> {
         let index = self.barriers;
         self.barriers += 1;
@@ -138,7 +139,7 @@ impl SideSession {
         })
     }
 
-    /// Raises a flag to `value`, if it is not as high already.
+    /// Sets `flag` to the maximum of `value` and its current value.
     pub(super) fn set_flag(&mut self, flag: u32, value: u64) -> Result<()> {
         let flags = self.local.table.flags;
         self.station()?.transaction(|tx| {
@@ -150,7 +151,7 @@ impl SideSession {
         })
     }
 
-    /// Waits until a flag is `min_value` or higher.
+    /// Waits until `flag` is at least `min_value`.
     pub(super) fn wait_flag(&mut self, flag: u32, min_value: u64) -> Result<()> {
         let local = Arc::clone(&self.local);
         local.wait(self.station()?, |tx| {
@@ -163,7 +164,7 @@ impl SideSession {
         })
     }
 
-    /// Adds to a counter; returns what it was before.
+    /// Adds `value` to `counter`, and returns the previous value.
     pub(super) fn fetch_add(&mut self, counter: u32, value: u64) -> Result<u64> {
         let counters = self.local.table.counters;
         self.run_once(|tx| {
@@ -175,11 +176,11 @@ impl SideSession {
 }
 
 impl LocalWorkers {
-    /// Waits until `check` finds what it looks for.
+    /// Waits until `check` returns a value.
     ///
     /// # Errors
-    /// [`TeamError::JoinTimeout`] if nobody runs the worker that has to bring it for longer than the team is patient;
-    /// [`ProtocolError::Aborted`].
+    /// [`TeamError::JoinTimeout`] if the awaited worker has no live station for longer than the join
+    /// timeout; [`ProtocolError::Aborted`] if a station has aborted the team.
     pub(super) fn wait<R>(
         &self,
         station: &mut Station,

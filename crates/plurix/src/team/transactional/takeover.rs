@@ -1,5 +1,6 @@
-//! Takes the places of stations that have died, in a team that [spreads](TeamOptions::shrink_on_failure): a thread of each station
-//! looks for them, joins as a station of its own, and lives on in the place of the dead one.
+//! Takes over the ranks of failed stations in a [shrinking](TeamOptions::shrink_on_failure)
+//! transactional team. Each station has a thread that watches for failures, joins the cluster as a
+//! new station, and runs the failed station's workers.
 
 use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -15,10 +16,11 @@ use crate::team::type_erasure::{ErasedProgram, OutputHandle};
 use crate::team::worker_sessions::JoinConfig;
 use crate::team::{Report, TeamError, TeamOptions, record};
 
-/// A death is noticed so much later at most.
+/// Interval between two checks for failed stations.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
 
-/// Lives in a place of the team, and in those of stations that die meanwhile, if they are this one's to take.
+/// Runs the workers of `rank`, and those of any failed station that this station takes over.
+/// Returns one report per rank.
 pub(super) fn run_with_takeover(
     station: &mut Station,
     team: &TeamOptions,
@@ -42,7 +44,7 @@ pub(super) fn run_with_takeover(
     })
 }
 
-/// Says that a life is over, also if it ends by a panic.
+/// Sets a flag when it is dropped, including during a panic.
 struct SetOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
@@ -51,7 +53,7 @@ impl Drop for SetOnDrop<'_> {
     }
 }
 
-/// Looks for places whose stations have died, and lives there, until this station's own life is over.
+/// Takes over the ranks of failed stations until `is_done` is set.
 fn take_over_failed(
     config: &JoinConfig,
     team: &TeamOptions,
@@ -67,12 +69,12 @@ fn take_over_failed(
             continue;
         }
         let result = record::acquire_rank(&mut station, team).and_then(|rank| {
-            info!(target: "plurix::team", team = team.name, rank, "takes the place of a station that has died");
+            info!(target: "plurix::team", team = team.name, rank, "taking over the rank of a failed station");
             run_with_takeover(&mut station, team, program, rank)
         });
         match result {
             Ok(result) => reports.extend(result),
-            // Somebody else was faster, or has come for it since.
+            // Another station claimed the rank first, or has claimed it since.
             Err(error) if is_taken(error.kind()) => {}
             Err(error) => return Err(error),
         }

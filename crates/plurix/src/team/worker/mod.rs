@@ -1,4 +1,4 @@
-//! What a worker has: its part of the work, slices of the regions, and the means to meet others.
+//! The [`Worker`] API: work partitioning, access to regions, and synchronization.
 
 mod pages;
 mod threads;
@@ -23,18 +23,20 @@ use crate::transaction::Slices;
 pub(super) use pages::PageBackend;
 pub(super) use threads::{ThreadBackend, ThreadSync};
 
-/// One worker of a team, which runs on one thread of one station.
+/// One worker of a team. It runs on one thread of one station.
 ///
-/// Slices that it lends end before it meets others: to come to a [`barrier`](Self::barrier) or take a
-/// [`lock`](Self::lock) needs the worker itself, which is borrowed as long as a slice lives.
+/// Slices borrow the worker, while [`barrier`](Self::barrier) and [`lock`](Self::lock) need it
+/// mutably, so no slice can be held across a synchronization point.
 ///
-/// In a [transactional](Consistency::Transactional) team a phase happens as a whole when it ends: what a worker has
-/// written is seen by nobody before that. So it meets others, or takes a [step](Self::atomically) with them, only
-/// before it writes anything ([`TeamError::SyncAfterWrite`]). A phase may run more than once, and must do the same
-/// each time: what it had from others within the phase it then has again.
+/// In a [transactional](Consistency::Transactional) team each phase commits atomically when it
+/// ends, and its writes are invisible to other workers until then. A worker may therefore
+/// synchronize or run an [atomic section](Self::atomically) only before the phase's first write
+/// ([`TeamError::SyncAfterWrite`]). A phase may be retried and must be deterministic. A retry gets
+/// the same results from its synchronization operations.
 ///
-/// In a team that has transactional regions beside others, these are used in [steps](Self::atomically) alone
-/// ([`TeamError::OutsideAtomicSection`]), and such a step changes nothing else ([`TeamError::MixedAtomicSection`]).
+/// In a team that mixes transactional and other regions, transactional regions are accessible only
+/// in [atomic sections](Self::atomically) ([`TeamError::OutsideAtomicSection`]), and such a section must not
+/// modify anything else ([`TeamError::MixedAtomicSection`]).
 pub struct Worker<'t> {
     pub(super) index: usize,
     pub(super) count: usize,
@@ -42,17 +44,17 @@ pub struct Worker<'t> {
     pub(super) memory: Memory<'t>,
 }
 
-/// What a worker works on.
+/// The memory backend of a worker.
 pub(super) enum Memory<'t> {
-    /// Pages that the team's stations pass to each other.
+    /// Pages that the DSM protocol transfers between stations.
     Pages(PageBackend<'t>),
-    /// The heap, by a transaction for each phase.
+    /// The heap, accessed in one transaction per phase.
     Heap(PhaseTransaction<'t>),
-    /// Memory of this process alone.
+    /// Process-local memory.
     Threads(ThreadBackend<'t>),
 }
 
-/// What has a region.
+/// The backend that holds a particular region.
 enum Backing<'w, 't> {
     Pages(&'w PageBackend<'t>),
     Heap(&'w Slices<'t>),
@@ -71,43 +73,44 @@ impl<'t> Worker<'t> {
         })
     }
 
-    /// Which worker it is, from 0.
+    /// Returns the index of this worker in the team, starting at 0.
     #[must_use]
     pub fn index(&self) -> usize {
         self.index
     }
 
-    /// How many workers the team has.
+    /// Returns the number of workers in the team.
     #[must_use]
     pub fn count(&self) -> usize {
         self.count
     }
 
-    /// This worker's part of `len` things: blocks of equal size, the first for the first worker.
+    /// Splits `0..len` into contiguous ranges of nearly equal size, in worker order, and returns
+    /// this worker's range.
     #[must_use]
     pub fn chunk(&self, len: usize) -> Range<usize> {
         let begin = |index| (len as u128 * index as u128 / self.count as u128) as usize;
         begin(self.index)..begin(self.index + 1)
     }
 
-    /// How long it has waited at barriers and for locks so far.
+    /// Returns the total time that this worker has waited at barriers and for locks.
     #[must_use]
     pub fn waited(&self) -> Duration {
         self.waits.waited()
     }
 
-    /// Makes an error of the program's own; return it from the phase, and the team ends with it.
+    /// Wraps an application error. Returning it from a phase ends the team with that error.
     #[must_use]
     pub fn abort(&self, reason: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Error {
         TeamError::Aborted(Arc::from(reason.into())).into()
     }
 
-    /// Lends part of a region, to be read. What others write there meanwhile may or may not be seen;
-    /// a program without races does not look.
+    /// Borrows part of a region for reading. Concurrent writes by other stations are a data race,
+    /// and may or may not be visible.
     ///
     /// # Errors
-    /// [`ErrorKind::OutOfRegion`] if the range leaves the region; [`ErrorKind::AlreadyBorrowed`] if another worker
-    /// of this station writes to some of it.
+    /// [`ErrorKind::OutOfRegion`] if `range` is out of bounds; [`ErrorKind::AlreadyBorrowed`] if
+    /// another worker of this station has mutably borrowed an overlapping range.
     pub fn read<T: Plain>(&self, region: Region<T>, range: Range<usize>) -> Result<Shared<'_, T>> {
         let (offset, count) = locate(region, &range)?;
         match self.backing(region)? {
@@ -120,11 +123,11 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// Lends part of a region, to be changed.
+    /// Borrows part of a region for writing.
     ///
     /// # Errors
-    /// As [`read`](Self::read); [`ErrorKind::AlreadyBorrowed`] also if another worker of this station reads some
-    /// of it.
+    /// As [`read`](Self::read); also [`ErrorKind::AlreadyBorrowed`] if another worker of this
+    /// station is reading an overlapping range.
     pub fn write<T: Plain>(
         &self,
         region: Region<T>,
@@ -141,8 +144,9 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// A number of a sequential region, which workers of all stations may load and store at any time, with no barrier
-    /// and no lock: all see the same order of that.
+    /// Returns atomic access to one element of a sequential or total-store-order region. Any worker
+    /// may load and store a cell at any time, without barriers or locks, and all workers observe
+    /// the stores in the same order.
     ///
     /// ```no_run
     /// # use plurix::team::{Region, Worker};
@@ -153,8 +157,9 @@ impl<'t> Worker<'t> {
     /// ```
     ///
     /// # Errors
-    /// [`TeamError::CellsUnsupported`] if the region's model is neither sequential nor total store order;
-    /// [`ErrorKind::AlreadyBorrowed`] if a worker of this station has a slice of it; else as [`read`](Self::read).
+    /// [`TeamError::CellsUnsupported`] if the region has another consistency model;
+    /// [`ErrorKind::AlreadyBorrowed`] if a worker of this station has borrowed the element as a
+    /// slice; otherwise as [`read`](Self::read).
     pub fn cell<T: Plain + Number>(&self, region: Region<T>, index: usize) -> Result<Cell<'_, T>> {
         let (offset, _) = locate(region, &(index..index.saturating_add(1)))?;
         match (&self.memory, region.consistency()) {
@@ -167,8 +172,8 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// As [`write`](Self::write), for a part of which all will be changed, in whatever order: all its pages are opened
-    /// at once, where a page fault opens one, or some if the program walks through them.
+    /// Like [`write`](Self::write), but makes all pages of `range` writable up front instead of
+    /// faulting them in. Use it if the whole range will be written, in any order.
     pub fn write_prefaulted<T: Plain>(
         &self,
         region: Region<T>,
@@ -179,7 +184,7 @@ impl<'t> Worker<'t> {
         Ok(slice)
     }
 
-    /// Asks for part of a region that will be needed soon, and does not wait for it.
+    /// Starts fetching part of a region, without waiting for it.
     pub fn prefetch<T: Plain>(&self, region: Region<T>, range: Range<usize>) -> Result<()> {
         let (offset, count) = locate(region, &range)?;
         match (self.backing(region)?, region.pages(&range)) {
@@ -190,11 +195,11 @@ impl<'t> Worker<'t> {
         Ok(())
     }
 
-    /// Copies part of a region, from value `start` on, as far as `into` is long. All pages are asked for
-    /// at once, which no page fault could do.
+    /// Copies `into.len()` elements of a region, starting at index `start`. All pages are requested
+    /// together, instead of one fault at a time.
     ///
-    /// Of a sequential region that is allowed while others write there: each word of 8 bytes is as some store has left
-    /// it, and none is older than one before it.
+    /// In a sequential region, other workers may write the range concurrently. Each 8-byte word is
+    /// then read atomically, and is at least as recent as the words before it.
     pub fn read_into<T: Plain>(
         &self,
         region: Region<T>,
@@ -214,9 +219,12 @@ impl<'t> Worker<'t> {
         Ok(())
     }
 
-    /// Sets part of a region, from value `start` on, to the values of `from`. What was there before is not read: in
-    /// a transactional region two workers may write to one line so, where slices to be changed would clash. Of a
-    /// sequential region it is allowed while others read and write there, as for [`read_into`](Self::read_into).
+    /// Copies `from` into a region, starting at index `start`.
+    ///
+    /// The old contents are not read. In a transactional region, two workers can therefore write to
+    /// the same cache line without the conflict that [`write`](Self::write) would cause. In a
+    /// sequential region, other workers may access the range concurrently, as with
+    /// [`read_into`](Self::read_into).
     pub fn write_from<T: Plain>(&self, region: Region<T>, start: usize, from: &[T]) -> Result<()> {
         let range = start..start.saturating_add(from.len());
         if let Backing::Heap(slices) = self.backing(region)? {
@@ -242,7 +250,7 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// In a step, something is changed that is not transactional.
+    /// Records a non-transactional side effect in the current atomic section, if there is one.
     fn note_side_effect(&self) -> Result<()> {
         match &self.memory {
             Memory::Pages(pages) => pages.note_side_effect(),
@@ -250,7 +258,7 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// The memory of a region in which workers may race.
+    /// Returns the view of `region` if its consistency model allows racy accesses.
     fn racy_view<T: Plain>(&self, region: Region<T>) -> Option<&ViewHandle> {
         let view = match &self.memory {
             Memory::Pages(pages) => &pages.view,
@@ -260,7 +268,7 @@ impl<'t> Worker<'t> {
         has_cells(region.consistency()).then_some(view)
     }
 
-    /// Waits until this worker can load from, or store to, part of a region without a page fault.
+    /// Waits until `range` can be accessed without a page fault.
     fn prefault<T: Plain>(
         &self,
         region: Region<T>,
@@ -273,12 +281,13 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// Sends home what was stored to part of a region, and waits until it is there: from then on
-    /// whoever [refreshes](Self::refresh) it sees that. For programs that order their accesses
-    /// themselves.
+    /// Sends this station's writes to part of a region to the pages' home stations, and waits until
+    /// they are applied. A worker that then calls [`refresh`](Self::refresh) sees them. For
+    /// programs that implement their own synchronization.
     ///
     /// # Errors
-    /// [`TeamError::UnsupportedInTransactions`] if the region is transactional; else as [`read`](Self::read).
+    /// [`TeamError::UnsupportedInTransactions`] if the region is transactional; otherwise as
+    /// [`read`](Self::read).
     pub fn publish<T: Plain>(&mut self, region: Region<T>, range: Range<usize>) -> Result<()> {
         locate(region, &range)?;
         match self.backing(region)? {
@@ -288,8 +297,8 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// Forgets what this station has copied of part of a region: what is read next is what is at home.
-    /// What was stored here and not published is sent home before.
+    /// Invalidates this station's cached copies of part of a region, so that the next read fetches
+    /// the pages from their home stations. Unpublished local writes are sent first.
     ///
     /// # Errors
     /// As [`publish`](Self::publish).
@@ -302,8 +311,8 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// Raises a flag of the team to `value`, if it is not as high already. Flags begin at zero; the
-    /// number is the program's choice.
+    /// Sets a team-wide flag to the maximum of `value` and its current value. The program chooses
+    /// the flag numbers, and all flags start at zero.
     pub fn set_flag(&mut self, flag: u32, value: u64) -> Result<()> {
         match &self.memory {
             Memory::Pages(pages) => pages.set_flag(flag, value),
@@ -315,7 +324,8 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// Waits until a flag is `min_value` or higher, and then sees what whoever raised it had written before.
+    /// Waits until `flag` is at least `min_value`. The writes that preceded the matching
+    /// [`set_flag`](Self::set_flag) are then visible.
     pub fn wait_flag(&mut self, flag: u32, min_value: u64) -> Result<()> {
         match &self.memory {
             Memory::Pages(pages) => pages.wait_flag(flag, min_value),
@@ -324,33 +334,33 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// A barrier to which one worker brings a value, which all have afterwards.
+    /// Runs a barrier, and returns the `value` that worker `from` passed.
     pub fn broadcast<T: Plain>(&mut self, from: usize, value: T) -> Result<T> {
         let values = self.gather(value)?;
         Ok(*values.get(from).ok_or(TeamError::CollectiveMismatch)?)
     }
 
-    /// Waits until all workers of the team have come here. Then everybody sees what anybody has
-    /// written before.
+    /// Waits until all workers have reached this barrier. All writes made before the barrier are
+    /// then visible to every worker.
     pub fn barrier(&mut self) -> Result<()> {
         self.barrier_with(&[], None).map(drop)
     }
 
-    /// A barrier to which each worker brings a value; folds them in the workers' order, so that all
-    /// have the same result, whoever came first.
+    /// Runs a barrier, and combines the values of all workers with `fold`. Values are folded in
+    /// worker order, so every worker gets the same deterministic result.
     pub fn reduce<T: Plain>(&mut self, value: T, fold: impl Fn(T, T) -> T) -> Result<T> {
         let values = self.gather(value)?;
         let result = values.into_iter().reduce(fold);
-        Ok(result.expect("this worker has brought one"))
+        Ok(result.expect("a team has at least one worker"))
     }
 
-    /// A barrier to which each worker brings a value; returns all of them, by worker.
+    /// Runs a barrier, and returns the values of all workers in worker order.
     pub fn gather<T: Plain>(&mut self, value: T) -> Result<Vec<T>> {
         self.gather_at(value, None)
     }
 
-    /// The first phase that this worker computes in a team that goes on with phase `checkpoint_phase`: a later one if its station has logged
-    /// some. It is returned when the team has come there.
+    /// Returns the first phase that this worker must compute when the team resumes at
+    /// `checkpoint_phase`. If the station has logged later phases, this call replays them first.
     pub(super) fn first_phase(&self, checkpoint_phase: u64) -> Result<u64> {
         match &self.memory {
             Memory::Pages(PageBackend {
@@ -361,8 +371,8 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// The barrier behind a phase on shared pages, which may be a cut unless it was the last one. Each says
-    /// whether it was; returns whether all say the same.
+    /// Runs the barrier at the end of a phase, which may become a checkpoint barrier unless the
+    /// phase was the last. Returns whether all workers agree on `is_done`.
     pub(super) fn end_phase(&mut self, phase: u64, is_done: bool) -> Result<bool> {
         const IS_DONE: u64 = 1;
         const WANTS_CHECKPOINT: u64 = 2;
@@ -382,7 +392,7 @@ impl<'t> Worker<'t> {
     }
 
     fn gather_at<T: Plain>(&mut self, value: T, next_phase: Option<u64>) -> Result<Vec<T>> {
-        const { assert!(size_of::<T>() > 0, "a value has bytes") };
+        const { assert!(size_of::<T>() > 0, "cannot gather a zero-sized type") };
         let contributions = self.barrier_with(value.as_bytes(), next_phase)?;
         let values: Vec<T> = contributions
             .chunks(size_of::<T>())
@@ -409,12 +419,12 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// Takes a lock: nobody else of the team has it until the guard is dropped, and what whoever had it
-    /// before has written is seen. The number is the program's choice.
+    /// Acquires a team-wide lock, which is held until the guard is dropped. The writes of all
+    /// previous holders are then visible. The program chooses the lock numbers.
     ///
     /// # Errors
-    /// [`TeamError::UnsupportedInTransactions`] in a transactional team, whose programs use
-    /// [`atomically`](Self::atomically).
+    /// [`TeamError::UnsupportedInTransactions`] in a transactional team. Use
+    /// [`atomically`](Self::atomically) there.
     pub fn lock(&mut self, lock: u32) -> Result<LockGuard<'_, 't>> {
         match &self.memory {
             Memory::Pages(pages) => pages.lock(lock)?,
@@ -424,23 +434,24 @@ impl<'t> Worker<'t> {
         Ok(LockGuard { worker: self, lock })
     }
 
-    /// As [`lock`](Self::lock), without a guard: for languages that have none. The worker gives it back by
+    /// Like [`lock`](Self::lock), but without a guard, for language bindings. Unlock with
     /// [`release`](Self::release).
     pub fn acquire(&mut self, lock: u32) -> Result<()> {
         self.lock(lock).map(std::mem::forget)
     }
 
-    /// Gives a lock back that this worker has [acquired](Self::acquire).
+    /// Releases a lock that this worker took with [`acquire`](Self::acquire).
     ///
     /// # Panics
-    /// If no worker of this station has it.
+    /// If no worker of this station holds the lock.
     pub fn release(&mut self, lock: u32) {
         drop(LockGuard { worker: self, lock });
     }
 
-    /// As [`acquire`](Self::acquire), of a lock that is a word of the team's memory: returns `false`, and does nothing, unless
-    /// stations have that in [common](super::TeamOptions::share_host_memory). Recovery lines have such a lock as they have everything
-    /// in that memory. The worker gives it back by [`LockWord::unlock`].
+    /// Like [`acquire`](Self::acquire), for a lock that is stored as a word in the team's memory
+    /// and is therefore part of its checkpoints. Returns `false` and does nothing unless the
+    /// stations [share host memory](super::TeamOptions::share_host_memory). Unlock with
+    /// [`LockWord::unlock`].
     pub fn acquire_word(&mut self, word: &LockWord) -> Result<bool> {
         match &self.memory {
             Memory::Pages(pages) => pages.lock_word(word),
@@ -448,7 +459,7 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// Whether all stations of the team have the same memory.
+    /// Returns whether all stations of the team map the same host memory.
     #[must_use]
     pub fn shares_host_memory(&self) -> bool {
         match &self.memory {
@@ -457,8 +468,8 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// Whether there would be a recovery line if the phase ended now: so a program that must prepare itself for lines
-    /// knows when to do it. At any but the first station it is `false`.
+    /// Returns whether a checkpoint would be taken if the phase ended now, for programs that must
+    /// prepare for checkpoints. Always `false` on stations other than rank 0.
     #[must_use]
     pub fn checkpoint_due(&self) -> bool {
         match &self.memory {
@@ -467,13 +478,16 @@ impl<'t> Worker<'t> {
         }
     }
 
-    /// Does something with data that other workers change as well, as if nobody else did meanwhile: under the lock
-    /// of this number in weak and sequential regions, and in transactional ones as a transaction of its own, which
-    /// runs again if another one was faster. So `step` must have no effects but what it writes to regions, and
-    /// what is only touched in such steps, between two barriers, is touched in those of the same number.
+    /// Runs `section` atomically with respect to other workers.
     ///
-    /// In a team with regions of both kinds a step has the lock and is a transaction. Those that shall not wait for each
-    /// other, as they most often change different parts of a transactional region, have different numbers.
+    /// On weak and sequential regions, the section holds the lock with number `lock`. On
+    /// transactional regions, it runs as a transaction and is retried on conflict. `section` must
+    /// therefore have no side effects other than writes to regions. Between two barriers, all
+    /// sections that access the same data must use the same lock number.
+    ///
+    /// In a team with both kinds of regions, a section holds the lock and also runs as a
+    /// transaction. Sections that rarely conflict on a transactional region can use different
+    /// numbers to run concurrently.
     ///
     /// ```no_run
     /// # use plurix::team::{Region, Worker};
@@ -488,7 +502,7 @@ impl<'t> Worker<'t> {
     /// ```
     ///
     /// # Errors
-    /// What `step` returns.
+    /// The error that `section` returns.
     pub fn atomically<R: FromBytes + IntoBytes + Immutable>(
         &mut self,
         lock: u32,
@@ -500,7 +514,7 @@ impl<'t> Worker<'t> {
                 match &locked.memory {
                     Memory::Pages(pages) => pages.atomic_section(&locked, section),
                     Memory::Threads(threads) => threads.atomic_section(|| section(&locked)),
-                    Memory::Heap(_) => unreachable!("it was another one"),
+                    Memory::Heap(_) => unreachable!("the memory backend does not change"),
                 }
             }
             Memory::Heap(phase) => phase.atomic_section(|memory| {
@@ -512,15 +526,16 @@ impl<'t> Worker<'t> {
                 };
                 let result = section(&worker);
                 let Memory::Heap(memory) = worker.memory else {
-                    unreachable!("it was made of that")
+                    unreachable!("the worker was created with heap memory")
                 };
                 (result, memory)
             }),
         }
     }
 
-    /// Adds to a counter of the team, which begins at zero, and returns what it was before. It orders
-    /// nothing else: what others have written is not seen by that. The number is the program's choice.
+    /// Adds `value` to a team-wide counter, and returns the previous value. The operation does not
+    /// make other workers' writes visible. The program chooses the counter numbers, and all
+    /// counters start at zero.
     pub fn fetch_add(&self, counter: u32, value: u64) -> Result<u64> {
         self.note_side_effect()?;
         match &self.memory {
@@ -543,7 +558,7 @@ fn locate<T: Plain>(region: Region<T>, range: &Range<usize>) -> Result<(u64, usi
     })
 }
 
-/// A worker that has a lock, until this is dropped.
+/// A held team-wide lock, which is released on drop. The guard dereferences to the [`Worker`].
 pub struct LockGuard<'w, 't> {
     worker: &'w mut Worker<'t>,
     lock: u32,
@@ -573,7 +588,7 @@ impl Drop for LockGuard<'_, '_> {
     }
 }
 
-/// Whether workers may race in regions of this model.
+/// Returns whether regions of this model allow racy accesses.
 fn has_cells(model: Consistency) -> bool {
     matches!(
         model,

@@ -1,4 +1,4 @@
-//! A worker on pages that the stations of its team pass to each other: weak and sequential regions.
+//! The worker backend for page-based regions (weak, sequential and total store order).
 
 use plurix_memory::{
     Access, Arrival, BarrierResult, Cell, Exclusive, HostMemory, LockResult, LockWord, Number,
@@ -18,27 +18,27 @@ use crate::error::Result;
 use crate::plain::Plain;
 use crate::transaction::Slices;
 
-/// What such a worker asks its station for.
+/// A worker's handle to its station's engine and memory view.
 pub(in super::super) struct PageBackend<'t> {
     pub(in super::super) engine: &'t Engine,
     pub(in super::super) view: ViewHandle,
-    /// Its place among the workers at its station,
+    /// The index of the worker among this station's workers.
     pub(in super::super) local_index: usize,
-    /// of whom there are so many.
+    /// Number of workers on this station.
     pub(in super::super) local_count: usize,
     pub(in super::super) waits: WaitClock<'t>,
-    /// It waits for recovery lines.
+    /// Set if checkpoints are blocking.
     pub(in super::super) waits_for_checkpoints: bool,
-    /// How it takes steps, if the team has transactional regions.
+    /// Runs atomic sections, if the team has transactional regions.
     pub(in super::super) section_runner: Option<SectionRunner<'t>>,
-    /// The one that it is in, which works on them.
+    /// The atomic section that is running, if the team has transactional regions.
     pub(in super::super) current_section: Option<AtomicSection<'t>>,
-    /// What does all that it does with others, if its station keeps a log.
+    /// Performs all synchronization operations if message logging is enabled.
     pub(in super::super) recorder: Option<Recorder<'t>>,
 }
 
 impl<'t> PageBackend<'t> {
-    /// What has the team's transactional regions.
+    /// Returns the current atomic section's access to the transactional regions.
     pub(super) fn heap(&self) -> Result<&Slices<'t>> {
         let section = self
             .current_section
@@ -48,13 +48,14 @@ impl<'t> PageBackend<'t> {
         Ok(&section.slices)
     }
 
-    /// Something is changed that a transaction cannot take back.
+    /// Records a side effect that a transaction cannot roll back. Fails in an atomic section that
+    /// uses transactional regions.
     pub(super) fn note_side_effect(&self) -> Result<()> {
         let section = self.current_section.as_ref();
         section.map_or(Ok(()), |section| section.restrict_to(SectionKind::Pages))
     }
 
-    /// Lets `worker`, whose memory this is, take a step.
+    /// Runs `body` as an atomic section of `worker`, which must own this backend.
     pub(super) fn atomic_section<R>(
         &self,
         worker: &Worker<'_>,
@@ -78,7 +79,7 @@ impl<'t> PageBackend<'t> {
                     waits_for_checkpoints: pages.waits_for_checkpoints,
                     section_runner: None,
                     current_section: Some(AtomicSection::new(slices)),
-                    // It has a lock.
+                    // The section already runs under a lock.
                     recorder: None,
                 }),
             };
@@ -88,7 +89,7 @@ impl<'t> PageBackend<'t> {
                     current_section: Some(section),
                     ..
                 }) => (result, section.slices),
-                _ => unreachable!("it was made of that"),
+                _ => unreachable!("the worker was created with an atomic section"),
             }
         })
     }
@@ -102,7 +103,7 @@ impl<'t> PageBackend<'t> {
         Ok(self.view.slice_mut(offset, count)?)
     }
 
-    /// Some bytes are about to be changed, outside of transactions.
+    /// Records that a byte range is about to be written non-transactionally.
     pub(super) fn note_write(&self, offset: u64, length: u64) -> Result<()> {
         self.note_side_effect()?;
         if let Some(recorder) = &self.recorder {
@@ -111,12 +112,12 @@ impl<'t> PageBackend<'t> {
         Ok(())
     }
 
-    /// The worker may see what others do at the same time.
+    /// Records a racy access if message logging is enabled.
     fn note_race(&self) -> Result<()> {
         self.recorder.as_ref().map_or(Ok(()), Recorder::record_race)
     }
 
-    /// Has the recorder do something, for which the worker waits.
+    /// Performs a blocking operation through the message log, and counts the time as wait time.
     fn perform_logged(&self, recorder: &Recorder<'_>, event: Event) -> Result<EventResult> {
         self.waits.start();
         let response = recorder.perform(event)?;
@@ -138,7 +139,7 @@ impl<'t> PageBackend<'t> {
         Ok(prefetched?)
     }
 
-    /// Waits until the worker can load from, or store to, these pages without a page fault.
+    /// Waits until `pages` can be accessed without a page fault.
     pub(super) fn prefault(&self, pages: PageRange, access: Access) -> Result<()> {
         let result = self.engine.wait_for_worker(|core| {
             let is_ready = core.peer.access_range(pages, access)?;
@@ -209,12 +210,12 @@ impl<'t> PageBackend<'t> {
         self.wait(|core| Ok(core.peer.acquire(SyncId(lock))?.then_some(())))
     }
 
-    /// Waits for a lock that another worker has, of whichever station.
+    /// Waits for a contended lock in host-shared memory.
     fn wait_for_host_lock(&self, memory: &HostMemory, lock: u32) -> Result<()> {
         self.wait_in_host_memory(|has_failed| memory.lock(lock, has_failed) == LockResult::Acquired)
     }
 
-    /// Takes a lock that is a word of memory, if stations have that in common; returns whether they do.
+    /// Acquires a lock word. Returns `false` if the stations do not share host memory.
     #[inline]
     pub(super) fn lock_word(&self, word: &LockWord) -> Result<bool> {
         if self.engine.host_memory.get().is_none() {
@@ -226,20 +227,20 @@ impl<'t> PageBackend<'t> {
         Ok(true)
     }
 
-    /// Waits by `take` for what others have in common memory, as long as the team has not failed.
+    /// Blocks in `take` until it acquires a lock in host-shared memory or the team fails.
     fn wait_in_host_memory(&self, take: impl FnOnce(&dyn Fn() -> bool) -> bool) -> Result<()> {
         self.waits.start();
         let is_taken = take(&|| self.engine.with(|core| core.failure().is_some()));
         self.waits.stop();
         match is_taken {
             true => Ok(()),
-            // The engine says why.
+            // The team has failed, and the engine returns the cause.
             false => Ok(self.engine.wait_for_worker(|_| Ok(Some(())))?),
         }
     }
 
     pub(super) fn unlock(&self, lock: u32) {
-        // If the team cannot go on, the worker learns that from whatever it does next.
+        // Errors are ignored. If the team has failed, the worker's next operation reports it.
         if let Some(recorder) = &self.recorder {
             return drop(recorder.perform(Event::Unlock(SyncId(lock))));
         }
@@ -253,7 +254,8 @@ impl<'t> PageBackend<'t> {
         let _ = self.engine.with_peer(|peer| peer.unlock(SyncId(lock)));
     }
 
-    /// Tries what concerns nobody but this worker: then no clock is read and nobody woken, which takes half the time.
+    /// Tries an operation that involves no other worker or station. Skipping the clock read and the
+    /// wake-ups halves its cost.
     fn try_fast_path(&self, act: impl FnOnce(&mut Core) -> bool) -> bool {
         self.local_count == 1
             && self
@@ -266,7 +268,7 @@ impl<'t> PageBackend<'t> {
         if let Some(recorder) = &self.recorder {
             return match recorder.perform(Event::Add(counter, value))? {
                 EventResult::PreviousValue(before) => Ok(before),
-                _ => unreachable!("a counter says what it was"),
+                _ => unreachable!("a counter operation returns the previous value"),
             };
         }
         let mut ticket = None;
@@ -280,8 +282,9 @@ impl<'t> PageBackend<'t> {
         Ok(before?)
     }
 
-    /// Comes to a barrier and brings some bytes; returns what all have brought, one after the other. The
-    /// barrier may be a cut if it leads to the `next_phase` phase. `position` of how many workers this is.
+    /// Contributes `bytes` to a barrier, and returns the contributions of all workers,
+    /// concatenated. A barrier with a `next_phase` may become a checkpoint barrier. `position` is
+    /// the worker's index and the total number of workers.
     pub(super) fn barrier(
         &self,
         position: (usize, usize),
@@ -298,7 +301,7 @@ impl<'t> PageBackend<'t> {
                 },
             )? {
                 EventResult::Gathered(contributions) => Ok(contributions),
-                _ => unreachable!("a barrier says what was brought"),
+                _ => unreachable!("a barrier returns the contributions"),
             };
         }
         if let Some(memory) = self.engine.host_memory.get()
@@ -312,7 +315,8 @@ impl<'t> PageBackend<'t> {
         }))
     }
 
-    /// As [`barrier`](Self::barrier), where no page and no message is needed for it: unless the barrier is to be a cut.
+    /// Like [`barrier`](Self::barrier), but in host-shared memory, without messages. Returns `None`
+    /// for a checkpoint barrier, which must go through the protocol.
     fn host_barrier(
         &self,
         memory: &HostMemory,
@@ -335,23 +339,23 @@ impl<'t> PageBackend<'t> {
             BarrierResult::Gathered(all) => Ok(Some(all)),
             BarrierResult::Fallback => Ok(None),
             BarrierResult::Mismatch => Err(TeamError::CollectiveMismatch.into()),
-            // The engine says why.
+            // The team has failed, and the engine returns the cause.
             BarrierResult::Canceled => Ok(self.engine.wait_for_worker(|_| Ok(Some(None)))?),
         }
     }
 
-    /// Whether there would be a recovery line if the phase ended now, as far as this station decides.
+    /// Returns whether this station is the coordinator and a checkpoint is due.
     pub(super) fn checkpoint_due(&self) -> bool {
         let is_due = |core: &mut Core| core.peer.rank() == Rank(0) && core.checkpoints.is_due();
         self.engine.with(is_due)
     }
 
-    /// Whether its station's log needs a recovery line soon.
+    /// Returns whether this station's message log needs a checkpoint soon.
     pub(super) fn wants_checkpoint(&self) -> bool {
         self.recorder.as_ref().is_some_and(Recorder::is_nearly_full)
     }
 
-    /// Waits for a recovery line, if workers do.
+    /// Waits for the current checkpoint to complete, if checkpoints are blocking.
     pub(super) fn wait_for_checkpoint(&self) -> Result<()> {
         match self.waits_for_checkpoints {
             true => self.wait(|core| Ok((!core.checkpoints.blocks_workers()).then_some(()))),
@@ -359,7 +363,7 @@ impl<'t> PageBackend<'t> {
         }
     }
 
-    /// Waits until `ready` returns something; that time counts as waited.
+    /// Waits until `ready` returns a value, and counts the time as wait time.
     fn wait<R>(&self, ready: impl FnMut(&mut Core) -> Result<Option<R>, TeamError>) -> Result<R> {
         self.waits.start();
         let found = self.engine.wait_for_worker(ready)?;

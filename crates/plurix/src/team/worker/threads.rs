@@ -1,4 +1,5 @@
-//! A worker among threads of one process, which share ordinary memory: no cluster, no protocol, no faults.
+//! The worker backend for local threads, which share ordinary memory and need no cluster, protocol
+//! or page faults.
 
 use std::collections::{HashMap, HashSet};
 use std::hint;
@@ -12,25 +13,26 @@ use super::super::trace::{Event, TraceSink, discard_cpu_time};
 use super::super::wait_time::WaitClock;
 use crate::error::Result;
 
-/// A worker looks so often whether a barrier has opened before it sleeps: some 20 µs.
+/// Spin iterations at a barrier before the worker sleeps, about 20 µs.
 const BARRIER_SPINS: u32 = 10_000;
 
-/// What such a worker has.
+/// The state of one worker thread.
 pub(in super::super) struct ThreadBackend<'t> {
     pub(in super::super) view: ViewHandle,
     pub(in super::super) sync: &'t ThreadSync,
     pub(in super::super) worker: usize,
     pub(in super::super) waits: WaitClock<'t>,
-    /// Steps exclude each other whatever their numbers, as some region is transactional.
+    /// Set if a region is transactional. Atomic sections then exclude each other regardless of
+    /// their lock numbers.
     pub(in super::super) serialize_sections: bool,
-    /// Who is told what it does.
+    /// Receives the worker's trace events.
     pub(in super::super) sink: Option<TraceSink<'t>>,
 }
 
-/// Where the threads meet.
+/// The barrier, locks, flags and counters that the worker threads share.
 pub(in super::super) struct ThreadSync {
     workers: usize,
-    /// Barriers that have opened.
+    /// Number of barriers that have been released.
     generation: AtomicU64,
     state: Mutex<State>,
     changed: Condvar,
@@ -40,9 +42,9 @@ pub(in super::super) struct ThreadSync {
 #[derive(Default)]
 struct State {
     arrived: usize,
-    /// What each worker brings.
+    /// Each worker's contribution to the current barrier.
     contributions: Vec<Vec<u8>>,
-    /// What all have brought to the last barrier, one after the other.
+    /// The concatenated contributions to the last released barrier.
     gathered: Arc<Vec<u8>>,
     locked: HashSet<u32>,
     flags: HashMap<u32, u64>,
@@ -65,7 +67,7 @@ impl ThreadSync {
         }
     }
 
-    /// A worker has failed, for whom the others must not wait.
+    /// Marks the team as failed, and wakes all waiting workers.
     pub(in super::super) fn fail(&self) {
         self.state().has_failed = true;
         self.generation.fetch_add(1, Ordering::Release);
@@ -92,21 +94,20 @@ impl ThreadSync {
 }
 
 impl ThreadBackend<'_> {
-    /// Tells what this worker does, if anybody wants to hear it.
+    /// Passes `event` to the trace sink, if there is one.
     pub(super) fn trace(&self, event: Event) {
         if let Some(sink) = self.sink {
             sink(self.worker, event);
         }
     }
 
-    /// The worker goes on with its program, after it has had to do with others.
+    /// Called after a synchronization operation, to exclude its CPU time from the trace.
     fn end_sync(&self) {
         if self.sink.is_some() {
             discard_cpu_time();
         }
     }
 
-    /// Takes a step.
     pub(super) fn atomic_section<R>(&self, atomic_section: impl FnOnce() -> R) -> R {
         let guard = self
             .serialize_sections
@@ -115,7 +116,7 @@ impl ThreadBackend<'_> {
         atomic_section()
     }
 
-    /// Waits until `condition`; that time counts as waited.
+    /// Waits until `condition` holds, and counts the time as wait time.
     fn wait(&self, condition: impl FnMut(&mut State) -> bool) -> Result<()> {
         self.waits.start();
         self.sync.wait(condition)?;
@@ -124,7 +125,7 @@ impl ThreadBackend<'_> {
         Ok(())
     }
 
-    /// Comes to a barrier and brings some bytes; returns what all have brought, one after the other.
+    /// Contributes `bytes` to a barrier. Returns the contributions of all workers, concatenated.
     pub(super) fn barrier(&self, bytes: &[u8]) -> Result<Vec<u8>> {
         let sync = self.sync;
         let before = sync.generation.load(Ordering::Acquire);
@@ -140,7 +141,7 @@ impl ThreadBackend<'_> {
         }
         drop(state);
         let is_released = || sync.generation.load(Ordering::Acquire) > before;
-        // Whoever is recorded works only for the program.
+        // Do not spin while tracing, so that the recorded CPU time is only the program's.
         let mut spins = 0..if self.sink.is_none() {
             BARRIER_SPINS
         } else {

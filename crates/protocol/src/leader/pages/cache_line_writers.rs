@@ -1,9 +1,9 @@
-//! Who wrote each line last, for the pages that were written lately.
+//! Tracks the last commit that wrote each cache line of recently written pages.
 
 use plurix_wire::{CACHE_LINES_PER_PAGE, CacheLineMask, CommitNumber, PageNumber};
 
-/// The last writer of each line of a bounded number of pages, replaced by the clock algorithm
-/// (Corbató 1968).
+/// The last writer of each cache line, for a bounded number of pages. Pages are replaced with the
+/// clock algorithm (Corbató 1968).
 #[derive(Debug, Clone, Hash)]
 pub(crate) struct CacheLineWriters {
     slots: Vec<Writers>,
@@ -16,13 +16,13 @@ struct Writers {
     page: PageNumber,
     touched: bool,
     last: Box<[CommitNumber; CACHE_LINES_PER_PAGE]>,
-    /// What stands for all writers before the page became recent.
+    /// The page's version when tracking began, which stands in for all earlier writers.
     baseline: CommitNumber,
 }
 
 impl CacheLineWriters {
     pub(crate) fn new(capacity: usize) -> Self {
-        assert!(capacity > 0, "at least one page must be recent");
+        assert!(capacity > 0, "recent_pages must be at least 1");
         Self {
             slots: Vec::new(),
             capacity,
@@ -34,7 +34,7 @@ impl CacheLineWriters {
         self.slots[slot as usize].touched = true;
     }
 
-    /// A slot for `page`, and the page that lost it.
+    /// Allocates a slot for `page`. Returns the slot and the page that was evicted from it, if any.
     pub(crate) fn allocate(&mut self, page: PageNumber) -> (u32, Option<PageNumber>) {
         if self.slots.len() < self.capacity {
             let last = Box::new([CommitNumber(0); CACHE_LINES_PER_PAGE]);
@@ -60,8 +60,8 @@ impl CacheLineWriters {
         }
     }
 
-    /// Notes that `number` wrote `lines`. A page that has just become recent has all its lines set
-    /// to its `baseline`, the newest commit that wrote any of them.
+    /// Records that commit `number` wrote `lines`. For a newly tracked page, `baseline` is its
+    /// previous version, which initializes all of its cache lines.
     pub(crate) fn record(
         &mut self,
         slot: u32,
@@ -77,7 +77,7 @@ impl CacheLineWriters {
         lines.indices().for_each(|line| writers.last[line] = number);
     }
 
-    /// The commit that wrote `line` last, if it is known for certain.
+    /// Returns the commit that last wrote cache line `line`, if it is known exactly.
     pub(crate) fn last(&self, slot: u32, line: usize) -> Option<CommitNumber> {
         let writers = &self.slots[slot as usize];
         let last = writers.last[line];

@@ -1,5 +1,6 @@
-//! Freezing: what a checkpoint is made of. At its cut the pages that changed since the last one are frozen;
-//! one that changes again before it was collected is set aside as it was.
+//! Dirty-page tracking and copy-on-write for checkpoints. Starting a checkpoint freezes the set of
+//! dirty pages. If a frozen page is modified before it is collected, its old frame is saved for the
+//! checkpoint.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -10,58 +11,61 @@ use plurix_wire::{CommitNumber, PageBytes, PageNumber};
 use super::{PageTable, Waiter};
 use crate::page_set::PageSet;
 
-/// Changed pages, on both sides of a cut.
+/// The pages that the checkpoint in progress and the next checkpoint must write.
 #[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct CheckpointPages {
-    /// Changed since the last cut.
+    /// Pages modified since the last checkpoint started.
     dirty: PageSet,
-    /// Changed between the cut before and the last one, while the checkpoint is being taken.
+    /// All pages of the checkpoint in progress.
     frozen: PageSet,
-    /// Those of them that are yet to be collected, and did not change since.
+    /// Frozen pages that are neither collected nor saved yet.
     uncollected: PageSet,
-    /// Those of them that changed before they were collected, as they were.
+    /// The old frames of frozen pages that were modified before they were collected.
     saved: VecDeque<(PageNumber, Arc<PageBytes>)>,
-    /// None of `left` comes before it.
+    /// Lower bound of the pages in `uncollected`.
     cursor: PageNumber,
 }
 
 impl CheckpointPages {
-    /// Pages changed since the last cut.
+    /// Returns the number of pages modified since the last checkpoint started.
     pub(crate) fn dirty_count(&self) -> u64 {
         self.dirty.len()
     }
 
-    /// Pages that the running checkpoint and the next one will write.
+    /// Returns the number of pages that the checkpoint in progress and the next one will write.
     pub(crate) fn uncheckpointed_count(&self) -> u64 {
         self.frozen.len() + self.dirty.len()
     }
 
-    /// A commit changes `page`; returns whether it is the first one since the last cut.
+    /// Marks `page` as dirty. Returns `true` if it was clean.
     pub(super) fn mark_dirty(&mut self, page: PageNumber) -> bool {
         self.dirty.insert(page)
     }
 
-    /// Whether the bytes of `page` at the cut are yet to be collected.
+    /// Returns whether the checkpoint in progress has neither collected nor saved `page` yet.
     fn is_uncollected(&self, page: PageNumber) -> bool {
         self.uncollected.contains(page)
     }
 
-    /// Sets aside the bytes of `page` at the cut, if they are yet to be collected.
+    /// Saves `bytes` as the checkpoint's version of `page`, if the checkpoint still needs it.
     pub(super) fn save(&mut self, page: PageNumber, bytes: &Arc<PageBytes>) {
         if self.uncollected.remove(page) {
             self.saved.push_back((page, Arc::clone(bytes)));
         }
     }
 
-    /// Whether `page` has changed since the last cut.
+    /// Returns whether `page` was modified since the last checkpoint started.
     pub(super) fn is_dirty(&self, page: PageNumber) -> bool {
         self.dirty.contains(page)
     }
 
-    /// The cut: what has changed is to be collected, if the checkpoint `collects`. Returns how many
-    /// pages that are.
+    /// Starts a checkpoint by freezing the dirty set. Returns the number of pages to collect, which
+    /// is zero unless `collects` is set.
     pub(crate) fn freeze(&mut self, collects: bool) -> u64 {
-        assert!(self.frozen.is_empty(), "one checkpoint is taken at a time");
+        assert!(
+            self.frozen.is_empty(),
+            "a checkpoint is already in progress"
+        );
         self.frozen = std::mem::take(&mut self.dirty);
         if collects {
             self.uncollected = self.frozen.clone();
@@ -70,12 +74,12 @@ impl CheckpointPages {
         self.uncollected.len()
     }
 
-    /// Frozen pages that are yet to be collected or set aside.
+    /// Returns the number of frozen pages that are neither collected nor saved.
     pub(crate) fn uncollected_count(&self) -> u64 {
         self.uncollected.len()
     }
 
-    /// Pages set aside that are yet to be collected.
+    /// Returns the number of saved pages that are not collected yet.
     pub(crate) fn saved_count(&self) -> usize {
         self.saved.len()
     }
@@ -85,7 +89,7 @@ impl CheckpointPages {
         self.saved.drain(..limit).collect()
     }
 
-    /// The next pages to be collected.
+    /// Returns up to `limit` pages to collect next.
     fn next_uncollected(&mut self, limit: usize) -> Vec<PageNumber> {
         let pages: Vec<_> = self
             .uncollected
@@ -100,13 +104,13 @@ impl CheckpointPages {
         self.uncollected.is_empty() && self.saved.is_empty()
     }
 
-    /// The checkpoint is complete; returns its pages.
+    /// Ends a successful checkpoint and returns its pages.
     fn finish(&mut self) -> PageSet {
         debug_assert!(self.is_collected());
         std::mem::take(&mut self.frozen)
     }
 
-    /// The checkpoint has failed: its pages are as good as not collected.
+    /// Ends a failed checkpoint and marks its pages as dirty again.
     pub(crate) fn abort(&mut self) {
         let frozen = std::mem::take(&mut self.frozen);
         self.dirty.extend(&frozen);
@@ -116,8 +120,8 @@ impl CheckpointPages {
 }
 
 impl PageTable {
-    /// `page` changes; sees to it that its bytes are not lost for a checkpoint that is yet to collect
-    /// them.
+    /// Marks `page` as dirty, and preserves its contents if the checkpoint in progress still needs
+    /// them. Call this before modifying the page.
     pub(super) fn preserve_for_checkpoint(&mut self, page: PageNumber) {
         let is_uncollected =
             self.checkpoint.mark_dirty(page) && self.checkpoint.is_uncollected(page);
@@ -131,8 +135,9 @@ impl PageTable {
         }
     }
 
-    /// At most `limit` pages as of the cut, those first that were set aside; and whether there are no
-    /// more. Of those that are on disk, as many are asked for, and collected when they have come.
+    /// Returns up to `limit` pages as of the checkpoint position, saved pages first, and whether
+    /// collection is complete. Pages that are not in memory are requested, and returned by a later
+    /// call.
     pub(crate) fn collect(&mut self, limit: usize) -> (Vec<(PageNumber, Arc<PageBytes>)>, bool) {
         let mut pages = self.checkpoint.take_saved(limit);
         for page in self.checkpoint.next_uncollected(limit - pages.len()) {
@@ -140,32 +145,37 @@ impl PageTable {
                 self.load(std::iter::once(page), Waiter::Checkpoint);
                 continue;
             }
-            // Also if a recovery line has replaced it since the cut.
+            // The old version must also be loaded if a team checkpoint has replaced the page since
+            // the checkpoint position.
             let is_replaced = self.loading.contains(page) && self.checkpoint.is_dirty(page);
             if is_replaced || self.is_on_disk(page) {
                 self.loading.request_read(page, Waiter::Checkpoint);
                 continue;
             }
             self.checkpoint.uncollected.remove(page);
-            let bytes = self.contents(page).expect("a page that changed has bytes");
+            let bytes = self.contents(page).expect("a modified page has contents");
             pages.push((page, bytes));
         }
         (pages, self.checkpoint.is_collected())
     }
 
-    /// The frozen pages are on disk, as of commit `position`.
+    /// Records that the checkpoint at commit `position` is on disk.
     pub(crate) fn on_checkpoint_stored(&mut self, position: CommitNumber) {
-        debug_assert!(position >= self.base, "checkpoints follow each other");
+        debug_assert!(
+            position >= self.base,
+            "checkpoint positions must not decrease"
+        );
         let frozen = self.checkpoint.finish();
         for page in frozen.iter() {
             if self.loading.contains(page) {
                 continue;
             }
             if self.checkpoint.is_dirty(page) {
-                // Here the log is still replayed. To write once more what the image has changes nothing.
+                // Replay is still writing this page, so keep its redo data. Reapplying writes that
+                // the checkpoint already contains is harmless.
                 continue;
             }
-            // What the log wrote before the cut is in the image.
+            // The checkpoint file now contains the page's deferred writes.
             let mut redo = std::mem::take(&mut self.entry(page).frame.redo);
             self.disk.redo.release(&mut redo);
         }

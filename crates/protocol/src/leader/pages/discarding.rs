@@ -1,4 +1,4 @@
-//! Discarded pages. They all share one image of zeros, which is copied on the first write.
+//! Discarded pages. They all share one zero-filled frame, which is copied on the first write.
 
 use std::sync::{Arc, LazyLock};
 
@@ -14,8 +14,8 @@ pub(super) fn is_discarded(bytes: &Arc<PageBytes>) -> bool {
 }
 
 impl PageTable {
-    /// The pages of `range` that were written and not discarded since, in ascending order. A page
-    /// that is only on disk is included in any case.
+    /// Returns the pages of `range` that were written and not discarded since, in ascending order.
+    /// A page that is only on disk is always included.
     pub(crate) fn in_use(&self, range: PageRange) -> impl Iterator<Item = PageNumber> {
         let first = range.first.0 as usize;
         let end = first + range.count as usize;
@@ -41,7 +41,7 @@ impl PageTable {
         })
     }
 
-    /// Resets `page` to zeros as of commit `number`, and releases its image.
+    /// Resets `page` to zeros as of commit `number`, and releases its frame.
     pub(crate) fn discard(&mut self, number: CommitNumber, page: PageNumber) {
         let released = self.replace(number, page, Arc::clone(&DISCARDED));
         self.discarded += u64::from(released.is_some());

@@ -1,5 +1,5 @@
-//! Eviction: which pages leave memory when there are too many. Those that a checkpoint on disk holds can,
-//! and go by the clock algorithm (Corbató 1968).
+//! Page eviction with the clock algorithm (Corbató 1968). Only pages whose current version is in a
+//! checkpoint on disk can be evicted.
 
 use std::sync::Arc;
 
@@ -8,38 +8,39 @@ use plurix_wire::CommitNumber;
 use super::discarding::is_discarded;
 use super::{CHUNK_PAGES, PageTable, page_at};
 
-/// Entries looked at in one go.
+/// Maximum number of entries scanned per call.
 const SCAN_ENTRIES_MAX: usize = 4096;
 
-/// How many pages are in memory, and which is looked at next.
+/// The number of pages in memory, and the state of the clock algorithm.
 #[derive(Debug, Clone, Default)]
 pub(super) struct ResidentSet {
     pub(super) count: usize,
-    /// How many there should be at most.
+    /// Number of pages above which eviction starts.
     pub(super) limit: usize,
-    /// Where the clock's hand stands.
+    /// Table index of the clock hand.
     pub(super) hand: usize,
 }
 
 impl PageTable {
-    /// Pages in memory.
+    /// Returns the number of pages in memory.
     pub(crate) fn resident(&self) -> usize {
         self.resident_set.count
     }
 
-    /// Whether more pages are in memory than there should be.
+    /// Returns whether the pages in memory exceed the limit.
     pub(crate) fn is_over_limit(&self) -> bool {
         self.resident_set.count > self.resident_set.limit
     }
 
-    /// Whether there are half as many again, those that were set aside for a checkpoint included.
+    /// Returns whether the pages in memory, including those saved for a checkpoint, exceed 1.5
+    /// times the limit.
     pub(crate) fn is_over_hard_limit(&self) -> bool {
         let ResidentSet { count, limit, .. } = self.resident_set;
         count + self.checkpoint.saved_count() > limit.saturating_add(limit / 2)
     }
 
-    /// Drops pages from memory until no more are there than there should be, or a share of them was
-    /// looked at. Those that changed since the checkpoint cut at `durable` stay.
+    /// Evicts pages until memory use is within the limit or `SCAN_ENTRIES_MAX` entries were
+    /// scanned. Pages modified after the checkpoint at commit `durable` are not evicted.
     pub(crate) fn evict(&mut self, durable: CommitNumber) {
         let entries = self.chunks.len() * CHUNK_PAGES;
         for _ in 0..SCAN_ENTRIES_MAX.min(2 * entries) {

@@ -1,20 +1,20 @@
-//! Memory of images that recovery lines have replaced, for those of the next line. A line each second
-//! replaces most of what the one before wrote; to allocate each page anew would take longer than to copy
-//! its bytes.
+//! Recycles the page frames that team checkpoints replace. With one checkpoint per second, each
+//! replaces most pages of the previous one, and allocating a frame would take longer than copying
+//! its contents.
 
 use std::sync::Arc;
 
 use plurix_wire::{PAGE_BYTES, PageBytes};
 
-/// Images that are kept: 64 MiB.
+/// Maximum number of pooled frames (64 MiB).
 const POOL_FRAMES_MAX: usize = 1 << 14;
 
-/// Images that nobody has.
+/// A pool of unused page frames.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FramePool(Vec<Arc<PageBytes>>);
 
 impl FramePool {
-    /// An image of these bytes, or of zeros.
+    /// Returns a frame filled with `bytes`, or with zeros if `bytes` is `None`.
     pub(crate) fn allocate(&mut self, bytes: Option<&PageBytes>) -> Arc<PageBytes> {
         let bytes = bytes.unwrap_or(&[0; PAGE_BYTES]);
         if let Some(mut spare) = self.0.pop()
@@ -24,10 +24,12 @@ impl FramePool {
             return spare;
         }
         let bytes: Arc<[u8]> = Arc::from(&bytes[..]);
-        bytes.try_into().expect("a page has as many bytes")
+        bytes
+            .try_into()
+            .expect("the slice is exactly one page long")
     }
 
-    /// Keeps an image that was replaced, if nobody else has it: a checkpoint may.
+    /// Returns a frame to the pool, unless it is still shared, for example with a heap checkpoint.
     pub(crate) fn recycle(&mut self, frame: Arc<PageBytes>) {
         if self.0.len() < POOL_FRAMES_MAX && Arc::strong_count(&frame) == 1 {
             self.0.push(frame);

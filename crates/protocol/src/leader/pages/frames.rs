@@ -1,8 +1,8 @@
-//! Images: the bytes of pages, in memory or on disk.
+//! Page frames: the contents of pages, in memory or on disk.
 //!
-//! Bytes that a checkpoint on disk holds need not be in memory: they are [loaded](super::loading) before
-//! they are used, and [evicted](super::eviction) again when there is too much. What the log behind the
-//! checkpoint wrote is added when the page is loaded: see [`RedoBuffer`].
+//! A page that is in a checkpoint on disk need not be in memory. It is [loaded](super::loading) on
+//! demand and [evicted](super::eviction) under memory pressure. Writes that were replayed from the
+//! log after the checkpoint are applied when the page is loaded. See [`RedoBuffer`].
 
 use std::sync::Arc;
 
@@ -15,35 +15,36 @@ use super::{Entry, PageTable};
 use crate::page_set::PageSet;
 use crate::state_hash::Unhashed;
 
-/// The newest bytes of one page.
+/// The current contents of one page.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Frame {
-    /// Absent if they are not in memory, and until the first commit writes the page. Shared with
-    /// answers under way and images being written: a commit that finds them shared changes a copy.
+    /// `None` if the page is not in memory or was never written. The frame is shared with replies
+    /// in flight and with checkpoints being written, and is copied on write.
     pub(super) bytes: Option<Arc<PageBytes>>,
-    /// They were used since the clock's hand passed.
+    /// The reference bit of the clock algorithm.
     pub(super) is_referenced: Unhashed<bool>,
-    /// What the log wrote, if they are not in memory, or on their way for a checkpoint.
+    /// Replayed writes to apply when the page is loaded, either for use or for a checkpoint.
     pub(super) redo: RedoChain,
 }
 
 impl Frame {
-    /// Whether nothing is known of the page that the newest checkpoint does not hold.
+    /// Returns whether the page has neither a frame in memory nor deferred writes.
     pub(super) fn is_untouched(&self) -> bool {
         self.bytes.is_none() && self.redo.is_empty()
     }
 }
 
-/// What is known of the bytes that are not in memory.
+/// The state needed to reconstruct pages that are not in memory.
 #[derive(Debug, Clone)]
 pub(super) struct OnDisk {
-    /// Pages that the newest checkpoint on disk holds.
+    /// The pages in the latest checkpoint on disk.
     pub(super) stored: PageSet,
     pub(super) redo: RedoBuffer,
 }
 
 impl OnDisk {
-    /// Who wrote `page` before anybody did in this leadership: the checkpoint of commit `base` counts.
+    /// Returns the initial version of `page`: the checkpoint position `base` if the page is on
+    /// disk, and zero otherwise.
     pub(super) fn initial_write(&self, page: PageNumber, base: CommitNumber) -> LastWrite {
         let is_stored = self.stored.contains(page);
         LastWrite {
@@ -54,23 +55,28 @@ impl OnDisk {
 }
 
 impl PageTable {
-    /// Whether the bytes of `page` must be [loaded](Self::load) before they can be used.
+    /// Returns whether `page` must be [loaded](Self::load) from disk before use.
     pub(crate) fn is_on_disk(&self, page: PageNumber) -> bool {
         let is_in_memory = |entry: &Entry| entry.frame.bytes.is_some();
         !self.get(page).is_some_and(is_in_memory) && self.disk.stored.contains(page)
     }
 
-    /// Whether the newest bytes of `page` are not here: it must be [loaded](Self::load) before it is used.
+    /// Returns whether `page` must be [loaded](Self::load) before use, either from disk or from its
+    /// owner.
     pub(crate) fn is_absent(&self, page: PageNumber) -> bool {
         self.owners.contains(page) && !mutant::triggers(Mutant::ServeStale) || self.is_on_disk(page)
     }
 
-    /// The newest bytes of `page`, which are not on disk, or `None` while it is all zero.
+    /// Returns the current contents of `page`, or `None` if it was never written. The page must not
+    /// require a disk read.
     pub(crate) fn contents(&self, page: PageNumber) -> Option<Arc<PageBytes>> {
-        self.contents_with(page, |page| unreachable!("{page} was not loaded"))
+        self.contents_with(page, |page| {
+            unreachable!("page {page} was accessed before it was loaded")
+        })
     }
 
-    /// The newest bytes of `page`; `read` has those of the newest checkpoint.
+    /// Returns the current contents of `page`, calling `read` to get it from the latest checkpoint
+    /// if necessary.
     pub(crate) fn contents_with(
         &self,
         page: PageNumber,
@@ -85,7 +91,7 @@ impl PageTable {
         }
     }
 
-    /// What the log wrote to `page`, applied to the bytes that a checkpoint has of it.
+    /// Applies the deferred writes of `page` to `stored`, its contents in the checkpoint.
     pub(super) fn apply_redo(
         &self,
         page: PageNumber,
@@ -102,8 +108,8 @@ impl PageTable {
         Some(bytes)
     }
 
-    /// The newest bytes of `page`, which are in memory from now on, or `None` while it is all zero; `read` has those of
-    /// the newest checkpoint.
+    /// Brings `page` into memory, calling `read` if it is on disk. Returns its contents, or `None`
+    /// if it was never written.
     pub(crate) fn load_blocking<E>(
         &mut self,
         page: PageNumber,
@@ -118,7 +124,8 @@ impl PageTable {
         Ok(self.contents(page))
     }
 
-    /// The bytes of `page` are used. They are not on disk.
+    /// Marks `page` as referenced and applies its deferred writes. The page must not require a disk
+    /// read.
     pub(crate) fn touch(&mut self, page: PageNumber) {
         let frame = &mut self.entry(page).frame;
         *frame.is_referenced = true;
@@ -129,7 +136,7 @@ impl PageTable {
         }
     }
 
-    /// Has the newest bytes of `page` in memory from now on.
+    /// Installs `bytes` as the in-memory frame of `page`, and drops the page's deferred writes.
     pub(super) fn install(&mut self, page: PageNumber, bytes: Arc<PageBytes>) {
         let frame = &mut self.entry(page).frame;
         (frame.bytes, *frame.is_referenced) = (Some(bytes), true);

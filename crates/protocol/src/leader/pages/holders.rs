@@ -1,4 +1,4 @@
-//! Holders: which members have a copy of a page, and are told what changes in it.
+//! Tracks the holders of each page: the members that cache it and must receive its updates.
 
 use plurix_wire::PageNumber;
 
@@ -9,22 +9,22 @@ use crate::state_hash::Unordered;
 pub(super) type Holders = Unordered<Vec<Slot>>;
 
 impl PageTable {
-    /// Who has a copy of `page`.
+    /// Returns the members that cache `page`.
     pub(crate) fn holders(&self, page: PageNumber) -> &[Slot] {
         self.get(page).map_or(&[], |entry| &entry.holders.0)
     }
 
-    /// A member that had no copy of `page` has one now.
+    /// Adds a holder of `page`. The member must not already be one.
     pub(crate) fn add_holder(&mut self, page: PageNumber, slot: Slot) {
         self.entry(page).holders.0.push(slot);
     }
 
-    /// A member has no copy of `page` any more.
     pub(crate) fn remove_holder(&mut self, page: PageNumber, slot: Slot) {
         let holders = &mut self.entry(page).holders.0;
         holders.retain(|holder| *holder != slot);
         if holders.is_empty() {
-            // Stations with little memory give up every page of a large heap in turn.
+            // Free the allocation, because a station with a small cache cycles through every page
+            // of a large heap.
             *holders = Vec::new();
         }
     }

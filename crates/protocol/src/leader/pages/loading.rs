@@ -1,14 +1,14 @@
-//! Loading: pages on their way from disk, or from the [station](super::owners) that has their newest bytes, and who
-//! waits for them.
+//! Pending page loads, from disk or from a page's [owner](super::owners), and their waiters.
 //!
 //! ```text
-//!   on disk ──somebody asks──▶ on its way ──Event::Loaded──▶ in memory: who asked goes on
-//!                             Command::Load       └────────▶ handed to the checkpoint that asked
+//!   on disk ──requested──▶ loading ──Event::Loaded──▶ in memory: waiters resume
+//!                       Command::Load      └────────▶ passed to the checkpoint that requested it
 //! ```
 //!
-//! **Invariant**: what arrives is of the newest checkpoint, or of the one before, and becomes the newest
-//! bytes by what the log wrote since the leader started. So that stays as long as the page is on its way,
-//! also when a checkpoint holds it; and whoever replaces the page meanwhile keeps it in memory.
+//! **Invariant**: a loaded page comes from the latest checkpoint or its predecessor, and its
+//! deferred writes bring it up to date. Those writes are therefore retained while the load is
+//! pending, even if a newer checkpoint contains them. A page that is replaced during the load stays
+//! in memory.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,26 +18,26 @@ use plurix_wire::{PageBytes, PageNumber};
 use super::{PageTable, Slot};
 use crate::ConnectionId;
 
-/// Who goes on when a page is there.
+/// The operation to resume when a page becomes available.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Waiter {
-    /// What was said on a connection.
+    /// A parked message on this connection.
     Connection(ConnectionId),
-    /// The stream of a member.
+    /// The update stream of this member.
     Stream(Slot),
-    /// A commit that has waited for the token.
+    /// A commit that was deferred by the token.
     Token,
-    /// Whoever uses it next.
+    /// No operation is waiting. The page is loaded for future use.
     Prefetch,
-    /// The running checkpoint. It alone is no reason to have the page in memory.
+    /// The checkpoint in progress. A page that has no other waiter is not retained in memory.
     Checkpoint,
 }
 
-/// Pages on their way.
+/// The pages that are being loaded or recalled.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct PendingLoads {
     waiters: BTreeMap<PageNumber, Vec<Waiter>>,
-    /// Those that the driver has not been told of.
+    /// Disk reads that have not been passed to the driver yet.
     unissued: VecDeque<PageNumber>,
 }
 
@@ -50,14 +50,14 @@ impl PendingLoads {
         self.waiters.contains_key(&page)
     }
 
-    /// Somebody waits for a page, which is on disk.
+    /// Adds a waiter for a page on disk, and queues a read unless one is pending.
     pub(super) fn request_read(&mut self, page: PageNumber, waiter: Waiter) {
         if self.add_waiter(page, waiter) {
             self.unissued.push_back(page);
         }
     }
 
-    /// Somebody waits for a page; returns whether it is the first.
+    /// Adds a waiter for `page`. Returns `true` if it is the first.
     fn add_waiter(&mut self, page: PageNumber, waiter: Waiter) -> bool {
         let waiters = self.waiters.entry(page).or_default();
         let is_first = waiters.is_empty();
@@ -67,14 +67,14 @@ impl PendingLoads {
         is_first
     }
 
-    /// A page is here; returns who waits for it.
+    /// Completes the load of `page` and returns its waiters.
     pub(super) fn take_waiters(&mut self, page: PageNumber) -> Vec<Waiter> {
         self.waiters.remove(&page).unwrap_or_default()
     }
 }
 
 impl PageTable {
-    /// Asks for those of `pages` that are not here; returns how many that are.
+    /// Requests those of `pages` that are on disk or at their owner, and returns their number.
     pub(crate) fn load(
         &mut self,
         pages: impl Iterator<Item = PageNumber>,
@@ -95,8 +95,8 @@ impl PageTable {
         count
     }
 
-    /// Asks for up to `limit` of the pages that are on disk, from page `first` on, while there is room for
-    /// them; returns where to go on. Those asked for before come first.
+    /// Requests up to `limit` pages from disk, starting at `first`, without exceeding the memory
+    /// limit. Does nothing while other loads are pending. Returns the page to continue from.
     pub(crate) fn preload(&mut self, first: PageNumber, limit: usize) -> Option<PageNumber> {
         if !self.loading.is_empty() {
             return Some(first);
@@ -112,29 +112,30 @@ impl PageTable {
         next.last().copied()
     }
 
-    /// The next page that the driver is to load.
+    /// Returns the next page that the driver must read from disk.
     pub(crate) fn next_load(&mut self) -> Option<PageNumber> {
         self.loading.unissued.pop_front()
     }
 
-    /// Whether there is a [`next_load`](Self::next_load).
+    /// Returns whether [`next_load`](Self::next_load) would return a page.
     pub(crate) fn has_next_load(&self) -> bool {
         !self.loading.unissued.is_empty()
     }
 
-    /// A checkpoint holds `bytes` of `page`, which was asked for; returns who waits for it.
+    /// Completes a disk read with the checkpoint's `bytes` of `page`, and returns the page's
+    /// waiters.
     pub(crate) fn on_loaded(&mut self, page: PageNumber, bytes: Arc<PageBytes>) -> Vec<Waiter> {
         let Some(waiters) = self.loading.waiters.remove(&page) else {
             return Vec::new();
         };
         let bytes = self.apply_redo(page, Some(bytes));
-        let bytes = bytes.expect("what is on disk has bytes");
+        let bytes = bytes.expect("a page read from disk has contents");
         let is_replaced = !self.is_on_disk(page);
         if !is_replaced || self.checkpoint.is_dirty(page) {
             self.checkpoint.save(page, &bytes);
         }
         if is_replaced {
-            // By a recovery line.
+            // A team checkpoint replaced the page during the load.
             let frame = &mut self.entry(page).frame;
             let mut redo = std::mem::take(&mut frame.redo);
             self.disk.redo.release(&mut redo);

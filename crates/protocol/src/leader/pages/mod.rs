@@ -1,19 +1,19 @@
-//! The leader's pages. Each has one entry, found by number in two steps, with all that is known of it, so that a
-//! commit finds it together. What it means is told by topic:
+//! The leader's page table. It is a two-level table with one entry per page, so that a commit finds
+//! all of a page's metadata in one place.
 //!
-//! | file | question |
+//! | module | responsibility |
 //! |---|---|
-//! | `validation` | Which lines were written after a snapshot? |
-//! | `holders` | Who has a copy? |
-//! | `frames` | What are the bytes, in memory or on disk? |
-//! | `loading` | Which pages are on their way from disk, and for whom? |
-//! | `owners` | Which pages have their newest bytes at a station? |
-//! | `eviction` | Which page leaves memory? |
-//! | `discarding` | Which pages were reset to zeros, and take no memory? |
-//! | `freezing` | What does the running checkpoint still need? |
+//! | `validation` | detects cache lines that were written after a snapshot |
+//! | `holders` | tracks the stations that cache a page |
+//! | `frames` | stores page contents, in memory or on disk |
+//! | `loading` | tracks pending page loads and their waiters |
+//! | `owners` | tracks pages whose current data is at a station (invalidate mode) |
+//! | `eviction` | evicts pages from memory |
+//! | `discarding` | resets pages to zeros and frees their memory |
+//! | `copy_on_write` | preserves the pages that the checkpoint in progress still needs |
 //!
-//! Of a page that came with the checkpoint a leader started from, the cut counts as the commit that wrote
-//! it.
+//! A page from the checkpoint that the leader started from counts as written at that checkpoint's
+//! position.
 
 mod cache_line_writers;
 mod copy_on_write;
@@ -47,12 +47,12 @@ pub(crate) use loading::Waiter;
 use owners::Owners;
 use validation::LastWrite;
 
-/// Index of a member in the leader's table; small, reused after the member left.
+/// Index into the member table. A slot is reused after its member has left.
 pub(crate) type Slot = u16;
 
 const CHUNK_PAGES: usize = 512;
 
-/// What the leader knows of one page.
+/// The contents and metadata of one page.
 #[derive(Debug, Clone, Default, Hash)]
 struct Entry {
     frame: Frame,
@@ -60,17 +60,17 @@ struct Entry {
     holders: Holders,
 }
 
-/// All pages; chunks exist where something was written or held.
+/// The table of all pages. A chunk is allocated when one of its pages is first written or held.
 #[derive(Debug, Clone)]
 pub(crate) struct PageTable {
     chunks: Vec<Option<Box<[Entry; CHUNK_PAGES]>>>,
     cache_line_writers: CacheLineWriters,
-    /// Pages of the heap.
+    /// Size of the heap in pages.
     page_count: u64,
     written: u64,
-    /// Images that discards have released since memory was last returned to the system.
+    /// Number of frames that discards have released since memory was last returned to the system.
     pub(crate) discarded: u64,
-    /// The cut of the checkpoint that the leader started from.
+    /// Position of the checkpoint that the leader started from.
     base: CommitNumber,
     disk: OnDisk,
     loading: PendingLoads,
@@ -80,7 +80,7 @@ pub(crate) struct PageTable {
 }
 
 impl PageTable {
-    /// An empty heap.
+    /// Creates the page table of an empty heap.
     pub(crate) fn new(settings: &Settings) -> Self {
         Self {
             chunks: Vec::new(),
@@ -103,7 +103,7 @@ impl PageTable {
         }
     }
 
-    /// A heap of which no checkpoint was taken.
+    /// Creates the page table of a heap that has no checkpoint.
     #[cfg(test)]
     pub(crate) fn in_memory(heap_bytes: u64, recent_pages: usize) -> Self {
         let settings = Settings {
@@ -113,14 +113,17 @@ impl PageTable {
         Self::new(&settings)
     }
 
-    /// Starts from a checkpoint that holds `pages` and was cut at commit `base`. Returns whether the
-    /// heap has all these pages.
+    /// Initializes the table from the checkpoint at commit `base`, which contains `pages`. Returns
+    /// `false` if a page is outside the heap.
     pub(crate) fn start_from(
         &mut self,
         base: CommitNumber,
         pages: impl IntoIterator<Item = PageNumber>,
     ) -> bool {
-        assert!(self.chunks.is_empty(), "a heap starts once");
+        assert!(
+            self.chunks.is_empty(),
+            "the page table must be empty when it starts from a checkpoint"
+        );
         let stored = &mut self.disk.stored;
         *stored = pages.into_iter().collect();
         (self.base, self.written) = (base, stored.len());
@@ -129,25 +132,26 @@ impl PageTable {
         })
     }
 
-    /// Whether the heap has this page.
+    /// Returns whether `page` is within the heap.
     pub(crate) fn contains(&self, page: PageNumber) -> bool {
         u64::from(page.0) < self.page_count
     }
 
-    /// Pages that were ever written.
+    /// Returns the number of pages that have ever been written.
     pub(crate) fn written(&self) -> u64 {
         self.written
     }
 
-    /// What is known of `page`, if anything of its chunk was ever written or held.
+    /// Returns the entry of `page`, or `None` if its chunk is not allocated.
     fn get(&self, page: PageNumber) -> Option<&Entry> {
         let (chunk, index) = position(page);
         Some(&self.chunks.get(chunk)?.as_ref()?[index])
     }
 
-    /// The entry of `page`, made if need be; the caller has checked that the heap contains it.
+    /// Returns the entry of `page`, allocating its chunk if necessary. The page must be within the
+    /// heap.
     fn entry(&mut self, page: PageNumber) -> &mut Entry {
-        assert!(self.contains(page), "page beyond the heap");
+        assert!(self.contains(page), "page is outside the heap");
         let (chunk, index) = position(page);
         if chunk >= self.chunks.len() {
             self.chunks.resize_with(chunk + 1, || None);
@@ -172,8 +176,10 @@ impl PageTable {
         }
     }
 
-    /// Makes `writes` the newest bytes, as commit `number`; its pages are not on disk. `undo` receives, for each section, the
-    /// page's previous version (u64, little-endian) and then the bytes that were there.
+    /// Applies `writes` as commit `number`. None of the pages may require a disk read.
+    ///
+    /// For each section, appends the page's previous version (u64, little-endian) and the
+    /// overwritten bytes to `undo`.
     pub(crate) fn apply(&mut self, number: CommitNumber, writes: &WriteSet, undo: &mut Vec<u8>) {
         for section in writes.sections() {
             let page = section.page();
@@ -203,9 +209,11 @@ impl PageTable {
         }
     }
 
-    /// [`apply`](Self::apply) for the replay of a log: keeps no undo, remembers writers by page, and
-    /// leaves the bytes of pages that are not in memory to whoever asks for them. Where there is no room for
-    /// more of that, `read` has what the checkpoint holds of a page.
+    /// Like [`apply`](Self::apply), but for log replay. Records no undo data and tracks versions
+    /// only per page.
+    ///
+    /// Writes to pages that are not in memory are deferred until the page is loaded. If the redo
+    /// buffer is full, `read` loads the page from the checkpoint.
     pub(crate) fn replay<E>(
         &mut self,
         number: CommitNumber,
@@ -214,7 +222,7 @@ impl PageTable {
     ) -> Result<(), E> {
         for section in writes.sections() {
             let page = section.page();
-            // There is no checkpoint under way whose bytes could be lost.
+            // No checkpoint collects pages during replay, so copy-on-write is not needed.
             self.checkpoint.mark_dirty(page);
             let entry = self.entry(page);
             entry.last_write.number = number;
@@ -234,8 +242,8 @@ impl PageTable {
         Ok(())
     }
 
-    /// Makes `bytes` the newest ones of `page`, all of which commit `number` wrote; returns those that it
-    /// had in memory.
+    /// Replaces all of `page` with `bytes` as commit `number`. Returns the previous frame if it was
+    /// in memory.
     pub(crate) fn replace(
         &mut self,
         number: CommitNumber,
@@ -274,7 +282,7 @@ impl PageTable {
     }
 }
 
-/// What the pages hold and who holds them; untouched ones say nothing.
+/// Hashes the pages' contents and holders, skipping untouched entries.
 impl Hash for PageTable {
     fn hash<H: Hasher>(&self, state: &mut H) {
         let Self {
@@ -302,7 +310,7 @@ impl Hash for PageTable {
     }
 }
 
-/// A page that nobody has written.
+/// Allocates a zero-filled page frame.
 fn zeros() -> Arc<PageBytes> {
     Arc::new([0; PAGE_BYTES])
 }
@@ -312,7 +320,7 @@ fn position(page: PageNumber) -> (usize, usize) {
     (page / CHUNK_PAGES, page % CHUNK_PAGES)
 }
 
-/// The page at a place in the table.
+/// Converts a table index to a page number.
 fn page_at(index: usize) -> PageNumber {
     PageNumber(index as u32)
 }

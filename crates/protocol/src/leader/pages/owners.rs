@@ -1,15 +1,17 @@
-//! Keepers: which pages have their newest bytes at a station, in a heap of
-//! [`Coherence::Invalidate`](plurix_wire::Coherence::Invalidate).
+//! Page ownership for [`Coherence::Invalidate`](plurix_wire::Coherence::Invalidate). A page has an
+//! owner while its current data exists only at that station.
 //!
 //! ```text
-//!   here ──a commit that keeps its bytes──▶ at its station ──somebody needs the page──▶ recalled ──▶ here
+//!   at the leader ──commit without data──▶ owned ──needed elsewhere──▶ recalled ──▶ at the leader
 //! ```
 //!
 //! **Invariants**
-//! 1. A page has one keeper. Another station's commit that writes it waits until the bytes are here, so that each
-//!    byte comes back in the order of the commits.
-//! 2. While a page is recalled nobody commits to it. What comes is then all that is missing.
-//! 3. The bytes here are those of the commit before the first that was kept.
+//! 1. A page has at most one owner. Another station's commit to the page waits for the write-back,
+//!    so write-backs are applied in commit order.
+//! 2. No commit modifies a page while it is being recalled, so the write-back brings the page fully
+//!    up to date.
+//! 3. The leader's frame holds the page as of just before the first commit that was not written
+//!    back.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,19 +21,19 @@ use plurix_wire::{CommitNumber, PageNumber, Section};
 
 use super::{PageTable, Slot, Waiter, zeros};
 
-/// Who has what a page lacks here.
+/// The station that has a page's dirty data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct Owner {
     slot: Slot,
-    /// The first commit that is missing here.
+    /// The first commit whose data has not been written back.
     since: CommitNumber,
 }
 
-/// The pages that are not here.
+/// All pages that have an owner.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Owners {
     pages: BTreeMap<PageNumber, Owner>,
-    /// Those that their keepers have not been asked for yet.
+    /// Recalls that have not been sent yet.
     pending_recalls: VecDeque<(Slot, PageNumber)>,
 }
 
@@ -42,28 +44,25 @@ impl Owners {
 }
 
 impl PageTable {
-    /// Whether any page is with a station.
     pub(crate) fn has_owned_pages(&self) -> bool {
         !self.owners.pages.is_empty()
     }
 
-    /// The pages that are with stations.
     pub(crate) fn owned_pages(&self) -> impl Iterator<Item = PageNumber> {
         self.owners.pages.keys().copied()
     }
 
-    /// How many pages are with stations.
     pub(crate) fn owned_count(&self) -> usize {
         self.owners.pages.len()
     }
 
-    /// Whether a station is asked for a page.
+    /// Returns whether any page is being recalled from its owner.
     pub(crate) fn is_recall_pending(&self) -> bool {
         let mut pages = self.owners.pages.keys();
         pages.any(|page| self.loading.contains(*page))
     }
 
-    /// The pages that are with the member at `slot`.
+    /// Returns the pages that the member at `slot` owns.
     pub(crate) fn owned_by(&self, slot: Slot) -> impl Iterator<Item = PageNumber> {
         let pages = self.owners.pages.iter();
         pages
@@ -71,26 +70,29 @@ impl PageTable {
             .map(|(page, _)| *page)
     }
 
-    /// The first commit of the member at `slot` of which bytes are missing here.
+    /// Returns the earliest commit of the member at `slot` that is not fully written back.
     pub(crate) fn first_missing(&self, slot: Slot) -> Option<CommitNumber> {
         let owners = self.owners.pages.values();
         let missing = owners.filter(|owner| owner.slot == slot);
         missing.map(|owner| owner.since).min()
     }
 
-    /// What is missing of `page` will never come: it is as if it had not been written. Returns who waits for it.
+    /// Clears the owner of a page whose dirty data is lost, which undoes the lost writes. Returns
+    /// the page's waiters.
     pub(crate) fn abandon_owned_page(&mut self, page: PageNumber) -> Vec<Waiter> {
         self.owners.pages.remove(&page);
         self.loading.take_waiters(page)
     }
 
-    /// Whether the member at `slot` can go on to change `page` without showing it to anybody.
+    /// Returns whether the member at `slot` owns `page` and can modify it again without a
+    /// write-back.
     pub(crate) fn is_exclusive_to(&self, page: PageNumber, slot: Slot) -> bool {
         let owner = self.owners.pages.get(&page);
         owner.is_some_and(|owner| owner.slot == slot) && !self.loading.contains(page)
     }
 
-    /// Commit `number` of the member at `slot` has changed lines whose bytes stay there.
+    /// Records that commit `number` modified these cache lines, and makes the member at `slot` the
+    /// page's owner.
     pub(crate) fn set_owner(&mut self, slot: Slot, number: CommitNumber, changed: PageCacheLines) {
         let page = changed.page;
         let (lines, is_fresh) = self.track_cache_lines(page);
@@ -112,28 +114,28 @@ impl PageTable {
             since: number,
         };
         let known = self.owners.pages.entry(page).or_insert(owner);
-        assert_eq!(known.slot, slot, "a page has one keeper");
+        assert_eq!(known.slot, slot, "the page is owned by another station");
     }
 
-    /// A commit has replaced all of `page`: what its keeper has is of no use any more.
+    /// Clears the owner of `page` after a commit has replaced the whole page.
     pub(super) fn clear_owner(&mut self, page: PageNumber) {
         self.owners.pages.remove(&page);
     }
 
-    /// Has the keepers of all pages asked for them.
+    /// Queues a recall for every owned page.
     pub(crate) fn recall_all(&mut self) {
         let pages: Vec<_> = self.owners.pages.keys().copied().collect();
         self.load(pages.into_iter(), Waiter::Prefetch);
     }
 
-    /// Whoever keeps `page` is to be asked for it.
+    /// Queues a recall of `page` from its owner.
     pub(super) fn recall(&mut self, page: PageNumber) {
         if let Some(owner) = self.owners.pages.get(&page) {
             self.owners.pending_recalls.push_back((owner.slot, page));
         }
     }
 
-    /// The member at `slot` has a new connection: it is asked once more for what it was asked for.
+    /// Queues the outstanding recalls of the member at `slot` again after it has reconnected.
     pub(crate) fn resend_recalls(&mut self, slot: Slot) {
         let pages: Vec<_> = self.owned_by(slot).collect();
         let recalled = pages
@@ -144,13 +146,14 @@ impl PageTable {
             .extend(recalled.map(|page| (slot, page)));
     }
 
-    /// The next page that is wanted, and whose keeper has to be told.
+    /// Returns the next recall to send.
     pub(crate) fn next_recall(&mut self) -> Option<(Slot, PageNumber)> {
         self.owners.pending_recalls.pop_front()
     }
 
-    /// The member at `slot` tells what its commits up to `through` have changed in a page; returns who waits for that,
-    /// if it was all. What was said before, and did not come the first time, is passed over.
+    /// Applies a write-back of the changes that the member at `slot` made to one page up to commit
+    /// `through`. Returns the page's waiters if the page is now up to date. Duplicate write-backs
+    /// are ignored.
     pub(crate) fn apply_write_back(
         &mut self,
         slot: Slot,
@@ -160,17 +163,17 @@ impl PageTable {
         let page = section.page();
         let newest = self.version(page);
         let Some(owner) = self.owners.pages.get_mut(&page) else {
-            // A recovery line may have replaced it since it was asked for.
+            // A team checkpoint may have replaced the page since it was recalled.
             let is_in_memory = !self.is_on_disk(page);
             return is_in_memory.then(|| self.loading.take_waiters(page));
         };
         if owner.slot != slot || through < owner.since {
             return None;
         }
-        // Later commits of the same station are still to come.
+        // The owner's later commits are still outstanding.
         owner.since = through.next();
         let bytes = self.entry(page).frame.bytes.as_mut();
-        let bytes = bytes.expect("what changes stays in memory");
+        let bytes = bytes.expect("an owned page is never evicted");
         section.apply(Arc::make_mut(bytes));
         if through < newest {
             return None;

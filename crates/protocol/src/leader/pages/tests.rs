@@ -1,4 +1,4 @@
-//! The page table: conflicts, undo, and what a replay leaves for later.
+//! Tests of the page table: conflict detection, undo data and lazy replay.
 
 use std::convert::Infallible;
 
@@ -17,7 +17,7 @@ fn write(page: u32, offset: usize, bytes: &[u8]) -> WriteSet {
     WriteSet::single(PageNumber(page), offset, bytes)
 }
 
-/// Of these lines of a page, those that a commit after `snapshot` may have written.
+/// Returns those of the cache lines `lines` that a commit after `snapshot` may have written.
 fn conflict(
     pages: &PageTable,
     page: u32,
@@ -70,7 +70,7 @@ fn own_commit_does_not_hide_possible_foreign_write() {
     pages.apply(CommitNumber(2), &write(1, 64, b"b"), &mut Vec::new());
     assert_eq!(conflict(&pages, 1, 0b10, 0, &own_commits), 0);
     assert_ne!(conflict(&pages, 1, 0b11, 0, &own_commits), 0);
-    // The page is forgotten: that commit 2 wrote it last says nothing of its lines any more.
+    // Page 1 is evicted from tracking, so its cache lines can no longer be attributed to commit 2.
     pages.apply(CommitNumber(3), &write(2, 0, b"c"), &mut Vec::new());
     pages.apply(CommitNumber(4), &write(1, 128, b"d"), &mut Vec::new());
     assert_ne!(conflict(&pages, 1, 0b10, 0, &own_commits), 0);
@@ -88,7 +88,7 @@ fn undo_holds_previous_version_and_bytes() {
 
 const PAGES: u32 = 8;
 
-/// What the checkpoint holds: each byte is the page's number.
+/// Returns the checkpoint's version of `page`, in which every byte equals the page number.
 fn numbered_page(page: PageNumber) -> Arc<PageBytes> {
     Arc::new([page.0 as u8; PAGE_BYTES])
 }
@@ -107,10 +107,10 @@ fn table_from_checkpoint(redo_bytes_max: usize) -> PageTable {
 fn replay(pages: &mut PageTable, number: u64, writes: &WriteSet) {
     let read = |page| Ok::<_, Infallible>(numbered_page(page));
     let replayed = pages.replay(CommitNumber(number), writes, read);
-    replayed.expect("it can be read");
+    replayed.expect("reading the checkpoint cannot fail");
 }
 
-/// Has all that was asked for in memory.
+/// Completes all pending loads.
 fn load(pages: &mut PageTable) {
     while let Some(page) = pages.next_load() {
         pages.on_loaded(page, numbered_page(page));
@@ -123,7 +123,7 @@ fn bytes(pages: &PageTable) -> Vec<Option<Arc<PageBytes>>> {
         .collect()
 }
 
-/// What happens to a page: a commit writes it, or somebody asks for it.
+/// A write to a page, or an access that loads it.
 #[derive(Debug, Clone)]
 enum Op {
     Write(u32, usize, Vec<u8>),
@@ -239,7 +239,7 @@ fn deferred_writes_are_retained_while_load_is_pending() {
     let mut pages = table_from_checkpoint(1 << 20);
     replay(&mut pages, 1, &write(1, 0, b"one"));
     pages.load([PageNumber(1)].into_iter(), Waiter::Token);
-    // The store makes this checkpoint of the log; the disk was asked before.
+    // The store builds this checkpoint from the log while the earlier read is still pending.
     pages.checkpoint.freeze(false);
     pages.on_checkpoint_stored(CommitNumber(1));
     load(&mut pages);

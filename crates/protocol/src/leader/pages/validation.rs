@@ -1,9 +1,9 @@
-//! Validation: which lines of a page were written after a snapshot. A commit that has read one of them is
-//! refused.
+//! Conflict detection. A commit is rejected if it read a cache line that was written after its
+//! snapshot.
 //!
-//! The exact answer takes 64 commit numbers a page, so it is kept for a bounded number of recently
-//! written pages; of any other page only the newest commit that touched it is known. Forgetting can
-//! thus refuse a transaction that was fine, and never accepts one that was not.
+//! Exact detection needs 64 commit numbers per page, so it is limited to a bounded number of
+//! recently written pages. For all other pages, only the last commit that wrote the page is known.
+//! This can cause a false conflict, but never misses a real one.
 
 use plurix_wire::message::PageCacheLines;
 use plurix_wire::mutant::{self, Mutant};
@@ -12,18 +12,19 @@ use plurix_wire::{CacheLineMask, CommitNumber, PageNumber};
 use super::PageTable;
 use crate::leader::pipeline::OwnCommits;
 
-/// What is known of who wrote a page.
+/// Version information for one page.
 #[derive(Debug, Clone, Copy, Default, Hash)]
 pub(super) struct LastWrite {
-    /// The newest commit that did.
+    /// The latest commit that wrote the page.
     pub(super) number: CommitNumber,
-    /// Where [`CacheLineWriters`](super::cache_line_writers::CacheLineWriters) has its lines, if it is a recent page.
+    /// The page's slot in [`CacheLineWriters`](super::cache_line_writers::CacheLineWriters), if its
+    /// cache lines are tracked.
     pub(super) tracking_slot: Option<u32>,
 }
 
 impl PageTable {
-    /// The first of `reads` that a commit after `snapshot` wrote, as far as is known; commits whose
-    /// changes were `own_commits` do not count.
+    /// Returns the conflicting cache lines of the first page in `reads` that may have been written
+    /// after `snapshot`. Writes by `own_commits` do not conflict.
     pub(crate) fn conflict(
         &self,
         reads: &[PageCacheLines],
@@ -41,8 +42,8 @@ impl PageTable {
         })
     }
 
-    /// Those of `lines` of `page` that commits after `snapshot` may have written, other than those
-    /// whose changes were `own_commits`.
+    /// Returns those of `lines` in `page` that may have been written after `snapshot` by a commit
+    /// that is not in `own_commits`.
     pub(crate) fn written_by_others(
         &self,
         page: PageNumber,
@@ -65,7 +66,7 @@ impl PageTable {
         CacheLineMask(known.fold(written.0, |mask, line| mask & !(1 << line)))
     }
 
-    /// The lines of `page` that commits after `snapshot` may have written.
+    /// Returns the cache lines of `page` that may have been written after `snapshot`.
     pub(crate) fn written_since(&self, page: PageNumber, snapshot: CommitNumber) -> CacheLineMask {
         let LastWrite {
             number,
@@ -78,20 +79,20 @@ impl PageTable {
         }
     }
 
-    /// The newest commit that wrote `page`.
+    /// Returns the latest commit that wrote `page`.
     pub(crate) fn version(&self, page: PageNumber) -> CommitNumber {
         self.last_write(page).number
     }
 
-    /// The commit that wrote `line` of `page` last; zero if that is not known.
+    /// Returns the commit that last wrote cache line `line` of `page`, or zero if it is unknown.
     pub(crate) fn last_writer(&self, page: PageNumber, line: usize) -> CommitNumber {
         let slot = self.last_write(page).tracking_slot;
         let last = slot.and_then(|slot| self.cache_line_writers.last(slot, line));
         last.unwrap_or_default()
     }
 
-    /// Makes `page` one of the recent pages; returns where its lines are, and whether it was not one
-    /// before.
+    /// Tracks `page` at cache-line granularity. Returns its slot, and whether the slot was newly
+    /// allocated.
     pub(super) fn track_cache_lines(&mut self, page: PageNumber) -> (u32, bool) {
         if let Some(slot) = self.entry(page).last_write.tracking_slot {
             self.cache_line_writers.touch(slot);

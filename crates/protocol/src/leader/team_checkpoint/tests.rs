@@ -10,7 +10,7 @@ fn evicted_checkpoint_is_reported_as_error_not_as_absent() {
         state: vec![7],
     };
     let teams = TEAMS_MAX as u64;
-    // The first team has the newest line, and the second one the oldest.
+    // Team 0 gets the newest checkpoint, and team 1 the oldest.
     (0..teams).for_each(|team| checkpoints.insert(TeamId(team), checkpoint(team + 1)));
     checkpoints.insert(TeamId(0), checkpoint(teams + 1));
     assert_eq!(checkpoints.find(TeamId(1)), Ok(Some(checkpoint(2))));
@@ -21,7 +21,7 @@ fn evicted_checkpoint_is_reported_as_error_not_as_absent() {
     assert_eq!(checkpoints.find(TeamId(2)), Ok(Some(checkpoint(3))));
     assert_eq!(checkpoints.find(TeamId(teams + 1)), Ok(None));
 
-    // What the next leader has of it is the same.
+    // The next leader recovers the same state.
     let mut next = TeamCheckpoints::default();
     for (team, number, state) in checkpoints.newest() {
         let state = state.to_vec();
@@ -30,7 +30,7 @@ fn evicted_checkpoint_is_reported_as_error_not_as_absent() {
     assert_eq!(next.find(TeamId(1)), evicted);
     assert_eq!(next.find(TeamId(2)), Ok(Some(checkpoint(3))));
 
-    // Who has gone on from it still has its number, and adds the next line to it.
+    // A team that is still running knows the commit number, and can base its next checkpoint on it.
     assert_eq!(next.number(TeamId(1)), CommitNumber(2));
     next.insert(TeamId(1), checkpoint(teams + 3));
     assert_eq!(next.find(TeamId(1)), Ok(Some(checkpoint(teams + 3))));

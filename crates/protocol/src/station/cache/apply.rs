@@ -1,4 +1,4 @@
-//! How served pages and changes reach memory.
+//! Applies fetched pages and updates to page memory.
 
 use plurix_wire::message::{FetchedPage, PageRange};
 use plurix_wire::{CommitNumber, PageBytes, PageNumber, WriteSet};
@@ -8,7 +8,7 @@ use super::super::{InstallPages, PageMemory};
 use super::queued_page::QueuedPage;
 use crate::page_set::PageSet;
 
-/// Puts a page into memory as of `through`.
+/// Installs `page` as of commit `through`.
 pub(super) fn install(page: &FetchedPage, through: CommitNumber, memory: &impl InstallPages) {
     let mut changes = page
         .deltas
@@ -28,7 +28,8 @@ pub(super) fn install(page: &FetchedPage, through: CommitNumber, memory: &impl I
     memory.install(page.page, &bytes);
 }
 
-/// The queue has reached a served page: brings it to the commit from which it is held.
+/// Installs or updates a fetched page that has reached the front of the queue, so that it reflects
+/// commit `held_from`.
 pub(super) fn apply_queued_page(arrived: QueuedPage, memory: &mut impl PageMemory) {
     let page = arrived.page;
     match arrived.installed_at {
@@ -53,7 +54,7 @@ pub(super) fn apply_held(held: &PageSet, writes: &WriteSet, memory: &mut impl Pa
     }
 }
 
-/// Takes out of memory what is held of these pages; returns which those were.
+/// Evicts the held pages in `ranges` and returns them.
 pub(super) fn evict_held(
     held: &mut PageSet,
     ranges: &[PageRange],
@@ -65,8 +66,8 @@ pub(super) fn evict_held(
     evicted
 }
 
-/// Puts the bytes of the station's own commit `number` into memory, but for pages that were
-/// brought to that commit or beyond already: after a resume the refreshed lines contain it.
+/// Applies the writes of the station's own commit `number`. Skips pages that were refreshed to that
+/// commit or a later one after a resume, because they already include the writes.
 pub(super) fn reapply_own_writes(
     held: &PageSet,
     refreshed: &FxHashMap<PageNumber, CommitNumber>,
@@ -83,7 +84,9 @@ pub(super) fn reapply_own_writes(
     }
 }
 
-/// The session has checked the length when the page arrived.
+/// Converts `bytes` to a page. The session validated the length on arrival.
 fn as_page(bytes: &bytes::Bytes) -> &PageBytes {
-    bytes[..].try_into().expect("checked on arrival")
+    bytes[..]
+        .try_into()
+        .expect("length was validated on arrival")
 }

@@ -1,4 +1,4 @@
-//! How what waits to be applied stays bounded: changes of the same bytes become one.
+//! Bounds the update queue by merging updates to the same bytes.
 
 use std::collections::VecDeque;
 
@@ -10,9 +10,9 @@ use super::super::overlay::Overlay;
 use super::{Cache, Entry};
 
 impl Cache {
-    /// Takes back what the group that has not ended has said of the same page before, and lays
-    /// `lines` over it. While a page is written faster than a slow link brings it, its lines come
-    /// again and again until the group can end.
+    /// Merges `lines` with the previous update of the same page in the incomplete group, and
+    /// removes that update from the queue. If a page is written faster than a slow link can
+    /// transfer it, its cache lines arrive repeatedly before the group completes.
     pub(super) fn merge_cache_lines(
         &mut self,
         mut lines: Box<CacheLineUpdate>,
@@ -20,14 +20,15 @@ impl Cache {
         let Some(page) = lines.writes.sections().next().map(|s| s.page()) else {
             return lines;
         };
-        // Most come once, and there may be very many.
+        // Skip the search for a page's first update. Most pages appear only once, and the group may
+        // be very large.
         if self.updated_pages.insert(page) {
             return lines;
         }
         let writes_page =
             |writes: &WriteSet| writes.sections().any(|section| section.page() == page);
         let incomplete = self.queue.range(self.complete_len..).enumerate().rev();
-        // Nothing may overtake what was said of the page in between, nor an answer.
+        // An update must not be reordered with another entry for the page or with a commit result.
         let mut related = incomplete.filter(|(_, entry)| match entry {
             Entry::Delta(delta) => writes_page(&delta.writes),
             Entry::CacheLines(older) => writes_page(&older.writes),
@@ -49,9 +50,11 @@ impl Cache {
         lines
     }
 
-    /// Merges the queued changes of a finished queue into one, bounded by the pages held. An answer
-    /// is not moved, so that what is behind the last one is merged: there are as many as requests in
-    /// flight at most.
+    /// Merges the queued updates into one, whose size is bounded by the held pages. All groups must
+    /// be complete.
+    ///
+    /// Commit results must keep their position, so only the entries after the last result are
+    /// merged. The queue holds at most one result per in-flight commit.
     pub(super) fn collapse(&mut self) {
         let prefix_len = self
             .queue

@@ -1,21 +1,22 @@
-//! What a station knows of its pages: which it holds, which changes wait to be applied, and the
-//! snapshot it is at.
+//! The station's page cache: the pages it holds, the queue of unapplied updates, and its snapshot.
 //!
-//! Batches are queued as they arrive, whoever reads them, and applied between transactions, the
-//! whole of a finished group at a time. A transaction therefore sees one snapshot from its first
-//! read to its end.
+//! A *batch group* is a sequence of batches that ends with one marked `last`. Batches are queued on
+//! arrival, regardless of which thread reads them. Only complete groups are applied, and only
+//! between transactions, so a transaction sees a single snapshot.
 //!
 //! ```text
-//!  arrive(batch) --> queue: Delta Page Lines Own End | Delta ...     (group not finished)
-//!                            applied together ------>|
-//!  miss --> page of the queue installed at once, as of the snapshot; what it says of later
-//!           commits is applied when the queue reaches it
+//!  enqueue(batch) --> queue: Delta Page CacheLines CommitResult GroupEnd | Delta ...
+//!                            |<---------- applied atomically ----------->| (incomplete group)
+//!  miss --> a queued page is installed immediately, as of the snapshot; its later deltas
+//!           are applied when it reaches the front of the queue
 //! ```
 //!
-//! **Invariants**: `held` are the pages for which the applied part of the stream made the station
-//! a holder; a change to any other page is ignored, so one that was under way when a page was
-//! dropped can never reach a copy fetched later. `snapshot` moves only with a finished group, and
-//! every page in memory is then as of it.
+//! **Invariants**
+//! 1. `held` contains the pages of which the applied part of the stream made the station a holder.
+//!    Updates to other pages are ignored, so an update that was in transit during an eviction never
+//!    affects a copy that is fetched later.
+//! 2. `snapshot` advances only at the end of a complete group, and every page in memory then
+//!    reflects it.
 
 mod apply;
 mod collapse;
@@ -40,70 +41,71 @@ pub(super) use queued_page::InstallResult;
 use queued_page::{QueuedPage, page_bytes};
 use watch::Watch;
 
-/// One entry of the queue.
+/// An entry of the update queue.
 #[derive(Debug, Clone, Hash)]
 enum Entry {
     Delta(Delta),
-    /// The page itself waits in `arrived`.
+    /// A fetched page. Its contents are in `Cache::arrived`.
     Page(PageNumber),
     CacheLines(Box<CacheLineUpdate>),
-    /// What is held of these pages is out of date.
+    /// The cached copies of these pages are stale.
     Invalidated(Vec<PageRange>),
     CommitResult(CommitSequence, CommitResult),
     Joined(Member),
     Left(Incarnation),
-    /// After a resume: exactly these live.
+    /// The full membership after a resume.
     Members(Vec<Member>),
-    /// A group is finished: complete through this commit.
+    /// The end of a batch group, which is complete up to and including this commit.
     GroupEnd(CommitNumber),
 }
 
-/// The pages of one incarnation.
+/// The page cache of one incarnation.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Cache {
     held: PageSet,
     arrived: Unordered<FxHashMap<PageNumber, QueuedPage>>,
-    /// Those of them whose group is not finished.
+    /// The pages in `arrived` whose batch group is incomplete.
     incomplete_pages: Vec<PageNumber>,
     queue: VecDeque<Entry>,
-    /// How many entries of `queue` belong to finished groups.
+    /// Number of leading entries of `queue` that belong to complete groups.
     complete_len: usize,
-    /// Pages of which lines were named in the group that is not finished.
+    /// Pages that have a `CacheLines` entry in the incomplete group.
     updated_pages: PageSet,
-    /// Bytes of changes queued.
+    /// Total size of the queued updates, in bytes.
     queued_bytes: usize,
-    /// The queue is collapsed when it grows to this; doubled, until it is empty, if that did not
-    /// help.
+    /// The queue is collapsed when it exceeds this many bytes. If collapsing does not shrink it
+    /// enough, the threshold is raised to twice the queue's size until the queue is empty.
     collapse_threshold: usize,
     queue_bytes_max: usize,
     snapshot: CommitNumber,
-    /// Pages in memory that no stream keeps up to date: to be evicted between transactions.
+    /// Pages in memory that no longer receive updates. They are evicted between transactions.
     orphans: Vec<PageNumber>,
     members: BTreeMap<Incarnation, Member>,
     latest: LatestRequests,
-    /// What the station waits for, between transactions.
+    /// The cache lines being watched for changes between transactions.
     watch: Option<Watch>,
 }
 
-/// Questions for the newest snapshot since memory was last brought to one; answered in order.
+/// Counts the requests for the latest snapshot since the snapshot last advanced. Replies arrive in
+/// request order.
 #[derive(Debug, Clone, Default, Hash)]
 struct LatestRequests {
     sent: u32,
-    /// Answers received, and those of them in finished groups.
+    /// Number of replies received. `complete` counts those in complete groups.
     received: u32,
     complete: u32,
 }
 
 impl LatestRequests {
-    /// What was answered has been applied.
+    /// Removes the requests whose replies have been applied.
     fn on_applied(&mut self) {
-        // A leader that replies with what was not asked has no say in the next question.
+        // Unsolicited replies must not count toward the next request.
         self.sent = self.sent.saturating_sub(self.complete);
         self.received = self.received.saturating_sub(self.complete).min(self.sent);
         self.complete = 0;
     }
 
-    /// The connection is lost, and with it every question that was not answered.
+    /// Drops the unanswered requests after the connection is lost.
     fn on_disconnect(&mut self) {
         self.sent = if self.complete >= self.sent {
             self.sent
@@ -116,7 +118,8 @@ impl LatestRequests {
 }
 
 impl Cache {
-    /// An empty cache at `snapshot`; `orphans` are what an earlier life left in memory.
+    /// Creates an empty cache at `snapshot`. `orphans` are the pages that an earlier incarnation
+    /// left in memory.
     pub(super) fn new(
         snapshot: CommitNumber,
         members: &[Member],
@@ -156,7 +159,7 @@ impl Cache {
         members
     }
 
-    /// The stream goes on with these members; takes its turn behind what is queued.
+    /// Queues the membership of a resumed session after the existing entries.
     pub(super) fn resume_members(&mut self, members: Vec<Member>) {
         self.queue.push_back(Entry::Members(members));
     }
@@ -180,12 +183,12 @@ impl Cache {
         self.arrived.len()
     }
 
-    /// Whether there is anything to apply.
+    /// Returns `true` if there is nothing to apply.
     pub(super) fn is_idle(&self) -> bool {
         self.complete_len == 0 && self.orphans.is_empty()
     }
 
-    /// Every page that may be in memory; the cache is of no use afterwards.
+    /// Returns all pages that may be in memory. The cache must not be used afterward.
     pub(super) fn take_all_pages(&mut self) -> Vec<PageNumber> {
         let mut pages: Vec<_> = std::mem::take(&mut self.orphans);
         pages.extend(std::mem::take(&mut self.held).iter());
@@ -199,14 +202,14 @@ impl Cache {
         pages
     }
 
-    /// Takes what an earlier life left for what this one holds; a planted bug does that.
+    /// Treats an earlier incarnation's pages as held. Used only by a mutant.
     pub(super) fn adopt_orphans(&mut self) {
         for page in self.orphans.drain(..) {
             self.held.insert(page);
         }
     }
 
-    /// Queues a batch.
+    /// Appends the items of `batch` to the update queue.
     pub(super) fn enqueue(&mut self, batch: Batch) {
         for item in batch.items {
             self.queued_bytes += item_bytes(&item);
@@ -230,7 +233,7 @@ impl Cache {
                     self.latest.received += 1;
                     continue;
                 }
-                // The session looks at it.
+                // The session handles these items.
                 StreamItem::Token | StreamItem::Recall(_) | StreamItem::WriteBackAck => continue,
                 StreamItem::Joined(member) => Entry::Joined(member),
                 StreamItem::Left(incarnation) => Entry::Left(incarnation),
@@ -262,21 +265,21 @@ impl Cache {
         }
     }
 
-    /// A question for the newest snapshot is under way.
+    /// Records that a request for the latest snapshot was sent.
     pub(super) fn on_latest_requested(&mut self) {
         self.latest.sent += 1;
     }
 
-    /// Whether the newest question is answered in a finished group that waits to be applied. The
-    /// answer to an older one says nothing of what was committed since.
+    /// Returns whether a complete, unapplied group contains the reply to the most recent request
+    /// for the latest snapshot. Replies to older requests may miss later commits.
     pub(super) fn has_latest(&self) -> bool {
         let LatestRequests { sent, complete, .. } = self.latest;
         sent > 0 && (complete >= sent || complete > 0 && mutant::triggers(Mutant::StaleLatest))
     }
 
-    /// The answer to `sequence`, if it is in a finished group.
+    /// Returns the result of commit `sequence`, if it is in a complete group.
     pub(super) fn commit_result(&self, sequence: CommitSequence) -> Option<CommitResult> {
-        // An answer arrives in the newest group, so the search from the end is short.
+        // Search backward, because the result is normally in the latest group.
         self.queue
             .range(..self.complete_len)
             .rev()
@@ -286,7 +289,7 @@ impl Cache {
             })
     }
 
-    /// Whether a finished group holds an answer.
+    /// Returns whether a complete group contains a commit result.
     pub(super) fn has_commit_results(&self) -> bool {
         let mut complete = self.queue.range(..self.complete_len);
         complete.any(|entry| matches!(entry, Entry::CommitResult(..)))
@@ -300,8 +303,8 @@ impl Cache {
         self.held.contains(page)
     }
 
-    /// The station gives up a page that it holds and that no queued fetch has brought; returns whether
-    /// there is one.
+    /// Stops holding `page`. Returns `false`, and does nothing, if the page is not held or a
+    /// fetched copy of it is queued.
     pub(super) fn release(&mut self, page: PageNumber) -> bool {
         let held = !self.arrived.contains_key(&page) && self.held.remove(page);
         if held {
@@ -310,9 +313,11 @@ impl Cache {
         held
     }
 
-    /// Applies every finished group. `own` are the bytes of the station's commit in flight, which are put into
-    /// memory, again or for the first time, at their place in the order. Returns what became of it. If it was
-    /// refused, they are not in memory now.
+    /// Applies all complete groups, and returns the result of `own` if they contain it.
+    ///
+    /// `own` is the station's in-flight commit. If it committed, its writes are applied or
+    /// reapplied at its position in the commit order. If it was rejected, its writes must not be in
+    /// memory.
     pub(super) fn apply(
         &mut self,
         memory: &mut impl PageMemory,
@@ -322,14 +327,17 @@ impl Cache {
         self.latest.on_applied();
         self.unwatch();
         let mut own_result = None;
-        // Only own bytes ask for it.
+        // Needed only to reapply the writes of `own`.
         let mut refreshed: FxHashMap<PageNumber, CommitNumber> = FxHashMap::default();
         let complete_len = std::mem::take(&mut self.complete_len);
         for entry in self.queue.drain(..complete_len) {
             match entry {
                 Entry::Delta(delta) => apply_held(&self.held, &delta.writes, memory),
                 Entry::Page(number) => {
-                    let arrived = self.arrived.remove(&number).expect("queued with its page");
+                    let arrived = self
+                        .arrived
+                        .remove(&number)
+                        .expect("a queued page is in `arrived`");
                     if own.is_some() {
                         refreshed.insert(number, arrived.page.held_from);
                     }
@@ -345,7 +353,7 @@ impl Cache {
                 Entry::Invalidated(ranges) => {
                     evict_held(&mut self.held, &ranges, memory);
                 }
-                // That to a request that followed a refused one is of no interest.
+                // Results of commits that followed a rejected one are ignored.
                 Entry::CommitResult(sequence, result) => {
                     if let Some(own) = own.filter(|own| own.sequence == sequence) {
                         if let Ok(number) = result {
@@ -358,7 +366,7 @@ impl Cache {
                     apply_membership_change(&mut self.members, entry);
                 }
                 Entry::GroupEnd(through) => {
-                    assert!(self.snapshot <= through, "a snapshot never goes back");
+                    assert!(self.snapshot <= through, "the snapshot must not decrease");
                     self.snapshot = through;
                 }
             }
@@ -367,7 +375,8 @@ impl Cache {
         own_result
     }
 
-    /// Applies every finished group beneath what is in flight, and settles what they answer of that.
+    /// Applies all complete groups underneath the writes of pipelined commits, and passes commit
+    /// results to `pipeline`.
     pub(super) fn apply_under_pipeline(
         &mut self,
         memory: &mut impl PageMemory,
@@ -386,7 +395,10 @@ impl Cache {
                     apply_held(&self.held, &delta.writes, memory);
                 }
                 Entry::Page(number) => {
-                    let arrived = self.arrived.remove(&number).expect("queued with its page");
+                    let arrived = self
+                        .arrived
+                        .remove(&number)
+                        .expect("a queued page is in `arrived`");
                     pipeline.on_page(&arrived.page, arrived.installed_at);
                     self.held.insert(number);
                     apply_queued_page(arrived, memory);
@@ -407,7 +419,7 @@ impl Cache {
                     apply_membership_change(&mut self.members, entry);
                 }
                 Entry::GroupEnd(through) => {
-                    assert!(self.snapshot <= through, "a snapshot never goes back");
+                    assert!(self.snapshot <= through, "the snapshot must not decrease");
                     self.snapshot = through;
                 }
             }
@@ -417,7 +429,7 @@ impl Cache {
         }
     }
 
-    /// The queue has been applied; returns whether pages have left memory for that.
+    /// Cleans up after the queue has been applied. Returns whether any pages were evicted.
     fn finish_apply(&mut self, memory: &mut impl PageMemory) -> bool {
         self.queued_bytes = self.compute_queued_bytes();
         if self.queue.is_empty() {
@@ -426,7 +438,7 @@ impl Cache {
         self.uninstall_queued_pages(memory)
     }
 
-    /// Returns whether there were any.
+    /// Evicts the orphaned pages, and returns whether there were any.
     fn evict_orphans(&mut self, memory: &mut impl PageMemory) -> bool {
         let any = !self.orphans.is_empty();
         for range in PageRange::coalesce(self.orphans.drain(..)) {
@@ -435,8 +447,8 @@ impl Cache {
         any
     }
 
-    /// Pages of a group that is not finished were installed as of the snapshot that has passed:
-    /// they are installed anew when the next transaction misses them. Returns whether there were any.
+    /// Evicts pages of the incomplete group that were installed as of the previous snapshot. The
+    /// next miss reinstalls them. Returns whether there were any.
     fn uninstall_queued_pages(&mut self, memory: &mut impl PageMemory) -> bool {
         let mut any = false;
         for (page, arrived) in self.arrived.iter_mut() {
@@ -448,8 +460,8 @@ impl Cache {
         any
     }
 
-    /// If nothing of others waits beside the answer, there is nothing to put beneath own bytes:
-    /// takes the answer and moves the snapshot.
+    /// Fast path for a queue that contains only a commit result: removes the result and advances
+    /// the snapshot without modifying memory.
     pub(super) fn take_sole_result(&mut self) -> Option<CommitResult> {
         let &mut [Entry::CommitResult(_, result), Entry::GroupEnd(through)] =
             self.queue.make_contiguous()
@@ -459,7 +471,7 @@ impl Cache {
         if !self.orphans.is_empty() {
             return None;
         }
-        assert!(self.snapshot <= through, "a snapshot never goes back");
+        assert!(self.snapshot <= through, "the snapshot must not decrease");
         self.snapshot = through;
         self.complete_len = 0;
         self.latest.on_applied();
@@ -467,8 +479,8 @@ impl Cache {
         Some(result)
     }
 
-    /// The connection is lost: forgets what is not finished. Returns where the station stands once
-    /// it has applied the rest, and the pages that it then holds.
+    /// Discards the incomplete group after the connection is lost. Returns the snapshot and the
+    /// held pages that the station will have once it has applied the remaining queue.
     pub(super) fn on_disconnect(&mut self) -> (CommitNumber, Vec<PageNumber>) {
         self.latest.on_disconnect();
         self.incomplete_pages.clear();
@@ -494,7 +506,7 @@ impl Cache {
         (self.through(), held)
     }
 
-    /// The snapshot once every finished group is applied.
+    /// Returns the snapshot that results from applying all complete groups.
     pub(super) fn through(&self) -> CommitNumber {
         let end = self.queue.iter().rev().find_map(|entry| match entry {
             Entry::GroupEnd(through) => Some(*through),
@@ -503,7 +515,7 @@ impl Cache {
         end.unwrap_or(self.snapshot)
     }
 
-    /// The bytes of all that is queued.
+    /// Computes the total size of the queued entries, in bytes.
     fn compute_queued_bytes(&self) -> usize {
         let bytes = self.queue.iter().map(|entry| match entry {
             Entry::Delta(delta) => delta.writes.as_bytes().len(),
@@ -531,7 +543,7 @@ fn apply_membership_change(members: &mut BTreeMap<Incarnation, Member>, entry: E
         Entry::Members(all) => {
             *members = all.into_iter().map(|m| (m.incarnation, m)).collect();
         }
-        _ => unreachable!("called for these alone"),
+        _ => unreachable!("not a membership entry"),
     }
 }
 

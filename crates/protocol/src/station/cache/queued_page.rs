@@ -1,5 +1,5 @@
-//! Pages that were served, from their arrival until the queue reaches them: a transaction that misses one
-//! does not wait so long.
+//! Fetched pages that are still in the update queue. A transaction that misses such a page installs
+//! it early instead of waiting for the queue to be applied.
 
 use plurix_wire::message::{FetchedPage, PageContent};
 use plurix_wire::mutant::{self, Mutant};
@@ -9,13 +9,13 @@ use super::super::InstallPages;
 use super::Cache;
 use super::apply::install;
 
-/// A served page whose place in the queue has not been reached.
+/// A fetched page that has not reached the front of the update queue.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct QueuedPage {
     pub(super) page: Box<FetchedPage>,
-    /// It is in memory already, as of this snapshot.
+    /// The snapshot as of which the page was installed early, if it was.
     pub(super) installed_at: Option<CommitNumber>,
-    /// It is part of a finished group.
+    /// Whether the page's batch group is complete.
     pub(super) is_group_complete: bool,
 }
 
@@ -29,22 +29,22 @@ impl QueuedPage {
     }
 }
 
-/// Whether a page that was asked for is there.
+/// The result of trying to install a requested page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in super::super) enum InstallResult {
     NotArrived,
     Installed,
-    /// Only a later state than the snapshot can be had, and the snapshot cannot move there before
-    /// more has arrived.
+    /// The page is newer than the snapshot, and the snapshot cannot advance until the batch group
+    /// is complete.
     AwaitingGroup,
-    /// Only a later state than the snapshot can be had; the next transaction has it.
+    /// The page is newer than the snapshot. The next transaction can use it.
     SnapshotTooOld,
 }
 
 impl Cache {
-    /// Whether `page` has arrived, and installs it for the running transaction if it can be; then its
-    /// neighbours, too, which the next transaction would have installed anyway. Counts what it has
-    /// `installed_count`.
+    /// Installs `page` for the running transaction, if possible. Also installs the consecutive
+    /// pages after it, which the next transaction would install anyway. Adds the number of
+    /// installed pages to `installed_count`.
     pub(in super::super) fn install_with_neighbors(
         &mut self,
         page: PageNumber,
@@ -75,7 +75,8 @@ impl Cache {
         InstallResult::Installed
     }
 
-    /// Whether a page waits that need not be installed again before the queue reaches it.
+    /// Returns whether `page` is queued and can be installed now without having to be reinstalled
+    /// later.
     fn is_ready(&self, page: PageNumber) -> bool {
         let arrived = self.arrived.get(&page);
         arrived.is_some_and(|arrived| {
@@ -86,7 +87,7 @@ impl Cache {
     }
 
     fn install(&mut self, page: PageNumber, memory: &impl InstallPages) {
-        let arrived = self.arrived.get_mut(&page).expect("the caller has seen it");
+        let arrived = self.arrived.get_mut(&page).expect("checked by the caller");
         let through = match mutant::triggers(Mutant::InstallPastSnapshot) {
             true => arrived.page.held_from,
             false => self.snapshot,
@@ -94,14 +95,16 @@ impl Cache {
         install(&arrived.page, through, memory);
         arrived.installed_at = Some(self.snapshot);
         if arrived.is_group_complete {
-            // It will not be installed again: a long transaction must not keep all of it twice.
+            // The page will not be reinstalled. Free the queued contents, so that a long
+            // transaction does not keep two copies of every page.
             let before = page_bytes(&arrived.page);
             arrived.page.content = PageContent::Zero;
             self.queued_bytes -= before - page_bytes(&arrived.page);
         }
     }
 
-    /// Whether [`install_with_neighbors`](Self::install_with_neighbors) has an answer for the running transaction.
+    /// Returns whether [`install_with_neighbors`](Self::install_with_neighbors) would either
+    /// install `page` or report that the snapshot is too old.
     pub(in super::super) fn can_install(&self, page: PageNumber) -> bool {
         let arrived = self.arrived.get(&page);
         arrived
@@ -109,7 +112,7 @@ impl Cache {
     }
 }
 
-/// Bytes that a served page takes.
+/// Returns the size in bytes of a fetched page, including its deltas.
 pub(super) fn page_bytes(page: &FetchedPage) -> usize {
     let deltas = page.deltas.iter();
     page.content.bytes().map_or(0, |bytes| bytes.len())

@@ -1,4 +1,4 @@
-//! The bounds of the queue.
+//! Tests of the size limit of the update queue.
 
 use super::*;
 use crate::station::InstallPages;

@@ -1,8 +1,8 @@
-//! Waiting for a change of some lines: what has arrived since the snapshot, and what arrives from now
-//! on, is compared with them, each change once.
+//! Watches cache lines for changes after the snapshot. Each queued or newly arrived update is
+//! checked once.
 //!
-//! Changes count when their group is finished: before, a transaction that began for their sake would
-//! not see them, and wait again.
+//! An update fires the watch only when its batch group is complete. A transaction that began
+//! earlier would not see the update and would wait again.
 
 use std::collections::BTreeMap;
 
@@ -12,11 +12,11 @@ use plurix_wire::{CacheLineMask, PageNumber, WriteSet};
 
 use super::{Cache, Entry, QueuedPage};
 
-/// The lines waited for.
+/// A set of watched cache lines.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct Watch {
     lines: BTreeMap<PageNumber, CacheLineMask>,
-    /// How many entries of the queue have been looked at.
+    /// Number of queue entries that have been checked.
     checked_len: usize,
     fired: bool,
 }
@@ -29,20 +29,22 @@ impl Watch {
         })
     }
 
-    /// Whether a served page holds more than what was read of it.
+    /// Returns whether a fetched page may differ from the version that was read, in a watched cache
+    /// line.
     fn is_affected_by(&self, arrived: &QueuedPage) -> bool {
         if !self.lines.contains_key(&arrived.page.page) {
             return false;
         }
         let is_new = |delta: &&Delta| arrived.installed_at.is_none_or(|at| delta.number > at);
         let mut unseen = arrived.page.deltas.iter().filter(is_new);
-        // Nobody has read a copy that was not installed: what was read was another one.
+        // If this copy was never installed, the transaction read a different copy, so assume a
+        // change.
         arrived.installed_at.is_none() || unseen.any(|delta| self.overlaps(&delta.writes))
     }
 }
 
 impl Cache {
-    /// Waits for a change of `lines` behind the snapshot, also one that is queued already.
+    /// Watches `lines` for changes after the snapshot, including changes that are already queued.
     pub(in crate::station) fn watch(&mut self, lines: &[PageCacheLines]) {
         let lines = lines
             .iter()
@@ -63,12 +65,12 @@ impl Cache {
         self.watch = None;
     }
 
-    /// Whether there is nothing to wait for, or no more.
+    /// Returns `true` if the watch has fired or there is no watch.
     pub(in crate::station) fn has_watch_fired(&self) -> bool {
         self.watch.as_ref().is_none_or(|watch| watch.fired)
     }
 
-    /// Looks at what groups have brought that are finished now.
+    /// Checks the newly completed groups against the watch.
     pub(super) fn check_watch(&mut self) {
         let Some(watch) = &mut self.watch else {
             return;
@@ -92,14 +94,14 @@ impl Cache {
         watch.checked_len = self.complete_len;
     }
 
-    /// The queue was merged, and all of it had been looked at.
+    /// Marks all complete groups as checked, after the queue has been collapsed.
     pub(super) fn mark_checked(&mut self) {
         if let Some(watch) = &mut self.watch {
             watch.checked_len = self.complete_len;
         }
     }
 
-    /// Changes of this page are not told any more.
+    /// Fires the watch if it covers `page`, for which the station no longer receives updates.
     pub(super) fn fire_if_watched(&mut self, page: PageNumber) {
         if let Some(watch) = &mut self.watch {
             watch.fired |= watch.lines.contains_key(&page);

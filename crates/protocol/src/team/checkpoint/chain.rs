@@ -1,18 +1,18 @@
-//! The succession of a team's recovery lines, as a station's engine knows it: whether one is under way, and
-//! what the next one adds to.
+//! The chain of a team's incremental checkpoints: whether one is in progress, and what the next one
+//! is based on.
 //!
 //! ```text
-//!   go_on_from ─► Changed(start) ── a barrier is a cut ──► running ──► in the heap as n: Changed(n)
-//!                      ▲                                    │
-//!                      └── the same, next time              └──► of no line: All(start)
+//!   restore(r) ─► incremental on r ── checkpoint barrier ──► in progress
+//!                                                              ├─ commit n ──► incremental on n
+//!                                                              └─ abandoned ─► cumulative on r
 //! ```
 //!
 //! **Invariants**
-//! 1. A station wishes for no line while one is under way.
-//! 2. The next line leaves out only what is in the line before, or, when that one was given up, in the line
-//!    that the team went on from.
-//! 3. A line ends once. Whoever hears late of one that the team's next cut has overtaken knows no more of
-//!    the next one than before.
+//! 1. A station requests no checkpoint while one is in progress.
+//! 2. A checkpoint omits only pages that the previous checkpoint contains. If that one was
+//!    abandoned, it omits only pages of the checkpoint that the team resumed from.
+//! 3. A checkpoint finishes once. A late result for a superseded checkpoint does not affect its
+//!    successor.
 
 use plurix_wire::CommitNumber;
 use plurix_wire::message::PageRange;
@@ -23,18 +23,17 @@ use plurix_wire::mutant::{self, Mutant};
 
 use super::CheckpointRequest;
 
-/// See the module's text.
+/// Tracks the checkpoint in progress and the base of the next one.
 #[derive(Debug, Clone)]
 pub struct CheckpointChain {
-    /// What the page server calls the team.
+    /// The team's membership epoch, as assigned by the page server.
     epoch: u64,
-    /// The line that the team went on from.
+    /// The checkpoint that the team resumed from.
     restored_from: CommitNumber,
-    /// What the next one adds to.
+    /// The base of the next checkpoint.
     base: CheckpointBase,
-    /// The one under way.
     in_progress: Option<CheckpointBarrier>,
-    /// The phase behind the barrier that workers are at, or have left.
+    /// The phase that follows the current or most recent barrier.
     phase: u64,
 }
 
@@ -51,19 +50,19 @@ impl Default for CheckpointChain {
 }
 
 impl CheckpointChain {
-    /// The page server has named the team, which begins.
+    /// Sets the membership epoch that the page server assigned to the team.
     pub fn begin_epoch(&mut self, epoch: u64) {
         self.epoch = epoch;
     }
 
-    /// The team goes on from a line; zero stands for none.
+    /// Sets the checkpoint that the team resumes from. Zero means that there is none.
     pub fn restore(&mut self, restored_from: CommitNumber) {
         self.restored_from = restored_from;
         self.base = CheckpointBase::Incremental(restored_from);
     }
 
-    /// What the barrier is behind which this phase begins, as far as this station has a say: a cut if it
-    /// wishes for a line, and none is under way.
+    /// Returns the kind of barrier that this station proposes before `phase`: a checkpoint barrier
+    /// if it `wants_checkpoint` and none is in progress.
     pub fn barrier_kind(&mut self, phase: u64, wants_checkpoint: bool) -> BarrierKind {
         self.phase = phase;
         if wants_checkpoint && !self.is_in_progress() {
@@ -73,19 +72,19 @@ impl CheckpointChain {
         }
     }
 
-    /// The phase of the last [`boundary`](Self::boundary).
+    /// Returns the phase last passed to [`barrier_kind`](Self::barrier_kind).
     #[must_use]
     pub fn phase(&self) -> u64 {
         self.phase
     }
 
-    /// Whether a line is under way.
+    /// Returns whether a checkpoint is in progress.
     #[must_use]
     pub fn is_in_progress(&self) -> bool {
         self.in_progress.is_some()
     }
 
-    /// Pages are wanted that the team's line has.
+    /// Builds a request to load pages from the checkpoint that the team resumed from.
     #[must_use]
     pub fn load(&self, range: PageRange) -> CheckpointRequest {
         CheckpointRequest::Load {
@@ -94,7 +93,7 @@ impl CheckpointChain {
         }
     }
 
-    /// A barrier that is a cut has opened.
+    /// Records that a checkpoint barrier has opened, and returns the request to upload the shard.
     #[must_use]
     pub fn begin(
         &mut self,
@@ -112,8 +111,8 @@ impl CheckpointChain {
         }
     }
 
-    /// The line of this cut is in the heap as this commit, or nowhere. Nothing changes unless it is the one
-    /// under way.
+    /// Records that the checkpoint of `barrier` was committed, or abandoned if `commit` is `None`.
+    /// Does nothing unless that checkpoint is the one in progress.
     pub fn finish(&mut self, barrier: CheckpointBarrier, commit: Option<CommitNumber>) {
         if self
             .in_progress
@@ -145,7 +144,7 @@ mod tests {
         let mut next = |ended| {
             let kind = chain.barrier_kind(1, true);
             let BarrierKind::Checkpoint(base) = kind else {
-                panic!("no line is under way: {kind:?}");
+                panic!("expected a checkpoint barrier, got {kind:?}");
             };
             let barrier = CheckpointBarrier { ordinal: 1, base };
             let _request = chain.begin(barrier, None);
@@ -153,7 +152,7 @@ mod tests {
             assert_eq!(
                 chain.barrier_kind(2, true),
                 BarrierKind::PhaseEnd,
-                "one is under way"
+                "already in progress"
             );
             chain.finish(barrier, ended);
             base
@@ -180,11 +179,14 @@ mod tests {
         let first = barrier(1, CheckpointBase::Incremental(START));
         let second = barrier(2, CheckpointBase::Incremental(newest));
         let _request = chain.begin(first, None);
-        // The first station has heard of the first line already.
+        // The coordinator has already received the result of the first checkpoint.
         let _request = chain.begin(second, None);
         for late in [Some(newest), None] {
             chain.finish(first, late);
-            assert!(chain.is_in_progress(), "the second one has not ended");
+            assert!(
+                chain.is_in_progress(),
+                "the second checkpoint is still in progress"
+            );
         }
         chain.finish(second, Some(CommitNumber(8)));
         assert!(!chain.is_in_progress());
@@ -193,7 +195,7 @@ mod tests {
         assert_eq!(
             chain.barrier_kind(3, true),
             BarrierKind::Checkpoint(next),
-            "it ends once"
+            "a checkpoint finishes once"
         );
     }
 
@@ -217,7 +219,7 @@ mod tests {
             }
         );
         let BarrierKind::Checkpoint(base) = chain.barrier_kind(4, true) else {
-            panic!("no line is under way");
+            panic!("expected a checkpoint barrier");
         };
         let barrier = CheckpointBarrier { ordinal: 1, base };
         let state = TeamCheckpointState {

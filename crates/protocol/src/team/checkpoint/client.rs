@@ -1,36 +1,40 @@
-//! The keeper of a station's recovery lines: what it says to the page server, on a connection of its own,
-//! to hand over what has changed at a cut and to get pages of the line that the team went on from.
+//! The checkpoint client of a station. On a dedicated connection to the page server, it uploads the
+//! station's checkpoint shards and loads pages of the checkpoint that the team resumed from.
 //!
 //! ```text
-//!   Load ─────► loads: asked, and asked again on the next connection ──── Load ─────► page server
-//!    Loaded ◄── as many fewer ◄────────────────────────────────────────── Pages ◄────
+//!   Load ───► queued, and resent on each new connection ───── request ─────► page server
+//!   Loaded ◄─ removed from the queue ◄─────────────────────── pages ◄───────
 //!
-//!   HandOver ─► part: offered ──► begun ──► all on its way ──► taken ──► on disk, if workers wait for it
-//!               Offer ────► Pages … ────► Complete ───► ◄── Taken   Checkpoint ─► ◄─ Checkpointed
-//!               │ refused, or the connection broke when it was begun    │             │
-//!               └──► Ended(nowhere), withdrawn                          └─ Ended(number)
+//!   Upload ─► header ───► started ──► all pages sent ──► committed ──► on disk (if blocking)
+//!                │ rejected, or disconnected after the start     │        │
+//!                └──► Finished(None), and aborted                └────────┴──► Finished(commit)
 //! ```
 //!
-//! A line that cannot be handed over is given up: the team computes on, and its next line has all pages.
+//! A checkpoint that cannot be uploaded is abandoned. The team keeps computing, and its next
+//! checkpoint is a cumulative one, with all resident pages.
 //!
-//! If the page server hears what stations send each other, pages are named first, and only those sent that it lacks:
+//! If the page server snoops on the traffic between stations, the client sends digests first and
+//! uploads only the pages that the server is missing:
 //!
 //! ```text
-//!   collected ──► Name(pages, digests) ────► is it known?
-//!                 Pages …             ◄──── Wanted(some of them)
+//!   collected pages ── digests ────────► page server looks them up
+//!                   ◄─ missing ranges ──
+//!                   ── missing pages ──►
 //! ```
 //!
 //! **Invariants**
-//! 1. Pages of a part leave on one connection: a part that was begun on another one, where some may have
-//!    been lost, is withdrawn. It is so on each connection until there is another part, for a page server
-//!    that has started since knows of nothing.
-//! 2. A part ends once, unless the team's next cut overtakes it: then nobody asks for it any more.
-//! 3. Offers are answered in order, so an answer is to the first that was not answered on this connection.
-//!    What is said of the part before changes nothing.
-//! 4. What was asked for and has not come is asked for on each connection, in order, from where its pages
-//!    stopped.
-//! 5. What is to be said is of the connection that there is; nothing of it is left for the next one.
-//! 6. A part is complete when all that was named of it has been answered, and what was wanted is on its way.
+//! 1. All pages of a shard are sent on one connection. A shard that was started on an earlier
+//!    connection may have lost pages and is aborted. The abort message is repeated on every
+//!    connection until the next shard, because a restarted page server does not know of it.
+//! 2. A shard finishes exactly once, unless the team's next checkpoint supersedes it. In that case
+//!    its result is no longer needed.
+//! 3. Shards are answered in the order sent, so a reply belongs to the oldest unanswered shard on
+//!    this connection. Replies about an earlier shard are ignored.
+//! 4. Outstanding loads are resent on every new connection, in their original order and starting at
+//!    the first missing page.
+//! 5. Queued messages belong to the current connection and are discarded with it.
+//! 6. A shard is complete when all of its digests have been answered and all missing pages have
+//!    been sent.
 
 use std::collections::VecDeque;
 
@@ -45,90 +49,92 @@ use plurix_wire::{CommitNumber, DigestFn, Rank, TeamId};
 
 use crate::team::COORDINATOR;
 
-/// So often pages are named before the first answer has come: they are kept until then.
+/// Maximum number of unanswered digest batches. Their pages stay in memory until the reply arrives.
 const MAX_PENDING_DIGEST_BATCHES: usize = 8;
 
-/// What a station wants of its keeper.
+/// A request from a station to its checkpoint client.
 #[derive(Debug, Clone, PartialEq)]
 pub enum CheckpointRequest {
-    /// Pages of the line that the team went on from.
+    /// Load pages from the checkpoint that the team resumed from.
     Load {
-        /// That line.
+        /// The commit number of the checkpoint.
         checkpoint: CommitNumber,
-        /// The pages.
+        /// The pages to load.
         range: PageRange,
     },
-    /// Hand over this station's part of a line.
+    /// Upload this station's shard of a checkpoint.
     Upload {
-        /// As the page server has named the team.
+        /// The team's membership epoch, as assigned by the page server.
         epoch: u64,
-        /// Which part.
+        /// Identifies the checkpoint.
         barrier: CheckpointBarrier,
-        /// What the coordinator says of the line.
+        /// The team state to save with the pages. Only the coordinator sends it.
         state: TeamCheckpointState,
     },
 }
 
-/// What a driver carries out.
+/// An action that the driver must perform for a [`CheckpointClient`].
 #[derive(Debug, Clone, PartialEq)]
 pub enum CheckpointCommand {
-    /// Say this to the page server.
+    /// Send this request to the page server.
     Send(TeamCheckpointRequest),
-    /// Ask the page server for a checkpoint.
+    /// Ask the page server to write a heap checkpoint to disk.
     RequestHeapCheckpoint,
-    /// Pages have come that were asked for: they are the station's ([`loaded`](super::Peer::on_pages_loaded)).
+    /// Pass these requested pages to [`on_pages_loaded`](super::Peer::on_pages_loaded).
     Loaded(Pages),
-    /// A line has ended.
+    /// A checkpoint was committed or abandoned.
     Finished {
-        /// That of this cut. The team may have come to a later one since.
+        /// Identifies the checkpoint. The team may have started a later one since.
         barrier: CheckpointBarrier,
-        /// It is in the heap as this commit, and on disk if workers wait for that; or nowhere.
+        /// The commit that holds the checkpoint, or `None` if it was abandoned. A blocking
+        /// checkpoint is also on disk.
         commit: Option<CommitNumber>,
-        /// So many pages of the station's part the page server had heard pass.
+        /// Number of pages of the shard that the page server already had from snooping.
         snooped_pages: u64,
     },
-    /// The team cannot go on.
+    /// The checkpoint that the team resumed from cannot be read, so the team cannot continue.
     Unavailable(TeamCheckpointError),
 }
 
-/// The page server has said what nobody had asked for; it may be ending.
+/// The page server sent a message that is not a reply to a checkpoint client. It may be shutting
+/// down.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
-#[error("the page server said what a keeper of recovery lines does not ask for: {0:?}")]
+#[error("unexpected message from the page server on the checkpoint connection: {0:?}")]
 pub struct UnexpectedReply(pub Box<ToStation>);
 
-/// Whose parts these are.
+/// Configuration of a [`CheckpointClient`].
 #[derive(Debug, Clone, Copy)]
 pub struct CheckpointClientSettings {
-    /// The team.
+    /// The team that the checkpoints belong to.
     pub team: TeamId,
-    /// The station's place in it.
+    /// The station's rank in the team.
     pub rank: Rank,
-    /// Members of the team.
+    /// Number of stations in the team.
     pub size: u16,
-    /// A line has ended when it is on disk.
+    /// Whether a checkpoint finishes only when it is on disk.
     pub is_blocking: bool,
-    /// Pages are named by this before they are sent, for the page server may have heard them pass.
+    /// The digest function, if the page server snoops. Digests are then sent before pages.
     pub digest: Option<DigestFn>,
 }
 
-/// See the module's text.
+/// Uploads a station's checkpoint shards to the page server, and loads checkpointed pages from it.
 #[derive(Debug, Clone)]
 pub struct CheckpointClient {
     settings: CheckpointClientSettings,
-    /// The line that the team went on from.
+    /// The checkpoint that the team resumed from.
     checkpoint: CommitNumber,
-    /// What the page server calls the team.
+    /// The team's membership epoch, as assigned by the page server.
     epoch: u64,
     is_connected: bool,
-    /// What was asked for and has not come, in order.
+    /// Outstanding loads, oldest first.
     loads: VecDeque<PageRange>,
-    /// The part that is being handed over.
+    /// The shard being uploaded.
     shard: Option<Shard>,
-    /// Offers that have not been answered on this connection, in order.
+    /// Shards begun on this connection that have no result yet, oldest first.
     unanswered: VecDeque<CheckpointBarrier>,
-    /// Pages that were named on this connection, and their cut, until it is known which of them are wanted.
+    /// Pages whose digests were sent on this connection and are not yet answered.
     announced: VecDeque<(CheckpointBarrier, Vec<Pages>)>,
-    /// The last cut, if this station's part is of no line.
+    /// The latest checkpoint, if this station's shard of it was abandoned.
     aborted: Option<CheckpointBarrier>,
     commands: VecDeque<CheckpointCommand>,
 }
@@ -136,20 +142,20 @@ pub struct CheckpointClient {
 #[derive(Debug, Clone)]
 struct Shard {
     barrier: CheckpointBarrier,
-    /// Until all pages are on their way.
+    /// `Some` until all pages have been sent.
     state: Option<TeamCheckpointState>,
-    /// There are no more to be collected.
+    /// Whether all pages have been collected.
     is_collected: bool,
-    /// Some of its pages were collected.
+    /// Whether any pages have been collected.
     is_started: bool,
-    /// It is in the heap, and shall be on disk.
+    /// Set while a blocking checkpoint is committed but not yet on disk.
     committed_at: Option<CommitNumber>,
-    /// Pages that were named, and not wanted.
+    /// Number of announced pages that the page server already had.
     snooped_pages: u64,
 }
 
 impl CheckpointClient {
-    /// A keeper that has nothing to do, and no connection.
+    /// Creates an idle, disconnected client.
     #[must_use]
     pub fn new(settings: CheckpointClientSettings) -> Self {
         Self {
@@ -166,19 +172,19 @@ impl CheckpointClient {
         }
     }
 
-    /// Whether it needs no connection, and has none.
+    /// Returns whether the client has no connection and needs none.
     #[must_use]
     pub fn is_idle(&self) -> bool {
         let has_work = !self.loads.is_empty() || self.shard.is_some() || self.aborted.is_some();
         !has_work && !self.is_connected
     }
 
-    /// What is to be done next.
+    /// Returns the next command for the driver.
     pub fn poll(&mut self) -> Option<CheckpointCommand> {
         self.commands.pop_front()
     }
 
-    /// The station wants something.
+    /// Starts a load or an upload.
     pub fn submit(&mut self, request: CheckpointRequest) {
         match request {
             CheckpointRequest::Load { checkpoint, range } => {
@@ -206,7 +212,7 @@ impl CheckpointClient {
         }
     }
 
-    /// There is a connection to the page server, on which nothing has been said.
+    /// Reports a new connection to the page server, and resends the outstanding requests.
     pub fn on_connected(&mut self) {
         self.is_connected = true;
         for range in self.loads.clone() {
@@ -216,7 +222,8 @@ impl CheckpointClient {
         }
         let is_started = self.shard.as_ref().is_some_and(|shard| shard.is_started);
         if is_started && !mutant::triggers(Mutant::ResumeShard) {
-            // Some pages may have been lost with the connection: nobody shall wait for this part.
+            // Pages may have been lost with the old connection. Abandon the shard so that the page
+            // server does not wait for it.
             self.abandon_shard();
         }
         if let Some(barrier) = self.aborted
@@ -228,7 +235,7 @@ impl CheckpointClient {
         self.send_header();
     }
 
-    /// The connection has ended, and with it what was said on it.
+    /// Reports that the connection has closed, and discards the messages queued for it.
     pub fn on_disconnected(&mut self) {
         self.is_connected = false;
         self.unanswered.clear();
@@ -241,8 +248,8 @@ impl CheckpointClient {
         });
     }
 
-    /// The cut of which some pages shall be collected now, if any are wanted: those that
-    /// [`Peer::collect`](super::Peer::collect) returns are for [`on_collected`](Self::on_collected).
+    /// Returns the checkpoint for which the client is ready to send more pages. Pass the result of
+    /// [`Peer::collect`](super::Peer::collect) to [`on_collected`](Self::on_collected).
     #[must_use]
     pub fn wants_pages(&self) -> Option<CheckpointBarrier> {
         let shard = self.shard.as_ref().filter(|_| self.is_connected)?;
@@ -250,8 +257,8 @@ impl CheckpointClient {
             .then_some(shard.barrier)
     }
 
-    /// Some pages of the part, and whether they are the last ones; `None` if there has been another cut,
-    /// or the team cannot go on.
+    /// Accepts the next pages of the shard, and whether they are the last. `None` cancels the
+    /// upload, because a later checkpoint has superseded it or the team has stopped.
     pub fn on_collected(&mut self, on_collected: Option<(Vec<Pages>, bool)>) {
         let Some(shard) = &mut self.shard else { return };
         let Some((pages, is_last)) = on_collected else {
@@ -271,10 +278,11 @@ impl CheckpointClient {
         self.try_complete();
     }
 
-    /// Takes what the page server says on the connection.
+    /// Handles a message from the page server.
     ///
     /// # Errors
-    /// [`UnexpectedReply`] if it is no answer to a keeper; the connection had better end.
+    /// [`UnexpectedReply`] if the message is not meant for a checkpoint client. The caller should
+    /// close the connection.
     pub fn handle(&mut self, reply: ToStation) -> Result<(), UnexpectedReply> {
         match reply {
             ToStation::TeamCheckpoint(TeamCheckpointResponse::Pages(pages)) => {
@@ -308,8 +316,8 @@ impl CheckpointClient {
         Ok(())
     }
 
-    /// Names pages, and keeps them until it is known which are wanted; returns those that are all zero, of which there is
-    /// nothing to send.
+    /// Sends the digests of `pages` and retains the pages until the reply arrives. Returns the
+    /// all-zero pages, which have no payload and need no digest.
     fn announce_digests(
         &mut self,
         barrier: CheckpointBarrier,
@@ -329,7 +337,7 @@ impl CheckpointClient {
         zeros
     }
 
-    /// Sends what the page server lacks of the pages that were named first.
+    /// Sends the pages of the oldest digest batch that the page server is missing.
     fn send_wanted(&mut self, wanted: &[PageRange]) {
         let Some((barrier, pages)) = self.announced.pop_front() else {
             return;
@@ -351,7 +359,7 @@ impl CheckpointClient {
         self.try_complete();
     }
 
-    /// Says so if all pages of the part are on their way.
+    /// Reports the shard as complete if all of its pages have been sent.
     fn try_complete(&mut self) {
         let Some(shard) = &mut self.shard else { return };
         let mut announced = self.announced.iter();
@@ -368,7 +376,7 @@ impl CheckpointClient {
         self.send(TeamCheckpointRequest::EndShard { state });
     }
 
-    /// So many pages have come of those that were asked for first.
+    /// Advances the oldest outstanding load by `count` pages.
     fn on_pages_arrived(&mut self, count: u32) {
         if let Some(first) = self.loads.front_mut() {
             first.first.0 = first.first.0.wrapping_add(count);
@@ -397,7 +405,7 @@ impl CheckpointClient {
         }
     }
 
-    /// The part is of no line.
+    /// Abandons the current shard and reports its checkpoint as failed.
     fn abandon_shard(&mut self) {
         if let Some(shard) = self.shard.take() {
             self.aborted = Some(shard.barrier);
@@ -451,7 +459,8 @@ impl CheckpointClient {
         }
     }
 
-    /// What cannot be said now is said when there is a connection, or is of no use any more.
+    /// Queues a request if connected. Otherwise drops it, since `on_connected` resends whatever is
+    /// still needed.
     fn send(&mut self, request: TeamCheckpointRequest) {
         if self.is_connected {
             self.commands.push_back(CheckpointCommand::Send(request));

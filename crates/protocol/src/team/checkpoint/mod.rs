@@ -1,26 +1,29 @@
-//! Recovery lines: at a barrier that is a cut, the pages that have changed since the one before are
-//! closed, and handed over while the program runs on.
+//! Copy-on-write checkpoints of a team. At a checkpoint barrier, the pages that changed since the
+//! previous checkpoint are write-protected, and then uploaded while the program continues.
 //!
 //! ```text
-//!   a store to a page kept here  ──first since the cut──► is it pending? then it is copied first
-//!   a change of another's                                 it has changed
-//!   release of a cut ──► what has changed is closed and pending ──collect──► handed over
+//!   first write to an owned page ──► copy it if its upload is pending ──► mark it dirty
+//!   (a local store or a remote diff)
+//!   checkpoint barrier ──► dirty pages become write-protected and pending ──collect──► upload
 //! ```
 //!
-//! [`CheckpointChain`] knows when one line may follow the other and what it adds to, page protocols which pages
-//! belong to it, [`CheckpointState`] how they were, and [`CheckpointClient`] hands them over to the page server.
+//! [`CheckpointChain`] decides when the next checkpoint may start and what it is based on. The page
+//! protocols select its pages, [`CheckpointState`] preserves their contents, and
+//! [`CheckpointClient`] uploads them to the page server.
 //!
-//! Each page is looked at by one station alone, which keeps it: what others have written has come there before
-//! the barrier opens. What they change in the next interval is not looked at before. Pages that are stored to
-//! unseen are closed at the cut, and their next store is noticed.
+//! Each page is checkpointed by exactly one station, its home or owner. Remote writes reach that
+//! station before the barrier opens, and writes of the next interval are not applied until it has
+//! opened. Pages that were writable without tracking are write-protected at the barrier, so that
+//! their next store faults.
 //!
-//! A line of all that a station keeps is added to the line that the team went on from, which has what nobody
-//! has touched since. A station that has loaded all of its pages needs no such line, and says so: if the page
-//! server has lost it, there are lines again as soon as all stations have come that far.
+//! A cumulative checkpoint has all resident pages. Its base is the checkpoint that the team resumed
+//! from, which supplies the pages that have not been accessed since. A station that has loaded all
+//! of its pages reports that it needs no base. If the page server has lost the base, checkpointing
+//! therefore recovers as soon as every station has loaded its pages.
 //!
-//! **Invariant**: what is collected for a page is its bytes as the barrier opened.
+//! **Invariant**: a collected page has the contents that it had when the barrier opened.
 //!
-//! The same is done for a heap by the leader's checkpoints; copying before a change is from Li, Naughton
+//! The leader checkpoints the heap in the same way. The copy-on-write scheme is from Li, Naughton
 //! and Plank, "Real-time, concurrent checkpoint for parallel programs", PPoPP 1990.
 
 mod chain;
@@ -43,30 +46,31 @@ pub use client::{
     UnexpectedReply,
 };
 
-/// The pages of a station's part, whatever their model.
+/// Tracks the pages of this station's checkpoint shard, for all consistency models.
 #[derive(Debug, Clone, Default)]
 pub(super) struct CheckpointState {
-    /// The team goes on from a line: pages that are kept here begin as they are in it.
+    /// Whether the team resumed from a checkpoint, which then supplies the initial page contents.
     pub(super) is_restored: bool,
-    /// Pages kept here that may differ from those of the last cut.
+    /// Owned pages that may have changed since the last checkpoint barrier.
     dirty: PageSet,
-    /// The last cut.
+    /// The last checkpoint barrier.
     barrier: Option<CheckpointBarrier>,
-    /// Pages that are yet to be collected, and have not changed since the cut.
+    /// Pages that still have to be collected and are unchanged since the barrier.
     pending: PageSet,
-    /// None of them comes before it.
+    /// Lower bound of the pages in `pending`.
     cursor: PageNumber,
-    /// Pages that have changed before they were collected, as they were.
+    /// Before-images of pages that were written before they were collected.
     saved: VecDeque<Pages>,
 }
 
 impl CheckpointState {
-    /// A page that is kept here may differ from now on from what it was.
+    /// Includes an owned page in the next checkpoint.
     pub(super) fn mark_dirty(&mut self, page: PageNumber) {
         self.dirty.insert(page);
     }
 
-    /// Pages that are kept here, and ascend, are about to change.
+    /// Must be called before owned pages are modified. Saves those that are still pending, and
+    /// marks all of them dirty. `pages` must be ascending.
     pub(super) fn before_write(&mut self, pages: &[PageNumber], view: &impl View) {
         let pending = pages.iter().copied().filter(|page| {
             !mutant::triggers(Mutant::SkipCheckpointCopy) && self.pending.remove(*page)
@@ -75,13 +79,14 @@ impl CheckpointState {
         pages.iter().for_each(|page| self.mark_dirty(*page));
     }
 
-    /// A page is kept elsewhere from now on, and its bytes go.
+    /// Must be called before a page moves to another station and its local contents are discarded.
     pub(super) fn on_page_migrated(&mut self, page: PageNumber, view: &impl View) {
         self.before_write(&[page], view);
         self.dirty.remove(page);
     }
 
-    /// The next pages of the last cut, `max_pages` of them or a few more, and whether these are the last ones.
+    /// Returns the next pages of the shard, about `max_pages` of them, and whether they are the
+    /// last.
     fn collect(&mut self, max_pages: usize, view: &impl View) -> (Vec<Pages>, bool) {
         let mut chunks = Vec::new();
         let mut remaining = max_pages;
@@ -106,8 +111,8 @@ impl CheckpointState {
 }
 
 impl<V: View> Peer<V> {
-    /// The pages of this team begin as they are in a recovery line, and the coordinator knows these
-    /// marks: to be said before any of its regions is used.
+    /// Resumes from a checkpoint: pages are loaded from it on demand, and the coordinator restores
+    /// the flags and counters in `sync_state`. Call this before any region is accessed.
     pub fn restore(&mut self, sync_state: SyncState) {
         self.context.checkpoint.is_restored = true;
         if let Some(coordinator) = &mut self.sync.coordinator {
@@ -115,8 +120,11 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// The next pages of a cut, `max_pages` of them or a few more, and whether these are the last ones;
-    /// `None` if there has been a later cut. Where stations have the same memory there may be none now, and some later.
+    /// Returns the next pages of this station's shard for `barrier`, and whether they are the last.
+    /// The result may slightly exceed `max_pages`. With host-shared memory it may be empty although
+    /// more pages follow later.
+    ///
+    /// Returns `None` if a later checkpoint has superseded this one.
     pub fn collect(
         &mut self,
         barrier: CheckpointBarrier,
@@ -134,10 +142,10 @@ impl<V: View> Peer<V> {
         Some(checkpoint.collect(max_pages, view))
     }
 
-    /// The barrier that has just opened is a cut.
+    /// Starts a checkpoint at the barrier that has just opened.
     pub(super) fn begin_checkpoint(&mut self, mut begin_checkpoint: CheckpointBarrier) {
         let is_cumulative = matches!(begin_checkpoint.base, CheckpointBase::Cumulative(_));
-        // What all stations have, none of them knows to be complete.
+        // With host-shared memory, no single station knows whether all pages are loaded.
         let is_host_shared = self.host_shared.is_some();
         let has_unloaded_pages = is_host_shared
             || self.weak().has_unloaded_pages()
@@ -174,7 +182,7 @@ impl<V: View> Peer<V> {
     }
 }
 
-/// Copies of pages, which ascend, in messages of neighbours.
+/// Copies ascending pages into message-sized contiguous ranges.
 pub(super) fn copy_pages(
     pages: impl IntoIterator<Item = PageNumber>,
     view: &impl View,

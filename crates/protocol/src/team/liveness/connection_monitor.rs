@@ -18,7 +18,7 @@ const TIMEOUTS_UNTIL_CLOSE: u64 = 3;
 /// What the driver must do with the connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ConnectionAction {
-    /// Send [`TeamCheckpointRequest::Ping`](plurix_wire::message::team_checkpoint::TeamCheckpointRequest::Ping).
+    /// Send a ping request to the leader.
     Ping,
     /// Close the connection and connect again.
     Reconnect,

@@ -8,7 +8,7 @@
 //!
 //! Both take their view of the cluster from the station's session with the leader, and both are
 //! scaled by the cluster's failure timeout. Neither counts time during which this process was
-//! suspended or had no contact with the leader, because such silence says nothing about the peer.
+//! suspended or had no contact with the leader, because such silence is no evidence about the peer.
 
 mod connection_monitor;
 mod failure_detector;
@@ -30,6 +30,6 @@ pub struct ClusterView {
     pub members: BTreeSet<Incarnation>,
     /// The term of the leader that most recently accepted the session.
     pub term: Term,
-    /// Whether the session is open and has recently heard from the leader.
+    /// Whether the session is open and has recently received a message from the leader.
     pub has_leader: bool,
 }

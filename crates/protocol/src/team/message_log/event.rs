@@ -1,36 +1,36 @@
-//! What a log holds of a worker, and what a worker tells it.
+//! The worker events that a message log records, and their results.
 
 use bytes::Bytes;
 use plurix_wire::{ByteRanges, SyncId};
 
-/// What others can notice of a worker.
+/// An action of a worker that other workers can observe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
-    /// It stores these bytes there.
+    /// Stores these bytes at this heap offset.
     Store(u64, Bytes),
-    /// It comes to a barrier.
+    /// Arrives at a barrier.
     Barrier {
-        /// With that.
+        /// The worker's contribution to the barrier's all-gather.
         contribution: Bytes,
-        /// Another phase begins behind it.
+        /// Whether a new phase starts after the barrier.
         ends_phase: bool,
     },
-    /// It takes a lock.
+    /// Acquires a lock.
     Lock(SyncId),
-    /// It gives it back.
+    /// Releases a lock.
     Unlock(SyncId),
-    /// It raises a flag to this.
+    /// Increases a flag to this value.
     SetFlag(SyncId, u64),
-    /// It waits until a flag is so high.
+    /// Waits until a flag has at least this value.
     WaitFlag(SyncId, u64),
-    /// It adds this to a counter.
+    /// Adds this value to a counter.
     Add(SyncId, u64),
-    /// It is about to see what others do at the same time, with nothing that orders them.
+    /// Is about to access data that other workers modify concurrently, without synchronization.
     Race,
 }
 
 impl Event {
-    /// What it takes in memory.
+    /// Returns the memory that the event occupies in the log.
     pub(super) fn size_in_bytes(&self) -> u64 {
         let data_len = match self {
             Self::Store(_, bytes)
@@ -47,22 +47,24 @@ impl Event {
         matches!(self, Self::Barrier { ends_phase, .. } if *ends_phase)
     }
 
-    /// Whether it is a release or an acquire. Nothing is lent to a worker then.
+    /// Returns whether the event is a release or an acquire. The worker holds no borrows at such an
+    /// event.
     pub(super) fn is_release_or_acquire(&self) -> bool {
         !matches!(self, Self::Store(..) | Self::Add(..) | Self::Race)
     }
 }
 
-/// What a worker learns by an event.
+/// The result that a worker receives for an [`Event`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EventResult {
-    /// That it has happened.
+    /// The event has completed and has no value.
     Done,
-    /// What a counter was before.
+    /// The value of the counter before the addition.
     PreviousValue(u64),
-    /// What all have brought to a barrier, one after the other.
+    /// The concatenated barrier contributions of all workers.
     Gathered(Vec<u8>),
 }
 
-/// The bytes that a worker was lent to be changed since its last release or acquire. All of them count as stored.
+/// The byte ranges that a worker has borrowed mutably since its last release or acquire. All of
+/// them are treated as written.
 pub type BorrowedRanges = ByteRanges;

@@ -1,21 +1,25 @@
-//! The one order that a team follows, made of what its stations know.
+//! Merges the determinant logs of the surviving stations into one replay order.
 //!
-//! Each station knows a beginning of the lost team's order, and behind that what its own workers have received. The longest
-//! beginning comes first, then what is left of each station's own. None of these rests on another station's: for that the
-//! coordinator would have had to hear of it, and would have told.
+//! Each station has a prefix of the failed epoch's order, followed by the unconfirmed determinants
+//! of its own workers. The merged order is the longest prefix, followed by the remaining
+//! determinants of each station. These remainders cannot depend on each other, because such a
+//! dependency would have passed through the coordinator, which would have confirmed the
+//! determinant.
 
 use plurix_wire::message::peer::{
     DETERMINANTS_MAX, Determinant, DeterminantLog, PhaseDeterminants,
 };
 
-/// Returns an order for each phase, of which the last list is open; nothing if they are too long, or no station's.
+/// Returns the merged determinants of each phase. The last list belongs to the unfinished interval.
+/// Returns `None` if `logs` is empty or malformed, or if the result is too long.
 pub(super) fn merge(logs: Vec<DeterminantLog>) -> Option<Vec<PhaseDeterminants>> {
     let ends: Vec<LogEnd> = logs.iter().map(LogEnd::of).collect::<Option<_>>()?;
     let (longest, end) = logs.iter().zip(&ends).max_by_key(|(_, end)| **end)?;
     let mut merged = longest.phases.clone();
     let open = merged.last_mut()?.last_mut()?;
     for (log, log_end) in logs.iter().zip(&ends) {
-        // Who was at an earlier barrier has told all before that opened.
+        // A station at an earlier barrier had reported all its determinants before that barrier
+        // opened.
         if log_end.barrier == end.barrier {
             let remaining = strip_known(&log.unconfirmed, &open[log_end.determinants..]);
             open.extend_from_slice(remaining);
@@ -24,10 +28,10 @@ pub(super) fn merge(logs: Vec<DeterminantLog>) -> Option<Vec<PhaseDeterminants>>
     (open.len() <= DETERMINANTS_MAX).then_some(merged)
 }
 
-/// How far a station knows the order.
+/// The length of a station's prefix of the determinant order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct LogEnd {
-    /// Phases, and lists in the last of them.
+    /// Number of phases, and number of intervals in the last phase.
     barrier: (usize, usize),
     determinants: usize,
 }
@@ -45,7 +49,7 @@ impl LogEnd {
     }
 }
 
-/// What is left of a station's own receipts when those are taken that others know already.
+/// Returns the determinants in `own` that are not already in `known`.
 fn strip_known<'o>(own: &'o [Determinant], known: &[Determinant]) -> &'o [Determinant] {
     known.iter().fold(own, |own, determinant| match own {
         [first, rest @ ..] if first == determinant => rest,
@@ -69,7 +73,7 @@ mod tests {
         workers.iter().map(determinant).collect()
     }
 
-    /// Of a station in the first phase.
+    /// Builds the log of a station that is in the first phase.
     fn station_log(lists: &[&[u32]], own: &[u32]) -> DeterminantLog {
         DeterminantLog {
             phases: vec![lists.iter().map(|list| locks(list)).collect()],

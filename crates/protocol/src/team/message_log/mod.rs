@@ -1,26 +1,31 @@
-//! What the workers of a station have done since the newest recovery line. By that they need not go back when another station is
-//! lost: they wait where they are, also in the middle of a phase, until the lost one's successor has caught up.
+//! Sender-based message logging. Each station logs its workers' writes and synchronization events
+//! since the last checkpoint. When a station fails, only its replacement rolls back. The surviving
+//! workers pause where they are, even in the middle of a phase, until it has caught up.
 //!
 //! ```text
-//!   worker ──wish──► step: the protocol does it ──► history: what it stored, and when it let others see that
-//!                                                   orders:  who got which lock, and what counters were
+//!   worker ──submit──► advance ──► replay log:      its stores and synchronization events
+//!                                  determinant log: order of lock grants, counter values
 //!
-//!   a station is lost ──suspend──► the curtain closes all memory to the workers, who wait at their next touch
-//!   the next team ──orders, resume──► begins at the line ──► the history is played behind the curtain ──► it lifts
-//!                                                            the successor alone computes
+//!   a station fails ──suspend──► the replay guard blocks the workers at their next access
+//!   next epoch ──resume──► start at the checkpoint ──► replay the log ──► lift the guard
+//!                          (only the replacement recomputes)
 //! ```
 //!
-//! This is message logging where the sender keeps the log (Johnson and Zwaenepoel, "Sender-based message logging", FTCS 1987): a
-//! successor receives what its predecessor had received, as all others offer the same, and in the same order. It rests on the
-//! same assumption: a worker that begins a phase with the same memory, and receives the same, does the same again.
+//! See Johnson and Zwaenepoel, "Sender-based message logging", FTCS 1987. The replacement receives
+//! what the failed station received, because the other stations replay the same events in the same
+//! order. This assumes piecewise determinism: a worker that starts a phase with the same memory and
+//! receives the same inputs behaves the same.
 //!
-//! Where workers race, as for cells, no order says what they have seen. A station that knows of that, or whose log has no room,
-//! has a *spoilt* phase. Its workers cannot stay; they begin anew with that phase, as if they were their own successors.
+//! The log cannot capture what racing workers observe, for example in shared cells. A phase is
+//! *non-replayable* on a station that learns of such a race, or whose log is full. That station's
+//! workers cannot resume. They restart from that phase, as a replacement would.
 //!
 //! **Invariants**
-//! 1. Workers stay only if their station has all that they did since the line, and all receipts that this may rest on.
-//! 2. Of the orders that any two living stations know, one begins with the other.
-//! 3. A worker that stays finds its memory closed until all workers of its station are where they were.
+//! 1. Workers resume only if their station has logged everything that they did since the
+//!    checkpoint, and all determinants that this may depend on.
+//! 2. Of the determinant logs of any two surviving stations, one is a prefix of the other.
+//! 3. A suspended worker cannot access memory until the logs of all workers on its station have
+//!    been replayed.
 
 mod event;
 mod merge;
@@ -41,23 +46,25 @@ pub(super) use replay_guard::ReplayGuard;
 use storage::LogPosition;
 pub use storage::MessageLog;
 
-/// A log at work in one team.
+/// A message log and its replay state in the current membership epoch.
 #[derive(Debug, Clone)]
 pub(super) struct MessageLogging {
     log: MessageLog,
-    /// Where this team is,
+    /// The team's current position.
     position: LogPosition,
-    /// and how far earlier ones had come: with so many receipts there.
+    /// The furthest position that earlier epochs reached, and the number of determinants logged
+    /// there.
     horizon: (LogPosition, usize),
-    /// The number of the station's first worker.
+    /// Team-wide index of the station's first worker.
     first_worker: usize,
     workers: Vec<WorkerState>,
-    /// Nothing was forgotten that the present workers rest on.
+    /// Whether the log still has everything that the current workers' state depends on.
     can_resume: bool,
 }
 
 impl MessageLogging {
-    /// The next team has seen nothing of the workers: so its first barriers, which are of stations alone, are none of theirs.
+    /// Rewinds all workers for a new membership epoch, so that the stations' startup barriers are
+    /// not mistaken for barriers of the workers.
     pub(super) fn reset_progress(&mut self) {
         self.workers
             .iter_mut()
@@ -65,10 +72,10 @@ impl MessageLogging {
     }
 }
 
-/// What a driver does between two teams.
+/// Operations that the driver performs between membership epochs.
 impl<V: View> Peer<V> {
-    /// Keeps this log from now on: to be said before any page is touched. Workers do all that they do with others by
-    /// [`wish`](Self::wish) then.
+    /// Enables message logging into `log`. Call this before any page is accessed. Workers must then
+    /// perform all synchronization through [`submit`](Self::submit).
     pub fn enable_message_log(&mut self, log: MessageLog) {
         self.context.view.enable();
         self.message_logging = Some(Box::new(MessageLogging {
@@ -81,18 +88,18 @@ impl<V: View> Peer<V> {
         }));
     }
 
-    /// The log, if it keeps one.
+    /// Returns the message log, if logging is enabled.
     #[must_use]
     pub fn message_log(&self) -> Option<&MessageLog> {
         self.message_logging.as_ref().map(|logging| &logging.log)
     }
 
-    /// Gives the log away, for a station whose workers begin anew.
+    /// Removes and returns the message log, so that a station whose workers restart can reuse it.
     pub fn take_message_log(&mut self) -> Option<MessageLog> {
         self.message_logging.take().map(|logging| logging.log)
     }
 
-    /// There is a recovery line before this phase.
+    /// Discards the log before `checkpoint_phase`, which a checkpoint now covers.
     pub fn truncate_log(&mut self, checkpoint_phase: u64) {
         if let Some(logging) = &mut self.message_logging {
             logging
@@ -101,14 +108,19 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// The team has ended. Returns whether the workers here can stay where they are; then all memory is closed to them, and the
-    /// station goes on by [`renew`](Self::renew). `borrowed` is asked what each of them has been lent, once it can store no more.
+    /// Suspends the local workers at the end of a membership epoch, and returns whether they can
+    /// resume later. If so, all memory is inaccessible to them, and the station continues with
+    /// [`reset_for_replay`](Self::reset_for_replay).
+    ///
+    /// `borrowed` returns the byte ranges that a worker has borrowed mutably. It is called once the
+    /// worker can no longer store.
     pub fn suspend(&mut self, mut borrowed: impl FnMut(usize) -> BorrowedRanges) -> bool {
         let is_suspended = self.is_suspended();
         let Some(logging) = &self.message_logging else {
             return false;
         };
-        // Who waits for the history has not begun yet, and has nothing to stay for.
+        // A worker that is still waiting for its initial replay has not started, so it has no state
+        // to preserve.
         let have_started = is_suspended || !logging.is_any_replaying();
         if !(logging.can_resume && have_started && logging.log.is_complete()) {
             return false;
@@ -123,14 +135,15 @@ impl<V: View> Peer<V> {
         self.message_log().is_some_and(MessageLog::is_complete)
     }
 
-    /// Whether memory is closed to the workers. They make no wish meanwhile; the driver takes their [steps](Self::step).
+    /// Returns whether the local workers are suspended. They submit no events meanwhile, and the
+    /// driver calls [`advance`](Self::advance) for them.
     #[must_use]
     pub fn is_suspended(&self) -> bool {
         self.context.view.is_engaged()
     }
 
-    /// What this station brings to a team that goes on with phase `checkpoint_phase`, in `max_bytes` bytes of memory; nothing if it keeps no log, or
-    /// if no order is to be followed.
+    /// Returns this station's determinants from `checkpoint_phase` on, limited to `max_bytes` of
+    /// memory. Returns `None` if logging is disabled or a replay has diverged.
     pub fn determinant_log(
         &mut self,
         checkpoint_phase: u64,
@@ -141,10 +154,12 @@ impl<V: View> Peer<V> {
         logging.log.determinant_log()
     }
 
-    /// The team goes on with phase `checkpoint_phase`, and this station with the workers of `local_workers`. `logs` has the [orders](Self::orders) of
-    /// all stations, unless one has brought none. Returns `false` if suspended workers cannot stay after all.
+    /// Resumes at `checkpoint_phase` with `local_workers` on this station. `logs` holds the
+    /// [determinant logs](Self::determinant_log) of all stations, or is `None` if any station has
+    /// none. Returns `false` if the suspended workers have to restart after all.
     ///
-    /// No worker of the team may take a step before all stations have come here: else one that has not would know other orders.
+    /// No worker of the team may advance until every station has called this. Otherwise the
+    /// stations could merge different logs.
     pub fn resume(
         &mut self,
         checkpoint_phase: u64,

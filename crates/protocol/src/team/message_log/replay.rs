@@ -1,10 +1,11 @@
-//! All that a worker of a logging station does with others is one line of events. Some are history, which an earlier team has seen;
-//! behind these comes the worker's present wish. The protocol does them one after the other, and in the same way.
+//! Executes and replays worker events. With message logging, each worker is a sequence of events:
+//! first those logged in an earlier membership epoch, then its pending event. The protocol executes
+//! both kinds in the same way.
 //!
 //! ```text
-//!   history ──step──► … ──step──► wish ──step──► answer ──► the worker computes, and wishes again
-//!      ▲                            └── joins the history when it is done
-//!      └── a team begins anew: from the line on
+//!   logged events ──► … ──► pending event ──► result ──► the worker computes, submits the next
+//!      ▲                       └── appended to the log on completion
+//!      └── a new epoch starts here, at the checkpoint
 //! ```
 
 use bytes::Bytes;
@@ -16,18 +17,18 @@ use super::replay_guard::{LogicalTime, locate};
 use super::{BorrowedRanges, Event, EventResult, LogPosition, MessageLogging};
 use crate::team::{Access, Error, Peer, Ticket, View};
 
-/// How far a worker is.
+/// A worker's progress through its events.
 #[derive(Debug, Clone, Default)]
 pub(super) struct WorkerState {
-    /// So many of its events in this phase has this team seen,
+    /// Number of the worker's events in this phase that the current membership epoch has executed.
     events_done: usize,
-    /// and so much of the next one.
+    /// Progress within the next event.
     progress: Progress,
     pending: Option<Event>,
     result: Option<EventResult>,
-    /// Where in the order since the last barrier its next receipt is looked for.
+    /// Index in this interval's determinants at which the search for the worker's next one starts.
     determinant_cursor: usize,
-    /// Its last release or acquire.
+    /// Time of the worker's last release or acquire.
     last_sync: LogicalTime,
 }
 
@@ -35,7 +36,7 @@ pub(super) struct WorkerState {
 enum Progress {
     #[default]
     None,
-    /// So many bytes are stored.
+    /// This many bytes have been stored.
     Stored(usize),
     Requested(Ticket),
     Arrived {
@@ -44,27 +45,29 @@ enum Progress {
 }
 
 impl WorkerState {
-    /// What it wishes, or was answered, stays.
+    /// Rewinds to the start of the log. The pending event and the result are preserved.
     pub(super) fn reset_progress(&mut self) {
         (self.events_done, self.progress, self.determinant_cursor) = (0, Progress::None, 0);
     }
 }
 
-/// What came of a step.
+/// The outcome of [`Peer::advance`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ReplayAction {
-    /// There is nothing to be done.
+    /// The worker has no event to execute.
     Idle,
-    /// Not now. To be tried again when a message was [handled](Peer::handle), or another worker here has done something.
+    /// The event cannot complete yet. Retry after a message is [handled](Peer::handle) or another
+    /// local worker makes progress.
     Blocked,
-    /// The worker comes to a barrier. When all of the station have, the driver has it [arrive](Peer::arrive).
+    /// The worker has reached a barrier. Once all local workers have, the driver calls
+    /// [`Peer::arrive`].
     ArriveAtBarrier {
-        /// With this.
+        /// The worker's contribution to the barrier's all-gather.
         contribution: Bytes,
-        /// The phase behind the barrier, if another one begins there.
+        /// The phase that starts after the barrier, if the barrier ends a phase.
         next_phase: Option<u64>,
     },
-    /// This has happened.
+    /// The event completed with this result.
     Completed(Event, EventResult),
 }
 
@@ -73,7 +76,7 @@ impl MessageLogging {
         &mut self.workers[worker - self.first_worker]
     }
 
-    /// What a worker has done next, in an earlier team.
+    /// Returns the worker's next event to replay.
     fn next_logged_event(&self, worker: usize) -> Option<&Event> {
         let events = self.log.events(self.position.phase, worker);
         events.get(self.workers[worker - self.first_worker].events_done)
@@ -84,12 +87,12 @@ impl MessageLogging {
         local_workers.any(|worker| self.next_logged_event(worker).is_some())
     }
 
-    /// Whether an earlier team has passed the next barrier.
+    /// Returns whether an earlier membership epoch has already passed the next barrier.
     fn is_before_horizon(&self) -> bool {
         self.position < self.horizon.0
     }
 
-    /// The receipts that earlier teams had since the last barrier.
+    /// Returns the determinants that earlier membership epochs logged for the current interval.
     fn replay_determinants(&self) -> &[Determinant] {
         let known = self.log.determinants(self.position);
         match self.position.cmp(&self.horizon.0) {
@@ -99,7 +102,7 @@ impl MessageLogging {
         }
     }
 
-    /// A worker's next one of them, and its place.
+    /// Returns the worker's next determinant to replay, and its index.
     fn next_determinant(&self, worker: usize) -> Option<(usize, SyncEvent)> {
         let determinant_cursor = self.workers[worker - self.first_worker].determinant_cursor;
         let mut rest = self
@@ -117,7 +120,7 @@ impl MessageLogging {
         Error::Diverged { worker, phase }
     }
 
-    /// A worker's next event has happened.
+    /// Completes the worker's next event, and logs it unless it was replayed.
     fn finish(&mut self, worker: usize, result: EventResult, now: LogicalTime) {
         let (phase, old) = (self.position.phase, self.next_logged_event(worker));
         let is_sync = old.map(Event::is_release_or_acquire);
@@ -139,18 +142,18 @@ impl MessageLogging {
     }
 }
 
-/// What a driver does for workers. They are called by their numbers in the team.
+/// Operations that the driver performs for workers, which are identified by their team-wide index.
 ///
 /// # Panics
-/// All of these, unless the station has [resumed](Self::resume) with a log, and with that worker.
+/// If the station has not [resumed](Self::resume) with a message log and with the given worker.
 impl<V: View> Peer<V> {
     fn message_logging(&mut self) -> &mut MessageLogging {
         self.message_logging
             .as_mut()
-            .expect("the station keeps a log")
+            .expect("message logging is enabled")
     }
 
-    /// The phase that the team is in, as far as this station keeps a log.
+    /// Returns the team's current phase, or 0 if message logging is disabled.
     #[must_use]
     pub fn phase(&self) -> u64 {
         self.message_logging
@@ -158,16 +161,18 @@ impl<V: View> Peer<V> {
             .map_or(0, |it| it.position.phase)
     }
 
-    /// Whether this team has yet to see some of what a worker has done. A worker that begins takes [steps](Self::advance) until it has
-    /// seen all, and then computes that [phase](Self::phase).
+    /// Returns whether `worker` has logged events left to replay. A starting worker calls
+    /// [`advance`](Self::advance) until it has none, and then computes the current
+    /// [phase](Self::phase).
     #[must_use]
     pub fn is_replaying(&self, worker: usize) -> bool {
         let logging = self.message_logging.as_ref();
         logging.is_some_and(|it| it.next_logged_event(worker).is_some())
     }
 
-    /// A worker that is not behind wants to do something, which takes [steps](Self::advance) until there is an
-    /// [answer](Self::answer). Before a release or an acquire, all that it was `borrowed` is logged.
+    /// Submits the next event of a worker that is not replaying. Call [`advance`](Self::advance)
+    /// until [`take_result`](Self::take_result) returns a value. Before a release or an acquire,
+    /// the contents of `borrowed` are logged as stores.
     pub fn submit(&mut self, worker: usize, event: Event, borrowed: &mut BorrowedRanges) {
         debug_assert!(!self.is_suspended() && !self.is_replaying(worker));
         if event.is_release_or_acquire() {
@@ -177,15 +182,16 @@ impl<V: View> Peer<V> {
         self.message_logging().worker(worker).pending = Some(event);
     }
 
-    /// What has come of a worker's wish; it is taken.
+    /// Takes the result of the worker's submitted event, if it has completed.
     pub fn take_result(&mut self, worker: usize) -> Option<EventResult> {
         self.message_logging().worker(worker).result.take()
     }
 
-    /// Does the next thing of a worker's history, or else its wish.
+    /// Executes the worker's next logged event, or its submitted event if the replay is complete.
     ///
     /// # Errors
-    /// [`Error::Diverged`] if it does not fit what is known of the last time; else as [`handle`](Self::handle).
+    /// [`Error::Diverged`] if the event does not match the logged determinants, and any error of
+    /// [`handle`](Self::handle).
     pub fn advance(&mut self, worker: usize) -> Result<ReplayAction, Error> {
         let is_early = mutant::triggers(Mutant::LiftReplayGuardEarly);
         if self.is_suspended() && (is_early || !self.message_logging().is_any_replaying()) {
@@ -218,8 +224,8 @@ impl<V: View> Peer<V> {
         Ok(ReplayAction::Completed(event, result))
     }
 
-    /// Logs what is in those pages of all that was lent to which the worker can have stored. A page that has gone since is in memory
-    /// as it went, so none has to come back.
+    /// Logs the contents of `borrowed` in those pages that the worker could have written. A page
+    /// that was invalidated since still has its last contents in memory, so no fetch is needed.
     pub(super) fn log_stores(&mut self, worker: usize, borrowed: &mut BorrowedRanges) {
         let (Some(logging), view) = (&mut self.message_logging, &self.context.view) else {
             return;
@@ -246,7 +252,8 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// Stores as far as pages are open to that; returns whether all is stored.
+    /// Replays a store up to the first page that is not writable yet. Returns whether the store is
+    /// complete.
     fn replay_store(&mut self, worker: usize, offset: u64, bytes: &[u8]) -> Result<bool, Error> {
         let mut stored = match self.message_logging().worker(worker).progress {
             Progress::Stored(stored) => stored,
@@ -265,8 +272,9 @@ impl<V: View> Peer<V> {
         Ok(true)
     }
 
-    /// Whether a worker may receive something now that `fits`: once all has happened that came before it the last time. What is new
-    /// comes behind all of that.
+    /// Returns whether all determinants that precede the worker's next one have been replayed.
+    /// `fits` checks that the logged determinant matches the event. New events are ordered after
+    /// all logged ones.
     fn is_next_in_order(
         &mut self,
         worker: usize,
@@ -281,7 +289,8 @@ impl<V: View> Peer<V> {
         Ok(mutant::triggers(Mutant::ReplayOutOfOrder) || self.poll_determinants(before)?)
     }
 
-    /// A worker has received something; returns its place in the order, if that is followed.
+    /// Advances past the worker's next logged determinant and returns its index, or `None` if it
+    /// has no more.
     fn consume_determinant(&mut self, worker: usize) -> Option<usize> {
         let logging = self.message_logging();
         let (index, _) = logging.next_determinant(worker)?;
@@ -331,7 +340,8 @@ impl<V: View> Peer<V> {
             .map(EventResult::PreviousValue))
     }
 
-    /// Whoever goes on by what this worker does from here on hears that it has raced.
+    /// Marks the phase as non-replayable, here and on every station that comes to depend on this
+    /// worker.
     fn record_race(&mut self, worker: usize) -> Result<bool, Error> {
         if mutant::triggers(Mutant::UnloggedRace) {
             return Ok(true);
@@ -357,7 +367,7 @@ impl<V: View> Peer<V> {
         }
         let is_mismatch =
             logging.is_before_horizon() && logging.log.ends_phase(logging.position) != ends_phase;
-        // Others would wait for ever for a receipt that it has left out.
+        // Other workers would wait forever for a determinant that this worker skipped.
         if is_mismatch || logging.next_determinant(worker).is_some() {
             return Err(logging.diverged(worker));
         }
@@ -369,7 +379,8 @@ impl<V: View> Peer<V> {
         })
     }
 
-    /// A barrier has opened: for all workers here at once, unless it was one of stations alone.
+    /// Completes the barrier event of all local workers. Does nothing for a barrier that only the
+    /// stations take part in.
     pub(in crate::team) fn log_barrier(&mut self) {
         let first = self
             .message_logging
@@ -403,7 +414,8 @@ impl<V: View> Peer<V> {
         logging.log.on_barrier(from, logging.position);
     }
 
-    /// The coordinator tells the receipts since the last barrier from the `first` on.
+    /// Logs determinants received from the coordinator, or checks them against the log during
+    /// replay. `first` is the index of the first one in the current interval.
     pub(in crate::team) fn log_determinants(
         &mut self,
         first: usize,

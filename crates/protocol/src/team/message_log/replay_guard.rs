@@ -1,7 +1,9 @@
-//! What stands between page protocols and a station's memory. Where there is no log, it passes all on.
+//! A [`View`] wrapper that hides log replay from the program. Without message logging it forwards
+//! every call.
 //!
-//! For a log it does two things. It knows to which pages the program could store, and when: only there do the bytes in memory say
-//! what a worker has stored. And it can be drawn: then protocols open and close pages as always, and the program finds all closed.
+//! With message logging it has two tasks. It records when each page was writable, because only
+//! those pages can hold a worker's stores. And it can be engaged: the page protocols then change
+//! access rights as usual, but all pages stay inaccessible to the program.
 
 use bytes::Bytes;
 use plurix_wire::diff::{DiffsBuilder, PageDiff};
@@ -12,24 +14,24 @@ use rustc_hash::FxHashMap;
 use crate::page_set::PageSet;
 use crate::team::{Access, View};
 
-/// See the module's text.
+/// Tracks page access rights for the message log, and blocks the program's accesses during replay.
 #[derive(Debug, Clone)]
 pub(in crate::team) struct ReplayGuard<V> {
     pub(in crate::team) inner: V,
     tracker: Option<Box<AccessTracker>>,
 }
 
-/// Later ones are greater.
+/// A local logical clock that orders protection changes and worker events.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LogicalTime(u64);
 
 #[derive(Debug, Clone, Default)]
 struct AccessTracker {
-    /// What protocols allow: to load alone,
+    /// Pages that the protocols have made read-only.
     readable: PageSet,
-    /// or to store as well.
+    /// Pages that the protocols have made writable.
     writable: PageSet,
-    /// When the program could last store to a page.
+    /// When each page was last writable by the program.
     last_writable: FxHashMap<PageNumber, LogicalTime>,
     now: LogicalTime,
     is_engaged: bool,
@@ -57,12 +59,12 @@ impl<V: View> ReplayGuard<V> {
         Self { inner, tracker }
     }
 
-    /// All pages are closed, and from now on it knows which are not.
+    /// Starts tracking access rights. All pages must be inaccessible at this point.
     pub(super) fn enable(&mut self) {
         self.tracker = Some(Box::default());
     }
 
-    /// A moment that is later than all at which pages were closed so far.
+    /// Advances the clock and returns a time later than all protection changes so far.
     pub(super) fn now(&mut self) -> LogicalTime {
         let next = |tracker: &mut AccessTracker| {
             tracker.now.0 += 1;
@@ -71,7 +73,7 @@ impl<V: View> ReplayGuard<V> {
         self.tracker.as_deref_mut().map(next).unwrap_or_default()
     }
 
-    /// Whether the program could store to a page at some time from `since` on.
+    /// Returns whether the program could write to `page` at any time from `since` on.
     pub(super) fn was_writable(&self, page: PageNumber, since: LogicalTime) -> bool {
         self.tracker.as_ref().is_some_and(|tracker| {
             !tracker.is_engaged && tracker.writable.contains(page)
@@ -85,7 +87,7 @@ impl<V: View> ReplayGuard<V> {
             .is_some_and(|tracker| tracker.is_engaged)
     }
 
-    /// Closes all pages to the program.
+    /// Makes all pages inaccessible to the program.
     pub(super) fn engage(&mut self) {
         let Some(tracker) = &mut self.tracker else {
             return;
@@ -100,9 +102,13 @@ impl<V: View> ReplayGuard<V> {
         self.inner.set_access_each(accessible.iter(), Access::None);
     }
 
-    /// The protocols begin anew, behind the drawn curtain.
+    /// Discards all access rights and twins, because the protocols restart. The guard must be
+    /// engaged.
     pub(in crate::team) fn reset_pages(&mut self) {
-        assert!(self.is_engaged(), "the program would find old pages");
+        assert!(
+            self.is_engaged(),
+            "the guard must be engaged, or the program would see stale pages"
+        );
         self.tracker = Some(Box::new(AccessTracker {
             now: self.now(),
             is_engaged: true,
@@ -111,7 +117,7 @@ impl<V: View> ReplayGuard<V> {
         self.inner.drop_twins();
     }
 
-    /// Lets the program do what protocols allow.
+    /// Gives the program the access rights that the protocols have set.
     pub(super) fn lift(&mut self) {
         let Some(tracker) = &mut self.tracker else {
             return;
@@ -123,7 +129,7 @@ impl<V: View> ReplayGuard<V> {
             .set_access_each(tracker.writable.iter(), Access::Write);
     }
 
-    /// Copies so many bytes from this one on, whatever the program may do with them.
+    /// Copies `length` bytes at `offset`, regardless of access rights.
     pub(super) fn read_bytes(&self, offset: u64, length: usize) -> Bytes {
         let mut bytes = Vec::with_capacity(length);
         let mut buffer = [0; PAGE_BYTES];
@@ -136,7 +142,7 @@ impl<V: View> ReplayGuard<V> {
         bytes.into()
     }
 
-    /// Notes what protocols allow; returns whether the program shall have that now.
+    /// Records an access right set by a protocol, and returns whether to apply it now.
     fn record_access(&mut self, range: PageRange, access: Access) -> bool {
         self.tracker.as_mut().is_none_or(|tracker| {
             tracker.record(range, access);
@@ -145,7 +151,7 @@ impl<V: View> ReplayGuard<V> {
     }
 }
 
-/// The page of a byte, and its place there.
+/// Splits a heap offset into a page number and an offset within that page.
 pub(super) fn locate(offset: u64) -> (PageNumber, usize) {
     let page = PageNumber((offset / PAGE_BYTES as u64) as u32);
     (page, (offset % PAGE_BYTES as u64) as usize)

@@ -1,4 +1,4 @@
-//! What is kept, phase by phase, and how much room that takes.
+//! In-memory storage of the message log, by phase, with size accounting.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -12,28 +12,30 @@ use super::Event;
 const DETERMINANT_BYTES: u64 = size_of::<Determinant>() as u64;
 const LIST_BYTES: u64 = size_of::<Vec<Determinant>>() as u64;
 
-/// What the workers of a station have done, for as long as it takes part.
+/// The events of a station's workers and the team's determinants since the last checkpoint. The log
+/// outlives membership epochs.
 #[derive(Debug, Clone)]
 pub struct MessageLog {
-    /// So many bytes at most, beside orders that others have brought.
+    /// Size limit in bytes. Determinants merged from other stations may exceed it.
     max_bytes: u64,
     bytes: u64,
-    /// The phase behind the newest line.
+    /// The first phase after the latest checkpoint.
     checkpoint_phase: u64,
-    /// The last one has not ended. One that was spoilt is missing once it has.
+    /// The last entry is the phase in progress. A non-replayable phase is removed when it ends.
     phases: BTreeMap<u64, PhaseLog>,
-    /// Locks that workers here have taken, and of which the coordinator has not told yet.
+    /// Local lock acquisitions that the coordinator has not yet confirmed.
     unconfirmed: VecDeque<Determinant>,
-    /// A worker did not do again what it had done: the next team is to follow no order.
+    /// Set when a re-execution diverged from the log. The next membership epoch then replays
+    /// nothing.
     has_diverged: bool,
     phases_preserved: u64,
 }
 
-/// Between two barriers.
+/// Identifies an interval between two barriers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct LogPosition {
     pub(super) phase: u64,
-    /// So many of them were passed in the phase.
+    /// Number of barriers passed within the phase.
     pub(super) barriers: usize,
 }
 
@@ -46,9 +48,9 @@ impl LogPosition {
 #[derive(Debug, Clone)]
 struct PhaseLog {
     determinants: PhaseDeterminants,
-    /// By worker.
+    /// The events of each local worker.
     events: BTreeMap<usize, Vec<Event>>,
-    /// Something is missing, so nothing more is added.
+    /// Set when an event is missing. Nothing more is appended to the phase.
     is_non_replayable: bool,
 }
 
@@ -80,14 +82,14 @@ impl PhaseLog {
     }
 }
 
-/// Whether a worker has come to the end of a phase by these.
+/// Returns whether `events` reach the end of a phase.
 fn has_ended(events: &[Event]) -> bool {
     events.last().is_some_and(Event::ends_phase)
 }
 
-/// What a driver asks.
+/// The interface for the driver.
 impl MessageLog {
-    /// An empty one that may have so many bytes.
+    /// Creates an empty log limited to `max_bytes`.
     #[must_use]
     pub fn new(max_bytes: u64) -> Self {
         Self {
@@ -101,22 +103,24 @@ impl MessageLog {
         }
     }
 
-    /// How many phases its workers had ended when a team began anew, and did not compute again.
+    /// Returns the number of completed phases, summed over workers and recoveries, that did not
+    /// have to be recomputed.
     #[must_use]
     pub fn phases_preserved(&self) -> u64 {
         self.phases_preserved
     }
 
-    /// Whether there should be a recovery line, behind which it is empty.
+    /// Returns whether the log is more than half full, so that a checkpoint should be taken to
+    /// truncate it.
     #[must_use]
     pub fn is_nearly_full(&self) -> bool {
         self.bytes > self.max_bytes / 2
     }
 }
 
-/// While a team works.
+/// Operations during a membership epoch.
 impl MessageLog {
-    /// What a worker has done in a phase, as far as that is known.
+    /// Returns the logged events of `worker` in `phase`.
     pub(super) fn events(&self, phase: u64, worker: usize) -> &[Event] {
         let events = self
             .phases
@@ -125,20 +129,21 @@ impl MessageLog {
         events.map_or(&[], Vec::as_slice)
     }
 
-    /// What all workers have received at a place, as far as that is known.
+    /// Returns the logged determinants of all workers at `position`.
     pub(super) fn determinants(&self, position: LogPosition) -> &[Determinant] {
         let phase = self.phases.get(&position.phase);
         let list = phase.and_then(|it| it.determinants.get(position.barriers));
         list.map_or(&[], Vec::as_slice)
     }
 
-    /// Whether a known barrier is the last one of its phase.
+    /// Returns whether the barrier after `position` is the last logged one of its phase.
     pub(super) fn ends_phase(&self, position: LogPosition) -> bool {
         let phase = self.phases.get(&position.phase);
         phase.is_some_and(|it| it.determinants.len() == position.barriers + 1)
     }
 
-    /// Keeps the event of so many bytes that `make` returns; returns whether there was room.
+    /// Appends the event that `make` returns, which occupies `bytes`. Returns `false` if the log is
+    /// full or the phase is non-replayable.
     pub(super) fn append(
         &mut self,
         (phase, worker): (u64, usize),
@@ -149,7 +154,7 @@ impl MessageLog {
         entry.map(|it| it.or_default().push(make())).is_some()
     }
 
-    /// A worker here has taken a lock, where no order is followed.
+    /// Records a local lock acquisition that is not part of a replay.
     pub(super) fn append_unconfirmed(&mut self, phase: u64, determinant: Determinant) {
         match self.unconfirmed.len() {
             ..DETERMINANTS_MAX => self.unconfirmed.push_back(determinant),
@@ -157,7 +162,7 @@ impl MessageLog {
         }
     }
 
-    /// The coordinator tells the next receipt that is not known.
+    /// Appends the next new determinant received from the coordinator.
     pub(super) fn append_confirmed(&mut self, position: LogPosition, determinant: Determinant) {
         if self.unconfirmed.front() == Some(&determinant) {
             self.unconfirmed.pop_front();
@@ -172,7 +177,7 @@ impl MessageLog {
         }
     }
 
-    /// A barrier has opened, which leads from one place to the next.
+    /// Advances the log across a barrier, from position `from` to position `to`.
     pub(super) fn on_barrier(&mut self, from: LogPosition, to: LogPosition) {
         self.unconfirmed.clear();
         if to.phase == from.phase {
@@ -192,14 +197,14 @@ impl MessageLog {
         }
     }
 
-    /// Something of this phase is not known.
+    /// Records that the log of `phase` is incomplete.
     pub(super) fn mark_non_replayable(&mut self, phase: u64) {
         self.phases
             .entry(phase)
             .and_modify(|it| it.is_non_replayable = true);
     }
 
-    /// What is known does not fit what a worker does.
+    /// Records that a worker's behavior did not match the log.
     pub(super) fn mark_diverged(&mut self) {
         self.has_diverged = true;
     }
@@ -210,7 +215,8 @@ impl MessageLog {
         self.bytes -= old.map(|(_, phase)| phase.bytes()).sum::<u64>();
     }
 
-    /// A phase to which so many bytes may be added. One that finds no room is spoilt.
+    /// Reserves `bytes` in a phase and returns it. If the log is full, the phase becomes
+    /// non-replayable.
     fn reserve(&mut self, phase: u64, bytes: u64) -> Option<&mut PhaseLog> {
         let phase = self.phases.get_mut(&phase)?;
         phase.is_non_replayable |= self.bytes + bytes > self.max_bytes;
@@ -222,20 +228,22 @@ impl MessageLog {
     }
 }
 
-/// Between two teams.
+/// Operations between membership epochs.
 impl MessageLog {
-    /// The phases from the line on, as long as none is spoilt.
+    /// Returns the phases from the checkpoint up to the first one that is missing or
+    /// non-replayable.
     fn replayable_phases(&self) -> impl Iterator<Item = &PhaseLog> {
         let phases = (self.checkpoint_phase..).map_while(|number| self.phases.get(&number));
         phases.take_while(|phase| !phase.is_non_replayable)
     }
 
-    /// Whether it has all since the line.
+    /// Returns whether everything since the checkpoint can be replayed.
     pub(super) fn is_complete(&self) -> bool {
         !self.has_diverged && self.replayable_phases().count() == self.phases.len()
     }
 
-    /// Keeps the whole phases from `checkpoint_phase` on, as far as their orders take `max_bytes` bytes; returns whether these are all.
+    /// Retains the replayable phases from `checkpoint_phase` on, as far as their determinants fit
+    /// in `max_bytes`. Returns whether all phases were retained.
     pub(super) fn trim(&mut self, checkpoint_phase: u64, max_bytes: u64) -> bool {
         self.truncate(checkpoint_phase);
         self.checkpoint_phase = checkpoint_phase;
@@ -256,7 +264,7 @@ impl MessageLog {
         is_all
     }
 
-    /// What it knows of orders, once it is [trimmed](Self::trim).
+    /// Returns the determinants to send to the other stations. Call [`trim`](Self::trim) first.
     pub(super) fn determinant_log(&self) -> Option<DeterminantLog> {
         (!self.has_diverged).then(|| DeterminantLog {
             phases: self
@@ -267,7 +275,8 @@ impl MessageLog {
         })
     }
 
-    /// These workers begin anew, each with the first phase that it has not ended here.
+    /// Discards the events of incomplete phases and of other stations' workers. Each of
+    /// `local_workers` restarts at its first incomplete phase.
     pub(super) fn retain_completed_phases(&mut self, local_workers: &Range<usize>) {
         for phase in self.phases.values_mut() {
             phase
@@ -276,8 +285,10 @@ impl MessageLog {
         }
     }
 
-    /// A team goes on with phase `checkpoint_phase`, and follows these orders, which begin with those that are known here. Without any, all is
-    /// forgotten. Returns where they end, and with how many receipts.
+    /// Prepares a replay from `checkpoint_phase`. The local determinants must be a prefix of
+    /// `merged`. If `merged` is `None`, the log is cleared.
+    ///
+    /// Returns the position at which the determinants end, and their number there.
     pub(super) fn resume(
         &mut self,
         checkpoint_phase: u64,
@@ -294,7 +305,10 @@ impl MessageLog {
         self.recompute_size();
         let logs = self.phases.values().flat_map(|phase| phase.events.values());
         self.phases_preserved += logs.filter(|events| has_ended(events)).count() as u64;
-        let (phase, last) = self.phases.last_key_value().expect("one is open");
+        let (phase, last) = self
+            .phases
+            .last_key_value()
+            .expect("the log has a current phase");
         let end = LogPosition {
             phase: *phase,
             barriers: last.determinants.len() - 1,

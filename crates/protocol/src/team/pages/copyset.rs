@@ -1,10 +1,11 @@
-//! Who may have copies of the pages that are kept here.
+//! Copysets: the stations that may cache each page of which this station is the home or owner.
 
 use plurix_wire::message::PageRange;
 use plurix_wire::{PageNumber, Rank, RankSet};
 use rustc_hash::FxHashMap;
 
-/// A set of ranks for each page that somebody fetched; never asked for its order.
+/// The copyset of every page that has been fetched. The map is never iterated, so its order cannot
+/// affect the protocol.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Copysets(FxHashMap<PageNumber, RankSet>);
 
@@ -13,12 +14,13 @@ impl Copysets {
         self.0.entry(page).or_default().insert(rank);
     }
 
-    /// Forgets all, and returns them.
+    /// Clears the copyset of `page` and returns it.
     pub(super) fn take(&mut self, page: PageNumber) -> RankSet {
         self.0.remove(&page).unwrap_or_default()
     }
 
-    /// Forgets all but `rank`; returns whether that has one.
+    /// Removes all stations except `rank` from the copyset of `page`, and returns whether `rank`
+    /// has a copy.
     pub(super) fn retain_only(&mut self, page: PageNumber, rank: Option<Rank>) -> bool {
         let all = self.take(page);
         let kept = rank.filter(|rank| all.contains(*rank));
@@ -34,7 +36,7 @@ impl Copysets {
     }
 }
 
-/// Runs of pages, ascending, of which the same ranks have copies, or had.
+/// Groups ascending pages into contiguous ranges with equal copysets.
 pub(super) fn group_by_copyset(
     pages: &[(PageNumber, RankSet)],
 ) -> impl Iterator<Item = (PageRange, &RankSet)> {
@@ -42,11 +44,12 @@ pub(super) fn group_by_copyset(
     groups.map(|group| (PageRange::new(group[0].0, group.len() as u32), &group[0].1))
 }
 
-/// Who shares a page, as whoever keeps it knows.
+/// The sharing state of a page, as known to its home or owner.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Sharing {
-    /// The program there may store without anybody's notice.
+    /// Whether the program on the home or owner can write the page without a fault or a write
+    /// notice.
     pub is_exclusive: bool,
-    /// Who may have copies.
+    /// The stations that may have a copy.
     pub copyset: RankSet,
 }

@@ -1,25 +1,25 @@
-//! The pages that a team shares. How they move between its stations, so that a program finds what the
-//! consistency model of its region promises, is a page protocol's: a folder here, and a type in it that is a
-//! [`PageProtocol`].
+//! Coherence protocols for the pages that a team shares. Each consistency model has a submodule
+//! with a type that implements [`PageProtocol`].
 //!
-//! A protocol knows no barrier, lock or recovery line; it is told what they mean for its pages. Regions of
-//! different models stand side by side in a team: an access and a message are those of one protocol, and all
-//! of them hear of each cut.
+//! A protocol does not implement barriers, locks or checkpoints. It is only notified of their
+//! effect on its pages. Regions of different models coexist in a team: each access and each message
+//! belongs to one protocol, and every protocol takes part in every checkpoint.
 //!
-//! | a protocol is told of | which means for `weak` pages | and for `sequential` ones |
+//! | event | `weak` (home-based release consistency) | `sequential` (also total store order) |
 //! |---|---|---|
-//! | an access: `access` | a copy comes from the page's home; the first store to a copy keeps a twin | the owner sends a copy, and before a store the page itself, once all other copies are confirmed gone; in total store order these may linger |
-//! | a message: `handle`, `on_pages_loaded` | homes are given, copies served, changes applied | wishes pass on to the owner; copies are dropped and that is confirmed |
-//! | a release: `release`, until `is_released`; `take_write_notices` | changes are sent home, and must be there; the pages are named | nothing: who may store has the only copy, so others see it at once. In total store order it is released when all have confirmed |
-//! | an acquire: `acquire` | copies of the pages named are dropped | nothing, but that copies stop lingering |
-//! | a barrier, which is both for all: `quiesce`, `arrive`, `can_pass`, `pass` | the same in one round: who wrote what, which pages move to their sole writer | `quiesce`: while a page is on its way, it is nobody's at a cut. Copies that others will need behind the barrier are sent |
-//! | a cut: `begin_checkpoint`, `has_unloaded_pages` | homes close the pages that have changed, so that their next store is noticed | owners do |
+//! | access: `access` | Fetches a copy from the home. The first store to a copy creates a twin. | Fetches a copy from the owner. A store needs ownership and the invalidation of all other copies, which total store order may delay. |
+//! | message: `handle`, `on_pages_loaded` | Assigns homes, serves copies and applies diffs. | Forwards requests to the owner. Invalidates copies and acknowledges that. |
+//! | release: `release`, `is_released`, `take_write_notices` | Flushes diffs to the homes, waits for acknowledgments and issues write notices. | Nothing, because a writer has the only copy. Total store order waits for all invalidation acknowledgments. |
+//! | acquire: `acquire` | Invalidates the copies named in the write notices. | Applies delayed invalidations. |
+//! | barrier: `quiesce`, `arrive`, `can_pass`, `pass` | Release and acquire in one exchange. Homes migrate to sole writers. | Waits until no page is in transit, so that each has an owner at a checkpoint. Pushes copies needed after the barrier. |
+//! | checkpoint: `begin_checkpoint`, `has_unloaded_pages` | Homes write-protect their dirty pages to detect the next store. | Owners do the same. |
 //!
-//! Where all stations are on one host, none of this is needed: their pages are [`host_shared`].
+//! If all stations run on one host, they need none of this and can use [`host_shared`] pages
+//! instead.
 //!
-//! A protocol that is told of releases and acquires is a [`ReleaseProtocol`] as well. What all share is in the
-//! [`Context`]: the way to other stations, the time, and the [cuts](super::cuts), which copy a
-//! page before it changes if it has yet to be handed over.
+//! A protocol that reacts to releases and acquires also implements [`ReleaseProtocol`]. The
+//! [`Context`] holds what all protocols share: the send queue, the time, and the [checkpoint
+//! state](super::checkpoint), which copies a page before it changes if its upload is pending.
 
 mod copyset;
 mod host_shared;
@@ -48,27 +48,28 @@ pub(super) use sequential::{Sequential, SequentialPages};
 pub use view::{Access, View};
 pub(super) use weak::{Weak, WeakPages, WriteNotices};
 
-/// Wishes and bounds of a station.
+/// Tuning parameters of a station's page protocols.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Most pages asked for ahead when misses are sequential.
+    /// Maximum number of pages prefetched for sequential misses. Default: 256.
     pub read_ahead: u32,
-    /// While so many are under way, nothing more is asked for ahead of need.
+    /// Number of requested pages in flight at which prefetching pauses. Default: 512.
     pub max_in_flight: u32,
-    /// Changes are sent in messages of about so many bytes, so that the home applies one while the
-    /// next is made.
+    /// Approximate size of one diff message, so that the home applies a batch while the next is
+    /// being built. Default: 128 KiB.
     pub diff_batch_bytes: usize,
-    /// Most times that a copy comes by itself when it is out of date, after it was asked for.
+    /// Maximum number of update pushes of a page that follow one fetch. Default: 64.
     pub max_pushes: u8,
-    /// A sequential page that a worker has waited for is not taken away before that worker is awake, for others may
-    /// have the processors; but it stays at most so long.
+    /// Maximum time for which a sequential page is retained for a waiting worker that has not been
+    /// scheduled yet. Default: 10 ms.
     pub wake_up_timeout: Span,
-    /// A sequential page that a worker has lost again and again stays so long once another one has come that it waited for:
-    /// it may need both.
+    /// Time for which a repeatedly lost sequential page is retained after another awaited page
+    /// arrives, because the worker may need both. Default: 200 µs.
     pub page_hold_time: Span,
-    /// A station that works with many locks keeps those that others want, and sequential pages, for so long at most.
+    /// Maximum time for which a lock-intensive station defers remote requests for locks and
+    /// sequential pages. Default: 128 ms.
     pub max_hold_window: Span,
-    /// In total store order, the program sees another one's store after so long at the latest.
+    /// Maximum time until a remote store becomes visible under total store order. Default: 1 ms.
     pub invalidation_delay: Span,
 }
 
@@ -87,97 +88,101 @@ impl Default for Settings {
     }
 }
 
-/// A run of pages under one consistency model.
+/// A range of pages with one consistency model.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Region {
-    /// Its pages.
+    /// The pages of the region.
     pub range: PageRange,
-    /// What is seen of what others store.
+    /// Determines when the stores of other stations become visible.
     pub consistency: Consistency,
-    /// What one fault fetches or opens: this many pages, a power of two, counted from the region's
-    /// first.
+    /// Number of pages that one fault fetches or unprotects. Must be a power of two. Blocks are
+    /// aligned to the start of the region.
     pub block_pages: u32,
-    /// Where its pages are kept.
+    /// The initial distribution of the pages over the stations.
     pub placement: Placement,
 }
 
-/// Where the pages of a region are kept at first. One that only one station writes moves there.
+/// The initial home or owner of a region's pages. A page that only one station writes later
+/// migrates to that station.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Placement {
-    /// By the station whose worker touches them first.
+    /// Each page is placed on the station that accesses it first.
     #[default]
     FirstTouch,
-    /// In blocks of equal size, the first by the first station.
+    /// The region is divided into equal contiguous chunks, one per station in rank order.
     Block,
-    /// So many pages by each station in turn.
+    /// Chunks of this many pages are assigned round-robin.
     Cyclic(u32),
 }
 
-/// The protocol of one consistency model at one station; see the module's text.
+/// The coherence protocol of one consistency model on one station.
 pub(super) trait PageProtocol {
-    /// What stations say to each other in it.
+    /// The messages that stations exchange in this protocol.
     type Message;
 
-    /// Whether what a message says of pages can be so at all: that they are of this protocol, ranks those of
-    /// the team, and lists as long as they must be. Decoding cannot tell; all else is checked where it is
-    /// used.
+    /// Checks what decoding cannot: that the pages in `message` belong to this protocol, that its
+    /// ranks are in the team, and that its lists have the right length. Everything else is checked
+    /// where it is used.
     fn is_valid(&self, message: &ToPeer) -> bool;
 
-    /// The program wants to load or store; returns whether it can now. Else it asks again when a message was
-    /// taken.
+    /// Handles a page fault and returns whether the access can proceed. If not, the caller retries
+    /// after a message has been handled.
     fn access(&mut self, page: PageNumber, access: Access) -> Result<bool, Error>;
 
-    /// Takes a message of the interval that has begun here.
+    /// Handles a message of the current interval.
     fn handle(&mut self, from: Rank, message: Self::Message) -> Result<(), Error>;
 
-    /// Pages have come of the recovery line that the team goes on from.
+    /// Installs pages loaded from the checkpoint that the team resumed from.
     fn on_pages_loaded(&mut self, pages: &Pages) -> Result<(), Error>;
 
-    /// All workers wait at a barrier: asks for nothing more, and returns whether nothing is under way.
+    /// Called when all local workers wait at a barrier. Stops prefetching, and returns whether no
+    /// requests are in flight.
     fn quiesce(&mut self) -> bool;
 
-    /// The barrier is a cut. Returns which pages are this station's to hand over, of the `dirty` ones or of
-    /// all; from now on the [cuts](super::cuts::CheckpointState) hear before one of them changes.
+    /// Returns this station's checkpoint shard: the pages that it is responsible for among `dirty`,
+    /// or all of them if `dirty` is `None`. From now on, the [checkpoint
+    /// state](super::checkpoint::CheckpointState) is notified before one of them changes.
     fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> PageSet;
 
-    /// Whether the recovery line that the team went on from may have bytes that nobody else has, as far as
-    /// this station would know.
+    /// Returns whether this station is responsible for pages that may exist only in the checkpoint
+    /// that the team resumed from.
     fn has_unloaded_pages(&self) -> bool;
 }
 
-/// A protocol in which what a program has stored is seen only once it was released, and then acquired.
+/// A protocol in which stores become visible only after a release and a subsequent acquire.
 pub(super) trait ReleaseProtocol: PageProtocol {
-    /// What a station says of its pages when it comes to a barrier,
+    /// The protocol's data in a station's barrier arrival message.
     type Arrival;
-    /// and hears when that opens.
+    /// The protocol's data in the coordinator's barrier release message.
     type Release;
 
-    /// What the program has stored shall be seen by whoever gets a lock, or sees a flag, next.
+    /// Starts to make the program's stores visible to the next station that acquires a lock or
+    /// observes a flag.
     fn release(&mut self);
 
-    /// Whether whoever acquires now sees all that was released.
+    /// Returns whether an acquire would now observe all released stores.
     fn is_released(&self) -> bool;
 
-    /// The pages of which copies elsewhere are out of date by what was released since this was last asked.
+    /// Returns the pages whose remote copies were made stale by releases since the previous call.
     fn take_write_notices(&mut self) -> Vec<PageRange>;
 
-    /// A worker gets a lock, or sees a flag: others have written these pages before.
+    /// Applies the write notices that arrived with a lock grant or a flag.
     fn acquire(&mut self, written: &[PageRange]);
 
-    /// The station comes to the barrier: a release, and what the coordinator is to hear of it.
+    /// Performs the release for a barrier arrival, and returns the data for the coordinator.
     fn arrive(&mut self) -> Self::Arrival;
 
-    /// Whether all has come that others released at the barrier.
+    /// Returns whether everything that other stations released at the barrier has arrived.
     fn can_pass(&self, release: &Self::Release) -> bool;
 
-    /// The barrier opens: an acquire.
+    /// Performs the acquire when the barrier opens.
     fn pass(&mut self, release: &Self::Release) -> Result<(), Error>;
 
-    /// The interval behind that barrier has begun.
+    /// Called when the interval after the barrier has started.
     fn begin_interval(&mut self, release: &Self::Release) -> Result<(), Error>;
 }
 
-/// What a driver asks of pages.
+/// Page operations for the driver.
 impl<V: View> Peer<V> {
     pub(super) fn weak(&mut self) -> Weak<'_, V> {
         Weak {
@@ -193,24 +198,24 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// The pages of this team, if all its stations have them in the same memory.
+    /// Returns the host-shared page protocol, if it is enabled.
     pub(super) fn host_shared(&mut self) -> Option<HostShared<'_, V>> {
         let pages = self.host_shared.as_mut()?;
         let context = &mut self.context;
         Some(HostShared { pages, context })
     }
 
-    /// All stations have the same memory, and tell each other of its pages by this table: to be said by all of them, before any
-    /// region is added. All of these are in total store order then, whatever less they ask for; there must be no
-    /// [sequential](Consistency::Sequential) one.
+    /// Enables host-shared memory, coordinated through `table`. Every station must call this before
+    /// adding a region. All regions then provide total store order, even weak ones.
+    /// [Sequential](Consistency::Sequential) regions are not supported.
     pub fn share_host_memory(&mut self, table: Arc<dyn PageTable>) {
         let Context { rank, size, .. } = self.context;
         let settings = self.weak.settings().clone();
         self.host_shared = Some(HostSharedPages::new(rank, size, settings, table));
     }
 
-    /// Adds a region, as all stations do in the same interval; returns whether it has pages, none in common
-    /// with others, and a consistency that is a protocol's.
+    /// Adds a region. All stations must add it in the same interval. Returns `false` if the region
+    /// is empty, overlaps another one, or has an unsupported consistency model.
     #[must_use]
     pub fn add_region(&mut self, region: Region) -> bool {
         if let Some(host_shared) = &mut self.host_shared {
@@ -241,8 +246,8 @@ impl<V: View> Peer<V> {
         self.sequential.contains(page)
     }
 
-    /// The program wants to load or store; returns whether it can now. Else it asks again when a message was
-    /// [handled](Self::handle).
+    /// Handles a page fault and returns whether the access can proceed. If not, retry after a
+    /// message has been [handled](Self::handle).
     pub fn access(&mut self, page: PageNumber, access: Access) -> Result<bool, Error> {
         if let Some(mut host_shared) = self.host_shared() {
             return host_shared.access(page, access);
@@ -253,7 +258,7 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// As [`access`](Self::access), to all pages of a run, which are of one region.
+    /// Like [`access`](Self::access), for a range of pages within one region.
     pub fn access_range(&mut self, range: PageRange, access: Access) -> Result<bool, Error> {
         if let Some(mut host_shared) = self.host_shared() {
             return host_shared.access_range(range, access);
@@ -264,9 +269,9 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// Asks for those pages of a run that are not here, which will be needed in this interval: for as many
-    /// at once as [`Settings::max_in_flight`] allows, and for other weak ones as these come. Of very many such wishes,
-    /// the last ones are forgotten.
+    /// Prefetches the missing pages of `range` for use in this interval, up to
+    /// [`Settings::max_in_flight`] at a time. The remaining weak pages are requested as replies
+    /// arrive. The hint is dropped if too many are queued.
     pub fn prefetch(&mut self, range: PageRange) {
         if self.host_shared.is_some() {
             return;
@@ -277,8 +282,7 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// Pages of the recovery line have come, which this station has asked for by
-    /// [`Command::Load`](super::Command::Load).
+    /// Installs checkpoint pages that were requested with [`Command::Load`](super::Command::Load).
     pub fn on_pages_loaded(&mut self, pages: &Pages) -> Result<(), Error> {
         if let Some(mut host_shared) = self.host_shared() {
             host_shared.on_pages_loaded(pages);
@@ -290,8 +294,8 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// It is this late: to be said before anything else is, if [the time matters](Self::needs_clock). Does what was put
-    /// off until now.
+    /// Advances the clock and performs deferred work that has become due. If
+    /// [`needs_clock`](Self::needs_clock) is true, call this before any other operation.
     pub fn tick(&mut self, now: Time) -> Result<(), Error> {
         self.context.now = now;
         if let Some(host_shared) = &mut self.host_shared {
@@ -304,7 +308,7 @@ impl<V: View> Peer<V> {
         self.drain_loopback()
     }
 
-    /// When [`tick`](Self::tick) has something to do.
+    /// Returns the next time at which [`tick`](Self::tick) has work to do.
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         let host_shared = self
@@ -317,45 +321,47 @@ impl<V: View> Peer<V> {
             .min(host_shared)
     }
 
-    /// Whether the time matters.
+    /// Returns whether the protocol currently depends on the time.
     #[must_use]
     pub fn needs_clock(&self) -> bool {
         self.host_shared.is_some() || !self.sequential.is_empty() || self.sync.has_locks()
     }
 
-    /// Sends home what the program has stored to pages of a run, for whoever refreshes them; it is
-    /// there when [`is_flushed`](Self::is_flushed) says so. Of sequential pages all is there at any time.
+    /// Flushes the program's stores in `range` to the pages' homes, for stations that refresh the
+    /// range. [`is_flushed`](Self::is_flushed) reports completion. Sequential pages need no flush.
     pub fn flush_range(&mut self, range: PageRange) {
         self.weak().flush_range(range);
     }
 
-    /// Whether all that was sent home is in its pages.
+    /// Returns whether all flushed diffs and all invalidations have been acknowledged.
     #[must_use]
     pub fn is_flushed(&mut self) -> bool {
         self.weak().is_released() && self.sequential().all_invalidations_acked()
     }
 
-    /// Drops the copies of a run's pages that may be out of date, so that the next load fetches what is at their homes.
+    /// Invalidates the possibly stale copies in `range`, so that the next load fetches the current
+    /// contents.
     pub fn refresh_range(&mut self, range: PageRange) {
         self.weak().invalidate(&[range]);
         self.sequential().apply_invalidations();
     }
 
-    /// Pages that have come from others so far.
+    /// Returns the number of pages received from other stations so far.
     #[must_use]
     pub fn pages_fetched(&self) -> u64 {
         self.weak.fetched.0 + self.sequential.fetched.0
     }
 
-    /// How many pages of each region this station was told of so far, at barriers, with locks and flags, because
-    /// others had written to them, or because others wanted to.
+    /// Returns, for each region, the number of pages for which this station has received write
+    /// notices or invalidations.
     pub fn invalidation_counts(&self) -> impl Iterator<Item = (PageRange, u64)> {
         self.weak
             .invalidation_counts()
             .chain(self.sequential.invalidation_counts())
     }
 
-    /// Who shares a page that this station keeps, if it does. For oracles.
+    /// Returns the sharing state of a page if this station is its home or owner. Intended for test
+    /// oracles.
     #[must_use]
     pub fn sharing(&self, page: PageNumber) -> Option<Sharing> {
         self.weak

@@ -1,56 +1,61 @@
-//! Pages that are missed in an order that can be foretold, though they do not lie side by side.
+//! Markov and stride prefetching, for misses that are predictable but not consecutive.
 //!
-//! 1. In the same order again and again, as a program does in each of its steps that goes through a tree: what followed a
-//!    page last time is asked for with it. After Joseph and Grunwald, "Prefetching using Markov predictors", ISCA 1997,
-//!    with one successor for each page.
-//! 2. At equal distances, as in a column of an array, or in every other block of a row. After Chen and Baer, "Effective
-//!    hardware-based data prefetching for high-performance processors", IEEE Transactions on Computers 44(5), 1995, but
-//!    by the last pages in place of the instruction, which is not known here.
+//! 1. Repeated sequences, such as a tree traversal in every iteration: a miss prefetches the pages
+//!    that followed it last time. See Joseph and Grunwald, "Prefetching using Markov predictors",
+//!    ISCA 1997. This implementation keeps one successor per page.
+//! 2. Constant strides, such as a column of an array or every other block of a row. See Chen and
+//!    Baer, "Effective hardware-based data prefetching for high-performance processors", IEEE
+//!    Transactions on Computers 44(5), 1995. The faulting instruction is unknown here, so strides
+//!    are detected among the most recent pages.
 
 use std::fmt;
 
 use plurix_wire::PageNumber;
 use rustc_hash::FxHashMap;
 
-/// Most pages that are asked for with one.
+/// Maximum number of pages prefetched per miss.
 const MAX_PREFETCH: u32 = 64;
-/// Most of them at equal distances: nobody knows where a row ends.
+/// Maximum number of pages prefetched by stride. It is lower because the end of a row is unknown.
 const MAX_STRIDE_PREFETCH: u32 = 32;
-/// Distances are looked for among so many pages: other ways may cross this one.
+/// Number of recent pages searched for a stride, since other access patterns may be interleaved
+/// with it.
 const HISTORY_LEN: usize = 8;
-/// So many distances are remembered: a program that goes through rows may go through columns as well.
+/// Number of strides remembered, since a program may traverse both rows and columns.
 const TRACKED_STRIDES: usize = 4;
 
-/// One station's way through its misses. It prints nothing, as [`SequentialPrefetcher`](super::streams::SequentialPrefetcher) do not.
+/// Predicts a station's next misses from its earlier ones. The `Debug` output is empty so that the
+/// model checker ignores this state.
 #[derive(Clone, Default)]
 pub(super) struct MarkovPrefetcher {
-    /// What was missed behind each page, and whether it was something else the last time.
+    /// The miss that followed each page, and whether that prediction was wrong last time.
     successors: FxHashMap<PageNumber, (PageNumber, bool)>,
-    /// The last one that was missed, or asked for because of that.
+    /// The most recently missed or prefetched page.
     last: Option<PageNumber>,
-    /// How many were asked for with it.
+    /// The current prefetch depth.
     count: u32,
-    /// The last ones on the way, missed or asked for: a ring.
+    /// Ring buffer of recently missed or prefetched pages.
     recent: [Option<PageNumber>; HISTORY_LEN],
     oldest: usize,
-    /// The last distances, and how many pages were asked for at each.
+    /// The most recent strides, each with its prefetch depth.
     strides: [(u32, u32); TRACKED_STRIDES],
 }
 
-/// What is known of a page that is missed.
+/// A page miss, as input to the prefetcher.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Miss {
     pub(super) page: PageNumber,
-    /// Most pages to ask for with it.
+    /// Maximum number of pages to prefetch.
     pub(super) max_pages: u32,
-    /// It is no part of a walk from page to page, for which others care.
+    /// Whether the miss is outside all streams of the sequential prefetcher.
     pub(super) is_isolated: bool,
 }
 
 impl MarkovPrefetcher {
-    /// A page is missed; returns those to ask for with it: more each time that the way is as foretold, and none if it was
-    /// another one, or if no more than one page shall be asked for at a time. Distances count only where `strides` says so
-    /// of the page before.
+    /// Records a miss and returns the pages to prefetch. The depth doubles after each correct
+    /// prediction and resets after a wrong one. Nothing is prefetched if `miss.max_pages` is at
+    /// most one.
+    ///
+    /// A stride is used only if `allows_stride` accepts the page one stride before the miss.
     pub(super) fn predict(
         &mut self,
         miss: Miss,
@@ -104,7 +109,8 @@ impl MarkovPrefetcher {
         ahead
     }
 
-    /// The distance at which the last pages came, if this one continues them; it wraps around where they descend.
+    /// Returns the stride if `page` and two recent pages are equally spaced. Negative strides wrap
+    /// around.
     fn detect_stride(&self, page: PageNumber) -> Option<u32> {
         let newest_first = (1..=HISTORY_LEN)
             .map(|age| self.recent[(self.oldest + HISTORY_LEN - age) % HISTORY_LEN]);
@@ -115,12 +121,12 @@ impl MarkovPrefetcher {
         })
     }
 
-    /// How many pages to ask for at a distance: more each time that it is the same.
+    /// Returns the prefetch depth for `stride`, which doubles each time the stride recurs.
     fn grow_stride_window(&mut self, stride: u32) -> u32 {
         let index = self.strides.iter().position(|(known, _)| *known == stride);
         let count = index.map_or(1, |index| self.strides[index].1);
         let count = (2 * count).min(MAX_STRIDE_PREFETCH);
-        // The newest first.
+        // Move the stride to the front.
         self.strides[..=index.unwrap_or(TRACKED_STRIDES - 1)].rotate_right(1);
         self.strides[0] = (stride, count);
         count
@@ -131,12 +137,13 @@ impl MarkovPrefetcher {
         self.oldest = (self.oldest + 1) % HISTORY_LEN;
     }
 
-    /// A way ends at a barrier: what is missed next begins another one.
+    /// Ends the current miss sequence at a barrier.
     pub(super) fn end_sequence(&mut self) {
         self.last = None;
     }
 
-    /// Whether `page` was behind `last` before as well. What is otherwise once is not learned yet.
+    /// Returns whether `page` is the predicted successor of `last`. The prediction is replaced
+    /// after two consecutive mispredictions.
     fn update_successor(&mut self, last: PageNumber, page: PageNumber) -> bool {
         let Some((next, was_mispredicted)) = self.successors.get_mut(&last) else {
             self.successors.insert(last, (page, false));
@@ -161,7 +168,7 @@ impl fmt::Debug for MarkovPrefetcher {
 mod tests {
     use super::*;
 
-    /// How many pages of a way are missed.
+    /// Returns the number of misses when the pages of `sequence` are accessed.
     fn misses(prefetcher: &mut MarkovPrefetcher, sequence: &[u32]) -> u32 {
         let (mut misses, mut cached) = (0, Vec::new());
         for page in sequence.iter().copied().map(PageNumber) {
@@ -173,7 +180,7 @@ mod tests {
         misses
     }
 
-    /// Pages of which no three lie at equal distances one after the other.
+    /// Generates page numbers in which no three consecutive ones are equally spaced.
     fn scattered(at: u32) -> u32 {
         at * at * 13 % 10_007
     }
@@ -192,7 +199,7 @@ mod tests {
         assert!(misses(&mut MarkovPrefetcher::default(), &row) < 12);
         let back: Vec<u32> = row.iter().rev().copied().collect();
         assert!(misses(&mut MarkovPrefetcher::default(), &back) < 12);
-        // A column, and something else with each of its pages.
+        // A column scan interleaved with unrelated accesses.
         let crossed = (0..100).flat_map(|at| [5000 + 128 * at, scattered(at)]);
         let crossed: Vec<u32> = crossed.collect();
         assert!(misses(&mut MarkovPrefetcher::default(), &crossed) < 130);

@@ -1,40 +1,44 @@
-//! Which misses continue earlier ones, so that more is asked for at once: by each worker, in each
-//! array that it walks through.
+//! Sequential prefetcher. Detects streams of misses on consecutive pages, such as a worker scanning
+//! an array, and grows the request size for each stream.
 
 use std::fmt;
 
 use plurix_wire::PageNumber;
 use plurix_wire::message::PageRange;
 
-/// So many walks are told apart.
+/// Number of streams tracked concurrently.
 const MAX_STREAMS: usize = 16;
 
-/// Whoever has stored to about so many pages one after the other will go on.
+/// Window size from which a stream of stores is expected to continue.
 pub(super) const MIN_STREAM_PAGES: u32 = 4;
 
-/// Where some walks have come to. That prints nothing: where nothing is read ahead, as in models, which compare stations
-/// by what they print, it makes no difference.
+/// The positions of the most recent streams.
+///
+/// The `Debug` output is empty because the model checker compares stations by that output, and it
+/// runs with prefetching disabled.
 #[derive(Clone, Default)]
 pub(super) struct SequentialPrefetcher {
     streams: [Stream; MAX_STREAMS],
-    /// The next to be forgotten.
+    /// Index of the stream to replace next.
     oldest: usize,
 }
 
 #[derive(Clone, Copy, Default)]
 struct Stream {
-    /// The page behind the last one asked for.
+    /// The page after the last requested one.
     next: PageNumber,
-    /// How many were asked for last.
+    /// Number of pages in the last request.
     count: u32,
-    /// It has gone on from one page to the next, and to the next.
+    /// Whether the stream has been continued at least once.
     is_confirmed: bool,
 }
 
 impl SequentialPrefetcher {
-    /// How many pages to ask for from `page` on: one, or twice as many as last time if this is where
-    /// that ended. Two pages side by side are no walk yet: whoever goes through every other block of a row may find
-    /// the first one of the next row beside the last one of this.
+    /// Returns the number of pages to request from `page` on: twice the previous request if `page`
+    /// continues a confirmed stream, otherwise one.
+    ///
+    /// Two adjacent misses are not enough to prefetch, because a scan of every other block may end
+    /// one row next to where it starts the following row.
     pub(super) fn window(&self, page: PageNumber, max_pages: u32) -> u32 {
         let stream = self.streams.iter().find(|stream| stream.continues(page));
         stream
@@ -43,7 +47,7 @@ impl SequentialPrefetcher {
             .max(1)
     }
 
-    /// These pages have been asked for.
+    /// Records that `range` was requested.
     pub(super) fn record_request(&mut self, range: PageRange) {
         let continued = self.streams.iter().position(|s| s.continues(range.first));
         let at = continued.unwrap_or(self.oldest);

@@ -1,4 +1,4 @@
-//! The regions of one consistency model, and a table with what its protocol knows of each page.
+//! The regions of one consistency model, with a table of per-page protocol state.
 
 use plurix_wire::message::PageRange;
 use plurix_wire::{PageNumber, Rank};
@@ -7,20 +7,21 @@ use super::stat_counter::StatCounter;
 use super::{Placement, Region};
 use crate::page_set::PageSet;
 
-/// Pages of a first-touch region are managed by one rank in runs of this many, so that what is asked for a
-/// run mostly goes to one manager.
+/// Number of consecutive pages of a first-touch region that have the same manager, so that a
+/// request for a range usually involves only one manager.
 const MANAGER_CHUNK_PAGES: u32 = 256;
-/// To close so many pages that are closed already costs less than to begin anew behind them.
+/// Maximum gap that is bridged when protection changes are coalesced. Reapplying the protection of
+/// this many pages is cheaper than a separate call.
 const MAX_GAP_PAGES: u32 = 64;
 
-/// `E` is what is known of one page.
+/// A set of disjoint regions with an entry of type `E` for each page.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Regions<E> {
     pub(super) rank: Rank,
     pub(super) size: u16,
-    /// Ascending by page.
+    /// Sorted by first page.
     regions: Vec<(Region, Vec<E>)>,
-    /// Of each of them, how many pages this station was told of because others have changed them, or want to.
+    /// For each region, the number of pages for which write notices or invalidations were received.
     invalidations: Vec<StatCounter>,
 }
 
@@ -38,8 +39,8 @@ impl<E: Copy> Regions<E> {
         self.regions.is_empty()
     }
 
-    /// Adds a region that [is apart](Self::is_disjoint) from the others. Of each page `new_entry` is told where the
-    /// placement has it, if that says so, and who manages it.
+    /// Adds a region, which must be [disjoint](Self::is_disjoint) from the others. `new_entry`
+    /// receives each page's initial rank, if the placement determines one, and its manager.
     pub(super) fn add(&mut self, region: Region, new_entry: impl Fn(Option<Rank>, Rank) -> E) {
         let entry = |at| new_entry(self.initial_rank(&region, at), self.manager_at(at));
         let entries = (0..region.range.count).map(entry).collect();
@@ -50,20 +51,20 @@ impl<E: Copy> Regions<E> {
         self.invalidations.insert(index, StatCounter::default());
     }
 
-    /// Others have changed these pages, or want to.
+    /// Counts a write notice or an invalidation for `range`.
     pub(super) fn count_invalidations(&mut self, range: PageRange) {
         if let Some((region, _)) = self.index(range.first) {
             self.invalidations[region].add(range.count);
         }
     }
 
-    /// Of how many pages of each region this station was [told](Self::count_invalidations).
+    /// Returns each region with its [invalidation count](Self::count_invalidations).
     pub(super) fn invalidation_counts(&self) -> impl Iterator<Item = (PageRange, u64)> {
         let regions = self.regions.iter().map(|(region, _)| region.range);
         regions.zip(self.invalidations.iter().map(|count| count.0))
     }
 
-    /// Whether a region has pages, and none in common with these.
+    /// Returns whether `region` is non-empty, well formed, and overlaps no existing region.
     pub(super) fn is_disjoint(&self, region: &Region) -> bool {
         let end = |region: &Region| u64::from(region.range.first.0) + u64::from(region.range.count);
         let overlaps = |other: &Region| {
@@ -76,7 +77,8 @@ impl<E: Copy> Regions<E> {
             && !self.regions.iter().any(|(other, _)| overlaps(other))
     }
 
-    /// Where page `at` of a region is kept at first, unless that is decided by who touches it.
+    /// Returns the initial home or owner of page `at` of a region, or `None` for first-touch
+    /// placement.
     fn initial_rank(&self, region: &Region, at: u32) -> Option<Rank> {
         let size = u64::from(self.size);
         let rank = match region.placement {
@@ -91,7 +93,7 @@ impl<E: Copy> Regions<E> {
         Rank((at / MANAGER_CHUNK_PAGES % u32::from(self.size)) as u16)
     }
 
-    /// Whether all pages of a run belong to these, to one region or to several side by side.
+    /// Returns whether `range` is non-empty and covered by one region or by several adjacent ones.
     pub(super) fn contains(&self, range: PageRange) -> bool {
         let (mut page, end) = (
             u64::from(range.first.0),
@@ -107,7 +109,7 @@ impl<E: Copy> Regions<E> {
         range.count > 0
     }
 
-    /// The region that a page belongs to.
+    /// Returns the region that contains `page`.
     pub(super) fn region(&self, page: PageNumber) -> Option<&Region> {
         self.index(page).map(|(region, _)| &self.regions[region].0)
     }
@@ -122,20 +124,20 @@ impl<E: Copy> Regions<E> {
         Some(&mut self.regions[region].1[at])
     }
 
-    /// All pages of all regions, ascending.
+    /// Iterates over the pages of all regions in ascending order.
     pub(super) fn entries(&self) -> impl Iterator<Item = (PageNumber, E)> {
         let regions = self.regions.iter();
         regions.flat_map(|(region, entries)| region.range.pages().zip(entries.iter().copied()))
     }
 
-    /// Who knows first where a page of a first-touch region is.
+    /// Returns the station that assigns the home of a first-touch page.
     pub(super) fn manager(&self, page: PageNumber) -> Option<Rank> {
         let region = self.region(page)?;
         Some(self.manager_at(page.0 - region.range.first.0))
     }
 
-    /// Pages `first..` of its region, at most `max_pages` of them, as far as `predicate` is true of each and
-    /// they have the same manager. The first one is taken for granted.
+    /// Returns the longest range of up to `max_pages` from `first` whose pages satisfy `predicate`
+    /// and have the same region and manager. `first` is always included.
     pub(super) fn range_while(
         &self,
         first: PageNumber,
@@ -153,12 +155,13 @@ impl<E: Copy> Regions<E> {
         PageRange::new(first, count)
     }
 
-    /// The unit that a page belongs to.
+    /// Returns the block that contains `page`.
     pub(super) fn block(&self, page: PageNumber) -> PageRange {
         self.aligned_block(page, 1)
     }
 
-    /// The unit that a page belongs to, or a larger one of `min_pages` pages, a power of two.
+    /// Returns the block that contains `page`, enlarged to at least `min_pages`, which must be a
+    /// power of two.
     pub(super) fn aligned_block(&self, page: PageNumber, min_pages: u32) -> PageRange {
         let Some(region) = self.region(page) else {
             return page.into();
@@ -170,7 +173,8 @@ impl<E: Copy> Regions<E> {
         PageRange::new(first, size.min(region.range.count - begin))
     }
 
-    /// This station's part of a cut: the `dirty` pages, or all, of which it has the bytes.
+    /// Returns this station's checkpoint shard: the resident pages among `dirty`, or all resident
+    /// pages if `dirty` is `None`.
     pub(super) fn checkpoint_shard(
         &self,
         dirty: Option<&PageSet>,
@@ -188,8 +192,8 @@ impl<E: Copy> Regions<E> {
         }
     }
 
-    /// Runs of these pages, which ascend and are to be opened or closed, and of what lies between them if that
-    /// is short and `has_target_access` already: so the memory has fewer runs to change.
+    /// Coalesces ascending pages into ranges for a protection change. Short gaps whose pages
+    /// already have the target access are included, which saves calls.
     pub(super) fn coalesce(
         &self,
         pages: Vec<PageNumber>,
@@ -237,7 +241,7 @@ mod tests {
         }
     }
 
-    /// Places and managers of a region's pages, in a team of three.
+    /// Returns the initial rank and the manager of each page of a region in a team of three.
     fn placements(placement: Placement, count: u32) -> Vec<(Option<u16>, u16)> {
         let mut regions = Regions::new(Rank(1), 3);
         regions.add(region(10, count, placement), |rank, manager| {

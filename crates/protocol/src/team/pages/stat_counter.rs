@@ -1,9 +1,9 @@
-//! What is counted for whoever watches, and makes no difference to the protocol.
+//! A statistics counter that does not affect the protocol.
 
 use std::fmt;
 
-/// A count that prints nothing: models compare stations by what they print, and two are the same if they do the same
-/// from now on, whatever they did before.
+/// A counter with empty `Debug` output. The model checker compares stations by that output, and
+/// states that differ only in statistics must compare equal.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub(super) struct StatCounter(pub(super) u64);
 

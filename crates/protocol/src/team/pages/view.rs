@@ -1,48 +1,49 @@
-//! What page protocols ask of a station's memory.
+//! The interface between the page protocols and a station's memory.
 
 use bytes::{Bytes, BytesMut};
 use plurix_wire::diff::{DiffsBuilder, PageDiff};
 use plurix_wire::message::PageRange;
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 
-/// What the program may do with a page without the protocol.
+/// The accesses that the program can make to a page without a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 #[repr(u8)]
 pub enum Access {
-    /// Nothing.
+    /// No access.
     #[default]
     None,
-    /// Load.
+    /// Loads only.
     Read,
-    /// Load and store.
+    /// Loads and stores.
     Write,
 }
 
-/// A station's memory of the team's pages. The program may load and store all the time, as far as each
-/// page's [`Access`] lets it; what is done here is done beneath it.
+/// A station's memory for the team's pages. The program may load and store concurrently with these
+/// methods, as far as each page's [`Access`] permits. The methods themselves bypass that
+/// protection.
 pub trait View {
-    /// Changes what the program may do with the pages of a run, all of which were
-    /// [filled](Self::fill).
+    /// Sets the program's access to `range`. All of its pages must have been [filled](Self::fill).
     fn set_access(&mut self, range: PageRange, access: Access);
 
-    /// Changes what the program may do with pages, which ascend.
+    /// Sets the program's access to `pages`, which must be ascending.
     fn set_access_each(&mut self, pages: impl IntoIterator<Item = PageNumber>, access: Access) {
         for range in PageRange::coalesce(pages) {
             self.set_access(range, access);
         }
     }
 
-    /// Opens pages that nobody has ever stored to: they are zeros. Where [stations have the same memory](super::PageTable), others may be
-    /// storing to them already.
+    /// Makes pages accessible that have never been written and are therefore zero. With
+    /// [host-shared memory](super::PageTable), other stations may already be writing to them.
     fn map_new(&mut self, range: PageRange, access: Access) {
         self.set_access(range, access);
     }
 
-    /// Sets all bytes of a page with [`Access::None`], to zero if there are none.
+    /// Overwrites a page that has [`Access::None`] with `bytes`, or with zeros if `bytes` is
+    /// `None`.
     fn fill(&mut self, page: PageNumber, bytes: Option<&PageBytes>);
 
-    /// Fills pages with [`Access::None`] and opens them, which memory may do at once. `bytes` are those of
-    /// all pages, one after the other; without any they are zero.
+    /// Fills pages that have [`Access::None`] and sets their access, possibly in one operation.
+    /// `bytes` holds the concatenated pages, or is empty for zero pages.
     fn install(&mut self, range: PageRange, bytes: &[u8], access: Access) {
         let (pages, _) = bytes.as_chunks();
         let bytes = pages.iter().map(Some).chain(std::iter::repeat(None));
@@ -52,15 +53,16 @@ pub trait View {
         self.set_access(range, access);
     }
 
-    /// Copies a page. Of bytes that the program is storing, either value may be found.
+    /// Copies a page. Bytes that the program writes concurrently may have the old or the new value.
     fn copy_out(&self, page: PageNumber, into: &mut PageBytes);
 
-    /// Copies all pages of a run, as [`copy_out`](Self::copy_out) does.
+    /// Copies all pages of `range`, like [`copy_out`](Self::copy_out).
     fn copy_range(&self, range: PageRange) -> Bytes {
         let mut bytes = BytesMut::with_capacity(range.count as usize * PAGE_BYTES);
         for page in range.pages() {
             let start = bytes.len();
-            // Page by page: to clear all of it first would take it through the cache twice.
+            // Grow page by page. Zeroing the whole buffer first would pull it through the cache
+            // twice.
             bytes.resize(start + PAGE_BYTES, 0);
             if let Some(into) = bytes[start..].first_chunk_mut() {
                 self.copy_out(page, into);
@@ -69,19 +71,20 @@ pub trait View {
         bytes.freeze()
     }
 
-    /// Keeps the bytes of a page that the program cannot store to.
+    /// Saves a twin of a page. The page must not be writable by the program.
     fn create_twin(&mut self, page: PageNumber);
 
-    /// Appends what has changed since [`create_twin`](Self::create_twin) in a page that the program
-    /// cannot store to, and forgets the twin; returns whether anything has.
+    /// Appends the diff between a page and its [twin](Self::create_twin), and discards the twin.
+    /// Returns whether any byte changed. The page must not be writable by the program.
     fn take_diff(&mut self, page: PageNumber, into: &mut DiffsBuilder) -> bool;
 
-    /// Stores exactly the changed bytes of a page, whatever the program may do with it.
+    /// Applies a diff, writing only the changed bytes, regardless of the page's access.
     fn apply(&mut self, diff: &PageDiff<'_>);
 
-    /// Stores bytes from place `at` of a page on, as the program would: they differ from its twin then. No other byte is touched.
+    /// Writes exactly `bytes` at offset `at` of a page, as the program would. The twin is not
+    /// updated, so the change appears in the next diff.
     fn store(&mut self, page: PageNumber, at: usize, bytes: &[u8]);
 
-    /// Forgets all twins.
+    /// Discards all twins.
     fn drop_twins(&mut self);
 }

@@ -1,4 +1,5 @@
-//! Barriers: a station says when all of its workers have come, and hears when those of all others have.
+//! The station's side of a barrier. It notifies the coordinator when all local workers have
+//! arrived, and is released when all stations have.
 
 use plurix_wire::message::peer::{Arrive, Release, ToCoordinator};
 use plurix_wire::message::team_checkpoint::BarrierKind;
@@ -8,44 +9,47 @@ use super::{DeferredMessage, Determinants, Peer, Synchronizer};
 use crate::team::pages::{PageProtocol as _, ReleaseProtocol as _};
 use crate::team::{COORDINATOR, Command, Error, View};
 
-/// What each rank brought to a barrier.
+/// The data that each rank contributed to a barrier.
 pub type Contributions = Vec<Option<Vec<u8>>>;
 
-/// Where the station stands at the barrier that ends its interval.
+/// The station's progress through the barrier that ends the current interval.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Barrier {
     state: BarrierState,
-    /// It opens when all has come that others released.
+    /// The coordinator's release message, held until all diffs from other stations have arrived.
     release: Option<Release>,
-    /// What was brought to the last one that opened.
+    /// The contributions of the last barrier that opened.
     contributions: Contributions,
 }
 
 #[derive(Debug, Clone, PartialEq, Default)]
 enum BarrierState {
-    /// Its workers compute.
+    /// The local workers are computing.
     #[default]
     Running,
-    /// They are there, and something that was asked for has not come yet; then this is said.
+    /// All local workers have arrived. This message is sent once the outstanding requests complete.
     Draining(Arrive),
-    /// The coordinator has been told.
+    /// The arrival has been sent to the coordinator.
     Arrived,
 }
 
 impl<V: View> Peer<V> {
-    /// All workers of this station have come to the barrier, with something for the others perhaps.
-    /// All stations say of which kind it is, and say the same but for whether it shall be a cut.
-    /// It has opened when [`interval`](Self::interval) has grown.
+    /// Reports that all local workers have reached the barrier, with an optional `contribution` for
+    /// the other stations. All stations must pass the same `kind`, except that they may differ in
+    /// requesting a checkpoint. The barrier has opened when [`interval`](Self::interval) increases.
     ///
     /// # Panics
-    /// If the station is at the barrier already.
+    /// If the station is already at the barrier.
     pub fn arrive(
         &mut self,
         contribution: Option<Vec<u8>>,
         kind: BarrierKind,
     ) -> Result<(), Error> {
         let state = &mut self.sync.barrier.state;
-        assert!(*state == BarrierState::Running, "a station arrives once");
+        assert!(
+            *state == BarrierState::Running,
+            "the station is already at the barrier"
+        );
         *state = BarrierState::Draining(Arrive {
             interval: self.context.interval,
             kind,
@@ -58,8 +62,9 @@ impl<V: View> Peer<V> {
         self.drain_loopback()
     }
 
-    /// Arrives, once nothing that was asked for is under way: so no reply is of another interval than
-    /// its question. Flags that were raised are so at the coordinator before: they belong to the cut.
+    /// Sends the arrival once no requests are in flight, so that every reply is in the same
+    /// interval as its request. Pending flag updates are sent first, because they belong to the
+    /// checkpoint.
     pub(super) fn try_arrive(&mut self) {
         let Synchronizer {
             barrier, deferred, ..
@@ -84,18 +89,18 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// What was brought to the last barrier, by rank.
+    /// Returns the contributions of the last barrier, indexed by rank.
     #[must_use]
     pub fn contributions(&self) -> &Contributions {
         &self.sync.barrier.contributions
     }
 
-    /// All have come.
+    /// Handles the coordinator's message that all stations have arrived.
     pub(super) fn on_barrier_release(&mut self, on_barrier_release: Release) -> Result<(), Error> {
         let barrier = &mut self.sync.barrier;
         let is_expected = barrier.state == BarrierState::Arrived && barrier.release.is_none();
         if !is_expected || on_barrier_release.interval != self.context.interval {
-            return Err(Error::Violation(COORDINATOR, "a release out of order"));
+            return Err(Error::Violation(COORDINATOR, "unexpected barrier release"));
         }
         let is_checkpoint = on_barrier_release.checkpoint.is_some();
         barrier.release = Some(on_barrier_release);
@@ -106,13 +111,13 @@ impl<V: View> Peer<V> {
         self.try_pass()
     }
 
-    /// Opens the barrier that this station has opened for the others.
+    /// Opens the barrier on the coordinator's own station, in response to [`Command::OpenBarrier`].
     pub fn open_barrier(&mut self) -> Result<(), Error> {
         self.try_pass()?;
         self.drain_loopback()
     }
 
-    /// Passes the barrier if nothing is under way any more.
+    /// Passes the barrier if it has been released and all expected diffs have arrived.
     pub(super) fn try_pass(&mut self) -> Result<(), Error> {
         let Some(release) = self.sync.barrier.release.take() else {
             return Ok(());

@@ -1,5 +1,5 @@
-//! The first station's part for all: when barriers open, who has which lock, how high flags are, counters, and the order of
-//! receipts.
+//! The coordinator, which runs on rank 0. It releases barriers, grants locks, stores flags and
+//! counters, and orders determinants.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -15,7 +15,7 @@ use rustc_hash::FxHashMap;
 use crate::team::Error;
 use crate::team::pages::WriteNotices;
 
-/// See the module's text.
+/// The team-wide state of barriers, locks, flags, counters and determinants.
 #[derive(Debug, Clone, Default)]
 pub(in crate::team) struct Coordinator {
     interval: Interval,
@@ -23,29 +23,28 @@ pub(in crate::team) struct Coordinator {
     locks: FxHashMap<SyncId, Lock>,
     flags: BTreeMap<SyncId, Flag>,
     counters: BTreeMap<SyncId, u64>,
-    /// What was noted in this interval,
+    /// The determinants of this interval, in their global order.
     determinants: Vec<Determinant>,
-    /// how much of it each rank was told,
+    /// Number of determinants sent to each rank.
     determinants_sent: Vec<usize>,
-    /// and who waits until that is so much.
+    /// Ranks that are waiting for `determinants` to reach the given length.
     determinant_waiters: Vec<(Rank, u32)>,
     write_notices: WriteNotices,
-    /// Cuts so far.
+    /// Number of checkpoint barriers so far.
     checkpoints: u32,
-    /// What was known at the last one.
+    /// The flags and counters as of the last checkpoint barrier.
     checkpoint_state: SyncState,
-    /// What is to be said.
     replies: Vec<(Rank, FromCoordinator)>,
 }
 
-/// Who has a lock and who wants it.
+/// The holder of a lock and the stations waiting for it.
 #[derive(Debug, Clone, Default)]
 struct Lock {
     holder: Option<Rank>,
     queue: VecDeque<Rank>,
 }
 
-/// How high a flag is, and who waits for more.
+/// The value of a flag, and the stations waiting for a higher one.
 #[derive(Debug, Clone, Default)]
 struct Flag {
     value: u64,
@@ -62,7 +61,7 @@ impl Coordinator {
         }
     }
 
-    /// Flags and counters are as they were at a cut of an earlier team.
+    /// Restores the flags and counters from a checkpoint.
     pub(in crate::team) fn restore(&mut self, state: SyncState) {
         let flag = |value| Flag {
             value,
@@ -73,12 +72,12 @@ impl Coordinator {
         self.counters = state.counters;
     }
 
-    /// What was known at the last cut.
+    /// Takes the flags and counters saved at the last checkpoint barrier.
     pub(in crate::team) fn take_checkpoint_state(&mut self) -> SyncState {
         std::mem::take(&mut self.checkpoint_state)
     }
 
-    /// Takes what a station says; returns what is to be said to whom.
+    /// Handles a message from a station, and returns the replies with their destinations.
     pub(in crate::team) fn handle(
         &mut self,
         from: Rank,
@@ -132,11 +131,11 @@ impl Coordinator {
         Ok(std::mem::take(&mut self.replies))
     }
 
-    /// A station has come to the barrier.
+    /// Records a barrier arrival, and releases the barrier after the last one.
     fn on_arrive(&mut self, from: Rank, on_arrive: Arrive) -> Result<(), Error> {
         let slot = &mut self.arrived[usize::from(from.0)];
         if on_arrive.interval != self.interval || slot.is_some() {
-            return Err(Error::Violation(from, "an arrival out of order"));
+            return Err(Error::Violation(from, "unexpected barrier arrival"));
         }
         *slot = Some(on_arrive);
         if self.arrived.iter().all(Option::is_some) || mutant::triggers(Mutant::ReleaseEarly) {
@@ -175,8 +174,9 @@ impl Coordinator {
         self.interval = self.interval.next();
     }
 
-    /// Whether the barrier that all have come to is a cut. Whoever is released first may raise flags
-    /// before this station has been released itself, so what is known is put aside now.
+    /// Starts a checkpoint if the completed barrier is a checkpoint barrier. Flags and counters are
+    /// saved now, because a station that is released early may change them before the coordinator's
+    /// own station is released.
     fn begin_checkpoint(&mut self, arrived: &[Arrive]) -> Option<CheckpointBarrier> {
         let BarrierKind::Checkpoint(base) = arrived.first()?.kind else {
             return None;
@@ -194,11 +194,11 @@ impl Coordinator {
         Some(CheckpointBarrier { ordinal, base })
     }
 
-    /// A station wants a lock.
+    /// Queues a lock request, and grants the lock or revokes it from its holder.
     fn acquire(&mut self, from: Rank, id: SyncId) {
         let lock = self.locks.entry(id).or_default();
         if lock.holder == Some(from) {
-            // It is on its way there with another one.
+            // The lock is already in transit to the requester, in a batch with another one.
             return;
         }
         lock.queue.push_back(from);
@@ -214,7 +214,8 @@ impl Coordinator {
         }
     }
 
-    /// Locks come back. Those that nobody wants go to the one who gets the first of them.
+    /// Grants returned locks to their next waiters. Locks without a waiter go to the station that
+    /// gets the first lock in `ids`.
     fn on_locks_returned(
         &mut self,
         from: Rank,
@@ -224,7 +225,10 @@ impl Coordinator {
         for id in ids {
             let lock = self.locks.entry(*id).or_default();
             if lock.holder.take_if(|holder| *holder == from).is_none() {
-                return Err(Error::Violation(from, "a lock that it does not have"));
+                return Err(Error::Violation(
+                    from,
+                    "return of a lock that the station does not hold",
+                ));
             }
         }
         self.record_write_notices(from, written);
@@ -243,7 +247,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Grants locks to whoever has waited longest for them, or for another one.
+    /// Grants locks to `to`, which is the first waiter of each lock that has any.
     fn grant(&mut self, to: Rank, ids: Vec<SyncId>) {
         let mut revoked = Vec::new();
         for id in &ids {
@@ -266,10 +270,11 @@ impl Coordinator {
         self.replies.extend(revoked);
     }
 
-    /// Notes what a station has written, and others see where it is kept.
+    /// Records write notices from `from`, whose diffs have been applied at the homes.
     fn record_write_notices(&mut self, from: Rank, written: &[PageRange]) {
-        // What it told when it came to the barrier is there as well by now, and was not before: whoever
-        // had dropped a copy then could have fetched the old bytes again.
+        // The diffs for the notices in this station's barrier arrival have now been applied too.
+        // Had those notices been delivered earlier, a station could have invalidated its copy and
+        // fetched the old contents again.
         if let Some(arrive) = &mut self.arrived[usize::from(from.0)] {
             let earlier = std::mem::take(&mut arrive.weak.write_notices);
             self.write_notices.record(from, &earlier);
@@ -283,7 +288,7 @@ impl Coordinator {
         self.notify_determinant_waiters();
     }
 
-    /// Tells those who wait for receipts, if there are as many as they want.
+    /// Sends the determinants to each waiting station whose count has been reached.
     fn notify_determinant_waiters(&mut self) {
         let count = self.determinants.len() as u32;
         let reached = self
@@ -294,7 +299,7 @@ impl Coordinator {
         }
     }
 
-    /// Tells a station the receipts that it does not know.
+    /// Sends `to` the determinants that it has not received yet.
     fn send_determinants(&mut self, to: Rank) {
         let sent = std::mem::replace(
             &mut self.determinants_sent[usize::from(to.0)],
@@ -306,14 +311,15 @@ impl Coordinator {
         }
     }
 
-    /// Says something by which workers of a station go on. What they do then may rest on all receipts so far, so their station
-    /// hears these first: they must not be lost with this one.
+    /// Sends a message that unblocks workers, preceded by all determinants so far. The workers'
+    /// next actions may depend on those determinants, so they must survive a failure of the
+    /// coordinator.
     fn send_with_determinants(&mut self, to: Rank, message: FromCoordinator) {
         self.send_determinants(to);
         self.replies.push((to, message));
     }
 
-    /// Tells those who wait for a flag, if it is as high as they want.
+    /// Replies to the stations whose awaited value the flag has reached.
     fn notify_flag_waiters(&mut self, id: SyncId) {
         let flag = self.flags.entry(id).or_default();
         let value = flag.value;

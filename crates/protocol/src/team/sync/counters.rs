@@ -1,4 +1,4 @@
-//! Counters: kept by the coordinator, who replies to additions in order.
+//! Fetch-and-add counters. The coordinator stores them and answers additions in the order received.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,26 +8,28 @@ use plurix_wire::message::peer::ToCoordinator;
 use super::Peer;
 use crate::team::{COORDINATOR, Error, View};
 
-/// Names an addition until its reply is taken.
+/// Identifies an addition until its result is taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(u64);
 
-/// Additions of this station.
+/// This station's outstanding and completed additions.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Counters {
     next: u64,
-    /// Asked for, in order.
+    /// Additions awaiting a reply, oldest first.
     pending: VecDeque<Ticket>,
     replies: BTreeMap<Ticket, u64>,
 }
 
 impl<V: View> Peer<V> {
-    /// Adds to a counter, which begins at zero; [`before`](Self::before) tells what it was.
+    /// Adds `value` to a counter, which starts at zero. Pass the ticket to
+    /// [`take_previous_value`](Self::take_previous_value) to get the result.
     pub fn add(&mut self, counter: SyncId, value: u64) -> Result<Ticket, Error> {
         self.add_for(None, counter, value)
     }
 
-    /// The same; if there is a `worker`, the coordinator notes what it receives.
+    /// Like [`add`](Self::add). If `worker` is given, the coordinator also records the result as a
+    /// determinant of that worker.
     pub(in crate::team) fn add_for(
         &mut self,
         worker: Option<u32>,
@@ -38,7 +40,7 @@ impl<V: View> Peer<V> {
         let ticket = Ticket(counters.next);
         counters.next += 1;
         counters.pending.push_back(ticket);
-        // What others find in the counter rests on all that was received here before.
+        // The counter value that other stations see depends on all earlier local determinants.
         self.send_determinants();
         let add = ToCoordinator::FetchAdd {
             counter,
@@ -50,7 +52,7 @@ impl<V: View> Peer<V> {
         Ok(ticket)
     }
 
-    /// What the counter was before an addition, once the reply is here; it is taken.
+    /// Takes the counter's value from before the addition, if the reply has arrived.
     pub fn take_previous_value(&mut self, ticket: Ticket) -> Option<u64> {
         self.sync.counters.replies.remove(&ticket)
     }
@@ -58,7 +60,7 @@ impl<V: View> Peer<V> {
     pub(super) fn on_added(&mut self, previous: u64) -> Result<(), Error> {
         let counters = &mut self.sync.counters;
         let ticket = counters.pending.pop_front();
-        let ticket = ticket.ok_or(Error::Violation(COORDINATOR, "a reply to no addition"))?;
+        let ticket = ticket.ok_or(Error::Violation(COORDINATOR, "unexpected counter reply"))?;
         counters.replies.insert(ticket, previous);
         Ok(())
     }

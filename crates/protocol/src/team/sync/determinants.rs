@@ -1,40 +1,44 @@
-//! Receipts: who has had which lock, and what counters were, in one order for the whole team. The [log](crate::team::message_log) needs
-//! that to let a phase run again as it did.
+//! Determinants: the lock acquisitions and counter results of a team, in one global order. The
+//! [message log](crate::team::message_log) needs them to re-execute a phase deterministically.
 //!
 //! ```text
-//!   worker ──note──► waits here ──Note, before the next word to the coordinator──► its list
-//!   its list ──Noted, before a station's workers go on──► that station's log
-//!   worker that repeats ──AwaitNoted(its place in the old list)──► coordinator ──Noted──► goes on
+//!   worker ──► local buffer ── before the next coordinator message ──► coordinator's list
+//!   coordinator's list ── before a station's workers are unblocked ──► that station's log
+//!   replaying worker ── waits for its logged index ──► coordinator ── list ──► continues
 //! ```
 //!
 //! **Invariants**
-//! 1. If one receipt could have led to another, it comes first in the list. So whoever follows the list never waits for something
-//!    that waits for it. That holds because one station lets another go on only by way of the coordinator, and its notes go
-//!    there first, on the same connection.
-//! 2. A station knows all receipts that the work of its workers rests on. That is causal logging (Alvisi and Marzullo, "Message
-//!    logging: pessimistic, optimistic, causal, and optimal", IEEE TSE 24(2), 1998).
+//! 1. The list respects causality, so a replay that follows it cannot deadlock. This holds because
+//!    one station unblocks another only through the coordinator, and sends its determinants first
+//!    on the same connection.
+//! 2. A station has all determinants that its workers' state depends on. This is causal logging
+//!    (Alvisi and Marzullo, "Message logging: pessimistic, optimistic, causal, and optimal", IEEE
+//!    TSE 24(2), 1998).
 
 use plurix_wire::message::peer::{DETERMINANTS_MAX, Determinant, ToCoordinator};
 
 use super::Peer;
 use crate::team::{COORDINATOR, Error, View};
 
-/// What a station knows of the receipts of this interval.
+/// A station's view of the determinants of the current interval.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Determinants {
-    /// Those of its workers that the coordinator has not been told.
+    /// Local determinants that have not been sent to the coordinator.
     unsent: Vec<Determinant>,
-    /// So many has the coordinator told,
+    /// Number of determinants received from the coordinator.
     received: usize,
-    /// and so many has it noted by the time that it hears the next word of this station.
+    /// Number of determinants that the coordinator will have ordered when it receives this
+    /// station's next message.
     ordered: usize,
-    /// Numbers that the coordinator was asked for, and has not reached.
+    /// List lengths that this station has asked the coordinator to report, and that have not been
+    /// reached.
     awaited: Vec<usize>,
 }
 
 impl<V: View> Peer<V> {
-    /// A worker has received something: it has the lock, and has not given it back. If it follows an earlier order, `replay_index` is
-    /// where the receipt stood in that; others wait for it then, and are told at once.
+    /// Records a determinant. For a lock, call this while the worker still holds it. During replay,
+    /// `replay_index` is the determinant's logged position, and it is sent immediately because
+    /// other stations are waiting for it.
     pub(in crate::team) fn record_determinant(
         &mut self,
         determinant: Determinant,
@@ -51,8 +55,9 @@ impl<V: View> Peer<V> {
         self.drain_loopback()
     }
 
-    /// A worker waits until so many receipts of this interval are noted; returns whether they are. Else it asks again when a
-    /// message was [handled](Self::handle), or when another worker of this station has noted one.
+    /// Returns whether `count` determinants of this interval have been ordered, and asks the
+    /// coordinator if not. Retry after a message has been [handled](Self::handle) or another local
+    /// worker has recorded a determinant.
     pub(in crate::team) fn poll_determinants(&mut self, count: usize) -> Result<bool, Error> {
         let state = &mut self.sync.determinants;
         if state.ordered < count && !state.awaited.contains(&count) {
@@ -64,7 +69,8 @@ impl<V: View> Peer<V> {
         Ok(self.sync.determinants.ordered >= count)
     }
 
-    /// To be called before anything is said to the coordinator by which others go on.
+    /// Sends the buffered determinants. Must be called before any coordinator message that can
+    /// unblock other stations.
     pub(super) fn send_determinants(&mut self) {
         let unsent = &mut self.sync.determinants.unsent;
         if !unsent.is_empty() {
@@ -73,7 +79,7 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// These follow in the coordinator's list.
+    /// Handles the next determinants of the coordinator's list.
     pub(super) fn on_determinants(&mut self, determinants: &[Determinant]) -> Result<(), Error> {
         let state = &mut self.sync.determinants;
         let first = state.received;

@@ -1,4 +1,5 @@
-//! Flags: numbers that only rise. Whoever waits for one sees what was written before it was raised.
+//! Flags: monotonically increasing values. A worker that waits for a flag sees all writes made
+//! before the flag was set.
 
 use std::collections::BTreeMap;
 
@@ -9,12 +10,12 @@ use plurix_wire::message::peer::ToCoordinator;
 use super::{DeferredMessage, Peer};
 use crate::team::{COORDINATOR, Error, View};
 
-/// What this station knows of flags.
+/// A station's state for flags.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Flags {
-    /// As the coordinator has told, with what was written before.
+    /// The latest values received from the coordinator. Their write notices have been applied.
     known: BTreeMap<SyncId, u64>,
-    /// Asked for.
+    /// Outstanding wait requests, as flag and minimum value.
     awaited: Vec<(SyncId, u64)>,
 }
 
@@ -27,16 +28,15 @@ impl Flags {
 }
 
 impl<V: View> Peer<V> {
-    /// Raises a flag to `value`, if it is not as high already, for all who wait for it or will. What
-    /// the program has stored before is seen by them.
+    /// Increases a flag to `value`, unless it is already that high. The program's earlier stores
+    /// become visible to all current and future waiters.
     pub fn set_flag(&mut self, flag: SyncId, value: u64) -> Result<(), Error> {
         self.release_then_send(DeferredMessage::SetFlag(flag, value));
         self.drain_loopback()
     }
 
-    /// A worker waits until a flag is `min_value` or higher; returns whether it is. Else it asks again when
-    /// a message was [handled](Self::handle), or when another worker of this station has raised the
-    /// flag.
+    /// Returns whether a flag has reached `min_value`, and asks the coordinator if not. Retry after
+    /// a message has been [handled](Self::handle) or another local worker has set the flag.
     pub fn poll_flag(&mut self, flag: SyncId, min_value: u64) -> Result<bool, Error> {
         let flags = &mut self.sync.flags;
         if !flags.has_reached(flag, min_value) && !flags.awaited.contains(&(flag, min_value)) {
@@ -48,7 +48,7 @@ impl<V: View> Peer<V> {
         Ok(self.sync.flags.has_reached(flag, min_value))
     }
 
-    /// A flag is as high as a worker wants.
+    /// Handles the coordinator's reply that a flag has reached an awaited value.
     pub(super) fn on_flag_reached(
         &mut self,
         flag: SyncId,
@@ -57,12 +57,9 @@ impl<V: View> Peer<V> {
     ) -> Result<(), Error> {
         let flags = &mut self.sync.flags;
         let is_reached = |awaited: &(SyncId, u64)| awaited.0 == flag && awaited.1 <= value;
-        // One reply for each question.
+        // Each request gets exactly one reply.
         let Some(at) = flags.awaited.iter().position(is_reached) else {
-            return Err(Error::Violation(
-                COORDINATOR,
-                "a flag that nobody waits for",
-            ));
+            return Err(Error::Violation(COORDINATOR, "unexpected flag reply"));
         };
         flags.awaited.remove(at);
         flags.known.insert(flag, value);

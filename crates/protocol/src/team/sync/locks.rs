@@ -1,17 +1,18 @@
-//! Locks: a token that stays where it was used last, until somebody else wants it.
+//! Token-based locks. The token stays on the station that used it last until another station
+//! requests it.
 //!
 //! ```text
-//!  Away ──acquire──► Asked ──Grant──► Granted ──taken──► Held ──unlock──► Idle
-//!   ▲                                                     ▲ │                │
-//!   │                                                     └─┼── acquire ─────┤
-//!   └── HandBack ◄── is released ── Returning ◄─────────────┴── if revoked ──┘
+//!  Remote ──acquire──► Requested ──grant──► Granted ──taken──► Held ──unlock──► Idle
+//!    ▲                                                          ▲ │               │
+//!    │                                                          └─┼── acquire ────┤
+//!    └── returned ◄── release completes ◄── Returning ◄───────────┴── if revoked ─┘
 //! ```
 //!
-//! What was stored under the lock is released when the token leaves, not before: as long as it stays,
-//! nobody else could have a right to see it.
+//! Stores made under a lock are released lazily, when the token leaves. Until then, no other
+//! station is entitled to see them.
 //!
-//! A station that has a [turn](crate::team::hold_window) keeps its tokens until that is over. Then all that it has used goes to the one
-//! who waits, in one message.
+//! During a [hold window](crate::team::hold_window), a station retains its tokens. When the window
+//! ends, all tokens that it used move to the waiting station in one message.
 
 use plurix_wire::SyncId;
 use plurix_wire::message::PageRange;
@@ -22,25 +23,25 @@ use super::{DeferredMessage, Peer};
 use crate::team::hold_window::Resource;
 use crate::team::{COORDINATOR, Error, View};
 
-/// What a station knows of locks.
+/// A station's state for locks.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Locks {
-    /// Those that it has ever had or wanted.
+    /// Every lock that this station has held or requested.
     known: FxHashMap<SyncId, Lock>,
-    /// Those that others want, and that stay for the time of a turn.
+    /// Revoked locks that are retained until the hold window ends.
     deferred: Vec<SyncId>,
-    /// Those that came or were taken since the last turn.
+    /// Locks received or acquired since the last hold window ended.
     used: Vec<SyncId>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Lock {
     token: Token,
-    /// Somebody else wants it,
+    /// Whether another station has requested the lock.
     is_revoked: bool,
-    /// but it stays for the time of a turn.
+    /// Whether the revocation is deferred until the hold window ends.
     is_deferred: bool,
-    /// It is one of those that were used.
+    /// Whether the lock is in `Locks::used`.
     is_used: bool,
 }
 
@@ -49,11 +50,11 @@ enum Token {
     #[default]
     Remote,
     Requested,
-    /// It has come for a worker that waits.
+    /// The token has arrived, and the waiting worker has not taken it yet.
     Granted,
     Held,
     Idle,
-    /// It goes back as soon as all that was released can be seen.
+    /// The token is returned as soon as all released stores are visible.
     Returning,
 }
 
@@ -66,14 +67,14 @@ impl Locks {
         self.known.entry(id).or_default()
     }
 
-    /// These are on their way back.
+    /// Records that these tokens have been sent back to the coordinator.
     pub(super) fn mark_returned(&mut self, ids: &[SyncId]) {
         for id in ids {
             self.get(*id).token = Token::Remote;
         }
     }
 
-    /// A worker gets a lock, or it has come unasked.
+    /// Sets the state of a received token, and adds the lock to `used`.
     fn mark_used(&mut self, id: SyncId, token: Token) {
         let lock = self.known.entry(id).or_default();
         lock.token = token;
@@ -82,7 +83,7 @@ impl Locks {
         }
     }
 
-    /// Gives a worker a lock that is here and that nobody has; returns whether it was so.
+    /// Acquires a lock if its token is here and idle, and returns whether it succeeded.
     fn take_idle(&mut self, id: SyncId) -> bool {
         let idle = self.known.get_mut(&id);
         let Some(lock) = idle.filter(|lock| lock.token == Token::Idle) else {
@@ -95,7 +96,8 @@ impl Locks {
         true
     }
 
-    /// What goes to whoever gets the first lock after a turn: all others that were used and that nobody has here.
+    /// Clears `used` and returns its idle locks, which move to the next holder together at the end
+    /// of a hold window.
     fn take_used(&mut self) -> Vec<SyncId> {
         let mut used = std::mem::take(&mut self.used);
         used.retain(|id| {
@@ -112,8 +114,9 @@ impl<V: View> Peer<V> {
         self.sync.locks.get(id)
     }
 
-    /// A worker wants a lock; returns whether it has it now. Else it asks again when a message was
-    /// [handled](Self::handle), or when another worker of this station has released the lock.
+    /// Tries to acquire a lock, requesting its token if necessary. If this returns `false`, retry
+    /// after a message has been [handled](Self::handle) or another local worker has released the
+    /// lock.
     pub fn acquire(&mut self, id: SyncId) -> Result<bool, Error> {
         if self.lock(id).token == Token::Remote {
             self.lock(id).token = Token::Requested;
@@ -133,8 +136,8 @@ impl<V: View> Peer<V> {
         Ok(self.try_acquire_local(id))
     }
 
-    /// Gives a worker a lock that was used here last and that nobody has; returns whether it was so. Nothing is said for
-    /// it.
+    /// Acquires a lock if its token is here and idle, and returns whether it succeeded. Sends no
+    /// messages.
     pub fn try_acquire_local(&mut self, id: SyncId) -> bool {
         let is_idle = self.sync.locks.take_idle(id);
         if is_idle {
@@ -143,8 +146,8 @@ impl<V: View> Peer<V> {
         is_idle
     }
 
-    /// The worker that has a lock needs it no more, if no other station wants it, or this one has its turn; returns
-    /// whether it was so. Nothing is said for it.
+    /// Releases a lock if its token can stay here, because no other station wants it or the hold
+    /// window defers the request. Returns whether it succeeded. Sends no messages.
     pub fn try_unlock_local(&mut self, id: SyncId) -> bool {
         let lock = self.lock(id);
         let stays = lock.token == Token::Held && (!lock.is_revoked || lock.is_deferred);
@@ -154,30 +157,34 @@ impl<V: View> Peer<V> {
         stays
     }
 
-    /// The worker that has a lock needs it no more.
+    /// Releases a lock, and returns its token if another station is waiting.
     ///
     /// # Panics
-    /// If no worker of this station has it.
+    /// If no local worker holds the lock.
     pub fn unlock(&mut self, id: SyncId) -> Result<(), Error> {
         if !self.try_unlock_local(id) {
-            assert_eq!(self.lock(id).token, Token::Held, "no worker has {id}");
+            assert_eq!(
+                self.lock(id).token,
+                Token::Held,
+                "no local worker holds {id}"
+            );
             self.return_lock(id);
         }
         self.drain_loopback()
     }
 
-    /// Somebody else wants a lock that is here.
+    /// Handles the coordinator's request to return a token.
     pub(super) fn on_revoke(&mut self, id: SyncId) -> Result<(), Error> {
         let lock = *self.lock(id);
         if matches!(
             lock.token,
             Token::Remote | Token::Requested | Token::Returning
         ) {
-            // It went back with others before this was heard.
+            // The token was returned in a batch before the revocation arrived.
             return Ok(());
         }
         if lock.is_revoked {
-            return Err(Error::Violation(COORDINATOR, "a lock revoked twice"));
+            return Err(Error::Violation(COORDINATOR, "duplicate lock revocation"));
         }
         let is_deferred = self
             .context
@@ -192,11 +199,11 @@ impl<V: View> Peer<V> {
         Ok(())
     }
 
-    /// Locks have come: one that a worker waits for, and others with it.
+    /// Handles a grant. The first lock was requested, and the others may have been batched with it.
     pub(super) fn on_grant(&mut self, ids: &[SyncId], written: &[PageRange]) -> Result<(), Error> {
         let first = ids.first().map(|id| self.lock(*id).token);
         if first != Some(Token::Requested) {
-            let reason = "a lock that nobody asked for";
+            let reason = "unrequested lock grant";
             return Err(Error::Violation(COORDINATOR, reason));
         }
         for id in ids {
@@ -207,7 +214,12 @@ impl<V: View> Peer<V> {
                     Token::Granted
                 }
                 Token::Remote => Token::Idle,
-                _ => return Err(Error::Violation(COORDINATOR, "a lock that is here")),
+                _ => {
+                    return Err(Error::Violation(
+                        COORDINATOR,
+                        "grant of a lock that this station already has",
+                    ));
+                }
             };
             self.sync.locks.mark_used(*id, token);
         }
@@ -218,7 +230,7 @@ impl<V: View> Peer<V> {
         Ok(())
     }
 
-    /// Gives others what they have waited for, if the turn of this station is over.
+    /// Returns the deferred locks if the hold window has ended.
     pub(in crate::team) fn poll_hold_window(&mut self) {
         let is_due = self.context.now >= self.context.hold_window.next_check();
         if is_due
@@ -230,7 +242,8 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// All workers here wait for others, who get what they want.
+    /// Ends the hold window and returns the deferred locks, because all local workers are waiting
+    /// for other stations.
     pub(super) fn end_hold_window(&mut self) {
         self.context.hold_window.end(self.context.now);
         self.return_deferred_locks();
@@ -241,10 +254,10 @@ impl<V: View> Peer<V> {
         for id in std::mem::take(&mut self.sync.locks.deferred) {
             let lock = self.lock(id);
             match lock.token {
-                // It has gone with one before it.
+                // The token was already returned in a batch with an earlier one.
                 _ if !lock.is_deferred => {}
                 Token::Idle => self.return_lock(id),
-                // A worker has it, and gives it back when the turn is over.
+                // A worker holds the lock, which stays deferred until the window ends.
                 _ if is_holding => self.sync.locks.deferred.push(id),
                 _ => lock.is_deferred = false,
             }

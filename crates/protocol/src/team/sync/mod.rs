@@ -1,14 +1,14 @@
-//! How the workers of a team meet, whatever the model of its pages: at barriers, by locks, flags and counters.
-//! All of these are the coordinator's, which is the first station.
+//! Barriers, locks, flags and counters of a team, independent of the consistency model. The
+//! coordinator, which is rank 0, manages all of them.
 //!
 //! ```text
-//!   raise, lock back ──► release ──► is released ──► Raise, HandBack ──► coordinator
-//!                                                       Grant, Raised ◄──┘
-//!   goes on ◄────────────────────────────── acquire ◄────┘
+//!   set a flag, return a lock ──► release ──► acknowledged ──► message ──► coordinator
+//!                                                                               │
+//!   worker continues ◄── acquire ◄── lock grant or flag value, write notices ◄──┘
 //! ```
 //!
-//! Page protocols are told what that means for pages: whoever gets a lock, or sees a flag, finds what was stored
-//! before it came.
+//! The page protocols are notified of each release and acquire, so that a worker that acquires a
+//! lock or observes a flag sees all stores that preceded it.
 
 mod barrier;
 mod coordinator;
@@ -33,7 +33,7 @@ use determinants::Determinants;
 use flags::Flags;
 use locks::Locks;
 
-/// What a station knows of barriers, locks, flags and counters.
+/// A station's state for barriers, locks, flags and counters.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Synchronizer {
     barrier: Barrier,
@@ -41,9 +41,9 @@ pub(super) struct Synchronizer {
     flags: Flags,
     counters: Counters,
     determinants: Determinants,
-    /// What the coordinator is told as soon as all that was released can be seen.
+    /// Messages for the coordinator that must wait until all released stores are visible.
     deferred: Vec<DeferredMessage>,
-    /// At the first rank alone.
+    /// `Some` only on rank 0.
     pub(super) coordinator: Option<Coordinator>,
 }
 
@@ -61,12 +61,12 @@ impl Synchronizer {
         }
     }
 
-    /// Whether a worker here has ever wanted one.
+    /// Returns whether a local worker has ever requested a lock.
     pub(super) fn has_locks(&self) -> bool {
         !self.locks.is_empty()
     }
 
-    /// Whether others are told something once what was stored here can be seen.
+    /// Returns whether messages for the coordinator are waiting for a release to complete.
     pub(super) fn has_deferred_messages(&self) -> bool {
         !self.deferred.is_empty()
     }
@@ -94,20 +94,20 @@ impl<V: View> Peer<V> {
         }
     }
 
-    /// Does what has waited for pages.
+    /// Continues the synchronization operations that were waiting for the page protocols.
     pub(super) fn resume_deferred(&mut self) -> Result<(), Error> {
         self.send_deferred();
         self.try_arrive();
         self.try_pass()
     }
 
-    /// A worker gets a lock, or sees a flag: others have written these pages before.
+    /// Performs the acquire for a lock grant or a flag. `written` holds its write notices.
     fn apply_write_notices(&mut self, written: &[PageRange]) {
         self.weak().acquire(written);
         self.sequential().apply_invalidations();
     }
 
-    /// Releases what the program has stored, and tells the coordinator when that can be seen.
+    /// Releases the program's stores, and sends a message to the coordinator once they are visible.
     fn release_then_send(&mut self, deferred: DeferredMessage) {
         self.weak().release();
         self.sync.deferred.push(deferred);

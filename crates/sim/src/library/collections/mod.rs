@@ -1,6 +1,6 @@
-//! Random operations on collections in the heap, several to a transaction, by all stations at once;
-//! and tokens that go from one collection to another, of which none may be lost or doubled at any
-//! snapshot.
+//! Collections workload: all stations concurrently run transactions of several random operations on
+//! heap collections. Tokens also move between collections, and no snapshot may show a token as lost
+//! or duplicated.
 
 mod unordered;
 
@@ -15,16 +15,16 @@ use crate::oracle::collections::{Container, GROUPS, OpResult, Operation, TOKENS}
 use crate::random::Random;
 
 const ORACLE: &str = "collections";
-/// Keys are below this, so that a map has several levels: its values are large.
+/// Exclusive upper bound of keys. With the large values, it gives the B-tree several levels.
 const KEYS: u64 = 400;
-/// A value of the map, which is its first word in all of them.
+/// A large map value that repeats one word.
 type WideValue = [u64; 8];
 
-/// The program of one station.
+/// A program that runs random collection operations.
 #[derive(Debug)]
 pub(super) struct Collections;
 
-/// One set of collections.
+/// One instance of each ordered collection, and a register.
 #[derive(Debug, Clone, Copy)]
 struct CollectionSet {
     vec: HeapVec<u64>,
@@ -33,7 +33,7 @@ struct CollectionSet {
     cell: HeapCell<u64>,
 }
 
-/// Both sets; made by whoever comes first.
+/// Returns both collection sets, creating them on first use. The second set holds the tokens.
 fn collection_sets(tx: &mut Transaction<'_>) -> Result<[CollectionSet; GROUPS]> {
     let is_new = tx.find_root::<u64>("cell 1")?.is_none();
     let mut set = |number| {
@@ -90,7 +90,7 @@ fn random_operation(random: &mut Random, value: u64) -> Operation {
     }
 }
 
-/// What a transaction is about.
+/// Generates the operations of one transaction.
 fn random_transaction(random: &mut Random, value: impl Fn(u64) -> u64) -> Vec<Operation> {
     let count = random.log_uniform(1..6);
     if random.chance(30) {
@@ -100,7 +100,7 @@ fn random_transaction(random: &mut Random, value: impl Fn(u64) -> u64) -> Vec<Op
             .map(|[from, to]| Operation::Move(from, to));
         return moves.collect();
     }
-    // Some are about what lies on the shelves, some about the rest, a few about both.
+    // A transaction uses the collection sets, the unordered collections, or sometimes both.
     let unordered_percent = random.pick(&[0, 0, 50, 100]);
     let mut one = |step| match random.chance(unordered_percent) {
         true => Operation::Unordered(unordered::random_operation(random, value(step))),
@@ -181,7 +181,7 @@ impl CollectionSet {
                 all
             }
             Operation::ReadAll => self.all(tx)?,
-            Operation::Unordered(_) => unreachable!("on no shelf"),
+            Operation::Unordered(_) => unreachable!("not an operation on a collection set"),
         })
     }
 
@@ -228,18 +228,18 @@ fn pairs<'t>(entries: impl Iterator<Item = Result<(&'t u64, &'t WideValue)>>) ->
     Ok(all)
 }
 
-/// What a program does beside its operations.
+/// Optional behavior of a transaction in addition to its operations.
 #[derive(Debug, Default)]
 struct TxOptions {
-    /// It has changed its mind.
+    /// Whether to abort deliberately at the end.
     aborts: bool,
-    /// It computes between the operations.
+    /// Compute time after each operation.
     think: Option<Span>,
-    /// It counts the tokens.
+    /// Whether to check that every token exists exactly once.
     checks_tokens: bool,
 }
 
-/// Does the operations in one transaction, and says what they returned.
+/// Runs `operations` in one transaction, and reports their results.
 fn run_operations(
     station: &mut Station,
     env: &Env,
@@ -263,16 +263,19 @@ fn run_operations(
                 env.think(span);
             }
         }
-        // Whatever becomes of the attempt, no token is missing at its snapshot.
+        // The snapshot must contain every token, even if the attempt later aborts.
         if options.checks_tokens {
             let tokens = sets[1].apply(recorded.tx, Operation::Tokens)?;
             if !tokens.iter().copied().eq(0..TOKENS) {
                 let at = recorded.tx.snapshot();
-                env.report_violation(ORACLE, format!("the tokens at {at} are {tokens:?}"));
+                env.report_violation(
+                    ORACLE,
+                    format!("lost or duplicate tokens at {at}: {tokens:?}"),
+                );
             }
         }
         if options.aborts {
-            return Err(recorded.abort("the program has changed its mind"));
+            return Err(recorded.abort("deliberate abort"));
         }
         env.report(Report::Results(answers));
         Ok(())

@@ -1,4 +1,4 @@
-//! The map without an order, the counter, the text and the bytes that all stations share.
+//! Operations on the shared hash map, counter, string and byte buffer.
 
 use plurix::collections::{Counter, HeapBytes, HeapMap, HeapString};
 use plurix::{Result, Transaction};

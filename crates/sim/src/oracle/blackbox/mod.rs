@@ -1,32 +1,33 @@
-//! Whether some order of all transactions explains what their programs saw: decided from that
-//! alone, without commit numbers, snapshots or the log, which the other oracles believe.
+//! Black-box check of strict serializability and opacity. It searches for a serial order that
+//! explains what the programs observed. Unlike the other oracles, it does not rely on commit
+//! numbers, snapshots or the log.
 //!
 //! ```text
-//!   history ---> nodes: which transactions have a place in the order, and who read from whom
+//!   history ---> nodes: the transactions to order, and the reads-from relation
 //!                  |
 //!                  v
-//!                order: what must come before what, and whatever follows from that --> a cycle
+//!                order: precedence constraints and their closure ---------> a cycle
 //!                  |
 //!                  v
-//!                search: prefix by prefix, an order of all -------------> none, or undecided
+//!                search: backtracking over prefixes of a total order -----> none, or undecided
 //! ```
 //!
-//! Every value is written once in a run, so a value read tells who wrote it. What is demanded:
+//! Written values are unique within a run, so each read identifies its writer. The constraints are:
 //!
-//! | transaction | its place |
+//! | Transaction | Position in the order |
 //! |---|---|
-//! | committed, and wrote | one, after everything that ended before it began (strictness) |
-//! | committed, only read | one, after what its session did before, and before every update begun after it ended |
-//! | did not happen | what it read has a place as above (opacity); nobody reads what it wrote |
-//! | unknown | what it read as above; and if anybody read from it, one more, any time after it began |
+//! | committed update | after every transaction that ended before it began (strictness) |
+//! | committed, read-only | after its session's earlier transactions, and before every update that began after it ended |
+//! | aborted | its reads are ordered like a read-only transaction (opacity); its writes are never read |
+//! | unknown outcome | its reads as above; if its writes were read, also an update at any time after it began |
 //!
-//! That an unknown transaction which nobody read from is taken as absent loses nothing: left out of
-//! an order that explains all, it leaves one that still does.
+//! A transaction with an unknown outcome whose writes were never read is treated as aborted. This
+//! is safe, because removing it from a valid order leaves a valid order.
 //!
-//! To decide this is NP-complete (Papadimitriou, "The serializability of concurrent database
-//! updates", JACM 1979), but polynomial for a fixed number of sessions (Biswas and Enea, "On the
-//! complexity of checking transactional consistency", OOPSLA 2019). The search is bounded, and says
-//! so when it gives up.
+//! The problem is NP-complete (Papadimitriou, "The serializability of concurrent database updates",
+//! JACM 1979), but polynomial for a fixed number of sessions (Biswas and Enea, "On the complexity
+//! of checking transactional consistency", OOPSLA 2019). The search is bounded and reports when it
+//! reaches its limit.
 
 mod nodes;
 mod order;
@@ -43,64 +44,67 @@ use search::SearchResult;
 
 const ORACLE: &str = "black box";
 
-/// A register, by any name that is unique in the heap; it holds zero at first.
+/// A unique identifier of a register in the heap. Every register is initially zero.
 pub type Register = u64;
-/// What a register holds.
+/// The value of a register.
 pub type Value = u64;
-/// A moment in real (or virtual) time, in any unit. Equal moments are in no order.
+/// A real or virtual timestamp, in any unit. Events with equal timestamps are concurrent.
 pub type Instant = u64;
 
 /// How a transaction ended, as far as its program knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// The program was told that it happened.
+    /// The commit was acknowledged to the program.
     Committed,
-    /// It was refused, or aborted.
+    /// The transaction was rejected or aborted.
     Aborted,
-    /// No answer came: it may have happened at any time after its begin, even after its end.
+    /// No reply arrived. The transaction may have committed at any time after its begin, even after
+    /// its end.
     Unknown,
 }
 
-/// One run of a transaction, as its program saw it.
+/// One attempt of a transaction, as its program observed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transaction {
-    /// Those of one session come one after the other, and each sees what the session did before.
+    /// The session. Its transactions are sequential, and each sees the effects of the earlier ones.
     pub session: u64,
-    /// When it began.
+    /// When the transaction began.
     pub begin: Instant,
     /// When the program learned the outcome, or stopped waiting for it.
     pub end: Instant,
-    /// A transaction that only reads may have asked for the newest state: then it comes after every
-    /// update that had been answered at this moment.
+    /// When the transaction requested the latest snapshot, if it did. Even a read-only transaction
+    /// must then follow every update that was acknowledged before this time.
     pub latest_requested_at: Option<Instant>,
-    /// What it read of others, which leaves out what it had written before itself.
+    /// The values read, excluding reads of the transaction's own writes.
     pub reads: Vec<(Register, Value)>,
-    /// What it wrote, in its order: the last value of each register is the one that others may see.
+    /// The values written, in program order. Only the last value of each register may become
+    /// visible.
     pub writes: Vec<(Register, Value)>,
-    /// How it ended.
+    /// How the transaction ended.
     pub outcome: Outcome,
 }
 
-/// A transaction in its place.
+/// One element of a serial order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct OrderEntry {
-    /// Its index in the history.
+    /// Index of the transaction in the history.
     pub transaction: usize,
-    /// Whether what it wrote is there for those that follow.
+    /// Whether the transaction's writes are visible to the later elements.
     pub took_effect: bool,
 }
 
-/// What is known of a history that no violation was found in.
+/// The result for a history in which no violation was found.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Verdict {
-    /// This order explains it. A transaction that is not in it had no effect and saw nothing.
+    /// This serial order explains the history. Transactions that it omits had no effect and read
+    /// nothing.
     Valid(Vec<OrderEntry>),
-    /// The search gave up. That is no verdict, and must not be counted as one.
+    /// The search reached its step limit. This must not be counted as a pass.
     Undecided,
 }
 
-/// Judges a history, whose transactions may stand in any order. The search takes `steps_max` steps
-/// at most; each takes time in proportion to the square of the history's length.
+/// Checks a history, whose transactions may be listed in any order. The search takes at most
+/// `steps_max` steps, each quadratic in the length of the history.
 pub fn check(history: &[Transaction], steps_max: u64) -> Result<Verdict, Violation> {
     let nodes = Nodes::new(history)?;
     let order = Order::deduce(&nodes)?;
@@ -108,7 +112,7 @@ pub fn check(history: &[Transaction], steps_max: u64) -> Result<Verdict, Violati
         SearchResult::Order(positions) => Ok(Verdict::Valid(nodes.to_transactions(&positions))),
         SearchResult::StepLimit => Ok(Verdict::Undecided),
         SearchResult::Impossible { prefixes } => Err(violation(format_args!(
-            "no order of {} transactions explains what they read; {prefixes} prefixes were tried",
+            "no serial order of {} transactions explains their reads ({prefixes} prefixes tried)",
             history.len()
         ))),
     }

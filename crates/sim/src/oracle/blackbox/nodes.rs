@@ -1,27 +1,27 @@
-//! What has a place in the order: transactions that happened, and what the others saw. The first
-//! node is the beginning, which wrote zero into every register.
+//! Builds the nodes to be ordered: one for each update that took effect, and one for the reads of
+//! any other transaction. Node 0 is the initial state, which writes zero to every register.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Instant, ORACLE, OrderEntry, Outcome, Register, Transaction, Value, violation};
 use crate::oracle::{Violation, demand};
 
-/// The beginning of the run.
+/// Index of the node that represents the initial state.
 pub(super) const INITIAL_NODE: usize = 0;
 
-/// One place in the order.
+/// One element of the serial order.
 #[derive(Debug)]
 pub(super) struct Node {
-    /// Which transaction of the history it is; `None` for the beginning.
+    /// Index of the transaction in the history, or `None` for the initial node.
     pub(super) source: Option<usize>,
     pub(super) session: u64,
     pub(super) begin: Instant,
-    /// When it surely had its place; `None` if nobody ever learned that.
+    /// The time by which the node had taken effect, or `None` if its outcome is unknown.
     pub(super) end: Option<Instant>,
     pub(super) latest_requested_at: Option<Instant>,
-    /// The registers it read, each with the node that wrote what it saw; no pair twice.
+    /// The registers read, each with the node that wrote the observed value.
     pub(super) reads: BTreeSet<(Register, usize)>,
-    /// The registers it wrote; none if it changed nothing.
+    /// The registers written. Empty for a read-only node.
     pub(super) writes: BTreeSet<Register>,
 }
 
@@ -31,19 +31,19 @@ impl Node {
     }
 }
 
-/// All places, those of the history in order of their begin.
+/// The initial node, followed by the history's nodes in order of their begin times.
 #[derive(Debug)]
 pub(super) struct Nodes(pub(super) Vec<Node>);
 
-/// Who wrote a value.
+/// The transaction that wrote a value.
 #[derive(Debug, Clone, Copy)]
 struct Writer {
     transaction: usize,
-    /// Whether it is what the transaction left in the register.
+    /// Whether this is the transaction's final value for the register.
     last: bool,
 }
 
-/// A transaction of the history, and whether the node is for its effect or for what it saw.
+/// The index of a transaction, and whether the node represents its update or only its reads.
 type Source = (usize, bool);
 type Writers = BTreeMap<(Register, Value), Writer>;
 
@@ -93,7 +93,7 @@ impl Nodes {
         Ok(Self(nodes))
     }
 
-    /// The transactions of these nodes.
+    /// Converts an order of nodes into an order of transactions.
     pub(super) fn to_transactions(&self, order: &[usize]) -> Vec<OrderEntry> {
         let nodes = order.iter().map(|&node| &self.0[node]);
         let entries = nodes.filter_map(|node| {
@@ -105,7 +105,7 @@ impl Nodes {
         entries.collect()
     }
 
-    /// For each register, who wrote it.
+    /// Returns the nodes that write each register.
     pub(super) fn writers(&self) -> BTreeMap<Register, Vec<usize>> {
         let mut writers: BTreeMap<Register, Vec<usize>> = BTreeMap::new();
         for (index, node) in self.0.iter().enumerate() {
@@ -147,7 +147,7 @@ fn writers(history: &[Transaction]) -> Result<Writers, Violation> {
             }
             if value == 0 {
                 return Err(violation(format_args!(
-                    "transaction {transaction} wrote zero, which is there at first"
+                    "transaction {transaction} wrote zero, which is reserved for the initial value"
                 )));
             }
         }
@@ -155,8 +155,8 @@ fn writers(history: &[Transaction]) -> Result<Writers, Violation> {
     Ok(writers)
 }
 
-/// The transactions that somebody read from. Every read counts: also a transaction that did not
-/// happen saw the heap as it was.
+/// Returns the transactions whose writes were read. The reads of aborted transactions count too,
+/// because they must also see a consistent heap.
 fn observed_writers(
     history: &[Transaction],
     writers: &Writers,
@@ -167,14 +167,14 @@ fn observed_writers(
             let Some(writer) = writers.get(&(register, value)) else {
                 return Err(violation(format_args!(
                     "transaction {reader} read {value:#x} from register {register:#x}, which \
-                     nobody wrote there"
+                     no transaction wrote there"
                 )));
             };
             let from = writer.transaction;
             demand!(
                 history[from].outcome != Outcome::Aborted,
                 "transaction {reader} read {value:#x} from register {register:#x}, written by \
-                 transaction {from}, which did not happen"
+                 transaction {from}, which aborted"
             );
             demand!(
                 writer.last,

@@ -1,7 +1,7 @@
-//! What must come before what: by who read from whom, by real time, by session, and by what follows
-//! from these, until nothing more follows. A cycle refutes the history.
+//! Derives precedence constraints from the reads-from relation, real time and session order, and
+//! propagates them to a fixed point. A cycle refutes the history.
 //!
-//! If R read a register that W wrote, then any other writer X of it comes before W or after R:
+//! If R read a register from W, every other writer X of that register precedes W or follows R:
 //!
 //! ```text
 //!   W before X  ==>  R before X        X before R  ==>  X before W
@@ -17,7 +17,7 @@ use super::nodes::{INITIAL_NODE, Node, Nodes};
 use super::{Register, violation};
 use crate::oracle::Violation;
 
-/// A set of places.
+/// A bit set of node indices.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct NodeSet(Vec<u64>);
 
@@ -52,7 +52,7 @@ impl NodeSet {
     }
 }
 
-/// Why one comes before another.
+/// The reason why one node must precede another.
 #[derive(Debug, Clone, Copy)]
 enum EdgeReason {
     Initial,
@@ -60,37 +60,44 @@ enum EdgeReason {
     RealTime,
     LatestSnapshot,
     Session,
-    /// It read what the other one overwrote.
+    /// The first node read a value that the second one overwrote.
     AntiDependency(Register),
-    /// The other one's value was read when this one's was gone.
+    /// A reader that follows the first node saw the second node's value of the register.
     WriteOrder(Register),
 }
 
 impl fmt::Display for EdgeReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Initial => write!(f, "is the beginning, before"),
-            Self::ReadFrom(register) => write!(f, "wrote {register:#x} as read by"),
-            Self::RealTime => write!(f, "ended before the begin of"),
-            Self::LatestSnapshot => write!(f, "was answered before the newest was asked for by"),
-            Self::Session => write!(f, "is in its session before"),
-            Self::AntiDependency(register) => write!(f, "read {register:#x} as it was before"),
-            Self::WriteOrder(register) => write!(f, "wrote {register:#x} for a reader after"),
+            Self::Initial => write!(f, "precedes"),
+            Self::ReadFrom(register) => write!(f, "wrote the value of {register:#x} read by"),
+            Self::RealTime => write!(f, "ended before the start of"),
+            Self::LatestSnapshot => write!(
+                f,
+                "was acknowledged before the latest snapshot was requested by"
+            ),
+            Self::Session => write!(f, "precedes in its session"),
+            Self::AntiDependency(register) => {
+                write!(f, "read a value of {register:#x} overwritten by")
+            }
+            Self::WriteOrder(register) => {
+                write!(f, "wrote a value of {register:#x} overwritten by")
+            }
         }
     }
 }
 
-/// A partial order of all places, closed under what follows from it.
+/// A transitively closed partial order of all nodes.
 #[derive(Debug)]
 pub(super) struct Order {
     pub(super) before: Vec<NodeSet>,
     after: Vec<NodeSet>,
-    /// What was found, each with its reason; the rest follows.
+    /// The direct constraints with their reasons. All others follow by transitivity.
     edges: Vec<(usize, usize, EdgeReason)>,
 }
 
 impl Order {
-    /// Everything that is known of the order of `nodes`.
+    /// Derives all known constraints on the order of `nodes`.
     pub(super) fn deduce(nodes: &Nodes) -> Result<Self, Violation> {
         let count = nodes.0.len();
         let mut order = Self {
@@ -112,8 +119,8 @@ impl Order {
         Ok(order)
     }
 
-    /// Real time and sessions. Places are in order of their begin, so only lower ones can be over.
-    /// The latest ends come first: what ended earlier often follows.
+    /// Adds the real-time and session edges. Nodes are sorted by begin time, so only lower indices
+    /// can have ended. The latest ends are added first, because they often imply the earlier ones.
     fn add_time_edges(&mut self, nodes: &Nodes) -> Result<(), Violation> {
         let mut ended: Vec<usize> = (1..nodes.0.len()).collect();
         ended.retain(|&index| nodes.0[index].end.is_some());
@@ -128,7 +135,7 @@ impl Order {
         Ok(())
     }
 
-    /// One pass over what follows from who read what; returns whether it found anything new.
+    /// Applies the reads-from rules once. Returns whether any edge was added.
     fn propagate(
         &mut self,
         nodes: &Nodes,
@@ -153,7 +160,7 @@ impl Order {
         Ok(self.edges.len() > known)
     }
 
-    /// Notes that `first` comes before `second`, and what follows.
+    /// Adds the constraint that `first` precedes `second`, and updates the transitive closure.
     fn add_edge(
         &mut self,
         nodes: &Nodes,
@@ -181,8 +188,8 @@ impl Order {
         Ok(())
     }
 
-    /// The contradiction that the newest edge, from `first` to `second`, has closed: the shortest
-    /// way from `second` back to `first`, found breadth first.
+    /// Describes the cycle that the edge from `first` to `second` has closed, using a breadth-first
+    /// search for the shortest path from `second` to `first`.
     fn cycle(&self, nodes: &Nodes, first: usize, second: usize) -> Violation {
         let mut incoming_edge: Vec<Option<usize>> = vec![None; self.before.len()];
         let mut queue = VecDeque::from([second]);
@@ -196,7 +203,7 @@ impl Order {
         }
         let name = |index: usize| match nodes.0[index].source {
             Some(source) => format!("transaction {source}"),
-            None => "the beginning".to_owned(),
+            None => "the initial state".to_owned(),
         };
         let mut steps = Vec::new();
         let mut at = first;
@@ -212,7 +219,7 @@ impl Order {
     }
 }
 
-/// Why `earlier`, of which nothing is known but its times and its session, comes before `node`.
+/// Returns the reason why `earlier` must precede `node` by real time or session order, if any.
 fn time_constraint(earlier: &Node, node: &Node) -> Option<EdgeReason> {
     let ended_before = |time| earlier.end.is_some_and(|end| end < time);
     let follows = earlier.session == node.session && earlier.end.is_some_and(|e| e <= node.begin);

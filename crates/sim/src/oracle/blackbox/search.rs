@@ -1,14 +1,13 @@
-//! Looks for an order of all places, one prefix after the other, and remembers prefixes that lead
-//! nowhere.
+//! Backtracking search for a total order of all nodes, with memoization of dead-end prefixes.
 //!
-//! A place may come next if everything that must precede it is there, and if it overwrites no
-//! register whose present value somebody else has yet to read. So in every prefix that is reached,
-//! whoever is still to come finds its values where it needs them; what may follow depends on which
-//! places are in the prefix and not on their order, and each set need be tried once. For the same
-//! reason a place that only reads is taken as soon as it may be: it stands in nobody's way.
+//! A node is enabled if all of its predecessors are in the prefix, and it overwrites no value that
+//! another remaining node still has to read. Every reachable prefix therefore preserves the values
+//! that the remaining nodes need. The possible continuations depend only on the set of nodes in the
+//! prefix and not on their order, so each set is tried once. For the same reason, a read-only node
+//! is appended as soon as it is enabled, because it cannot disable any other node.
 //!
-//! Source: Wing and Gong, "Testing and verifying concurrent objects", JPDC 1993; remembering the
-//! sets, Lowe, "Testing for linearizability", CCPE 2017; prefixes of transactions, Biswas and Enea,
+//! Sources: Wing and Gong, "Testing and verifying concurrent objects", JPDC 1993. For memoization:
+//! Lowe, "Testing for linearizability", CCPE 2017. For prefixes of transactions: Biswas and Enea,
 //! OOPSLA 2019.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,21 +16,21 @@ use super::Register;
 use super::nodes::Nodes;
 use super::order::{NodeSet, Order};
 
-/// What came of a search.
+/// The result of a search.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum SearchResult {
-    /// All places, in an order that explains everything.
+    /// A valid order of all nodes.
     Order(Vec<usize>),
-    /// There is no such order.
+    /// No valid order exists.
     Impossible { prefixes: usize },
-    /// There may be one.
+    /// The search reached its step limit. A valid order may exist.
     StepLimit,
 }
 
-/// A prefix that has several continuations.
+/// A prefix with several possible continuations.
 struct ChoicePoint {
     length: usize,
-    /// Those not tried yet; the last is tried first.
+    /// The untried continuations. The last one is tried first.
     choices: Vec<usize>,
 }
 
@@ -67,15 +66,15 @@ pub(super) fn search(nodes: &Nodes, order: &Order, steps_max: u64) -> SearchResu
     SearchResult::StepLimit
 }
 
-/// The places that have been put in order so far.
+/// The nodes that have been ordered so far.
 struct Prefix<'a> {
     nodes: &'a Nodes,
     order: &'a Order,
-    /// How many read what a place wrote into a register.
+    /// Number of readers of each value, keyed by register and writing node.
     readers: BTreeMap<(Register, usize), u32>,
     placed: Vec<usize>,
     set: NodeSet,
-    /// Places still to come that read what each register now holds.
+    /// Number of remaining nodes that read the current value of each register.
     pending_readers: BTreeMap<Register, u32>,
 }
 
@@ -105,7 +104,7 @@ impl<'a> Prefix<'a> {
             })
     }
 
-    /// Takes all that only read and may come.
+    /// Appends all enabled read-only nodes.
     fn place_readers(&mut self) {
         for index in 0..self.nodes.0.len() {
             if !self.nodes.0[index].is_update() && self.is_enabled(index) {
@@ -114,7 +113,7 @@ impl<'a> Prefix<'a> {
         }
     }
 
-    /// What may come next, the one that ended first last.
+    /// Returns the enabled nodes in descending order of their end times.
     fn choices(&self) -> Vec<usize> {
         let indices = 0..self.nodes.0.len();
         let mut choices: Vec<usize> = indices.filter(|index| self.is_enabled(*index)).collect();
@@ -131,7 +130,7 @@ impl<'a> Prefix<'a> {
         self.placed.push(index);
     }
 
-    /// Takes back all but the first `length` places.
+    /// Removes all but the first `length` nodes.
     fn truncate(&mut self, length: usize) {
         for index in self.placed.split_off(length).into_iter().rev() {
             self.update_pending(index, |pending_readers, read, new_readers| {
@@ -141,8 +140,9 @@ impl<'a> Prefix<'a> {
         }
     }
 
-    /// Changes what is awaited of each register that a place reads or writes, given how many of its
-    /// values the place reads and how many will read what it writes.
+    /// Updates `pending_readers` for each register that a node accesses. `change` receives the
+    /// counter, the number of reads by the node, and the number of readers of the value that the
+    /// node writes.
     fn update_pending(&mut self, index: usize, change: impl Fn(&mut u32, u32, u32)) {
         let node = &self.nodes.0[index];
         for (register, _) in &node.reads {

@@ -1,9 +1,10 @@
-//! Collections in the heap are what those of the standard library are: the operations of all committed
-//! transactions, done again one after the other in the order of their commits on the latter, give the
-//! answers that programs were given; and a transaction that changed nothing saw what was there at its
-//! snapshot. So does, in the end, who reads everything.
+//! The heap's collections behave like those of the standard library.
 //!
-//! Source: `plurix::collections`; the check is linearizability with a known order of commits (Herlihy
+//! The operations of all committed transactions are replayed on standard collections in commit
+//! order, and must return the results that the programs received. A read-only transaction,
+//! including the final read of everything, must match the state at its snapshot.
+//!
+//! Source: `plurix::collections`. The check is linearizability with a known commit order (Herlihy
 //! and Wing, "Linearizability: A Correctness Condition for Concurrent Objects", 1990).
 
 pub(crate) mod unordered;
@@ -16,13 +17,14 @@ use self::unordered::Unordered;
 use super::{CommitPoint, Model, Violation, demand};
 
 const ORACLE: &str = "collections";
-/// Elements of which each is in exactly one of the collections of the second shelf.
+/// Number of tokens. Each token is in exactly one collection of the second group.
 pub(crate) const TOKENS: u64 = 24;
 
-/// Two sets of collections: one for anything, one between whose collections tokens are moved.
+/// Number of groups of collections. The first takes arbitrary operations, and the second holds
+/// tokens that move between its collections.
 pub(crate) const GROUPS: usize = 2;
 
-/// One of the collections of the second shelf.
+/// One of the collections that hold tokens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Container {
     Vec,
@@ -34,27 +36,27 @@ impl Container {
     pub(crate) const ALL: [Self; 3] = [Self::Vec, Self::Map, Self::Queue];
 }
 
-/// What a program does in a transaction.
+/// An operation on the collections within a transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Operation {
     Push(u64),
     Pop,
-    /// At an index, a value.
+    /// Sets the vector element at an index to a value.
     Set(u64, u64),
     Get(u64),
     SwapRemove(u64),
     Truncate(u64),
-    /// So many elements from a number on.
+    /// Appends consecutive numbers to the vector: `(first, count)`.
     Extend(u64, u64),
     ReadVec,
     Insert(u64, u64),
     InsertBlindly(u64, u64),
-    /// So many keys from one on.
+    /// Inserts consecutive keys into the map: `(first, count)`.
     InsertRange(u64, u64),
     Remove(u64),
     RemoveRange(u64, u64),
     Find(u64),
-    /// From a key to another, or back.
+    /// Reads a key range of the map: `(from, to, reverse)`.
     Range(u64, u64, bool),
     PopFirst,
     PopLast,
@@ -65,29 +67,29 @@ pub(crate) enum Operation {
     DequeueMany(u64),
     Peek,
     ReadQueue,
-    /// Replaces the register.
+    /// Replaces the cell's value and returns the old one.
     Swap(u64),
-    /// Replaces it unread.
+    /// Replaces the cell's value without reading it.
     Store(u64),
     Load,
     Lengths,
-    /// Moves a token.
+    /// Moves a token from one collection to another.
     Move(Container, Container),
-    /// All tokens, sorted.
+    /// Returns all tokens, sorted.
     Tokens,
-    /// All that is in the first shelf.
+    /// Returns all elements of the first group.
     ReadAll,
-    /// What is on no shelf.
+    /// An operation on the hash map, counter, string or byte buffer.
     Unordered(Unordered),
 }
 
-/// What an operation returns, as words; an option is none or one.
+/// The result of an operation, encoded as words. An `Option` is zero words or one.
 pub(crate) type OpResult = Vec<u64>;
 
-/// The operations of one transaction, with their answers.
+/// The operations of one transaction, with their results.
 pub(crate) type OpLog = Vec<(Operation, OpResult)>;
 
-/// One set of collections, of the standard library.
+/// One group of standard collections, used as the reference model.
 #[derive(Debug, Default)]
 struct Group {
     vec: Vec<u64>,
@@ -97,22 +99,23 @@ struct Group {
     unordered: unordered::Model,
 }
 
-/// What programs said that they did.
+/// The operations and results that the programs reported.
 #[derive(Debug, Default)]
 pub(crate) struct Collections {
-    /// In transactions that may have been committed.
+    /// The operations of transactions that may have committed.
     updates: BTreeMap<CommitId, OpLog>,
-    /// In transactions that changed nothing, by their snapshot.
+    /// The operations of read-only transactions, by snapshot.
     read_only: BTreeMap<CommitPoint, Vec<(Incarnation, OpLog)>>,
 }
 
 impl Collections {
-    /// An attempt to commit under `id` did this. If it gets no further, the next one has the id.
+    /// Records the operations of an attempt that will commit under `id`. If it aborts first, the
+    /// next attempt reuses the ID and replaces them.
     pub(crate) fn on_attempt(&mut self, id: CommitId, operations: OpLog) {
         self.updates.insert(id, operations);
     }
 
-    /// The attempt with `id` has changed nothing, and saw the heap at a moment.
+    /// Records that the attempt with `id` was read-only, with the snapshot `at`.
     pub(crate) fn on_read_only(&mut self, id: CommitId, at: CommitPoint) {
         if let Some(operations) = self.updates.remove(&id) {
             let seen = (id.incarnation, operations);
@@ -120,7 +123,8 @@ impl Collections {
         }
     }
 
-    /// What a life has seen from `first` on counts for nothing: it had commits that never were.
+    /// Discards the reads that `incarnation` made from commit `first` on, because its commits were
+    /// lost.
     pub(crate) fn on_commits_lost(&mut self, incarnation: Incarnation, first: CommitNumber) {
         let later = self
             .read_only
@@ -129,7 +133,8 @@ impl Collections {
         later.for_each(|(_, seen)| seen.retain(|(reader, _)| *reader != incarnation));
     }
 
-    /// Does again what has been committed and not been taken back; returns how many operations.
+    /// Replays all transactions that were not rolled back and checks their results. Returns the
+    /// number of operations.
     pub(crate) fn replay(&self, model: &Model) -> Result<usize, Violation> {
         let mut groups: [Group; GROUPS] = Default::default();
         groups[1].queue.extend(0..TOKENS);
@@ -152,7 +157,7 @@ impl Collections {
                 )?;
             }
             for (_, operations) in all {
-                count += replay_operations(&mut groups, operations, &format!("a look at {at}"))?;
+                count += replay_operations(&mut groups, operations, &format!("a read at {at}"))?;
             }
         }
         for (number, id) in commits {
@@ -172,7 +177,7 @@ fn replay_operations(
         let expected = groups.apply(*operation);
         demand!(
             expected == *actual,
-            "{operation:?} of {origin} answered {actual:?}, not {expected:?}"
+            "{operation:?} of {origin} returned {actual:?}, expected {expected:?}"
         );
     }
     Ok(operations.len())
@@ -225,7 +230,9 @@ impl Group {
             }
             Operation::ReadAll => self.all(),
             Operation::Unordered(operation) => self.unordered.apply(operation),
-            Operation::Move(..) | Operation::Tokens => unreachable!("of the other shelf"),
+            Operation::Move(..) | Operation::Tokens => {
+                unreachable!("token operations apply to the second group")
+            }
             other => self.apply_to_map(other),
         }
     }
@@ -319,7 +326,7 @@ impl Group {
         }
     }
 
-    /// Takes what comes first, and puts it elsewhere.
+    /// Pops a token from `from` and adds it to `to`.
     fn move_token(&mut self, from: Container, to: Container) -> OpResult {
         let found = match from {
             Container::Vec => self.vec.pop(),
@@ -347,7 +354,8 @@ mod tests {
     use super::super::testing::{assert_violation, at, id, model};
     use super::*;
 
-    /// Two commits, of which the second pushes to the vector, and a look at one of them.
+    /// Replays two commits, of which the second pushes to the vector, and one read-only
+    /// transaction.
     fn replay_example(pushed_at: u64, seen: &[u64], seen_at: u64) -> Result<usize, Violation> {
         let mut oracle = Collections::default();
         oracle.on_attempt(id(1), vec![(Operation::Enqueue(3), Vec::new())]);
@@ -362,7 +370,7 @@ mod tests {
         assert_eq!(replay_example(0, &[7], 2), Ok(3));
         assert_eq!(replay_example(0, &[], 1), Ok(3));
         assert_violation(replay_example(1, &[7], 2), "Push(7) of commit");
-        assert_violation(replay_example(0, &[7], 1), "a look at");
-        assert_violation(replay_example(0, &[], 2), "a look at");
+        assert_violation(replay_example(0, &[7], 1), "a read at");
+        assert_violation(replay_example(0, &[], 2), "a read at");
     }
 }

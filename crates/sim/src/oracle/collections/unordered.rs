@@ -1,47 +1,47 @@
-//! What the map without an order, the counter, the text and the bytes in the heap are to return.
+//! Reference model of the heap's hash map, counter, string and byte buffer.
 
 use std::collections::BTreeMap;
 
 use super::OpResult;
 
-/// Texts and bytes grow no further than this.
+/// Maximum length of the string and the byte buffer, in bytes.
 pub(crate) const LENGTH_MAX: usize = 3000;
 
-/// What a program does with one of them.
+/// An operation on the hash map, counter, string or byte buffer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Unordered {
     Insert(u64, u64),
-    /// So many keys from one on.
+    /// Inserts consecutive keys: `(first, count)`.
     InsertRange(u64, u64),
-    /// Inserts a value if there is none for the key; returns which one there is.
+    /// Inserts a value if the key is absent, and returns the key's value.
     GetOrInsert(u64, u64),
-    /// Adds to the value of a key, if there is one.
+    /// Adds to the value of a key, if it is present.
     Update(u64, u64),
     Remove(u64),
     RemoveRange(u64, u64),
-    /// Keeps what a number does not divide.
+    /// Retains the keys that are not multiples of this number.
     Retain(u64),
     Clear,
     Find(u64),
-    /// All entries, by their keys.
+    /// Returns all entries, sorted by key.
     ReadMap,
     Add(i64),
     Count,
     Reset,
-    /// Replaces the text by a number's.
+    /// Replaces the string with the text of a number.
     Write(u64),
-    /// Appends a number's text so often, if there is room.
+    /// Appends the text of a number repeatedly, if it fits: `(number, times)`.
     Append(u64, u64),
-    /// Makes the bytes as long as this, if they are longer.
+    /// Truncates the byte buffer to this length.
     Truncate(u64),
-    /// Appends a byte so often, if there is room.
+    /// Appends a byte repeatedly, if it fits: `(byte, times)`.
     Fill(u8, u64),
-    /// The sums of text and bytes.
+    /// Returns the digests of the string and the byte buffer.
     ReadText,
     Lengths,
 }
 
-/// All of them, of the standard library.
+/// The reference model, built from standard library types.
 #[derive(Debug, Default)]
 pub(super) struct Model {
     map: BTreeMap<u64, u64>,
@@ -50,12 +50,12 @@ pub(super) struct Model {
     bytes: Vec<u8>,
 }
 
-/// What text is written for a number, which is of several characters.
+/// Returns the text that represents `number`. It includes multi-byte characters.
 pub(crate) fn text_of(number: u64) -> String {
     format!("«{number}» ")
 }
 
-/// Bytes as a few words: how many, and their sum by FNV-1a (Fowler, Noll and Vo, 1991).
+/// Returns the length and the FNV-1a hash (Fowler, Noll and Vo, 1991) of `bytes`.
 pub(crate) fn digest_of(bytes: &[u8]) -> [u64; 2] {
     let hash = bytes.iter().fold(0xcbf2_9ce4_8422_2325u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)

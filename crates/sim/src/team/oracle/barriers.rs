@@ -1,30 +1,30 @@
-//! Oracle: nobody leaves a barrier before all have come to it, and all are given the same there: what
-//! each station brought.
+//! Oracle: no worker leaves a barrier before all have arrived, and every station receives the
+//! contributions of all stations.
 //!
-//! Source: Jordan, "A special purpose architecture for finite element analysis", ICPP 1978, who named
-//! the barrier.
+//! Source: Jordan, "A special purpose architecture for finite element analysis", ICPP 1978, which
+//! introduced the term barrier.
 
 use crate::oracle::{Violation, demand};
 
 const ORACLE: &str = "barriers";
 
-/// How many barriers each worker has come to.
+/// The number of barriers at which each worker has arrived.
 #[derive(Debug)]
 pub(crate) struct Barriers(Vec<usize>);
 
 impl Barriers {
-    /// Of a team that begins behind so many barriers.
+    /// Creates the oracle for a team that has already passed `passed` barriers.
     pub(crate) fn new(workers: usize, passed: usize) -> Self {
         Self(vec![passed; workers])
     }
 
-    /// Returns whether all have come as often.
+    /// Records the arrival of `worker`, and returns whether it was the last to arrive.
     pub(crate) fn arrived(&mut self, worker: usize) -> bool {
         self.0[worker] += 1;
         self.0.iter().all(|count| *count == self.0[worker])
     }
 
-    /// A station's workers leave the barrier that ends `interval`.
+    /// Checks a station that leaves the barrier at the end of `interval`.
     pub(crate) fn left(
         &self,
         station: usize,
@@ -35,8 +35,7 @@ impl Barriers {
         let missing = self.0.iter().position(|count| *count <= interval);
         demand!(
             missing.is_none(),
-            "station {station} leaves the barrier of interval {interval}, to which worker {} has \
-             not come",
+            "station {station} left the barrier of interval {interval} before worker {} arrived",
             missing.unwrap_or_default()
         );
         let expected = match contributions.iter().any(Option::is_some) {
@@ -45,8 +44,7 @@ impl Barriers {
         };
         demand!(
             gathered == expected,
-            "station {station} is told that {gathered:?} was brought in interval {interval}, and it \
-             was {expected:?}"
+            "station {station} gathered {gathered:?} in interval {interval}, expected {expected:?}"
         );
         Ok(())
     }

@@ -1,14 +1,15 @@
-//! Oracle: a recovery line is the memory of the team at one barrier, with its flags and counters, and a team
-//! that lost a member goes on from the newest line that the page server still has.
+//! Oracle: a team checkpoint equals the team's memory, flags and counters at one barrier, and after
+//! a failure the team restarts from the latest checkpoint that the page server still has.
 //!
-//! - what is collected of a page is what the model has of it at the barrier;
-//! - when a line is taken, and when a page server starts from a checkpoint, the heap has all weak pages as
-//!   they were at the barrier, and numbers of lines ascend;
-//! - what is loaded of a line is that, too;
-//! - the newest line is the last one that was taken and not lost with a page server.
+//! - Every collected page matches the reference memory at the barrier.
+//! - When a checkpoint commits, and when a page server restarts, all team pages in the heap match
+//!   that barrier. Checkpoint numbers increase.
+//! - Every page loaded from a checkpoint matches its barrier.
+//! - The latest checkpoint is the last one that committed and was not lost in a page server
+//!   failure.
 //!
-//! Source: a set of states, one of each process, is a recovery line if it is consistent: Randell, "System
-//! structure for software fault tolerance", IEEE Transactions on Software Engineering SE-1(2), 1975.
+//! Source: consistent sets of per-process states, in Randell, "System structure for software fault
+//! tolerance", IEEE Transactions on Software Engineering SE-1(2), 1975.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,12 +22,12 @@ use super::counters::Counters;
 use super::values::Values;
 use crate::oracle::{Violation, demand};
 
-pub(crate) const ORACLE: &str = "lines";
+pub(crate) const ORACLE: &str = "team checkpoints";
 
-/// A cut: which life of the team, and which of it.
+/// Identifies a checkpoint by its epoch and its ordinal within that epoch.
 pub(crate) type CheckpointId = (u64, u32);
 
-/// What the oracles know at a barrier.
+/// The reference state at a barrier.
 #[derive(Debug, Default)]
 pub(crate) struct Snapshot {
     pub(crate) values: Values,
@@ -34,21 +35,21 @@ pub(crate) struct Snapshot {
     pub(crate) flags: BTreeMap<SyncId, u64>,
 }
 
-/// What a team begins from.
+/// The state from which an epoch starts.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct RestorePoint {
     pub(crate) number: CommitNumber,
-    /// What the page server calls the team.
+    /// The epoch number that the page server assigned.
     pub(crate) epoch: u64,
-    /// The interval that follows.
+    /// The first interval after the checkpoint.
     pub(crate) phase: usize,
-    /// If there is a line at all.
+    /// The flags and counters of the checkpoint, or `None` if the team starts from scratch.
     pub(crate) sync_state: Option<SyncState>,
     pub(crate) snapshot: Arc<Snapshot>,
 }
 
 impl RestorePoint {
-    /// A page, as it was found somewhere, must be as at the barrier.
+    /// Checks a page against the checkpoint's barrier. `context` names the page's source in errors.
     pub(crate) fn check(
         &self,
         page: PageNumber,
@@ -56,7 +57,7 @@ impl RestorePoint {
         raced: Option<Address>,
         context: &str,
     ) -> Result<(), Violation> {
-        let label = format_args!("{context}, of line {}", self.number);
+        let label = format_args!("{context}, checkpoint {}", self.number);
         self.snapshot.check(page, bytes, raced, &label)
     }
 }
@@ -77,7 +78,7 @@ impl Snapshot {
         let differs = (0..PAGE_BYTES).find(|at| found[*at] != expected[*at]);
         demand!(
             differs.is_none(),
-            "{context}: page {page} has {} at {}, and had {} at the barrier",
+            "{context}: page {page} has {} at offset {}, but had {} at the barrier",
             found[differs.unwrap_or_default()],
             differs.unwrap_or_default(),
             expected[differs.unwrap_or_default()]
@@ -93,24 +94,25 @@ struct Checkpoint {
     snapshot: Arc<Snapshot>,
 }
 
-/// All lines that there were.
+/// The reference model of all checkpoints of a run.
 #[derive(Debug, Default)]
 pub(crate) struct CheckpointModel {
-    /// The barrier that all have come to last.
+    /// The reference state at the last barrier where all workers arrived.
     last_barrier: Arc<Snapshot>,
     started: BTreeMap<CheckpointId, (usize, Arc<Snapshot>)>,
-    /// Those that the page server has, ascending.
+    /// The checkpoints that the page server has, in ascending order.
     committed: Vec<Checkpoint>,
     latest: CommitNumber,
 }
 
 impl CheckpointModel {
-    /// All workers have come to a barrier.
+    /// Records the reference state when all workers have arrived at a barrier.
     pub(crate) fn on_barrier(&mut self, snapshot: Snapshot) {
         self.last_barrier = Arc::new(snapshot);
     }
 
-    /// A station has left a barrier that is a cut, and all others are there or have left it, too.
+    /// Records that a station has passed a checkpoint barrier. All other stations are at that
+    /// barrier or have passed it, too.
     pub(crate) fn begin_checkpoint(&mut self, begin_checkpoint: CheckpointId, phase: usize) {
         let barrier = &self.last_barrier;
         self.started
@@ -118,7 +120,7 @@ impl CheckpointModel {
             .or_insert_with(|| (phase, Arc::clone(barrier)));
     }
 
-    /// A page is handed over.
+    /// Checks a page that `station` has collected for upload.
     pub(crate) fn check_collected(
         &self,
         id: CheckpointId,
@@ -127,14 +129,14 @@ impl CheckpointModel {
         raced: Option<Address>,
         station: usize,
     ) -> Result<(), Violation> {
-        let context = format_args!("what station {station} hands over");
+        let context = format_args!("shard of station {station}");
         match self.started.get(&id) {
             Some((_, snapshot)) => snapshot.check(page, bytes, raced, &context),
             None => Ok(()),
         }
     }
 
-    /// A line is in the heap.
+    /// Records that checkpoint `id` was committed as `number`.
     pub(crate) fn on_committed(
         &mut self,
         number: CommitNumber,
@@ -142,13 +144,13 @@ impl CheckpointModel {
     ) -> Result<(), Violation> {
         demand!(
             number > self.latest,
-            "line {number} is taken after {}",
+            "checkpoint {number} committed after {}",
             self.latest
         );
         self.latest = number;
         let known = self.started.get(&id);
         let Some((phase, snapshot)) = known else {
-            let label = format!("line {number} is of a cut that there was not: {id:?}");
+            let label = format!("checkpoint {number} belongs to unknown barrier {id:?}");
             return Err(Violation::new(ORACLE, label));
         };
         self.committed.push(Checkpoint {
@@ -159,19 +161,19 @@ impl CheckpointModel {
         Ok(())
     }
 
-    /// A page server starts whose log ends with this commit.
+    /// Discards the checkpoints after `through`, the last commit of a restarted page server.
     pub(crate) fn on_server_restart(&mut self, through: CommitNumber) {
         self.committed
             .retain(|checkpoint| checkpoint.number <= through);
         self.latest = through.min(self.latest);
     }
 
-    /// The newest line that there must be.
+    /// Returns the latest checkpoint that the page server must have.
     pub(crate) fn latest(&self) -> Option<CommitNumber> {
         self.committed.last().map(|checkpoint| checkpoint.number)
     }
 
-    /// A page of the heap must be as in the newest line.
+    /// Checks a page of the heap against the latest checkpoint.
     pub(crate) fn check(
         &self,
         page: PageNumber,
@@ -181,14 +183,15 @@ impl CheckpointModel {
     ) -> Result<(), Violation> {
         match self.committed.last() {
             Some(checkpoint) => {
-                let label = format_args!("{context}, of line {}", checkpoint.number);
+                let label = format_args!("{context}, checkpoint {}", checkpoint.number);
                 checkpoint.snapshot.check(page, bytes, raced, &label)
             }
             None => Ok(()),
         }
     }
 
-    /// What a team begins from that was told this of the newest line.
+    /// Checks the `state` that the page server returned for the latest checkpoint, and returns the
+    /// restore point for the next epoch.
     pub(crate) fn restore_point(
         &self,
         state: Option<TeamCheckpointState>,
@@ -199,7 +202,7 @@ impl CheckpointModel {
         let phase = state.phase as usize;
         demand!(
             phase == checkpoint.phase,
-            "line {} goes on in phase {phase}, and was cut before {}",
+            "checkpoint {} resumes in phase {phase}, but was taken before phase {}",
             checkpoint.number,
             checkpoint.phase
         );
@@ -214,7 +217,7 @@ impl CheckpointModel {
         demand!(
             set_flags(&state.sync_state) == set_flags(&expected)
                 && state.sync_state.counters == expected.counters,
-            "line {} has {:?}, and there were {expected:?}",
+            "checkpoint {} has {:?}, expected {expected:?}",
             checkpoint.number,
             state.sync_state
         );
@@ -257,7 +260,7 @@ mod tests {
         model.on_barrier(snapshot(2));
         assert!(
             model.on_committed(CommitNumber(1), (0, 2)).is_err(),
-            "no such cut"
+            "unknown id"
         );
         let mut model = CheckpointModel {
             latest: CommitNumber(0),
@@ -271,7 +274,7 @@ mod tests {
         assert_eq!(
             model.check(ADDRESS.page, Some(&page(7)), Some(ADDRESS), "here"),
             Ok(()),
-            "a byte that is raced for may be anything"
+            "a racy byte may have any value"
         );
     }
 

@@ -1,17 +1,20 @@
-//! Oracle: what stations hold fits together. Of weak pages, looked at whenever all stations are in one interval:
+//! Oracle: the page states of all stations are coherent.
 //!
-//! - a page has one home at most;
-//! - a page that its home stores to unseen has no copy anywhere;
-//! - its home knows of every copy.
+//! For weak pages, checked whenever all stations are in the same interval:
 //!
-//! Of sequential pages, at any time:
+//! - A page has at most one home.
+//! - A page that its home holds exclusively, without write detection, has no cached copies.
+//! - The home's copyset includes every cached copy.
 //!
-//! - a page has one owner at most;
-//! - if somebody may store to it, nobody else may store; nor load, but in total store order.
+//! For sequential pages, checked at all times:
 //!
-//! Source: the invariants of page protocols in `plurix_protocol::team`; directories that know all copies go back to Censier
-//! and Feautrier, "A new solution to coherence problems in multicache systems", IEEE Transactions on
-//! Computers C-27(12), 1978.
+//! - A page has at most one owner.
+//! - If one station has write access, no other has write access. Except in total store order, no
+//!   other has read access either.
+//!
+//! Source: the invariants of the page protocols in `plurix_protocol::team`. Full-map directories
+//! are due to Censier and Feautrier, "A new solution to coherence problems in multicache systems",
+//! IEEE Transactions on Computers C-27(12), 1978.
 
 use plurix_memory::View;
 use plurix_protocol::team::{Access, Consistency, Peer, Region, Sharing};
@@ -19,9 +22,9 @@ use plurix_wire::{PageNumber, Rank};
 
 use crate::oracle::{Violation, demand};
 
-const ORACLE: &str = "copies";
+const ORACLE: &str = "coherence";
 
-/// Looks at all stations, in the order of their ranks.
+/// Checks every page of `regions`. `peers` must contain all stations in rank order.
 pub(crate) fn check(regions: &[Region], peers: &[&Peer<View>]) -> Result<(), Violation> {
     let mut intervals = peers.windows(2);
     let same_interval = intervals.all(|pair| pair[0].interval() == pair[1].interval());
@@ -39,7 +42,8 @@ pub(crate) fn check(regions: &[Region], peers: &[&Peer<View>]) -> Result<(), Vio
     Ok(())
 }
 
-/// Beside one who may store, nobody may do what is `excluded`.
+/// Checks that `page` has at most one owner, and that no other station has `excluded` access while
+/// one has write access.
 fn check_owned(page: PageNumber, peers: &[&Peer<View>], excluded: Access) -> Result<(), Violation> {
     let ranks = |predicate: &dyn Fn(&Peer<View>, PageNumber) -> bool| {
         let peers = peers.iter().filter(|peer| predicate(peer, page));
@@ -54,7 +58,7 @@ fn check_owned(page: PageNumber, peers: &[&Peer<View>], excluded: Access) -> Res
     let others = ranks(&|peer, page| peer.view().access(page) >= excluded);
     demand!(
         writers.is_empty() || others.len() == 1,
-        "{writers:?} may store to page {page}, and {others:?} have it"
+        "{writers:?} can write page {page} while {others:?} have access"
     );
     Ok(())
 }
@@ -84,11 +88,11 @@ fn check_weak(page: PageNumber, peers: &[&Peer<View>]) -> Result<(), Violation> 
         };
         demand!(
             !sharing.is_exclusive,
-            "{home} stores unseen to page {page}, of which {rank} has a copy"
+            "{home} holds page {page} exclusively, but {rank} has a copy"
         );
         demand!(
             sharing.copyset.contains(rank),
-            "{home} does not know that {rank} has a copy of page {page}"
+            "{rank} has a copy of page {page} but is not in the copyset of its home {home}"
         );
     }
     Ok(())

@@ -1,8 +1,8 @@
-//! Oracle: additions to a counter happen one after the other. Put in the order of what each found, they
-//! follow each other without a gap: each finds the sum of those before it.
+//! Oracle: fetch-and-add on a counter is linearizable. When the additions are sorted by return
+//! value, each must return the sum of those before it.
 //!
-//! Source: linearizability (Herlihy and Wing, TOPLAS 12(3), 1990), of which a fetch-and-add whose
-//! operands are positive leaves one order only.
+//! Source: linearizability (Herlihy and Wing, TOPLAS 12(3), 1990). With positive operands, only one
+//! linearization is possible.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::oracle::{Violation, demand};
 
 const ORACLE: &str = "counters";
 
-/// What each addition found, and added.
+/// The return value and operand of every addition, by counter.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Counters(BTreeMap<SyncId, Vec<(u64, u64)>>);
 
@@ -21,7 +21,7 @@ impl Counters {
         self.0.entry(counter).or_default().push((before, value));
     }
 
-    /// What each has come to.
+    /// Returns the current value of each counter.
     pub(crate) fn sums(&self) -> BTreeMap<SyncId, u64> {
         let sum = |additions: &Vec<(u64, u64)>| additions.iter().map(|(_, value)| value).sum();
         let counters = self.0.iter();
@@ -30,7 +30,7 @@ impl Counters {
             .collect()
     }
 
-    /// All additions have been answered.
+    /// Checks all counters. No addition may be outstanding.
     pub(crate) fn finish(&mut self) -> Result<(), Violation> {
         for (counter, additions) in &mut self.0 {
             additions.sort_unstable();
@@ -38,7 +38,7 @@ impl Counters {
             for &(before, value) in additions.iter() {
                 demand!(
                     before == sum,
-                    "an addition to {counter} found {before}, and those before it make {sum}"
+                    "an addition to {counter} returned {before}, but earlier ones sum to {sum}"
                 );
                 sum += value;
             }

@@ -1,8 +1,12 @@
-//! Oracle: no worker is an orphan. What it has done stands when the team begins again, so its history must receive the same there:
-//! each lock behind the same workers, and the same of each counter. Who had a lock is seen here, and not taken from what stations
-//! have noted. Nor does any worker leave the order that it is to follow, for the scripts do the same each time.
+//! Oracle: recovery creates no orphan workers.
 //!
-//! Source: piecewise determinism (Strom and Yemini, "Optimistic recovery in distributed systems", TOCS 3(3), 1985).
+//! A surviving worker does not roll back, so its replay must observe the same nondeterministic
+//! events as its original execution: each lock after the same previous holders, and the same value
+//! from each counter. The oracle tracks lock holders itself instead of trusting the stations' logs.
+//! Scripts are deterministic, so no worker may diverge from the determinant log either.
+//!
+//! Source: piecewise determinism (Strom and Yemini, "Optimistic recovery in distributed systems",
+//! TOCS 3(3), 1985).
 
 use std::collections::BTreeMap;
 
@@ -11,32 +15,32 @@ use plurix_wire::SyncId;
 
 use crate::oracle::{Violation, demand};
 
-const ORACLE: &str = "receipts";
+const ORACLE: &str = "determinants";
 
-/// A worker, and the interval that it is in.
+/// A worker index and an interval.
 pub(super) type WorkerInterval = (usize, usize);
 
-/// What a worker has found.
+/// The outcome of a nondeterministic event, as a worker observed it.
 #[derive(Debug, PartialEq, Eq)]
 enum Observation {
-    /// These had the lock before, in the same interval.
+    /// The earlier holders of an acquired lock in the same interval.
     Holders(Vec<usize>),
     Count(u64),
 }
 
-/// See the module's text.
+/// Compares replayed nondeterministic events with their original outcomes.
 #[derive(Debug, Default)]
 pub(crate) struct Determinants {
-    /// Who has had which lock in which interval of the present team,
+    /// The successive holders of each lock in each interval of the current epoch.
     holders: BTreeMap<(usize, SyncId), Vec<usize>>,
-    /// and how much each has received there.
+    /// The number of events of each worker in each interval of the current epoch.
     counts: BTreeMap<WorkerInterval, usize>,
-    /// What each found when it last computed that.
+    /// The outcome of each event in its most recent execution.
     observations: BTreeMap<(WorkerInterval, usize), Observation>,
 }
 
 impl Determinants {
-    /// Another team begins.
+    /// Resets the per-epoch state when a new epoch starts.
     pub(crate) fn begin(&mut self) {
         self.holders.clear();
         self.counts.clear();
@@ -75,14 +79,15 @@ impl Determinants {
         let first = self.observations.get(&key);
         demand!(
             !is_replay || first == Some(&observation),
-            "the history of worker {worker} finds {observation:?} in interval {interval}; the worker had found {first:?}"
+            "replay of worker {worker} observed {observation:?} in interval {interval}, \
+             but the original execution observed {first:?}"
         );
         self.observations.insert(key, observation);
         Ok(())
     }
 }
 
-/// Judges what a log says.
+/// Converts an error of the message log, such as a divergence, into a violation.
 pub(crate) fn check_no_divergence<R>(result: Result<R, Error>) -> Result<R, Violation> {
     result.map_err(|error| Violation::new(ORACLE, error))
 }

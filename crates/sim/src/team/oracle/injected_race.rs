@@ -1,8 +1,8 @@
-//! Oracle: the detector of [data races](super::super::race_detector) names the one that was planted, if there is
-//! one and it happened, and no other.
+//! Oracle: the [race detector](super::super::race_detector) reports the injected race if both of
+//! its accesses were executed, and reports no other race.
 //!
-//! Source: Pozniansky and Schuster, PPoPP 2003: what vector clocks report is a race, and a race that
-//! nothing in the run orders is reported.
+//! Source: Pozniansky and Schuster, PPoPP 2003: vector clocks report exactly the conflicting
+//! accesses that are unordered in the observed run.
 
 use super::super::race_detector::{Access, Race};
 use super::super::script::InjectedRace;
@@ -10,11 +10,11 @@ use crate::oracle::{Violation, demand};
 
 const ORACLE: &str = "races";
 
-/// What must be found in one life of a team.
+/// Tracks the injected race during one epoch.
 #[derive(Debug, Clone)]
 pub(crate) struct InjectedRaceOracle {
     injected: Option<InjectedRace>,
-    /// Who has done his part.
+    /// Whether each of the two workers has made its access.
     seen: [bool; 2],
     is_reported: bool,
 }
@@ -45,15 +45,15 @@ impl InjectedRaceOracle {
                 && intervals == [injected.interval; 2]
                 && (workers == [one, other] || workers == [other, one])
         });
-        demand!(is_injected, "a race that nobody planted: {race}");
+        demand!(is_injected, "unexpected data race: {race}");
         self.is_reported = true;
         Ok(())
     }
 
-    /// The team is done.
+    /// Checks at the end of the run that the injected race was reported if it occurred.
     pub(crate) fn finish(&self) -> Result<(), Violation> {
         let is_found = self.is_reported || self.seen != [true; 2];
-        demand!(is_found, "{:?} happened, and nobody noticed", self.injected);
+        demand!(is_found, "the race detector missed {:?}", self.injected);
         Ok(())
     }
 }

@@ -27,7 +27,7 @@ const DETECTION_TIMEOUTS: u64 = 3;
 /// Failure timeouts until the job has finished, including 18 phases of up to 2 T each.
 const FINISH_TIMEOUTS: u64 = 200;
 
-/// What the oracles know of the faults, which the stations do not.
+/// Ground truth about the injected faults, which the stations do not have.
 #[derive(Debug, Default)]
 pub(crate) struct Liveness {
     timeout: Span,
@@ -169,7 +169,7 @@ impl Liveness {
             .or_insert_with(|| !is_member());
     }
 
-    /// Checks an answer of the page server. Returns whether it fences a station.
+    /// Checks a response of the page server. Returns whether it fences a station.
     pub(crate) fn check_response(
         &self,
         connection: ConnectionId,

@@ -1,8 +1,8 @@
-//! Oracle: a lock has one holder at most. That every worker who waits for one gets it in the end is
-//! seen by [`progress`](super::progress): a run does not end before.
+//! Oracle: a lock has at most one holder. [`progress`](super::progress) checks that every waiting
+//! worker eventually acquires its lock, because the run cannot finish otherwise.
 //!
-//! Source: mutual exclusion (Dijkstra, "Solution of a problem in concurrent programming control", CACM
-//! 8(9), 1965).
+//! Source: mutual exclusion (Dijkstra, "Solution of a problem in concurrent programming control",
+//! CACM 8(9), 1965).
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::oracle::{Violation, demand};
 
 const ORACLE: &str = "locks";
 
-/// Who has what.
+/// The worker that holds each lock.
 #[derive(Debug, Default)]
 pub(crate) struct Locks(BTreeMap<SyncId, usize>);
 
@@ -21,7 +21,7 @@ impl Locks {
         let holder = self.0.insert(lock, worker);
         demand!(
             holder.is_none(),
-            "worker {worker} gets lock {lock}, which worker {} has",
+            "worker {worker} acquired lock {lock} while worker {} holds it",
             holder.unwrap_or_default()
         );
         Ok(())

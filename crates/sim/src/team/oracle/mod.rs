@@ -1,5 +1,5 @@
-//! The oracles of a team: each knows one property of weak memory, locks, barriers or counters, and
-//! watches one life of a team for the first sign that it does not hold.
+//! Oracles for teams. Each checks one property of shared memory, locks, barriers or counters, and
+//! reports its first violation within an epoch.
 
 pub(super) mod barriers;
 pub(super) mod checkpoints;
@@ -26,20 +26,20 @@ use injected_race::InjectedRaceOracle;
 use locks::Locks;
 use values::Values;
 
-/// Those that remember something.
+/// The stateful oracles of one epoch.
 #[derive(Debug)]
 pub(super) struct Oracles {
     pub(super) values: Values,
     pub(super) locks: Locks,
     pub(super) barriers: Barriers,
     pub(super) counters: Counters,
-    /// How high flags are.
+    /// The current value of each flag.
     pub(super) flags: BTreeMap<SyncId, u64>,
     pub(super) injected_race: InjectedRaceOracle,
 }
 
 impl Oracles {
-    /// The oracles of a team that begins from `start`.
+    /// Creates the oracles for an epoch that starts from `start`.
     pub(super) fn new(
         injected_race: InjectedRaceOracle,
         workers: usize,
@@ -55,7 +55,7 @@ impl Oracles {
         }
     }
 
-    /// What they know at a barrier that all have come to.
+    /// Returns the reference state at a barrier where all workers have arrived.
     pub(super) fn snapshot(&self) -> Snapshot {
         Snapshot {
             values: self.values.clone(),

@@ -1,9 +1,11 @@
-//! Oracle: a team comes to its end. Whoever waits is woken when a message was handled at his station, or
-//! when somebody there gave a lock back or raised a flag, as `plurix_protocol::team` asks of a driver; if nothing
-//! happens in it any more, nobody may be waiting.
+//! Oracle: a team eventually finishes.
 //!
-//! Source: liveness (Alpern and Schneider, "Defining liveness", Information Processing Letters 21(4),
-//! 1985), made a safety property by a bound.
+//! As `plurix_protocol::team` requires of a driver, the simulator wakes a blocked worker when its
+//! station handles a message, or when a local worker releases a lock or sets a flag. No worker may
+//! still be blocked once the team is idle.
+//!
+//! Source: liveness (Alpern and Schneider, "Defining liveness", Information Processing Letters
+//! 21(4), 1985), turned into a safety property by a bound.
 
 use plurix_protocol::Span;
 
@@ -11,12 +13,12 @@ use crate::oracle::{Violation, demand};
 
 pub(crate) const ORACLE: &str = "progress";
 
-/// A run of so many events will not end,
+/// Number of events after which a run is considered livelocked.
 const EVENTS_MAX: u64 = 2_000_000;
-/// nor will a team that has done nothing for so long. A line may wait for room in the log for 3 s.
+/// Idle time after which a team is considered deadlocked. A checkpoint may wait 3 s for WAL space.
 const IDLE_MAX: Span = Span::from_millis(10_000);
 
-/// Judges a team that has not come to its end after so many events, and has `idle` since it did anything.
+/// Checks a team that has not finished after `events` events and has been inactive for `idle`.
 pub(crate) fn check(
     events: u64,
     idle: Span,
@@ -24,7 +26,7 @@ pub(crate) fn check(
 ) -> Result<(), Violation> {
     demand!(
         events <= EVENTS_MAX && idle <= IDLE_MAX,
-        "after {events} events, the last of them {} ms ago, not all are done: {}",
+        "workers are unfinished after {events} events, the last of them {} ms ago: {}",
         idle.as_millis(),
         waiting()
     );

@@ -1,6 +1,7 @@
-//! Oracle: what no honest member says is refused by a typed error; what an honest one says never is.
+//! Oracle: an invalid message is rejected with a typed error, and a valid message is never
+//! rejected.
 //!
-//! Source: invariant 7 of the design: bad bytes from a peer give a typed error.
+//! Source: design invariant 7: malformed bytes from a peer produce a typed error.
 
 use std::fmt::{self, Display};
 
@@ -9,9 +10,9 @@ use plurix_wire::Rank;
 
 use crate::oracle::{Violation, demand};
 
-pub(crate) const ORACLE: &str = "refusals";
+pub(crate) const ORACLE: &str = "rejections";
 
-/// What comes of something honest must be no error; else `what` tells what was refused.
+/// Converts an error from a valid operation into a violation that is prefixed with `context`.
 pub(crate) fn expect_accepted<T, E: Display>(
     result: Result<T, E>,
     context: fmt::Arguments<'_>,
@@ -19,7 +20,7 @@ pub(crate) fn expect_accepted<T, E: Display>(
     result.map_err(|error| Violation::new(ORACLE, format_args!("{context}: {error}")))
 }
 
-/// Somebody said what he must not.
+/// Checks that an invalid message was rejected as a protocol violation by `from`.
 pub(crate) fn expect_rejected(
     from: Rank,
     description: &str,
@@ -28,7 +29,7 @@ pub(crate) fn expect_rejected(
     let is_rejected = matches!(result, Err(Error::Violation(sender, _)) if *sender == from);
     demand!(
         is_rejected,
-        "{from} said what it must not ({description}), and the answer is {result:?}"
+        "an invalid message from {from} ({description}) was not rejected: {result:?}"
     );
     Ok(())
 }

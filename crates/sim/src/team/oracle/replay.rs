@@ -1,4 +1,5 @@
-//! Oracle: a history changes nothing but what its worker had stored, and a worker that stays cannot see it being played.
+//! Oracle: replaying a worker's log changes only what the worker originally stored, and suspended
+//! workers cannot observe the replay.
 //!
 //! Source: the invariants of `plurix_protocol::team::message_log`.
 
@@ -12,9 +13,9 @@ use super::determinants::WorkerInterval;
 use super::values::Values;
 use crate::oracle::{Violation, demand};
 
-const ORACLE: &str = "history";
+const ORACLE: &str = "replay";
 
-/// What workers have stored, in whichever team.
+/// All stores that workers have made, across all epochs.
 #[derive(Debug, Default)]
 pub(crate) struct Stores(BTreeSet<(WorkerInterval, (Address, u8))>);
 
@@ -23,7 +24,7 @@ impl Stores {
         self.0.insert((worker_interval, store));
     }
 
-    /// A worker's history stores to memory that has these `values`.
+    /// Checks a replayed store: it must repeat an original store or leave `values` unchanged.
     pub(crate) fn check_replayed(
         &self,
         worker_interval: WorkerInterval,
@@ -33,13 +34,14 @@ impl Stores {
         let ((worker, interval), (address, value)) = (worker_interval, store);
         demand!(
             values.at(address) == value || self.0.contains(&(worker_interval, store)),
-            "the history of worker {worker} stores {value} to {address} in interval {interval}, which the worker never did"
+            "replay of worker {worker} stores {value} to {address} in interval {interval}, \
+             which the worker never did"
         );
         Ok(())
     }
 }
 
-/// Looks at the memory of a station whose workers stay, and are ahead of their team.
+/// Checks that no page is accessible on a station whose workers are suspended during replay.
 pub(crate) fn check_hidden(
     view: &View,
     mut pages: impl Iterator<Item = PageNumber>,
@@ -47,7 +49,7 @@ pub(crate) fn check_hidden(
     let accessible = pages.find(|page| view.access(*page) != Access::None);
     demand!(
         accessible.is_none(),
-        "workers that have stayed can see {accessible:?} as it was in the past"
+        "suspended workers can access {accessible:?} during replay"
     );
     Ok(())
 }

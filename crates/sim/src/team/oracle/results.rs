@@ -1,9 +1,11 @@
-//! Oracle: in the end every station reads the same, and it is what an undisturbed run gives, however
-//! often the team began again. The scripts are free of races and add under locks only, so that the
-//! workers of an interval, one after the other and alone, leave what any run must leave.
+//! Oracle: every station reads the same final memory as in a fault-free run, regardless of
+//! restarts.
 //!
-//! Source: determinacy of programs without data races, up to the order of commuting critical sections
-//! (Steele, "Making asynchronous parallelism safe for the world", POPL 1990).
+//! The scripts are race-free except for commutative additions, so running the workers of each
+//! interval serially gives the result that every run must produce.
+//!
+//! Source: determinacy of programs without data races, up to the order of commuting critical
+//! sections (Steele, "Making asynchronous parallelism safe for the world", POPL 1990).
 
 use std::collections::BTreeMap;
 
@@ -13,7 +15,7 @@ use crate::oracle::{Violation, demand};
 
 const ORACLE: &str = "results";
 
-/// Compares the model, by which every load was judged, with the expected `expected_memory`.
+/// Compares the reference memory, against which every load was checked, with `expected_memory`.
 pub(crate) fn check(
     values: &Values,
     expected_memory: &BTreeMap<Address, u8>,
@@ -26,7 +28,7 @@ pub(crate) fn check(
         let found = values.at(address);
         demand!(
             found == expected,
-            "{address} is {found} in the end; an undisturbed run leaves {expected}"
+            "{address} ends as {found}, but a fault-free run produces {expected}"
         );
     }
     Ok(())

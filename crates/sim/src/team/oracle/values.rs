@@ -1,12 +1,12 @@
-//! Oracle: every load finds what was stored last before it, in the order that barriers and locks make.
+//! Oracle: every load returns the latest store in the happens-before order of barriers and locks.
 //!
-//! In a program without data races all stores to a byte, and all loads of it, are ordered by what
-//! happens before what, and virtual time agrees with that order. So one memory in which stores happen
-//! at once is the model, and a load of it the only value allowed.
+//! In a data-race-free program, happens-before orders all conflicting accesses to a byte, and
+//! virtual time is consistent with that order. The reference model is therefore a single memory in
+//! which stores take effect immediately, and a load must return the value in that memory.
 //!
-//! Source: release consistency (Gharachorloo et al., "Memory consistency and event ordering in scalable
-//! shared-memory multiprocessors", ISCA 1990) looks like sequential consistency to properly labelled
-//! programs.
+//! Source: release consistency (Gharachorloo et al., "Memory consistency and event ordering in
+//! scalable shared-memory multiprocessors", ISCA 1990) is indistinguishable from sequential
+//! consistency for properly labeled programs.
 
 use std::collections::BTreeMap;
 
@@ -17,7 +17,7 @@ use crate::oracle::{Violation, demand};
 
 const ORACLE: &str = "values";
 
-/// One memory for all.
+/// The reference memory of the whole team.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Values(BTreeMap<Address, u8>);
 
@@ -35,12 +35,12 @@ impl Values {
         let expected = self.at(address);
         demand!(
             found == expected,
-            "{reader} loads {found} from {address}, where {expected} was stored before"
+            "{reader} loaded {found} from {address}, but the latest store was {expected}"
         );
         Ok(())
     }
 
-    /// All of a page.
+    /// Returns the expected contents of `page`.
     pub(crate) fn page(&self, page: PageNumber) -> PageBytes {
         let address = |at| Address { page, offset: at };
         let mut bytes = [0; PAGE_BYTES];

@@ -1,54 +1,61 @@
-//! What workers receive that nobody can foretell: who gets a lock next, and what a counter was. Stations that keep a log note
-//! it, so that a phase which runs again receives the same.
+//! Determinants for message logging.
+//!
+//! A determinant records the outcome of a nondeterministic event: which worker acquired a lock
+//! next, or which value a counter returned. Stations log determinants so that a replayed phase
+//! observes the same outcomes.
 
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
 use crate::ids::SyncId;
 
-/// Most receipts between two barriers that are kept. A phase that has more cannot be repeated.
+/// Maximum number of determinants logged between two barriers. A phase that exceeds it cannot be
+/// replayed.
 pub const DETERMINANTS_MAX: usize = 1 << 16;
 
-/// A worker has received something.
+/// The outcome of one nondeterministic event at a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Determinant {
-    /// Which one of the team.
+    /// Index of the worker within the team.
     pub worker: u32,
-    /// What.
+    /// The event and its outcome.
     pub event: SyncEvent,
 }
 
-/// What a worker can receive.
+/// A nondeterministic event that a worker observes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum SyncEvent {
-    /// A lock.
+    /// The worker acquired this lock.
     Lock(SyncId),
-    /// What a counter was before the worker's addition.
+    /// The worker added to this counter and observed this previous value.
     Counter(SyncId, u64),
-    /// Something that no order tells: the worker looks at memory that others may change at the same time.
+    /// The worker read memory that others may be modifying concurrently. No logged order can
+    /// reproduce the result.
     Race,
 }
 
-/// The receipts of all workers in one phase, in an order in which they can happen: a list for each barrier that they came before.
+/// The determinants of all workers in one phase, in a valid execution order, with one list per
+/// barrier interval.
 pub type PhaseDeterminants = Vec<Vec<Determinant>>;
 
-/// What a station brings of its log to a team that begins.
+/// The logged determinants that a station contributes when its team starts or recovers.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct DeterminantLog {
-    /// Those of the phases from the recovery line on. The last list of the last one is open: its barrier has not been passed.
+    /// Determinants of each phase since the checkpoint. The last list of the last phase is
+    /// incomplete, because its barrier has not been passed.
     pub phases: Vec<PhaseDeterminants>,
-    /// What its own workers have received behind that, and the coordinator has not told back.
+    /// Later determinants of this station's workers that the coordinator has not confirmed yet.
     pub unconfirmed: Vec<Determinant>,
 }
 
 impl DeterminantLog {
-    /// As they are brought to a barrier.
+    /// Encodes the log as a barrier contribution.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        postcard::to_allocvec(self).expect("lists of numbers can be encoded")
+        postcard::to_allocvec(self).expect("lists of integers always serialize")
     }
 
-    /// The orders that [`to_bytes`](Self::to_bytes) made these bytes of.
+    /// Decodes the output of [`to_bytes`](Self::to_bytes).
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, Error> {
         postcard::from_bytes(bytes).map_err(Error::Message)
     }

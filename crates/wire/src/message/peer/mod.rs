@@ -1,9 +1,11 @@
-//! What the stations of one team say to each other: to the coordinator and back about barriers, locks, flags
-//! and counters; directly about pages, in the way of each consistency model.
+//! Messages between the stations of a team.
 //!
-//! A connection belongs to one team in one generation, so that nothing here needs to say which. On a
-//! connection everything arrives in the order in which it was sent; between connections there is no
-//! order, and `Interval`s make up for it.
+//! Synchronization messages for barriers, locks, flags and counters go through the coordinator.
+//! Page messages go directly between stations and depend on the consistency model.
+//!
+//! A connection belongs to one team in one generation, so messages identify neither. Messages are
+//! ordered within a connection but not across connections. Where that matters, they carry the
+//! sender's `Interval`.
 
 mod determinants;
 mod sequential;
@@ -27,44 +29,45 @@ pub use snoop::SnoopMessage;
 pub use sync::{Arrive, FromCoordinator, Release, ToCoordinator};
 pub use weak::{DiffBatch, Home, Subscription, WeakArrival, WeakMessage, WeakRelease, WriteNotice};
 
-/// Most pages in one [`Pages`].
+/// Maximum number of pages in one [`Pages`] message.
 pub const SERVED_PAGES_MAX: u32 = 256;
-/// Most stations in a team of real processes, of which each has a connection to each other one. The protocol itself has no such
-/// bound, and thousands are simulated.
+/// Maximum number of stations in a team of real processes, which are connected in a full mesh. The
+/// protocol itself has no such limit, and the simulator runs thousands of stations.
 pub const TEAM_SIZE_MAX: u16 = 64;
 
-/// The first words of a station that connects to another of its team, once hands are shaken.
+/// The first message that a station sends to a team peer after the handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PeerHello {
-    /// What names the team: it follows from the lives of all its stations.
+    /// Identifies the team. Derived from the incarnations of all its stations.
     pub team: u64,
-    /// The sender's place in it.
+    /// The sender's rank.
     pub rank: Rank,
 }
 
-/// Whether the station that was introduced to belongs to the same team.
+/// The reply to [`PeerHello`]: `true` if both stations belong to the same team.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PeerHelloAck(pub bool);
 
 impl Message for PeerHello {}
 impl Message for PeerHelloAck {}
 
-/// From one station of a team to another.
+/// A message from one station of a team to another.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum ToPeer {
-    /// To whoever coordinates barriers, locks, flags and counters.
+    /// A barrier, lock, flag or counter request to the coordinator.
     ToCoordinator(ToCoordinator),
-    /// From there.
+    /// A synchronization message from the coordinator.
     FromCoordinator(FromCoordinator),
-    /// About weak pages.
+    /// A message of the weak consistency protocol.
     Weak(WeakMessage),
-    /// About sequential pages.
+    /// A message of the sequential consistency protocol.
     Sequential(SequentialMessage),
-    /// About pages that go as datagrams.
+    /// A control message for pages that are sent as datagrams.
     Snoop(SnoopMessage),
-    /// The sender needs nothing of the receiver any more, and will not be asked for anything.
+    /// The sender has finished. It needs nothing more from the receiver and expects no further
+    /// requests.
     Leave,
-    /// The sender gives the team up.
+    /// The sender is aborting the team.
     Abort,
     /// Shows the receiver's failure detector that the link works.
     Heartbeat,
@@ -83,8 +86,8 @@ impl From<FromCoordinator> for ToPeer {
 }
 
 impl ToPeer {
-    /// The interval that the sender is in, if that matters: a station that is in the one before takes the message
-    /// when it has come there.
+    /// Returns the sender's interval if the message carries one. A receiver that is still in the
+    /// previous interval defers the message until it has advanced.
     #[must_use]
     pub fn interval(&self) -> Option<Interval> {
         match self {
@@ -94,7 +97,7 @@ impl ToPeer {
         }
     }
 
-    /// The whole pages in the message, if it brings any.
+    /// Returns the full pages that the message carries, if any.
     #[must_use]
     pub fn pages(&self) -> Option<&Pages> {
         match self {
@@ -108,7 +111,7 @@ impl ToPeer {
         }
     }
 
-    /// The same, to be changed.
+    /// Mutable version of [`pages`](Self::pages).
     pub fn pages_mut(&mut self) -> Option<&mut Pages> {
         match self {
             Self::Weak(WeakMessage::Pages { pages, .. })
@@ -121,8 +124,8 @@ impl ToPeer {
         }
     }
 
-    /// Whether nobody but a worker of the receiver's can want this, who looks for it when he does: so nobody who computes need
-    /// be disturbed.
+    /// Returns `true` if only the receiver's own workers can be waiting for this message. They poll
+    /// for it when they need it, so a receiver that is computing need not be interrupted.
     #[must_use]
     pub fn can_wait(&self) -> bool {
         matches!(
@@ -148,12 +151,12 @@ impl From<WeakMessage> for ToPeer {
     }
 }
 
-/// Consecutive pages as their home has them.
+/// The contents of a contiguous range of pages.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct Pages {
-    /// The pages.
+    /// The page numbers.
     pub range: PageRange,
-    /// The pages' bytes, one page after the other; empty if they were never written.
+    /// The concatenated page contents. Empty if the pages were never written.
     #[serde(skip)]
     pub bytes: Bytes,
 }
@@ -163,23 +166,26 @@ impl Pages {
         let expected_len = self.range.count as usize * PAGE_BYTES;
         if self.range.count > SERVED_PAGES_MAX || !(bytes.is_empty() || bytes.len() == expected_len)
         {
-            return Err(Error::Invalid("pages with too many or too few bytes"));
+            return Err(Error::Invalid(
+                "too many pages, or attachment size does not match the page count",
+            ));
         }
         self.bytes = bytes;
         Ok(())
     }
 
-    /// Each page with its bytes; `None` where they are all zero.
+    /// Iterates over the pages and their contents. The contents are `None` if the pages were never
+    /// written.
     pub fn iter(&self) -> impl Iterator<Item = (PageNumber, Option<&PageBytes>)> {
         let (pages, _) = self.bytes.as_chunks::<PAGE_BYTES>();
         let bytes = pages.iter().map(Some).chain(std::iter::repeat(None));
         self.range.pages().zip(bytes)
     }
 
-    /// The bytes of some of the pages; none if they are all zero.
+    /// Returns the contents of the pages in `range`, or an empty slice if they were never written.
     ///
     /// # Panics
-    /// If the run leaves that of the pages.
+    /// If `range` is not within `self.range`.
     #[must_use]
     pub fn bytes_of(&self, range: PageRange) -> &[u8] {
         if self.bytes.is_empty() {
@@ -189,10 +195,10 @@ impl Pages {
         &self.bytes[first * PAGE_BYTES..][..range.count as usize * PAGE_BYTES]
     }
 
-    /// Some of the pages.
+    /// Returns the pages in `range`, sharing the buffer.
     ///
     /// # Panics
-    /// If the run leaves that of the pages.
+    /// If `range` is not within `self.range`.
     #[must_use]
     pub fn slice(&self, range: PageRange) -> Self {
         let bytes = self.bytes.slice_ref(self.bytes_of(range));

@@ -1,4 +1,4 @@
-//! What stations say to each other about sequential pages.
+//! Messages of the sequential consistency protocol.
 
 use serde::{Deserialize, Serialize};
 
@@ -6,31 +6,34 @@ use super::{PageRange, Pages};
 use crate::RankSet;
 use crate::ids::{Interval, Rank};
 
-/// About sequential pages. What is asked carries the sender's interval, as of weak pages; all else is said in the
-/// interval of the question that it follows from.
+/// A message about sequentially consistent pages.
+///
+/// A request carries the sender's interval. All other messages belong to the interval of the
+/// request that caused them.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum SequentialMessage {
-    /// A station wants pages. Whoever does not own them passes this on.
+    /// Requests pages. A receiver that does not own them forwards the request.
     Request(PageRequest),
-    /// Copies of pages that were wanted, to load from.
+    /// Read-only copies of requested pages.
     ReadCopies(Pages),
-    /// Copies of pages that the receiver had, and will need again behind the next barrier.
+    /// Update push: new copies of pages that the receiver had cached and will need again after the
+    /// next barrier.
     Push(Pages),
-    /// The receiver owns pages that it wanted.
+    /// Transfers ownership of requested pages to the receiver.
     Grant(Grant),
-    /// The receiver's copies are out of date from now on: the `new_owner` wants to store.
+    /// Invalidates the receiver's copies because `new_owner` is about to write.
     Invalidate {
-        /// The pages.
+        /// The pages to invalidate.
         range: PageRange,
-        /// Who is to be told when they are gone.
+        /// The station that expects the acknowledgment.
         new_owner: Rank,
     },
-    /// The sender has no copies of these pages any more.
+    /// Confirms that the sender has invalidated its copies of these pages.
     InvalidateAck(PageRange),
 }
 
 impl SequentialMessage {
-    /// The interval of the question, if this is one.
+    /// Returns the sender's interval if the message is a request.
     #[must_use]
     pub fn interval(&self) -> Option<Interval> {
         match self {
@@ -40,37 +43,39 @@ impl SequentialMessage {
     }
 }
 
-/// A wish for pages.
+/// A request for read copies or ownership of pages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct PageRequest {
-    /// The interval in which they will come.
+    /// The interval in which the requester will receive the pages.
     pub interval: Interval,
-    /// Who wants them.
+    /// The requesting station.
     pub requester: Rank,
-    /// The pages.
+    /// The requested pages.
     pub range: PageRange,
-    /// To own them and store; else to load.
+    /// `true` to request ownership for writing, `false` to request read copies.
     pub is_write: bool,
 }
 
-/// Pages change their owner.
+/// A transfer of page ownership.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct Grant {
-    /// The pages, with their bytes if they were [`Attached`](GrantContent::Attached).
+    /// The pages, which include their contents only for [`GrantContent::Attached`].
     pub pages: Pages,
-    /// What the receiver is to find in them.
+    /// Where the new owner gets the page contents.
     pub content: GrantContent,
-    /// Who has copies still, and tells the receiver when they are gone.
+    /// The stations that still have read copies. Each sends the new owner an invalidation
+    /// acknowledgment.
     pub copyset: RankSet,
 }
 
-/// Where the bytes of pages are that change their owner.
+/// The source of the page contents in an ownership transfer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub enum GrantContent {
-    /// Nobody has touched them: they are as in the recovery line that the team went on from, or else zero.
+    /// No station has accessed the pages. They are as in the checkpoint that the team resumed from,
+    /// or zero if there is none.
     Untouched,
-    /// The receiver has copies.
+    /// The receiver already has valid copies.
     Cached,
-    /// Here.
+    /// The contents are attached to the grant.
     Attached,
 }

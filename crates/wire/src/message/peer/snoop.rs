@@ -1,5 +1,7 @@
-//! What stations say to each other about pages that go as datagrams, so that the page server hears them as well. It is
-//! between those who drive stations: their state machines see whole messages, in order.
+//! Control messages for sending pages as UDP datagrams, on which the page server can snoop.
+//!
+//! The stations' drivers handle these messages. The protocol state machines see only complete
+//! messages, in the order sent.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,21 +9,22 @@ use super::{PageRange, Pages};
 use crate::digest::Digest;
 use crate::policy::UdpAddress;
 
-/// About messages whose pages go apart from them.
+/// A control message about pages that are sent as datagrams, separately from their message.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum SnoopMessage {
-    /// Datagrams reach the sender here. Who has not said so gets everything on the connection.
+    /// Announces the address at which the sender receives datagrams. A peer that has not announced
+    /// one receives all pages over the connection.
     Endpoint(UdpAddress),
-    /// The next message is without the bytes of its pages: they were sent before, as datagrams. These name them, page by
-    /// page.
+    /// The digest of each page of the next message. That message omits the page contents, which
+    /// were sent earlier as datagrams.
     Digests(Vec<Digest>),
-    /// What has come of such messages.
+    /// Acknowledges messages whose pages were sent as datagrams.
     Ack {
-        /// So many more are complete.
+        /// Number of additional messages whose pages have all arrived.
         complete: u32,
-        /// Of the one behind them, these pages were lost.
+        /// The lost pages of the first incomplete message.
         missing: Vec<PageRange>,
     },
-    /// Pages that were lost.
+    /// Retransmits lost pages over the connection.
     Retransmit(Pages),
 }

@@ -1,5 +1,8 @@
-//! What stations say to the coordinator of their team, and what it says to them. Where pages are named, copies
-//! of them are out of date; pages of a model without such copies are never named.
+//! Synchronization messages between a team's stations and its coordinator: barriers, locks, flags
+//! and counters.
+//!
+//! Write notices in these messages invalidate the receiver's copies of the listed pages. They are
+//! sent only for consistency models that allow stale copies.
 
 use serde::{Deserialize, Serialize};
 
@@ -7,103 +10,111 @@ use super::{Determinant, PageRange, WeakArrival, WeakRelease};
 use crate::ids::{Interval, SyncId};
 use crate::message::team_checkpoint::{BarrierKind, CheckpointBarrier};
 
-/// To the coordinator.
+/// A synchronization request from a station to the coordinator.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum ToCoordinator {
-    /// The sender's workers have all come to the barrier that ends this interval.
+    /// All of the sender's workers have reached the barrier that ends the current interval.
     Arrive(Arrive),
-    /// The sender wants a lock.
+    /// Requests a lock.
     Acquire(SyncId),
-    /// Locks come back, and what was written since they were last handed over.
+    /// Returns locks to the coordinator, with the write notices accumulated since their last
+    /// transfer.
     ReturnLocks {
-        /// At first one that somebody else wants. He gets those as well that nobody does: he may need them next.
+        /// The lock that another station requested, followed by locks that no station requested.
+        /// The requester receives those as well, because it may need them next.
         locks: Vec<SyncId>,
-        /// Pages written, ascending.
+        /// The pages written, in ascending order.
         write_notices: Vec<PageRange>,
     },
-    /// Raises a flag, and what was written before that.
+    /// Sets a flag and publishes the write notices for earlier writes.
     SetFlag {
-        /// The flag.
+        /// The flag to set.
         flag: SyncId,
-        /// To this, if it is not higher already.
+        /// The new value. It is ignored if the flag's value is already higher.
         value: u64,
-        /// Pages written, ascending.
+        /// The pages written, in ascending order.
         write_notices: Vec<PageRange>,
     },
-    /// The sender waits until a flag is at least so high.
+    /// Waits until a flag reaches `min_value`.
     WaitFlag {
-        /// The flag.
+        /// The flag to wait for.
         flag: SyncId,
-        /// How high.
+        /// The minimum value that ends the wait.
         min_value: u64,
     },
-    /// Adds to a counter.
+    /// Atomically adds to a counter and requests its previous value.
     FetchAdd {
-        /// The counter.
+        /// The counter to modify.
         counter: SyncId,
-        /// What to add, modulo 2⁶⁴.
+        /// The value to add, modulo 2⁶⁴.
         value: u64,
-        /// Who adds, if the sender keeps a log: then the coordinator notes what that worker receives.
+        /// The calling worker if message logging is enabled. The coordinator then logs the result
+        /// as that worker's determinant.
         worker: Option<u32>,
     },
-    /// The sender's workers have received this, one thing after the other.
+    /// Reports determinants of the sender's workers, in the order of their occurrence.
     LogDeterminants(Vec<Determinant>),
-    /// The sender waits until so many receipts of this interval have been noted.
+    /// Waits until the coordinator has logged this number of determinants in the current interval.
     AwaitDeterminants(u32),
 }
 
-/// From the coordinator.
+/// A synchronization message from the coordinator to a station.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum FromCoordinator {
-    /// All have come: the next interval begins.
+    /// All stations have reached the barrier, and the next interval begins.
     Release(Release),
-    /// Somebody else wants the lock: the receiver shall hand it back when it can.
+    /// Another station has requested this lock. The receiver must return it as soon as possible.
     Revoke(SyncId),
-    /// The receiver has these locks.
+    /// Grants locks to the receiver.
     Grant {
-        /// One that it wanted, and others that came back with it.
+        /// The requested lock, and any other locks that were returned with it.
         locks: Vec<SyncId>,
-        /// Pages that others wrote since the receiver was last told, ascending.
+        /// Pages that other stations wrote since the receiver's last write notices, in ascending
+        /// order.
         write_notices: Vec<PageRange>,
     },
-    /// A flag is as high as the receiver wanted.
+    /// A flag has reached the value that the receiver was waiting for.
     FlagSet {
-        /// The flag.
+        /// The flag that was set.
         flag: SyncId,
-        /// How high it is.
+        /// The flag's current value.
         value: u64,
-        /// Pages that others wrote since the receiver was last told, ascending.
+        /// Pages that other stations wrote since the receiver's last write notices, in ascending
+        /// order.
         write_notices: Vec<PageRange>,
     },
-    /// What a counter was before the receiver's addition. Additions are replied to in order.
+    /// The counter's value before the receiver's addition. Replies are sent in request order.
     FetchAddResult(u64),
-    /// Receipts of this interval that were noted since the receiver was last told. Comes before all by which its workers go on,
-    /// and when there are as many as it waits for. Behind [`DETERMINANTS_MAX`](super::DETERMINANTS_MAX) of them one more is told.
+    /// Determinants of the current interval that the receiver has not been sent yet.
+    ///
+    /// The coordinator sends them before any message that unblocks the receiver's workers, and when
+    /// an awaited count is reached. Beyond [`DETERMINANTS_MAX`](super::DETERMINANTS_MAX), only one
+    /// more determinant is sent.
     Determinants(Vec<Determinant>),
 }
 
-/// A station comes to a barrier.
+/// A station's arrival at a barrier.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct Arrive {
-    /// The interval that ends.
+    /// The interval that the barrier ends.
     pub interval: Interval,
-    /// Whether the barrier may be a cut.
+    /// Whether the barrier can be a checkpoint barrier.
     pub kind: BarrierKind,
-    /// What it brings to a reduction or broadcast, if there is one.
+    /// The station's contribution to a reduction or broadcast, if any.
     pub contribution: Option<Vec<u8>>,
-    /// Of weak pages.
+    /// Barrier data of the weak consistency protocol.
     pub weak: WeakArrival,
 }
 
-/// A barrier opens.
+/// The coordinator's release of a barrier.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct Release {
-    /// The interval that ends.
+    /// The interval that the barrier ends.
     pub interval: Interval,
-    /// The barrier is a cut: memory as it opens is to become a recovery line.
+    /// Set if the team must checkpoint its memory as of this barrier's release.
     pub checkpoint: Option<CheckpointBarrier>,
-    /// What each rank brought, if anybody brought anything.
+    /// Each rank's contribution to a reduction or broadcast. Empty if no rank contributed.
     pub contributions: Vec<Option<Vec<u8>>>,
-    /// Of weak pages.
+    /// Barrier data of the weak consistency protocol.
     pub weak: WeakRelease,
 }

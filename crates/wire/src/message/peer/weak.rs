@@ -1,4 +1,4 @@
-//! What stations say to each other about weak pages.
+//! Messages of the weak consistency protocol, home-based release consistency (HLRC).
 
 use serde::{Deserialize, Serialize};
 
@@ -6,43 +6,47 @@ use super::{PageRange, Pages};
 use crate::diff::Diffs;
 use crate::ids::{Interval, Rank};
 
-/// About weak pages. What is asked carries the sender's interval: a station that is in the one before takes
-/// it when it has come there.
+/// A message about weakly consistent pages.
+///
+/// A request carries the sender's interval. A receiver that is still in the previous interval
+/// defers the request until it has advanced.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum WeakMessage {
-    /// Makes the sender home of those pages of the run that have none; to the run's manager.
+    /// First-touch placement: asks the manager of `range` to make the sender the home of all its
+    /// pages that have no home yet.
     Claim {
         /// The sender's interval.
         interval: Interval,
-        /// The pages, all with this manager.
+        /// The claimed pages. The receiver must be the manager of all of them.
         range: PageRange,
     },
-    /// The homes of a run that was claimed.
+    /// The reply to [`Claim`](Self::Claim): the homes of the claimed pages.
     Claimed(Vec<Home>),
-    /// Asks a home for pages.
+    /// Requests pages from their home.
     Fetch {
-        /// The sender's interval, in which it will have the reply.
+        /// The sender's interval, in which it will also receive the reply.
         interval: Interval,
-        /// The pages.
+        /// The requested pages.
         range: PageRange,
-        /// What is to be sent of them later.
+        /// The update pushes that the sender requests for these pages.
         subscription: Subscription,
     },
-    /// Some of the pages that were asked for, or that are sent anew.
+    /// Pages from their home, either in reply to a fetch or as an update push.
     Pages {
-        /// The interval in which the receiver may load from them.
+        /// The interval in which the receiver may read the pages.
         interval: Interval,
-        /// The pages.
+        /// The page contents.
         pages: Pages,
     },
-    /// What the sender has changed in pages whose home the receiver is.
+    /// The sender's diffs for pages whose home is the receiver.
     Diffs(DiffBatch),
-    /// All [`Changes`] of the receiver through this one, counted from 1, are in their pages.
+    /// The sender has applied every [`DiffBatch`] from the receiver up to and including this one,
+    /// counted from 1.
     DiffAck(u64),
 }
 
 impl WeakMessage {
-    /// The sender's interval, if it matters.
+    /// Returns the sender's interval if the message carries one.
     #[must_use]
     pub fn interval(&self) -> Option<Interval> {
         match self {
@@ -55,61 +59,62 @@ impl WeakMessage {
     }
 }
 
-/// How a page that is out of date is sent anew, unasked, when a barrier has opened.
+/// A request that the home push a page after barriers that invalidate it, without another fetch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize)]
 pub struct Subscription {
-    /// So many times,
+    /// Number of times to push the page.
     pub pushes: u8,
-    /// so many barriers after the one behind which it was out of date.
+    /// Number of barriers between the one that invalidates the page and the push.
     pub delay: u8,
 }
 
-/// The home of a run of pages.
+/// The home assignment of a page range.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Home {
-    /// The pages.
+    /// The assigned pages.
     pub range: PageRange,
-    /// Who keeps them.
+    /// The pages' home station.
     pub rank: Rank,
 }
 
-/// Changed bytes on their way home.
+/// Diffs that a station sends to the pages' home.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub struct DiffBatch {
-    /// The interval in which they were made.
+    /// The interval in which the writes were made.
     pub interval: Interval,
-    /// The bytes.
+    /// The encoded diffs.
     #[serde(skip)]
     pub diffs: Diffs,
 }
 
-/// What a station says of weak pages when it comes to a barrier.
+/// Weak consistency data that a station sends when it arrives at a barrier.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct WeakArrival {
-    /// Pages that it wrote and others may have copies of, ascending.
+    /// Pages that the station wrote and that other stations may cache, in ascending order.
     pub write_notices: Vec<PageRange>,
-    /// Those of them that it would be a better home for, ascending.
+    /// The written pages whose home should migrate to this station, in ascending order.
     pub migration_requests: Vec<PageRange>,
-    /// How many [`Changes`] it has sent to each rank so far.
+    /// Total number of [`DiffBatch`] messages that the station has sent to each rank.
     pub diffs_sent: Vec<u64>,
 }
 
-/// What a station hears of weak pages when a barrier opens.
+/// Weak consistency data that a station receives with a barrier release.
 #[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct WeakRelease {
-    /// Pages written in the interval, ascending: all copies but a sole writer's are out of date.
+    /// Pages written in the interval, in ascending order. All their copies are stale, except that
+    /// of a sole writer.
     pub write_notices: Vec<WriteNotice>,
-    /// Pages that move to their sole writer, ascending.
+    /// Pages whose home migrates to their sole writer, in ascending order.
     pub migrations: Vec<Home>,
-    /// How many [`Changes`] each rank has sent to the receiver so far.
+    /// Total number of [`DiffBatch`] messages that each rank has sent to the receiver.
     pub diffs_expected: Vec<u64>,
 }
 
-/// Pages that were written in an interval.
+/// A write notice for a range of pages that were written in an interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct WriteNotice {
-    /// The pages.
+    /// The written pages.
     pub range: PageRange,
-    /// Who wrote them, if it was one alone.
+    /// The writing station, if there was only one.
     pub sole_writer: Option<Rank>,
 }

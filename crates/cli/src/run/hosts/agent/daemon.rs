@@ -21,9 +21,10 @@ use crate::signals;
 const TICK: Duration = Duration::from_millis(10);
 /// Failure timeout assumed until there is a job.
 const FAILURE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Failure timeouts to wait for a launcher whose connection has closed.
+/// Number of failure timeouts to wait for a new launcher after the connection has closed.
 const SHORT_GRACE_TIMEOUTS: u32 = 5;
-/// Failure timeouts to wait for a silent launcher, or for a cluster without leader or stations.
+/// Number of failure timeouts to wait for a silent launcher, or for a cluster without a leader or
+/// stations.
 const LONG_GRACE_TIMEOUTS: u32 = 30;
 /// Time for the last message to reach the launchers before the daemon exits.
 const FLUSH_DELAY: Duration = Duration::from_millis(200);
@@ -83,7 +84,8 @@ pub(super) fn run(listener: UnixListener) -> anyhow::Result<()> {
         daemon.broadcast(&Reply::Failed(crate::format_error_chain(error)));
         std::thread::sleep(FLUSH_DELAY);
     }
-    // Connections close only when the process exits, which shows launchers that nothing is left.
+    // Connections close only when the process exits, so a launcher that sees the close knows that
+    // all members have stopped.
     daemon.stop_members();
     result
 }

@@ -257,7 +257,8 @@ impl Members {
         Ok(())
     }
 
-    /// Hands this host's stations over to the other hosts, by giving up the agent's number.
+    /// Stops this host's stations and releases the agent's station number, so that the other hosts
+    /// take the stations over.
     fn retire(&mut self, reason: String, replies: &mut Vec<Reply>) -> anyhow::Result<()> {
         let stations = self.slots.extract_if(.., |member, _| !member.is_server());
         let processes = stations.filter_map(|(_, slot)| slot.process).collect();

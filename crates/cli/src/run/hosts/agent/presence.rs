@@ -1,5 +1,5 @@
 //! The agent's own membership in the cluster, as an observer. It lets the cluster's failure
-//! detector judge this host, and shows the agent cheaply when the set of stations changes.
+//! detector monitor this host, and lets the agent detect membership changes cheaply.
 
 use std::io;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -12,13 +12,13 @@ use plurix_programs::State;
 
 use crate::run::hosts::spawn;
 
-/// Interval between looks at the membership, and the first delay before rejoining.
+/// Interval between polls of the membership, and the initial delay before rejoining.
 const PERIOD: Duration = Duration::from_millis(40);
 const REJOIN_DELAY_MAX: Duration = Duration::from_millis(250);
 /// Time without membership after which the reason is reported.
 const REPORT_AFTER: Duration = Duration::from_secs(5);
 
-/// What the agent knows through its membership.
+/// Cluster state as observed through the agent's session.
 #[derive(Debug, Clone, Default)]
 pub(super) struct View {
     /// When the current session began, if there is one.
@@ -103,7 +103,7 @@ fn rejoin_loop(address: &Address, options: &Options, shared: &Weak<Mutex<View>>)
     }
 }
 
-/// Updates the view until the session or the agent's interest ends.
+/// Updates the view until the session ends or the [`Presence`] is dropped.
 fn observe(
     station: &mut Station,
     options: &Options,

@@ -1,21 +1,26 @@
-//! Common pages: where all stations of a team are on one host, they have the same memory. What one stores, the others
-//! find at once, as threads do; so no page is ever sent. That is more than weak pages and total store order promise.
+//! Host-shared pages. When all stations of a team run on one host, they map the same memory and see
+//! each other's stores as threads do. No page is ever transferred, and the guarantees are at least
+//! those of weak consistency and total store order.
 //!
 //! ```text
-//!   first access ──► mark of the page ── nobody copies it ──► open
-//!                        └── as at the last cut, and wanted for its line: copied first
-//!   cut ──► what was opened to stores here is closed again
+//!   first access ──► page state ── not being copied ──► unprotect
+//!                       └── still needed by the last checkpoint: copy it first
+//!   checkpoint barrier ──► write-protect the pages that this station made writable
 //! ```
 //!
-//! All that is left to do is to know which pages have changed since the last recovery line, to copy those that change again before they
-//! are handed over, and to load pages of the line that the team went on from. Stations agree on that by the page's
-//! [mark](table): who changes it first does what is to be done. After the second level of Cashmere-2L (Stets and others,
-//! SOSP 1997).
+//! The protocol only has to track the pages that changed since the last checkpoint, copy those that
+//! change again before they are uploaded, and load pages from the checkpoint that the team resumed
+//! from. Stations coordinate through a shared [state word](table) per page: the station whose
+//! compare-and-swap succeeds does the work. This follows the two-level design of Cashmere-2L (Stets
+//! et al., SOSP 1997).
 //!
 //! **Invariants**
-//! 1. A page is open to stores somewhere only while its mark says that it was stored to in this epoch.
-//! 2. Each page that a line needs is in one station's part, or in the parts of several with the same bytes.
-//! 3. No part is complete before all pages of the line are copied: until then its station may have to copy one more.
+//! 1. A page is writable on a station only while its state is "written" for the current checkpoint
+//!    epoch.
+//! 2. Each page of a checkpoint is in one station's shard, or in several shards with identical
+//!    contents.
+//! 3. No shard is complete until all pages of the checkpoint have been copied, because its station
+//!    may still have to copy another one.
 
 mod table;
 
@@ -39,62 +44,64 @@ use crate::{Span, Time};
 use table::{Counter, PageState, counter, reset_counters};
 pub use table::{PAGE_TABLE_COUNTERS, PageTable};
 
-/// Who waits for what another station does looks again after so long.
+/// Polling interval while another station is loading or copying a page.
 const RETRY_INTERVAL: Span = Span::from_micros(20);
-/// Pages around one that misses are opened with it, as far as no recovery line grows by that: it costs next to nothing.
+/// Number of neighboring pages that a fault also unprotects, provided that this does not enlarge
+/// the next checkpoint. The extra cost is negligible.
 const FAULT_AROUND_PAGES: u32 = 64;
-/// Most pages that are opened to stores at once: those that nobody stores to are in the next line for nothing.
+/// Maximum number of pages that a sequential write fault makes writable. They enter the next
+/// checkpoint even if they are never written.
 const MAX_WRITE_AHEAD: u32 = 64;
 
-/// Where stores miss in no order, so many pages are looked at together,
+/// Size of the chunks in which non-sequential write faults are counted.
 const DENSITY_CHUNK_PAGES: u32 = 512;
-/// and for each so many misses one more page is opened with the next one: where few are stored to, the next line is to have no others.
+/// Number of write faults in a chunk for each extra page that the next fault makes writable. This
+/// keeps the checkpoint small when writes are sparse.
 const FAULTS_PER_EXTRA_PAGE: u32 = 4;
 
-/// The protocol of common pages at work.
+/// The host-shared page protocol: its state, borrowed together with the station's context.
 pub(in crate::team) struct HostShared<'a, V> {
     pub(in crate::team) pages: &'a mut HostSharedPages,
     pub(in crate::team) context: &'a mut Context<V>,
 }
 
-/// What a station knows of common pages.
+/// A station's state for host-shared pages.
 #[derive(Debug, Clone)]
 pub(in crate::team) struct HostSharedPages {
     table: Arc<dyn PageTable>,
     settings: Settings,
-    /// What the program here may do with each.
+    /// The local program's access to each page.
     regions: Regions<Access>,
-    /// Walks that load,
     read_streams: SequentialPrefetcher,
-    /// and those that store.
     write_streams: SequentialPrefetcher,
-    /// How often stores have missed since the last cut, by the part of memory.
+    /// Number of write faults in each chunk since the last checkpoint barrier.
     write_faults: FxHashMap<u32, u32>,
-    /// One more than there were cuts.
+    /// The checkpoint epoch: one more than the number of checkpoint barriers so far.
     epoch: u32,
-    /// Pages that were opened to stores here since the last one,
+    /// Pages that this station made writable in this epoch.
     written: PageSet,
-    /// and ever.
+    /// Pages that this station made writable in any earlier epoch.
     ever_written: PageSet,
-    /// How many pages anybody had ever stored to when this epoch began.
+    /// Number of pages that any station had written before this epoch.
     total_written: u64,
     checkpoint: Checkpoint,
-    /// When whoever waits looks again.
+    /// When blocked accesses should be retried.
     pub(super) retry_at: Time,
 }
 
-/// The line with which this epoch began.
+/// The checkpoint that started the current epoch.
 #[derive(Debug, Clone, Default)]
 struct Checkpoint {
-    /// It has all pages that were ever stored to. Else those that were since the last one.
+    /// Whether it contains every page ever written, or only those written since the previous
+    /// checkpoint.
     is_cumulative: bool,
-    /// How many pages it has, of all stations.
+    /// Total number of its pages across all stations.
     count: u64,
-    /// Those that this station looks after.
+    /// The pages that this station has yet to collect.
     pages: PageSet,
-    /// None of them comes before it.
+    /// Lower bound of `pages`.
     cursor: PageNumber,
-    /// Pages that were copied because somebody here wanted to store to them.
+    /// Before-images of pages that a local worker was about to write.
     saved: VecDeque<Pages>,
 }
 
@@ -129,7 +136,7 @@ impl HostSharedPages {
         self.regions.add(region, |_, _| Access::None);
     }
 
-    /// It is this late: whoever waits has looked again, or does so now.
+    /// Clears the retry timer once it has expired.
     pub(super) fn tick(&mut self, now: Time) {
         if now >= self.retry_at {
             self.retry_at = Time(u64::MAX);
@@ -140,19 +147,21 @@ impl HostSharedPages {
         PageState::from_word(self.table.page(page).load(Acquire))
     }
 
-    /// Changes a mark, if it is still what it was.
+    /// Atomically changes the state of `page` from `from` to `to`, and returns whether it
+    /// succeeded.
     fn transition(&self, page: PageNumber, from: PageState, to: PageState) -> bool {
         let word = self.table.page(page);
         word.compare_exchange(from.to_word(), to.to_word(), AcqRel, Relaxed)
             .is_ok()
     }
 
-    /// Counts one more in this epoch.
+    /// Increments a shared counter of the current epoch.
     fn increment(&self, kind: Counter) {
         counter(&*self.table, self.epoch, kind).fetch_add(1, AcqRel);
     }
 
-    /// Whether the last line needs a page with this mark, and nobody has copied it.
+    /// Returns whether a page in this state belongs to the last checkpoint and has not been copied
+    /// yet.
     fn needs_copy(&self, page_state: PageState) -> bool {
         match page_state {
             _ if self.epoch == 1 => false,
@@ -164,14 +173,15 @@ impl HostSharedPages {
         }
     }
 
-    /// Whether all pages of the last line are copied, by whichever station.
+    /// Returns whether all pages of the last checkpoint have been copied, by any station.
     fn is_checkpoint_copied(&self) -> bool {
         counter(&*self.table, self.epoch, Counter::Copied).load(Acquire) >= self.checkpoint.count
     }
 }
 
 impl<V: View> HostShared<'_, V> {
-    /// The program wants to load or store; returns whether it can now. Else it asks again, soon or when pages have come.
+    /// Handles a page fault and returns whether the access can proceed. If not, the caller retries
+    /// after the retry interval or when pages have been loaded.
     pub(in crate::team) fn access(
         &mut self,
         page: PageNumber,
@@ -201,7 +211,8 @@ impl<V: View> HostShared<'_, V> {
         Ok(is_ready)
     }
 
-    /// Opens a page to loads, and those around it that have memory.
+    /// Makes `page` and its already initialized neighbors readable. Returns `false` if the page is
+    /// still being loaded.
     fn make_readable(&mut self, page: PageNumber) -> bool {
         match self.pages.state(page) {
             PageState::Loading => return false,
@@ -209,7 +220,7 @@ impl<V: View> HostShared<'_, V> {
                 self.load(page);
                 return false;
             }
-            // Zeros; if somebody was faster, he has them.
+            // The page is zero. Losing the race is harmless, because the winner has initialized it.
             PageState::Untouched => {
                 self.pages
                     .transition(page, PageState::Untouched, PageState::Unchanged);
@@ -231,7 +242,8 @@ impl<V: View> HostShared<'_, V> {
         true
     }
 
-    /// Opens a page to stores, and others that the program will most likely store to.
+    /// Makes `page` writable, along with pages that are likely to be written next. Returns `false`
+    /// if the caller must wait.
     fn make_writable(&mut self, page: PageNumber) -> bool {
         let Some(before) = self.begin_write(page) else {
             return false;
@@ -258,8 +270,9 @@ impl<V: View> HostShared<'_, V> {
         true
     }
 
-    /// Opens those pages around this one to stores that others have stored to in this epoch. The next line has them anyway,
-    /// and a program that reads what another worker has just made often changes it, too.
+    /// Makes those neighbors of `page` writable that other stations have written in this epoch.
+    /// They are in the next checkpoint anyway, and a worker often modifies data that another has
+    /// just produced.
     fn unprotect_dirty_neighbors(&mut self, page: PageNumber) {
         let pages = &mut *self.pages;
         let is_stored = |at: &PageNumber| {
@@ -277,8 +290,8 @@ impl<V: View> HostShared<'_, V> {
         self.set_access(stored, Access::Write);
     }
 
-    /// Where the program stores next, as far as one can tell: behind the page, if it walks through pages; or around it, if
-    /// it has stored to many there.
+    /// Predicts the next writes: the following pages for a sequential stream, or the surrounding
+    /// pages if the chunk has had many write faults.
     fn predict_writes(&mut self, page: PageNumber) -> PageRange {
         let window = self.pages.write_streams.window(page, MAX_WRITE_AHEAD);
         let streamed = self.pages.regions.range_while(page, window, |_| true);
@@ -299,7 +312,7 @@ impl<V: View> HostShared<'_, V> {
         }
     }
 
-    /// Whether a page can be opened to stores at once, and is not.
+    /// Returns whether `page` is write-protected and can be made writable without waiting.
     fn can_unprotect(&self, page: PageNumber) -> bool {
         let is_protected = |current: Access| current < Access::Write;
         let is_available = match self.pages.state(page) {
@@ -317,8 +330,8 @@ impl<V: View> HostShared<'_, V> {
         }
     }
 
-    /// Makes a page one that the program may store to, once it is copied if the last line needs it. Returns what it was, or
-    /// `None` if it has to wait for another station.
+    /// Marks `page` as written, after copying it if the last checkpoint needs it. Returns the
+    /// previous state, or `None` if the page is being loaded or copied.
     fn begin_write(&mut self, page: PageNumber) -> Option<PageState> {
         let stored = PageState::Written(self.pages.epoch);
         loop {
@@ -358,7 +371,7 @@ impl<V: View> HostShared<'_, V> {
         }
     }
 
-    /// Asks the recovery line for a page that nobody has touched, and for those behind it if the program walks through them.
+    /// Requests an untouched page from the checkpoint, with read-ahead for sequential access.
     fn load(&mut self, first: PageNumber) {
         let max_pages = self.pages.settings.read_ahead;
         let window = self.pages.read_streams.window(first, max_pages);
@@ -379,7 +392,7 @@ impl<V: View> HostShared<'_, V> {
         }
     }
 
-    /// Pages have come of the recovery line.
+    /// Installs pages loaded from the checkpoint.
     pub(in crate::team) fn on_pages_loaded(&mut self, pages: &Pages) {
         let is_loading = |page: &PageNumber| {
             self.pages.regions.get(*page).is_some() && self.pages.state(*page) == PageState::Loading
@@ -399,8 +412,9 @@ impl<V: View> HostShared<'_, V> {
         }
     }
 
-    /// The barrier that has opened is a cut, of all pages or of those that have changed; returns how many of them this station looks
-    /// after. No station stores before it has come here, and none comes here before the stores of all have ended.
+    /// Starts a cumulative or incremental checkpoint, and returns the number of pages that this
+    /// station will collect. No station gets here before all stations have stopped writing, and
+    /// none writes again before it has been here.
     pub(in crate::team) fn begin_checkpoint(&mut self, is_cumulative: bool) -> u64 {
         let pages = &mut *self.pages;
         let written = std::mem::take(&mut pages.written);
@@ -435,8 +449,8 @@ impl<V: View> HostShared<'_, V> {
         pages.checkpoint.pages.len()
     }
 
-    /// The next pages of the last cut, `max_pages` of them or a few more, and whether these are the last ones. There may be none now,
-    /// and some later.
+    /// Returns the next pages of the shard, about `max_pages` of them, and whether they are the
+    /// last. The result may be empty although more pages follow later.
     pub(in crate::team) fn collect(&mut self, max_pages: usize) -> (Vec<Pages>, bool) {
         let pages = &mut *self.pages;
         let mut chunks = Vec::new();

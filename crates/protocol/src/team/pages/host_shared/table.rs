@@ -1,48 +1,54 @@
-//! What the stations of one host tell each other of the pages that all of them have in the same memory: a word for each
-//! page, and some counts. They lie in memory that all map, so that nobody is asked for anything.
+//! The shared page table of host-shared memory: one atomic state word per page, and a few counters.
+//! All stations map the table, so they coordinate without messages.
 //!
 //! ```text
-//!   Untouched ──load──► Unchanged ──store──► Stored(1)
-//!       └─► Loading ──of a line─┘               │ cut
-//!                                               ▼
-//!   Stored(n + 1) ◄──store── Copying(n + 1) ◄── Stored(n) ──collected──► Kept(n + 1) ──store──► Stored(n + 1)
+//!   Untouched ──read──► Unchanged ──write──► Written(1)
+//!       └─► Loading ──loaded─┘
+//!
+//!   after the checkpoint barrier that ends epoch n:
+//!   Written(n) ──► Copying(n + 1) ─┬─ for a write ────────────────────────────► Written(n + 1)
+//!                                  └─ for the upload ─► Copied(n + 1) ─write─► Written(n + 1)
 //! ```
 //!
-//! Numbers are epochs: the first one begins with the team, the next ones with each cut.
+//! The numbers are checkpoint epochs. Epoch 1 starts with the team, and each checkpoint barrier
+//! starts the next.
 
 use std::fmt::Debug;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 
 use plurix_wire::PageNumber;
 
-/// Words of [`PageTable::counters`].
+/// Number of words in [`PageTable::counters`].
 pub const PAGE_TABLE_COUNTERS: usize = EPOCH_SLOTS * 3;
-/// Counts are kept for the epoch that is, the one before and the next one; a power of two.
+/// Number of counter sets. The previous, current and next epochs each need one, rounded up to a
+/// power of two.
 const EPOCH_SLOTS: usize = 4;
 
-/// Where these words are. All are zero when a team begins.
+/// Storage for the shared page table. All words must be zero when a team starts.
 pub trait PageTable: Debug + Send + Sync {
-    /// The word of a page.
+    /// Returns the state word of `page`.
     fn page(&self, page: PageNumber) -> &AtomicU32;
 
-    /// [`PAGE_TABLE_COUNTERS`] words.
+    /// Returns the [`PAGE_TABLE_COUNTERS`] shared counters.
     fn counters(&self) -> &[AtomicU64];
 }
 
-/// What is known of a page.
+/// The shared state of a page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum PageState {
-    /// Nobody has touched it.
+    /// No station has accessed the page.
     Untouched,
-    /// Somebody has asked the recovery line for its bytes.
+    /// A station has requested the page from the checkpoint.
     Loading,
-    /// It has its bytes, and nobody has stored to it.
+    /// The page is initialized and has never been written.
     Unchanged,
-    /// It was opened to stores in this epoch, and not since.
+    /// The page was last made writable in the given epoch.
     Written(u32),
-    /// Somebody copies it for the line with which this epoch began: so long nobody stores to it.
+    /// A station is copying the page for the checkpoint that started the given epoch. Writes must
+    /// wait.
     Copying(u32),
-    /// It was copied for that line, and nobody has stored to it since.
+    /// The page was copied for the checkpoint that started the given epoch, and has not been
+    /// written since.
     Copied(u32),
 }
 
@@ -69,29 +75,30 @@ impl PageState {
         }
     }
 
-    /// Whether anybody has ever stored to the page.
+    /// Returns whether any station has ever written the page.
     pub(super) fn was_written(self) -> bool {
         matches!(self, Self::Written(_) | Self::Copying(_) | Self::Copied(_))
     }
 }
 
-/// What is counted in an epoch.
+/// The counters of a checkpoint epoch.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Counter {
-    /// Pages that were stored to.
+    /// Pages written in the epoch.
     Written,
-    /// Those of them that never had been before.
+    /// Pages written in the epoch that had never been written before.
     FirstWritten,
-    /// Pages that were copied for the line with which the epoch began.
+    /// Pages copied for the checkpoint that started the epoch.
     Copied,
 }
 
-/// The count of an epoch.
+/// Returns a counter of `epoch`.
 pub(super) fn counter(table: &dyn PageTable, epoch: u32, kind: Counter) -> &AtomicU64 {
     &table.counters()[epoch as usize % EPOCH_SLOTS * 3 + kind as usize]
 }
 
-/// Begins to count for an epoch: when the one before it begins, so that nobody counts yet.
+/// Zeroes the counters of `epoch`. Call it when the preceding epoch starts, so that no station is
+/// using them yet.
 pub(super) fn reset_counters(table: &dyn PageTable, epoch: u32) {
     for kind in [Counter::Written, Counter::FirstWritten, Counter::Copied] {
         counter(table, epoch, kind).store(0, Ordering::Relaxed);

@@ -1,16 +1,19 @@
-//! Copies in total store order: one that is out of date stays a little longer, so that a worker can go on reading a page that
-//! another one stores to.
+//! Total store order (TSO) through delayed invalidation. A stale copy stays readable for a short
+//! time, so that a worker can keep reading a page while another station writes it.
 //!
-//! The station confirms at once that the copy is gone, and the other one stores. But the program loses it only when this
-//! station gets anything that may have been made after that store: a page, a lock, a flag, or the end of a barrier. So what
-//! it loads is memory as it was at one moment, which never goes back. A worker that waits for another one's store, and
-//! asks for nothing, finds it after [`Settings::invalidation_delay`](crate::team::Settings::invalidation_delay).
+//! The reader acknowledges an invalidation immediately, but applies it only when it receives
+//! something that may depend on the remote store: a page, a lock, a flag or a barrier release. Its
+//! loads therefore observe a consistent snapshot that only moves forward. A worker that spins on a
+//! remote store, and receives nothing else, sees the store after
+//! [`Settings::invalidation_delay`](crate::team::Settings::invalidation_delay).
 //!
-//! The other one need not wait for that confirmation either. It stores at once, and tells nobody anything that may have
-//! been made later until all have confirmed: no page leaves it, no lock, and it comes to no barrier.
+//! The writer does not wait for the acknowledgments before it stores. Until all of them have
+//! arrived, it reveals nothing that may depend on the store: it sends no page, returns no lock and
+//! arrives at no barrier.
 //!
-//! After Dubois, Wang, Barroso, Lee and Chen, "Delayed consistency and its effects on the miss rate of parallel programs",
-//! Supercomputing 1991. That stores may be seen late by others, and are seen by all in one order, is what x86 promises.
+//! See Dubois, Wang, Barroso, Lee and Chen, "Delayed consistency and its effects on the miss rate
+//! of parallel programs", Supercomputing 1991. As on x86, stores may become visible late, but all
+//! stations observe them in one order.
 
 use plurix_wire::message::PageRange;
 use plurix_wire::mutant::{self, Mutant};
@@ -19,7 +22,7 @@ use plurix_wire::{Consistency, PageNumber};
 use super::{Access, Sequential, SequentialPages, View};
 use crate::Time;
 
-/// Copies that others take for gone, and until when they stay.
+/// Invalidations that have been acknowledged but not applied, and the time by which they must be.
 #[derive(Debug, Clone, Default)]
 pub(super) struct DelayedInvalidations {
     pages: Vec<PageNumber>,
@@ -27,7 +30,7 @@ pub(super) struct DelayedInvalidations {
 }
 
 impl SequentialPages {
-    /// Whether copies of a page may stay when they are out of date.
+    /// Returns whether `page` is in a total-store-order region, where invalidations may be delayed.
     pub(super) fn is_tso(&self, page: PageNumber) -> bool {
         let region = self.regions.region(page);
         region.is_some_and(|region| region.consistency == Consistency::TotalStoreOrder)
@@ -35,7 +38,7 @@ impl SequentialPages {
 }
 
 impl<V: View> Sequential<'_, V> {
-    /// The program goes on reading copies that are gone.
+    /// Leaves the invalidated copies in `range` readable for now.
     pub(super) fn delay_invalidation(&mut self, range: PageRange) {
         let delayed = &mut self.pages.delayed;
         if delayed.pages.is_empty() {
@@ -45,12 +48,13 @@ impl<V: View> Sequential<'_, V> {
         delayed.pages.extend(range.pages());
     }
 
-    /// Whether all others know of all stores.
+    /// Returns whether all invalidations for this station's stores have been acknowledged.
     pub(in crate::team) fn all_invalidations_acked(&self) -> bool {
         self.pages.unacked_invalidations == 0
     }
 
-    /// From now on the program sees all that others had stored when this station last heard of them.
+    /// Applies all delayed invalidations, so that the program observes the corresponding remote
+    /// stores.
     pub(in crate::team) fn apply_invalidations(&mut self) {
         if self.pages.delayed.pages.is_empty() {
             return;

@@ -1,4 +1,5 @@
-//! What the program's loads and stores lead to: pages begin, are asked for, and opened to stores.
+//! Page fault handling for sequential pages: initialization, requests to the owner, prefetching,
+//! and upgrades to write access.
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{PageRequest, SERVED_PAGES_MAX, SequentialMessage};
@@ -12,7 +13,8 @@ use crate::team::pages::copyset::group_by_copyset;
 use crate::team::pages::prefetch_markov::Miss;
 use crate::team::pages::prefetch_sequential::MIN_STREAM_PAGES;
 
-/// Most pages that are asked for, or opened, ahead of a walk of stores: others may be at work in them.
+/// Maximum number of pages acquired ahead of a sequential write stream. Other stations may be using
+/// those pages.
 const MAX_WRITE_AHEAD: u32 = 64;
 
 impl<V: View> Sequential<'_, V> {
@@ -50,8 +52,8 @@ impl<V: View> Sequential<'_, V> {
         }
     }
 
-    /// Makes pages that nobody has touched begin as they are in the heap: the one that the program wants, and more
-    /// if it walks through them.
+    /// Initializes an untouched page, with read-ahead for sequential access. Pages are loaded from
+    /// the checkpoint if the team resumed from one, and are zero otherwise.
     pub(super) fn initialize(&mut self, first: PageNumber, access: Access) {
         let window = self
             .pages
@@ -83,7 +85,7 @@ impl<V: View> Sequential<'_, V> {
         self.context.view.install(range, &[], state.access());
     }
 
-    /// Asks for a page, for its unit, and for more if the program walks through pages.
+    /// Requests the block that contains `page`, and the pages that the prefetchers predict.
     pub(super) fn request_page(&mut self, page: PageNumber, access: Access) {
         let access = match access {
             Access::Write => {
@@ -108,15 +110,18 @@ impl<V: View> Sequential<'_, V> {
         };
         self.request_range(first, window.max(block.count), access);
         if needs_request(*self.pages.entry(page), access) {
-            // The run ended before it, at a page that is here or seems to be another one's.
+            // The range stopped short of `page`, at a page that is present or has a different
+            // probable owner.
             self.request_range(page, 1, access);
         }
-        // In its turn it has to take most of what others have used, and they need none of it before that is over.
+        // During a hold window this station needs most of the pages that the others used, and they
+        // do not need them until the window ends.
         let is_dense = ahead > 1 && self.pages.spatial.record_miss(page);
         if self.context.hold_window.is_for_locks() || is_dense && access == Access::Read {
             self.request_neighbors(page, access, |_| true);
         } else if is_dense || self.context.hold_window.is_active() {
-            // To store to what never was here would take from others what they alone use.
+            // Acquiring pages that were never used here could take away other stations' private
+            // data.
             self.request_neighbors(page, access, |entry| entry.was_owned);
         }
         if access == Access::Read {
@@ -133,7 +138,7 @@ impl<V: View> Sequential<'_, V> {
         }
     }
 
-    /// Asks for what is wanting around a page.
+    /// Requests the missing pages around `page` that pass `filter`.
     fn request_neighbors(&mut self, page: PageNumber, access: Access, filter: fn(Entry) -> bool) {
         let around = self.pages.regions.aligned_block(page, CLUSTER_PAGES);
         let should_request = |page: &PageNumber| {
@@ -146,7 +151,7 @@ impl<V: View> Sequential<'_, V> {
         }
     }
 
-    /// Asks for a run of pages that are wanting, whoever owns them.
+    /// Requests a range of missing pages, which may have different owners.
     fn request_all(&mut self, range: PageRange, access: Access) {
         let mut rest = range;
         while rest.count > 0 {
@@ -156,7 +161,8 @@ impl<V: View> Sequential<'_, V> {
         }
     }
 
-    /// Asks for up to `max_pages` pages from `first` on, which is wanting; returns for how many.
+    /// Requests up to `max_pages` starting at the missing page `first`, and returns the number
+    /// requested.
     fn request_range(&mut self, first: PageNumber, max_pages: u32, access: Access) -> u32 {
         let owner = self.pages.entry(first).owner;
         let range = self.pages.regions.range_while(first, max_pages, |entry| {
@@ -187,9 +193,11 @@ impl<V: View> Sequential<'_, V> {
         range.count
     }
 
-    /// The program wants to store to a page that is owned here: copies elsewhere must go. Where there are none, the
-    /// page is opened at once. If the program walks through pages, it is the same with those behind it; copies of them go
-    /// only once it has come some way, for others may be reading them.
+    /// Upgrades an owned page to write access by invalidating its copies. Without copies it becomes
+    /// writable immediately.
+    ///
+    /// A sequential write stream also upgrades the following pages. Their copies are invalidated
+    /// only once the stream is established, because other stations may be reading them.
     pub(super) fn upgrade(&mut self, page: PageNumber) {
         let mut range = self.pages.regions.block(page);
         let window = self
@@ -219,7 +227,8 @@ impl<V: View> Sequential<'_, V> {
         }
     }
 
-    /// The program waits to store to a page: what it waited to store to behind that one before is claimed with it.
+    /// On a blocking write fault, also requests write access to the pages that followed `page` last
+    /// time.
     pub(super) fn prefetch_for_write(&mut self, page: PageNumber) {
         let miss = Miss {
             page,
@@ -243,8 +252,8 @@ impl<V: View> Sequential<'_, V> {
         }
     }
 
-    /// Copies of pages that are owned here must go before the program may store to them; in total store order it need not
-    /// wait for that.
+    /// Invalidates the copies of owned pages before a write. Under total store order the pages
+    /// become writable without waiting for the acknowledgments.
     fn invalidate_copies(&mut self, range: PageRange) {
         let is_tso = self.pages.is_tso(range.first);
         let mut copysets: Vec<(PageNumber, RankSet)> = Vec::new();
@@ -275,7 +284,7 @@ impl<V: View> Sequential<'_, V> {
     }
 }
 
-/// Whether a page lacks what the program wants, and nobody was asked for it.
+/// Returns whether a remote page lacks `access` and has no outstanding request.
 fn needs_request(entry: Entry, access: Access) -> bool {
     entry.requested == Access::None && !entry.state.is_owned() && entry.state.access() < access
 }

@@ -1,32 +1,36 @@
-//! Pages that are stored to soon after they were loaded from, as the fields of an object are under its lock: to ask for
-//! a copy at first, and for the page itself behind that, would be to wait twice. So where that was so with the last ones,
-//! a load asks for the page itself. After Stenström, Brorsson and Sandberg, "An adaptive cache coherence protocol optimized
-//! for migratory sharing", ISCA 1993; there memory learns it of each block, here a station of the phase that it is in.
+//! Detects migratory sharing, in which a page is written soon after it is read, like an object
+//! under its lock. Fetching a copy and then ownership would take two round trips. If recent read
+//! faults were followed by writes, a read fault therefore requests ownership directly.
+//!
+//! See Stenström, Brorsson and Sandberg, "An adaptive cache coherence protocol optimized for
+//! migratory sharing", ISCA 1993. That protocol classifies each memory block, whereas this one
+//! classifies a station's current phase.
 
 use std::fmt;
 
 use plurix_wire::PageNumber;
 
-/// Copies that are watched.
+/// Number of recent read faults that are monitored for a subsequent write.
 const SAMPLE_SIZE: usize = 4;
-/// Of copies that were stored to, so many more than of others tell that the next one will be.
+/// Confidence from which a read fault is predicted to be followed by a write.
 const CONFIDENCE_THRESHOLD: i8 = 3;
-/// When that is sure, one load of so many asks for a copy all the same, to see whether it is still so.
+/// One in this many read faults requests only a copy, to check that the prediction still holds.
 const PROBE_INTERVAL: u8 = 8;
 
-/// What a station has learned of its loads. It prints nothing, as [`SequentialPrefetcher`](crate::team::pages::prefetch_sequential::SequentialPrefetcher) do not.
+/// Predicts whether a read fault will be followed by a write. The `Debug` output is empty so that
+/// the model checker ignores this state.
 #[derive(Clone, Default)]
 pub(super) struct MigratoryDetector {
-    /// The last copies that were asked for, and whether they were stored to.
+    /// The most recently requested copies, and whether each was then written.
     samples: [Option<(PageNumber, bool)>; SAMPLE_SIZE],
     oldest: usize,
-    /// Rises with those that were, falls with others.
+    /// Rises when a sampled page was written, and falls when it was not.
     confidence: i8,
     read_faults: u8,
 }
 
 impl MigratoryDetector {
-    /// A page is missed by a load; returns whether it shall be asked for as if by a store.
+    /// Records a read fault and returns whether to request ownership instead of a copy.
     pub(super) fn on_read_fault(&mut self, page: PageNumber) -> bool {
         self.read_faults = (self.read_faults + 1) % PROBE_INTERVAL;
         if self.confidence >= CONFIDENCE_THRESHOLD && self.read_faults != 0 {
@@ -42,14 +46,14 @@ impl MigratoryDetector {
         false
     }
 
-    /// A page is missed by a store.
+    /// Records a write fault.
     pub(super) fn on_write_fault(&mut self, page: PageNumber) {
         for (sampled, was_written) in self.samples.iter_mut().flatten() {
             *was_written |= *sampled == page;
         }
     }
 
-    /// A phase ends: the next one may do other things.
+    /// Clears the state at the end of a phase, because the next phase may behave differently.
     pub(super) fn reset(&mut self) {
         *self = Self::default();
     }
@@ -65,7 +69,7 @@ impl fmt::Debug for MigratoryDetector {
 mod tests {
     use super::*;
 
-    /// Of how many loads each page itself is asked for.
+    /// Returns how many of the read faults on `pages` request ownership.
     fn ownership_requests(
         detector: &mut MigratoryDetector,
         pages: std::ops::Range<u32>,
@@ -86,7 +90,7 @@ mod tests {
         let mut detector = MigratoryDetector::default();
         assert_eq!(ownership_requests(&mut detector, 0..100, false), 0);
         assert!(ownership_requests(&mut detector, 100..200, true) > 70);
-        // The other way round it is learned as well.
+        // The detector also unlearns the pattern.
         assert!(ownership_requests(&mut detector, 200..300, false) < 60);
         assert_eq!(ownership_requests(&mut detector, 300..400, false), 0);
         detector.reset();

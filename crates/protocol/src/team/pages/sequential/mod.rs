@@ -1,25 +1,27 @@
-//! Sequential pages: a load finds the last store to its bytes, whoever made it, with no barrier between them.
+//! Sequential consistency: a load returns the latest store to its bytes by any worker, without
+//! synchronization in between. This is a single-writer, write-invalidate protocol.
 //!
 //! ```text
-//!   access ──► Want ──► who may own it ── … ──► owner ── to load:  Copies ─────────► ready
-//!                                                  │
-//!                                                  └──── to store: Grant, the asker owns it now
-//!                                                          and Drop ──► who has copies
-//!                                                                         └─ Dropped ──► ready
+//!   fault ──request──► probable owner ── … ──► owner ─┬─ read:  copy ─────────────────► ready
+//!                                                     └─ write: ownership, and
+//!                                                        invalidate ──► copyset ─ack─► ready
 //! ```
 //!
-//! After Li and Hudak, "Memory coherence in shared virtual memory systems", TOCS 7(4), 1989: each page has one
-//! owner, who knows of all copies, and each station a guess who that is. A wish to store turns the guesses that it
-//! passes to whoever will own the page next, as in Naimi and Trehel's algorithm for a token (ICDCS 1987). So every
-//! path of guesses leads to the owner, or to one who waits for the page and keeps other wishes until he has had it.
+//! The protocol is the dynamic distributed manager of Li and Hudak, "Memory coherence in shared
+//! virtual memory systems", TOCS 7(4), 1989. Each page has one owner, which tracks the copyset, and
+//! each station records a probable owner. A station that forwards a write request points its
+//! probable owner at the requester, as in Naimi and Trehel's token algorithm (ICDCS 1987). Every
+//! chain of probable owners therefore ends at the owner, or at a station that is waiting for the
+//! page and queues other requests until it has used it.
 //!
 //! **Invariants**
-//! 1. Who may store to a page has the only copy: a page is opened to stores once all who had copies have confirmed
-//!    that these are gone. In total store order copies may [linger](lingering) instead, and are read, never stored to.
-//! 2. A page has one owner, or is on its way to him in one message.
-//! 3. Where all workers of a team wait at a barrier, nothing is under way but [copies](renewals), so that each page is in
-//!    one station's part of a cut.
-//! 4. What a worker has waited for stays long enough for it to go on.
+//! 1. A writer has the only copy: a page becomes writable once the whole copyset has acknowledged
+//!    the invalidation. Under total store order, [stale copies](delayed_invalidation) may remain
+//!    readable, but never writable.
+//! 2. A page has exactly one owner, or its ownership is in transit in exactly one message.
+//! 3. When all workers of a team wait at a barrier, only [pushed copies](push) are in flight, so
+//!    each page belongs to one station's checkpoint shard.
+//! 4. A page that a worker has waited for is retained long enough for that worker to make progress.
 
 mod delayed_invalidation;
 mod fault;
@@ -52,66 +54,66 @@ use push::PushPredictor;
 use serve::RemoteRequest;
 use state::{Entry, State};
 
-/// Once a worker is awake, what it has waited for is not taken away before it could load or store: for such a part of
-/// [`Settings::page_hold_time`].
+/// After a worker wakes up, its page is retained for [`Settings::page_hold_time`] divided by this
+/// value, so that the access can complete.
 const USE_TIME_DIVISOR: u64 = 20;
 
-/// The protocol of sequential pages at work.
+/// The sequential consistency protocol: its state, borrowed together with the station's context.
 pub(in crate::team) struct Sequential<'a, V> {
     pub(in crate::team) pages: &'a mut SequentialPages,
     pub(in crate::team) context: &'a mut Context<V>,
 }
 
-/// What a station knows of sequential pages.
+/// A station's state for sequential and total-store-order pages.
 #[derive(Debug, Clone)]
 pub(in crate::team) struct SequentialPages {
     settings: Settings,
     regions: Regions<Entry>,
-    /// Of pages that are owned here.
+    /// Copysets of the pages that this station owns.
     copysets: Copysets,
-    /// Ways through loads that are no walks.
+    /// Predicts non-sequential read faults.
     read_predictor: MarkovPrefetcher,
-    /// Ways through stores that had to wait for others.
+    /// Predicts write faults that have to wait for other stations.
     write_predictor: MarkovPrefetcher,
-    /// Loads that stores follow.
+    /// Detects reads that are followed by a write.
     migratory: MigratoryDetector,
-    /// Misses in no order.
+    /// Detects unordered misses that are close together.
     spatial: SpatialPrefetcher,
-    /// What others need behind barriers.
+    /// Predicts the copies that other stations need after a barrier.
     pushes: PushPredictor,
-    /// Pages that others have taken since the last barrier. Whoever wants many of them back fights over them.
+    /// Pages that other stations have taken since the last barrier. Faults on many of them indicate
+    /// contention.
     lost_pages: FxHashSet<PageNumber>,
-    /// Walks that load,
     read_streams: SequentialPrefetcher,
-    /// and those that store.
     write_streams: SequentialPrefetcher,
-    /// Pages that have been asked for.
+    /// Number of pages with an outstanding request.
     in_flight: u64,
-    /// Those of them that are to be stored to.
+    /// Outstanding requests for write access.
     pending_writes: FxHashMap<PageNumber, PendingWrite>,
     delayed: DelayedInvalidations,
-    /// Copies that are to go, of pages that the program stores to already.
+    /// Number of unacknowledged invalidations of pages that are already writable (total store order
+    /// only).
     unacked_invalidations: u64,
-    /// What others want and cannot have yet.
+    /// Remote requests that cannot be served yet.
     deferred: Vec<RemoteRequest>,
-    /// Pages that workers wait for.
+    /// Number of pages that local workers are waiting for.
     awaited: u64,
-    /// When one of them came last.
+    /// When an awaited page last arrived.
     last_arrival: Time,
-    /// For how long a page is kept at most until they have come.
+    /// Maximum time for which a contended page is retained while workers wait for other pages.
     retention_timeout: Span,
-    /// When they are to be looked at again.
+    /// When deferred requests and delayed invalidations must be reconsidered.
     pub(super) next_check: Time,
-    /// Pages that have come from others so far.
+    /// Number of pages received from other stations.
     pub(super) fetched: StatCounter,
 }
 
-/// How far a page is on its way to being stored to.
+/// Progress of a request for write access to a page.
 #[derive(Debug, Clone, Default)]
 struct PendingWrite {
-    /// Who had copies when the page was granted. `None` before that.
+    /// The copyset to invalidate. `None` until ownership is granted.
     copyset: Option<RankSet>,
-    /// Who has confirmed that his is gone.
+    /// Stations that have acknowledged the invalidation.
     acked: RankSet,
 }
 
@@ -142,32 +144,29 @@ impl SequentialPages {
         }
     }
 
-    /// Whether others wait for some that are here, or come here.
     pub(in crate::team) fn has_deferred_requests(&self) -> bool {
         !self.deferred.is_empty()
     }
 
-    /// Whether a worker waits for one.
+    /// Returns whether a local worker is waiting for a sequential page.
     pub(in crate::team) fn is_awaiting_page(&self) -> bool {
         self.awaited > 0
     }
 
-    /// When a worker last got a page that it had waited for.
+    /// Returns when an awaited page last arrived.
     pub(in crate::team) fn last_arrival(&self) -> Time {
         self.last_arrival
     }
 
-    /// Whether there are none.
     pub(super) fn is_empty(&self) -> bool {
         self.regions.is_empty()
     }
 
-    /// Whether a page is one of these.
     pub(super) fn contains(&self, page: PageNumber) -> bool {
         self.regions.region(page).is_some()
     }
 
-    /// Of how many pages of each region the station was told.
+    /// Returns the number of invalidated pages for each region.
     pub(super) fn invalidation_counts(&self) -> impl Iterator<Item = (PageRange, u64)> {
         self.regions.invalidation_counts()
     }
@@ -191,10 +190,10 @@ impl SequentialPages {
         })
     }
 
-    /// What is known of a page of these regions.
+    /// Returns the entry of `page`, which must be in a sequential region.
     fn entry(&mut self, page: PageNumber) -> &mut Entry {
         let entry = self.regions.get_mut(page);
-        entry.expect("whoever names a page has looked whether it is one of these")
+        entry.expect("the caller checked that the page is in a sequential region")
     }
 
     fn set_all(&mut self, pages: impl IntoIterator<Item = PageNumber>, state: State) {
@@ -203,14 +202,15 @@ impl SequentialPages {
             .for_each(|page| self.entry(page).state = state);
     }
 
-    /// What was asked for has come.
+    /// Completes the outstanding request for `page`.
     fn complete_request(&mut self, page: PageNumber, now: Time) {
         self.in_flight -= 1;
         self.entry(page).requested = Access::None;
         self.wake(page, now);
     }
 
-    /// Whoever waits for a page goes on, or asks again.
+    /// Ends the wait for `page`, and retains the page until the worker has had time to retry its
+    /// access.
     fn wake(&mut self, page: PageNumber, now: Time) {
         let timeout = self.settings.wake_up_timeout;
         let entry = self.entry(page);
@@ -273,7 +273,7 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
             let until = now + Span(hold.0 / USE_TIME_DIVISOR);
             entry.retain_until = until;
             if !self.pages.deferred.is_empty() {
-                // It is awake, so others wait no longer than that.
+                // The worker is running now, so deferred requests need not wait beyond `until`.
                 self.pages.next_check = self.pages.next_check.min(until);
             }
         } else if !std::mem::replace(&mut entry.is_awaited, true) {
@@ -300,7 +300,7 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
                 if !range.pages().all(is_copy) {
                     return Err(Error::Violation(
                         from,
-                        "the end of a copy that was not sent",
+                        "invalidation of a copy that this station does not have",
                     ));
                 }
                 self.serve(RemoteRequest::Invalidate { range, new_owner });
@@ -367,7 +367,7 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
 }
 
 impl<V: View> Sequential<'_, V> {
-    /// Copies have come that were asked for. Some may be here, for they came anew as well.
+    /// Installs requested copies. Some may already be present because they were also pushed.
     fn on_copies(&mut self, from: Rank, pages: &Pages) -> Result<(), Error> {
         self.apply_invalidations();
         let mut missing = Vec::new();
@@ -377,7 +377,7 @@ impl<V: View> Sequential<'_, V> {
                 (State::Invalid, Access::Read) => missing.push(page),
                 (State::Copy, Access::Read) => {}
                 _ => {
-                    let reason = "a copy that nobody asked for";
+                    let reason = "unrequested page copy";
                     return Err(Error::Violation(from, reason));
                 }
             }
@@ -390,13 +390,16 @@ impl<V: View> Sequential<'_, V> {
         Ok(())
     }
 
-    /// Copies have come anew, unasked. Whoever has asked for them meanwhile is answered all the same.
+    /// Installs pushed copies. A request that crossed the push still gets its own reply.
     fn on_pushed_copies(&mut self, from: Rank, pages: &Pages) -> Result<(), Error> {
         self.apply_invalidations();
         for page in pages.range.pages() {
             let entry = self.pages.entry(page);
             if entry.state != State::Invalid {
-                return Err(Error::Violation(from, "a copy anew of a page that is here"));
+                return Err(Error::Violation(
+                    from,
+                    "push of a page that is already present",
+                ));
             }
             entry.state = State::Copy;
             if entry.requested == Access::None {
@@ -415,7 +418,7 @@ impl<V: View> Sequential<'_, V> {
             .install(range, pages.bytes_of(range), Access::Read);
     }
 
-    /// Pages have come to be owned here.
+    /// Takes ownership of the granted pages.
     fn on_grant(&mut self, from: Rank, grant: &Grant) -> Result<(), Error> {
         self.apply_invalidations();
         let Grant {
@@ -438,7 +441,7 @@ impl<V: View> Sequential<'_, V> {
                 }
             };
             if !is_expected {
-                return Err(Error::Violation(from, "a page that nobody asked for"));
+                return Err(Error::Violation(from, "unrequested ownership grant"));
             }
             entry.owner = own_rank;
             if *content == GrantContent::Untouched {
@@ -462,7 +465,7 @@ impl<V: View> Sequential<'_, V> {
         Ok(())
     }
 
-    /// Somebody has no copies any more.
+    /// Records that `from` has invalidated its copies of `range`.
     fn on_invalidation_ack(&mut self, from: Rank, range: PageRange) -> Result<(), Error> {
         for page in range.pages() {
             match self.pages.pending_writes.get_mut(&page) {
@@ -471,7 +474,7 @@ impl<V: View> Sequential<'_, V> {
                     self.pages.unacked_invalidations -= 1
                 }
                 None => {
-                    let reason = "the end of a copy that nobody waits for";
+                    let reason = "unexpected invalidation acknowledgment";
                     return Err(Error::Violation(from, reason));
                 }
             }
@@ -480,8 +483,8 @@ impl<V: View> Sequential<'_, V> {
         Ok(())
     }
 
-    /// Opens those pages of a run to stores that were claimed, and of which all copies are gone, or
-    /// [linger](lingering).
+    /// Completes the pending writes in `range` whose copies have all been invalidated, or whose
+    /// invalidation may be [delayed](delayed_invalidation).
     fn complete_writes(&mut self, range: PageRange) {
         let is_tso = self.pages.is_tso(range.first);
         let (mut ready, mut unacked) = (Vec::new(), 0);
@@ -508,7 +511,7 @@ impl<V: View> Sequential<'_, V> {
         self.make_writable(ready);
     }
 
-    /// Lets the program store to pages that are owned here, and of which nobody has a copy.
+    /// Makes owned pages with an empty copyset writable.
     fn make_writable(&mut self, pages: Vec<PageNumber>) {
         let Context {
             checkpoint, view, ..

@@ -1,31 +1,33 @@
-//! Misses that lie close together, in no order: a program that goes through a tree comes to most pages of it sooner or
-//! later. Where some pages of a block were missed, the rest of it is asked for with the next one.
+//! Spatial prefetcher, for unordered misses that are close together. A tree traversal, for example,
+//! eventually touches most pages of the tree. After a few misses in a cluster of pages, the next
+//! miss fetches the rest of the cluster.
 
 use std::fmt;
 
 use plurix_wire::PageNumber;
 use rustc_hash::FxHashMap;
 
-/// Pages in a block, a power of two.
+/// Number of pages in a cluster. Must be a power of two.
 pub(super) const CLUSTER_PAGES: u32 = 16;
-/// So many of them are missed by themselves.
+/// Number of misses in a cluster that trigger no prefetch.
 const MISS_THRESHOLD: u8 = 2;
 
-/// One station's misses since the last barrier. It prints nothing, as [`SequentialPrefetcher`](crate::team::pages::prefetch_sequential::SequentialPrefetcher) do not.
+/// Miss counts per cluster since the last barrier. The `Debug` output is empty so that the model
+/// checker ignores this state.
 #[derive(Clone, Default)]
 pub(super) struct SpatialPrefetcher {
     misses: FxHashMap<u32, u8>,
 }
 
 impl SpatialPrefetcher {
-    /// A page is missed; returns whether the rest of its block shall be asked for with it.
+    /// Records a miss and returns whether to prefetch the rest of its cluster.
     pub(super) fn record_miss(&mut self, page: PageNumber) -> bool {
         let misses = self.misses.entry(page.0 / CLUSTER_PAGES).or_default();
         *misses = misses.saturating_add(1);
         *misses > MISS_THRESHOLD
     }
 
-    /// The program does something else from now on.
+    /// Clears the counts at a barrier, where the access pattern may change.
     pub(super) fn reset(&mut self) {
         self.misses.clear();
     }

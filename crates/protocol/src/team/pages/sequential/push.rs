@@ -1,18 +1,23 @@
-//! Copies that come anew, unasked, to who reads the same pages behind a barrier in each step.
+//! Update push for sequential pages. The owner sends copies, without a request, to stations that
+//! read the same pages after a barrier in every iteration.
 //!
 //! ```text
 //!   owner                                          reader
-//!   stores: copies go ── Drop ───────────────────►
+//!   writes ─────────────── invalidate ───────────►
 //!   ... barrier ...
-//!                     ◄──────────────────── Want ─ loads, and waits
-//!   stores: copies go ── Drop ───────────────────►
-//!   comes to the barrier ── Renewed ─────────────► has the page before it loads
+//!                       ◄─ request ─────────────── reads, and waits
+//!   writes ─────────────── invalidate ───────────►
+//!   reaches the barrier ── pushed copy ──────────► has the page before it reads
 //! ```
 //!
-//! An owner that stored to a page, and was asked for a copy some barriers later, takes it that the same will happen in the
-//! next step. So copies come anew when all its workers wait at the barrier before that: first once, then for 4 times, for 16
-//! and so on, as long as readers then need no question. [Weak pages](crate::team::pages::weak) come anew when a barrier opens, and
-//! there both sides know it. Here the owner alone does; a question that meets the copy on its way is answered as always.
+//! If a page is requested a few barriers after its owner wrote it, the owner predicts the same for
+//! the next iteration. It pushes the page when all its workers have reached the barrier that
+//! precedes the predicted read: first once, then 4 times, then 16 times and so on, as long as the
+//! readers send no request in between.
+//!
+//! For [weak pages](crate::team::pages::weak), both sides know of a push, which happens when the
+//! barrier opens. Here only the owner knows, and a request that crosses a pushed copy is answered
+//! as usual.
 
 use plurix_wire::message::peer::{PageRequest, SequentialMessage};
 use plurix_wire::{Interval, PageNumber, RankSet};
@@ -22,39 +27,41 @@ use super::state::State;
 use super::{Sequential, View};
 use crate::team::pages::copyset::group_by_copyset;
 
-/// A page that is asked for so many barriers after its copies went, or sooner, is one that others need in each step.
+/// A page that is requested within this many barriers of its invalidation is assumed to be needed
+/// in every iteration.
 const MAX_REUSE_DISTANCE: u64 = 4;
-/// Copies come so many times as often as before, once they are asked for at the same time as before.
+/// Factor by which the number of pushes grows each time that the prediction is confirmed.
 const GROWTH_FACTOR: u8 = 4;
-/// At one barrier no more pages come anew: they are copied at once.
+/// Maximum number of pages pushed per barrier. All of them are copied in one go.
 const MAX_PUSHED_PAGES: usize = 1024;
 
-/// See the module's text.
+/// Predicts which owned pages other stations will read, and when.
 #[derive(Debug, Clone, Default)]
 pub(super) struct PushPredictor {
-    /// How others read pages that are stored to here.
+    /// Remote read patterns of the pages that this station writes.
     patterns: FxHashMap<PageNumber, ReadPattern>,
-    /// Pages that others will need, by the interval in which they will.
+    /// Pages to push, by the interval in which they will be read.
     due: FxHashMap<Interval, Vec<PageNumber>>,
 }
 
-/// How others read a page.
+/// How other stations read one page.
 #[derive(Debug, Clone, Default)]
 struct ReadPattern {
-    /// Since when copies have been gone,
+    /// The interval in which the copies were last invalidated.
     invalidated_at: Interval,
-    /// and who had them.
+    /// The copyset at the last invalidation.
     readers: RankSet,
-    /// So many barriers later they are needed again.
+    /// Number of barriers between an invalidation and the next read.
     distance: u8,
-    /// So many times they come unasked,
+    /// Number of pushes left in `budget`.
     remaining: u8,
-    /// of so many.
+    /// Number of pushes that the last request started.
     budget: u8,
 }
 
 impl PushPredictor {
-    /// Copies of a page go, as the program stores to it.
+    /// Records that a local write invalidates the copies of `page`, and schedules a push if one is
+    /// predicted.
     pub(super) fn on_invalidated(&mut self, page: PageNumber, readers: RankSet, now: Interval) {
         let pattern = self.patterns.entry(page).or_default();
         (pattern.invalidated_at, pattern.readers) = (now, readers);
@@ -64,7 +71,7 @@ impl PushPredictor {
         }
     }
 
-    /// Somebody had to ask for a copy, which may come by itself at most so many times.
+    /// Records a remote request for a copy of `page`, which starts up to `max_pushes` pushes.
     pub(super) fn on_fetch(&mut self, page: PageNumber, now: Interval, max_pushes: u8) {
         let Some(pattern) = self.patterns.get_mut(&page) else {
             return;
@@ -74,7 +81,7 @@ impl PushPredictor {
         pattern.budget = match pattern.remaining {
             _ if !(1..=MAX_REUSE_DISTANCE).contains(&distance) => 0,
             0 if is_same_distance => pattern.budget.saturating_mul(GROWTH_FACTOR).max(1),
-            // Another one asks as well.
+            // Another reader has requested the same page.
             _ if is_same_distance => return,
             _ => 1,
         };
@@ -82,12 +89,12 @@ impl PushPredictor {
         (pattern.distance, pattern.remaining) = (distance as u8, pattern.budget);
     }
 
-    /// A page is another one's from now on.
+    /// Discards the pattern of a page whose ownership has moved.
     pub(super) fn forget(&mut self, page: PageNumber) {
         self.patterns.remove(&page);
     }
 
-    /// The pages that others will need once this interval has ended, and who.
+    /// Returns the pages predicted to be read in the next interval, with their readers.
     fn take_due(&mut self, now: Interval) -> Vec<(PageNumber, RankSet)> {
         let due = self.due.remove(&now.next());
         let mut due = due.unwrap_or_default();
@@ -104,7 +111,7 @@ impl PushPredictor {
 }
 
 impl<V: View> Sequential<'_, V> {
-    /// Somebody gets copies that he has asked for.
+    /// Records that a request for copies is being served.
     pub(super) fn record_fetch(&mut self, request: PageRequest) {
         let (now, max_pushes) = (self.context.interval, self.pages.settings.max_pushes);
         for page in request.range.pages() {
@@ -112,11 +119,12 @@ impl<V: View> Sequential<'_, V> {
         }
     }
 
-    /// All workers here wait at a barrier: whoever will need copies behind it gets them.
+    /// Pushes the copies that other stations will need after the barrier. Called when all local
+    /// workers have reached it.
     pub(super) fn push_copies(&mut self) {
         let interval = self.context.interval;
         let mut due = self.pages.pushes.take_due(interval);
-        // Of others somebody has a copy, or nobody has stored to them since.
+        // A page that is no longer exclusive has been copied since its last write.
         due.retain(|(page, _)| {
             let entry = self.pages.regions.get(*page);
             entry.is_some_and(|entry| entry.state == State::Exclusive)

@@ -1,11 +1,13 @@
-//! What others want of this station: pages that it owns, may own, or will own; and the end of its copies.
+//! Serves remote requests for sequential pages: fetches, which are answered or forwarded to the
+//! probable owner, and invalidations.
 //!
-//! What cannot be had yet is put off: because the page is on its way here, or because a worker here has waited for
-//! it and must come to use it.
+//! A request is deferred if the page is in transit to this station, or if a local worker has waited
+//! for the page and has not used it yet.
 //!
-//! An instruction that needs two pages may lose the first one while it waits for the second, and two stations may
-//! take both from each other for ever. So who has lost a page some times while a worker waited keeps it at last,
-//! until that worker has what it waits for. Only the lower rank of two does, so that no two wait for each other.
+//! An instruction that touches two pages can lose the first while it waits for the second, so two
+//! stations could livelock. A station that has repeatedly lost a page while a worker was waiting
+//! therefore retains it until the awaited page arrives. Only the lower rank of the two does so,
+//! which prevents deadlock.
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{
@@ -18,40 +20,44 @@ use super::state::State;
 use super::{Access, Sequential, View};
 use crate::{Span, Time};
 
-/// Of a longer run, the first pages are on their way and taken while the next are copied.
+/// Maximum number of pages per reply. Splitting a long range lets the receiver install the first
+/// pages while the next are being copied.
 const PAGES_PER_REPLY: u32 = 64;
 const _: () = assert!(PAGES_PER_REPLY <= SERVED_PAGES_MAX);
-/// Who has lost a page so often while a worker waited keeps it,
+/// Number of consecutive losses of a page, while a worker waits, after which the page is retained
+/// against a higher rank.
 const MAX_LOSSES: u8 = 4;
-/// also from a lower rank if it has lost it so often, lest it never gets on:
+/// Number of consecutive losses after which a page is retained even against a lower rank, to
+/// prevent starvation.
 const MAX_LOSSES_TO_LOWER_RANK: u8 = 64;
-/// but no longer than this, or twice as long each time that this was too short,
+/// Initial time limit for retaining a contended page. The limit doubles whenever it proves too
+/// short.
 pub(super) const MIN_RETENTION: Span = Span::from_millis(20);
 const MAX_RETENTION: Span = Span::from_millis(1000);
-/// and this for each rank, so that one of two is the first to give in.
+/// Additional retention time per rank, so that two stations do not time out simultaneously.
 const RETENTION_PER_RANK: Span = Span::from_millis(10);
 
-/// See the module's text.
+/// A request from another station, which may have to be deferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum RemoteRequest {
-    /// Somebody wants pages.
+    /// A request for copies or for ownership.
     Fetch(PageRequest),
-    /// Copies are to go.
+    /// A request to invalidate local copies and acknowledge that to `new_owner`.
     Invalidate { range: PageRange, new_owner: Rank },
 }
 
-/// What becomes of a page that is demanded.
+/// How a remote request is handled for one page.
 #[derive(Debug, PartialEq, Eq)]
 enum Disposition {
-    /// Not now.
+    /// Retry later.
     Defer,
-    /// It is another one's, perhaps.
+    /// Forward the request to this probable owner.
     Forward(Rank),
-    /// The asker gets a copy.
+    /// Send a copy to the requester.
     Copy,
-    /// The asker owns it from now on; these have copies, which are to go.
+    /// Transfer ownership to the requester, and invalidate this copyset.
     Grant(GrantContent, RankSet),
-    /// The copy here goes.
+    /// Invalidate the local copy.
     Invalidate,
 }
 
@@ -63,7 +69,7 @@ impl RemoteRequest {
         }
     }
 
-    /// For whom it is.
+    /// Returns the station that is waiting for this request.
     fn requester(self) -> Rank {
         match self {
             Self::Fetch(fetch) => fetch.requester,
@@ -80,7 +86,7 @@ impl RemoteRequest {
 }
 
 impl<V: View> Sequential<'_, V> {
-    /// Looks again at what others want.
+    /// Retries the deferred requests, and applies delayed invalidations that are due.
     pub(in crate::team) fn retry_deferred(&mut self) {
         self.pages.next_check = Time(u64::MAX);
         self.poll_invalidations();
@@ -89,7 +95,7 @@ impl<V: View> Sequential<'_, V> {
         }
     }
 
-    /// Does what is demanded, as far as that can be done now.
+    /// Serves as much of `request` as possible and defers the rest.
     pub(super) fn serve(&mut self, serve: RemoteRequest) {
         let pages = serve.range().pages();
         let dispositions: Vec<(PageNumber, Disposition)> = pages
@@ -125,14 +131,16 @@ impl<V: View> Sequential<'_, V> {
                 false => Disposition::Invalidate,
             };
         };
-        // Who waits to own a page serves those who ask meanwhile; who waits for a copy never owns it by that.
+        // A station that is waiting for ownership queues requests. One that is waiting for a copy
+        // will not become the owner, so it forwards them.
         let is_in_transit = entry.requested == Access::Write || entry.state == State::Loading;
         let reduces_access = fetch.is_write || entry.state == State::Exclusive;
         match entry.state {
             _ if is_in_transit => Disposition::Defer,
             state if state.is_owned() && !self.all_invalidations_acked() => Disposition::Defer,
             State::Invalid | State::Copy => Disposition::Forward(entry.owner),
-            // It has come for a worker that is not awake yet. Else two could pass it back and forth for ever.
+            // The page arrived for a worker that has not run yet. Without this delay, two stations
+            // could pass it back and forth forever.
             State::Untouched
                 if entry.retain_until > self.context.now && self.should_retain(page, request) =>
             {
@@ -158,8 +166,8 @@ impl<V: View> Sequential<'_, V> {
         }
     }
 
-    /// Whether the program here shall have a page for longer. If so, the demand is looked at again in time; else the
-    /// page is lost.
+    /// Returns whether to retain `page` for the local program. If so, schedules a retry of
+    /// `request`. Otherwise counts the loss of the page.
     fn should_retain(&mut self, page: PageNumber, request: RemoteRequest) -> bool {
         let (own_rank, other, now) = (self.context.rank, request.requester(), self.context.now);
         if self
@@ -182,7 +190,7 @@ impl<V: View> Sequential<'_, V> {
             || entry.losses >= MAX_LOSSES && own_rank < other;
         let mut until = entry.retain_until;
         if is_starving && (awaited == 0 || last_arrival > until) {
-            // What the worker waited for has come, for all that one can tell: it has had its chance.
+            // The awaited page appears to have arrived, so the worker gets one last short hold.
             until = until.max(last_arrival + hold);
             (entry.retain_until, entry.losses) = (until, 0);
             self.pages.retention_timeout = MIN_RETENTION;
@@ -218,7 +226,7 @@ impl<V: View> Sequential<'_, V> {
         fetch: PageRequest,
         make_message: fn(Pages) -> SequentialMessage,
     ) {
-        // First nobody stores, then the copies.
+        // Write-protect the pages before copying them.
         self.pages.set_all(fetch.range.pages(), State::Shared);
         self.context.view.set_access(fetch.range, Access::Read);
         for range in fetch.range.chunks(PAGES_PER_REPLY) {
@@ -233,7 +241,7 @@ impl<V: View> Sequential<'_, V> {
         }
     }
 
-    /// Pages are another one's from now on.
+    /// Transfers ownership of the pages to the requester.
     fn grant(&mut self, fetch: PageRequest, content: GrantContent, copyset: &RankSet) {
         self.send_invalidations(fetch.range, copyset, fetch.requester);
         if content != GrantContent::Untouched {
@@ -270,7 +278,7 @@ impl<V: View> Sequential<'_, V> {
         self.context.view.set_access(fetch.range, Access::None);
     }
 
-    /// Has others drop their copies of pages, and tell `new_owner`.
+    /// Asks the stations in `copyset` to invalidate `range` and to acknowledge that to `new_owner`.
     pub(super) fn send_invalidations(
         &mut self,
         range: PageRange,

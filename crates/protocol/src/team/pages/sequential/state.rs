@@ -1,39 +1,39 @@
-//! What a station knows of each sequential page.
+//! Per-page state of the sequential consistency protocol.
 
 use plurix_wire::Rank;
 
 use super::Access;
 use crate::Time;
 
-/// Where a page is, as this station sees it.
+/// The state of a page on this station.
 ///
 /// ```text
-///  another's    Void ──copies── ► Copy ──drop──► Void
-///                 │                 │
-///                 └──── grant ──────┴───────► Shared ──copies gone──► Sole
-///  owned here   Untouched ──load, store──► Shared or Sole  ▲ │ copied, cut │
-///                 └──► Loading ──of a line──► Shared       │ └─────────────┘
-///                                                 another stores ──► Void
+///  remote   Invalid ──copy──► Copy ──invalidation──► Invalid
+///           Invalid, Copy ──ownership──► Shared
+///  owned    Untouched ──read or write──► Shared or Exclusive
+///           Untouched ──► Loading ──loaded from the checkpoint──► Shared
+///           Shared ──copies invalidated──► Exclusive ──remote read, checkpoint──► Shared
+///           Shared, Exclusive ──remote write──► Invalid
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) enum State {
-    /// Nothing is here.
+    /// This station has no valid copy.
     #[default]
     Invalid,
-    /// A copy; the program may load.
+    /// A read-only copy of a page that another station owns.
     Copy,
-    /// This station owns it, nobody has touched it, and memory has nothing of it yet.
+    /// Owned, but never accessed and not yet in memory.
     Untouched,
-    /// As `Untouched`, and its bytes have been asked of the recovery line.
+    /// Owned, and requested from the checkpoint.
     Loading,
-    /// This station owns it, others may have copies, and the program may load.
+    /// Owned and read-only. Other stations may have copies.
     Shared,
-    /// This station owns it, nobody has a copy, and the program may store.
+    /// Owned and writable. No other station has a copy.
     Exclusive,
 }
 
 impl State {
-    /// What the program may do.
+    /// Returns the program's access in this state.
     pub(super) fn access(self) -> Access {
         match self {
             Self::Invalid | Self::Untouched | Self::Loading => Access::None,
@@ -42,7 +42,7 @@ impl State {
         }
     }
 
-    /// Whether this station owns it, and memory has it.
+    /// Returns whether the page is owned and in memory.
     pub(super) fn is_resident(self) -> bool {
         matches!(self, Self::Shared | Self::Exclusive)
     }
@@ -52,26 +52,27 @@ impl State {
     }
 }
 
-/// What is known of one page.
+/// The page table entry of a sequential page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) struct Entry {
     pub(super) state: State,
-    /// What this station has asked others for, and waits for.
+    /// The access for which a request is outstanding.
     pub(super) requested: Access,
-    /// A worker waits for it.
+    /// Whether a local worker is waiting for the page.
     pub(super) is_awaited: bool,
-    /// This station has owned and used it.
+    /// Whether this station has previously owned and used the page.
     pub(super) was_owned: bool,
-    /// How often it was lost in a row while a worker here waited for anything.
+    /// Number of consecutive times that the page was lost while a local worker was waiting for any
+    /// page.
     pub(super) losses: u8,
-    /// Who owns it, or knows better who does.
+    /// The probable owner.
     pub(super) owner: Rank,
-    /// The program shall have it until then.
+    /// The page is retained for the local program until this time.
     pub(super) retain_until: Time,
 }
 
 impl Entry {
-    /// Of a page of a new region.
+    /// Creates the entry for a page of a new region.
     pub(super) fn new(owner: Rank, own_rank: Rank) -> Self {
         Self {
             state: match owner == own_rank {

@@ -1,10 +1,10 @@
-//! What a barrier means for weak pages: copies of what others wrote are dropped, and a page moves to who alone
-//! writes it.
+//! Barrier processing for weak pages: stale copies are invalidated, and homes migrate to sole
+//! writers.
 //!
-//! A copy that somebody else wrote to is out of date, whoever it was that has it. The writer alone, if
-//! there was one alone, keeps his. So a home knows after the release who has copies still, and nobody
-//! needs to confirm: whoever has been released has dropped his before his workers go on, and whoever
-//! fetches the page again says in which interval.
+//! A write notice invalidates every copy of the page, except that of its sole writer, if it has
+//! one. A home can therefore compute the new copyset from the barrier release alone, without
+//! acknowledgments. Each station invalidates its copies before its workers continue, and a later
+//! fetch carries its interval.
 
 use plurix_wire::message::peer::{Home, WriteNotice};
 use plurix_wire::mutant::{self, Mutant};
@@ -61,13 +61,16 @@ impl<V: View> Weak<'_, V> {
         }
     }
 
-    /// Pages move to their sole writers.
+    /// Moves the homes of pages to their sole writers.
     pub(super) fn migrate_homes(&mut self, moved: &[Home]) -> Result<(), Error> {
         let mut invalidated = Vec::new();
         for home in moved {
             for page in home.range.pages() {
                 let Some(entry) = self.pages.regions.get_mut(page) else {
-                    return Err(Error::Violation(COORDINATOR, "a move of no weak page"));
+                    return Err(Error::Violation(
+                        COORDINATOR,
+                        "home migration of a page outside all weak regions",
+                    ));
                 };
                 if mutant::triggers(Mutant::StaleHome) {
                     continue;
@@ -78,15 +81,19 @@ impl<V: View> Weak<'_, V> {
                 match entry.state {
                     State::Clean if is_new_home => {
                         entry.state = State::Shared;
-                        // Whoever had it tells nothing of it any more.
+                        // The old home no longer includes the page in its checkpoint shard.
                         if !mutant::triggers(Mutant::ForgetMigrated) {
                             self.context.checkpoint.mark_dirty(page);
                         }
                     }
                     state if is_new_home != state.is_home() => {
-                        // Neither can be: it goes to who has the only copy, from who had it before.
+                        // Only the old home may get here, because the new home must have a clean
+                        // copy.
                         if is_new_home {
-                            return Err(Error::Violation(COORDINATOR, "a move to no copy"));
+                            return Err(Error::Violation(
+                                COORDINATOR,
+                                "home migration to a station without a copy",
+                            ));
                         }
                         entry.state = State::Invalid;
                         self.pages.copysets.take(page);

@@ -1,4 +1,4 @@
-//! What the program's first accesses lead to: asking for homes and pages, and letting it store.
+//! Page fault handling for weak pages: home lookup, fetching, prefetching, and enabling writes.
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Home, Pages, SERVED_PAGES_MAX, Subscription, WeakMessage};
@@ -11,9 +11,9 @@ use crate::team::Command;
 use crate::team::pages::prefetch_markov::Miss;
 use crate::team::pages::prefetch_sequential::MIN_STREAM_PAGES;
 
-/// Most pages that are opened at once, of which one is stored to.
+/// Maximum number of pages that one write fault makes writable.
 const MAX_WRITE_AHEAD: u32 = 64;
-/// So many runs of pages can be wished for.
+/// Maximum number of ranges in the prefetch queue.
 const MAX_QUEUED_PREFETCHES: usize = 4096;
 
 impl<V: View> Weak<'_, V> {
@@ -37,7 +37,7 @@ impl<V: View> Weak<'_, V> {
         }
     }
 
-    /// Asks for what is wished for, as far as there is room for it under way.
+    /// Requests queued prefetches until the in-flight limit is reached.
     fn issue_prefetches(&mut self) {
         while let Some(range) = self.pages.prefetch_queue.pop_front() {
             let remaining = self.request_missing(range);
@@ -47,8 +47,8 @@ impl<V: View> Weak<'_, V> {
         }
     }
 
-    /// Asks for those pages of a run that are not here, as far as there is room for them under way; returns
-    /// the rest of the run.
+    /// Requests the missing pages of `range` until the in-flight limit is reached, and returns the
+    /// rest of the range.
     fn request_missing(&mut self, range: PageRange) -> PageRange {
         let PageRange {
             mut first,
@@ -67,7 +67,8 @@ impl<V: View> Weak<'_, V> {
         PageRange::new(first, count)
     }
 
-    /// Asks for the unit of a page that is void, and for more if the program walks through pages.
+    /// Requests the block that contains the invalid `page`, and the pages that the prefetchers
+    /// predict.
     pub(super) fn request_block(&mut self, page: PageNumber) {
         let block = self.pages.regions.block(page);
         let first = match self.pages.regions.has_state(block.first, State::Invalid) {
@@ -80,7 +81,7 @@ impl<V: View> Weak<'_, V> {
             .window(first, self.pages.settings.read_ahead);
         self.request_range(first, window.max(block.count));
         if self.pages.regions.has_state(page, State::Invalid) {
-            // The run ended before it, at a page of another home or one that is here.
+            // The range stopped short of `page`, at a page that is present or has a different home.
             self.request_range(page, 1);
         }
         let miss = Miss {
@@ -88,7 +89,8 @@ impl<V: View> Weak<'_, V> {
             max_pages: self.pages.settings.read_ahead,
             is_isolated: window == 1,
         };
-        // Who asks for a page first keeps it; so whoever is the first in an array asks for none that is another one's.
+        // The first station to request a page becomes its home. Follow strides only through pages
+        // that already have a remote home, so that prefetching does not claim other stations' data.
         let (regions, own_rank) = (&self.pages.regions, self.context.rank);
         let is_remote = |page| {
             let home = regions.get(page).and_then(Entry::home);
@@ -99,7 +101,8 @@ impl<V: View> Weak<'_, V> {
         }
     }
 
-    /// Asks for up to `most` pages from `first` on, which is void; returns for how many.
+    /// Requests up to `limit` pages starting at the invalid page `first`, and returns the number
+    /// requested.
     fn request_range(&mut self, first: PageNumber, limit: u32) -> u32 {
         let home = self.pages.regions.get(first).and_then(Entry::home);
         let range = self.pages.regions.range_while(first, limit, |entry| {
@@ -124,13 +127,14 @@ impl<V: View> Weak<'_, V> {
         range.count
     }
 
-    /// Homes are known: what is to be kept here begins blank, all else is fetched.
+    /// Handles the manager's home assignments. Pages homed here become untouched, and the others
+    /// are fetched.
     pub(super) fn on_homes_assigned(&mut self, from: Rank, homes: &[Home]) -> Result<(), Error> {
         let is_requested =
             |entry: Entry| matches!(entry.state, State::Requested | State::RequestedStale);
         for page in homes.iter().flat_map(|home| home.range.pages()) {
             if !is_requested(self.pages.entry(from, page)?) {
-                return Err(Error::Violation(from, "a home that nobody asked for"));
+                return Err(Error::Violation(from, "unrequested home assignment"));
             }
         }
         self.record_homes(homes);
@@ -155,18 +159,21 @@ impl<V: View> Weak<'_, V> {
         }
     }
 
-    /// Pages have come.
+    /// Handles fetched or pushed pages from their home.
     pub(super) fn on_pages(&mut self, from: Rank, pages: &Pages) -> Result<(), Error> {
         let mut arrived = Vec::new();
         for page in pages.range.pages() {
             let entry = self.pages.entry(from, page)?;
             if entry.home() != Some(from) {
-                return Err(Error::Violation(from, "a page of another's"));
+                return Err(Error::Violation(
+                    from,
+                    "page sent by a station that is not its home",
+                ));
             }
             match entry.state {
                 State::Requested => arrived.push(page),
                 State::RequestedStale => self.pages.regions.set(page, State::Invalid),
-                _ => return Err(Error::Violation(from, "a page that nobody asked for")),
+                _ => return Err(Error::Violation(from, "unrequested page")),
             }
         }
         self.pages.in_flight -= u64::from(pages.range.count);
@@ -176,7 +183,7 @@ impl<V: View> Weak<'_, V> {
         Ok(())
     }
 
-    /// Lets the program load from some of the pages that have come.
+    /// Installs the `arrived` subset of `pages` as read-only, in `state`.
     pub(super) fn install(&mut self, arrived: Vec<PageNumber>, pages: &Pages, state: State) {
         for range in PageRange::coalesce(arrived) {
             self.pages.regions.set_all(range.pages(), state);
@@ -186,7 +193,8 @@ impl<V: View> Weak<'_, V> {
         }
     }
 
-    /// Makes pages that are kept here, and of which memory has nothing, begin as they are in the heap.
+    /// Initializes untouched home pages, with read-ahead for sequential access. They are loaded
+    /// from the checkpoint if the team resumed from one, and are zero otherwise.
     pub(super) fn initialize(&mut self, first: PageNumber) {
         let window = self
             .pages
@@ -215,15 +223,15 @@ impl<V: View> Weak<'_, V> {
         }
     }
 
-    /// Asks for those pages of a run that are kept here and begin as they are in the recovery line.
+    /// Requests the home pages in `range` from the checkpoint.
     pub(super) fn load(&mut self, range: PageRange) {
         self.pages.regions.set_all(range.pages(), State::Loading);
         let chunks = range.chunks(SERVED_PAGES_MAX);
         self.context.commands.extend(chunks.map(Command::Load));
     }
 
-    /// Lets the program store to a page, and to those of its unit that are in the same state. Of pages
-    /// that are kept here, those behind it are opened as well, if it walks through them.
+    /// Makes `page` writable, along with the pages of its block that are in the same state. For
+    /// home pages, a sequential write stream also unprotects the following pages.
     pub(super) fn make_writable(&mut self, page: PageNumber, state: State) {
         let mut range = self.pages.regions.block(page);
         if state == State::Shared {
@@ -259,9 +267,9 @@ impl<V: View> Weak<'_, V> {
         }
     }
 
-    /// The pages of a unit, and those behind it that a walk of stores will come to, as far as they are kept
-    /// here. Others are told that pages of which they have copies were written, so that such a walk must have come some
-    /// way.
+    /// Extends `block` by the following home pages that a sequential write stream will reach. Pages
+    /// with remote copies are included only once the stream is established, because they cause
+    /// write notices.
     fn extend_write_range(&mut self, block: PageRange) -> PageRange {
         let window = self
             .pages
@@ -275,7 +283,7 @@ impl<V: View> Weak<'_, V> {
         };
         let following = following.skip(block.count as usize).take_while(is_next);
         let mut range = PageRange::new(block.first, block.count + following.count() as u32);
-        // The walk goes unseen through what is open.
+        // The stream passes through exclusive pages without faulting.
         let end = range.first.0.saturating_add(range.count);
         let candidates = (end..end.saturating_add(MAX_WRITE_AHEAD)).map(PageNumber);
         let is_exclusive =

@@ -1,29 +1,29 @@
-//! Weak pages: what is written before a release is seen after the acquire that follows it, and plain loads and
-//! stores cost nothing where nobody else has a copy.
+//! Weak consistency, implemented as home-based release consistency (HLRC). A write before a release
+//! is visible after the following acquire.
 //!
 //! ```text
-//!   access ──► regions, copies ── Fetch ────► home: protects, copies, remembers who
-//!     ready ◄── fills           ◄── Pages ───
-//!   release ─► differences from twins ─ Changes ─► home: applies them
-//!              who wrote what ───────────────────► Notices, at the coordinator
-//!   acquire ─► drops what others wrote ◄──────────
-//!              awaits what it reads always ◄─ Pages ── home, when the barrier has opened
+//!   fault ───► request ── fetch ─────────► home: write-protects, copies, updates the copyset
+//!              install ◄─ pages ──────────
+//!   release ─► diffs against twins ──────► home: applies them
+//!              write notices ────────────► coordinator
+//!   acquire ─► invalidates stale copies ◄─ write notices
+//!              awaits subscribed pages ◄── home: pushes them when the barrier has opened
 //! ```
 //!
-//! After Mome (Jégou, "Implementation of page management in Mome", CCGRID 2003) and Munin's
-//! multiple-writer protocol (Carter, Bennett, Zwaenepoel, SOSP 1991). Each page has a home, which applies
-//! what others changed, byte by byte; so two stations may write different bytes of a page between two
-//! barriers and both survive. What nobody else has a copy of costs nothing: its home loads and stores
-//! unseen.
+//! The protocol follows Mome (Jégou, "Implementation of page management in Mome", CCGRID 2003) and
+//! Munin's multiple-writer protocol (Carter, Bennett, Zwaenepoel, SOSP 1991). Each page has a home,
+//! which applies remote diffs at byte granularity. Two stations can therefore write different bytes
+//! of a page between two barriers, and both writes survive. A page without remote copies has no
+//! overhead: its home reads and writes it without faults.
 //!
 //! **Invariants**
-//! 1. A page that its home may store to unseen (`Open` in `state.rs`) has no copy elsewhere, but for
-//!    copies that are dropped before a worker of their station runs again.
-//! 2. Between the release of a barrier and the next arrival, a copy holds all that was written before
+//! 1. A page that its home writes without tracking (`Exclusive` in `state.rs`) has no remote
+//!    copies, except those that are invalidated before any worker of their station runs again.
+//! 2. From a barrier's release until the next arrival, every copy contains all writes made before
 //!    that barrier.
-//! 3. Whoever serves a fetch of interval `n` has applied all changes of the intervals before.
-//! 4. The grant of a lock names each page that was written under it, or before that by whoever held it, since
-//!    the receiver was last told.
+//! 3. A home that serves a fetch of interval `n` has applied all diffs of earlier intervals.
+//! 4. A lock grant carries a write notice for every page that was written under the lock, or
+//!    earlier by one of its holders, since the receiver's previous write notices.
 
 mod barrier;
 mod fault;
@@ -54,33 +54,32 @@ use state::{Entry, State, WeakRegions};
 use twin_diff::{FlushState, HomeAccess};
 pub(in crate::team) use write_notices::WriteNotices;
 
-/// The protocol of weak pages at work.
+/// The weak consistency protocol: its state, borrowed together with the station's context.
 pub(in crate::team) struct Weak<'a, V> {
     pub(in crate::team) pages: &'a mut WeakPages,
     pub(in crate::team) context: &'a mut Context<V>,
 }
 
-/// What a station knows of weak pages.
+/// A station's state for weak pages.
 #[derive(Debug, Clone, Default)]
 pub(in crate::team) struct WeakPages {
     settings: Settings,
     regions: WeakRegions,
     copysets: Copysets,
-    /// Ways through misses that are no walks.
+    /// Predicts non-sequential misses.
     predictor: MarkovPrefetcher,
-    /// Walks that miss pages,
     read_streams: SequentialPrefetcher,
-    /// and those that store.
     write_streams: SequentialPrefetcher,
     flush: FlushState,
     pushes: Pushes,
-    /// Pages whose homes or bytes have been asked for.
+    /// Number of pages whose home or contents have been requested and have not arrived.
     in_flight: u64,
-    /// What is asked for ahead of need, as soon as there is room for it under way.
+    /// Ranges to prefetch once fewer requests are in flight.
     prefetch_queue: VecDeque<PageRange>,
-    /// Fetches of pages that are not known to be kept here, or have yet to come from the recovery line.
+    /// Remote fetches of pages whose home assignment has not arrived yet, or that are being loaded
+    /// from the checkpoint.
     deferred_fetches: Vec<(Rank, PageRange)>,
-    /// Pages that have come from others so far.
+    /// Number of pages received from other stations.
     pub(super) fetched: StatCounter,
 }
 
@@ -98,12 +97,12 @@ impl WeakPages {
         &self.settings
     }
 
-    /// Whether more is asked for as soon as something has come.
+    /// Returns whether the next reply will trigger further prefetch requests.
     pub(in crate::team) fn has_queued_prefetches(&self) -> bool {
         !self.prefetch_queue.is_empty()
     }
 
-    /// Of how many pages of each region the station was told.
+    /// Returns, for each region, the number of pages for which write notices were received.
     pub(super) fn invalidation_counts(&self) -> impl Iterator<Item = (PageRange, u64)> {
         self.regions.invalidation_counts()
     }
@@ -126,10 +125,10 @@ impl WeakPages {
         })
     }
 
-    /// What is known of a page that a message of `from` is about.
+    /// Returns the entry of a page that a message from `from` refers to.
     fn entry(&self, from: Rank, page: PageNumber) -> Result<Entry, Error> {
         let entry = self.regions.get(page);
-        entry.ok_or(Error::Violation(from, "a page of no weak region"))
+        entry.ok_or(Error::Violation(from, "page outside all weak regions"))
     }
 }
 
@@ -186,7 +185,7 @@ impl<V: View> PageProtocol for Weak<'_, V> {
         match entry.state {
             State::Invalid => {
                 self.request_block(page);
-                // What this station manages itself, it has claimed by now.
+                // If this station is the page's manager, it has just made itself the home.
                 match self.pages.regions.has_state(page, State::Untouched) {
                     true => self.access(page, access),
                     false => Ok(false),

@@ -1,25 +1,29 @@
-//! Pages that a barrier puts out of date are sent anew, unasked, to who fetched them again and again.
+//! Update push for weak pages. After a barrier, a home sends updated pages to the stations that
+//! have fetched them repeatedly.
 //!
 //! ```text
 //!   reader                                         home
-//!   Fetch ─────────────────────────────────────►
-//!   ... barrier: the copy is dropped ...
-//!   Fetch, subscribes for once ────────────────►   notes it
-//!   ... barrier: the reader awaits the page ...  ◄── Pages, as if it had asked
-//!   ... barrier: the copy is dropped ...           nothing more is due
-//!   Fetch, subscribes for four times ──────────►
+//!   fetch ─────────────────────────────────────►
+//!   ... barrier: the copy is invalidated ...
+//!   fetch, subscribes for one push ────────────►   records the subscription
+//!   ... barrier: the reader awaits the page ...  ◄── pages, as if requested
+//!   ... barrier: the copy is invalidated ...       the subscription has expired
+//!   fetch, subscribes for four pushes ─────────►
 //! ```
 //!
-//! In most programs the same stations read the same pages in each step. A fetch takes two ways and disturbs who computes; a
-//! page that comes by itself takes one, while both are at the barrier. After Amza et al., "Adaptive protocols for software
-//! distributed shared memory", Proceedings of the IEEE 87(3), 1999.
+//! In most programs the same stations read the same pages in every iteration. A fetch takes a round
+//! trip and interrupts the home's computation. A push takes one message, while both sides are at
+//! the barrier. See Amza et al., "Adaptive protocols for software distributed shared memory",
+//! Proceedings of the IEEE 87(3), 1999.
 //!
-//! A page comes as many barriers after its copy went as it was fetched after that: a program may write to it in several
-//! phases before others read it. Both sides count, and hear the same of who wrote what; so nothing is said for it, and a page
-//! is awaited if and only if it is sent. Whoever does not need it any more takes at most four times as many in vain as it had
-//! used before.
+//! A page is pushed as many barriers after its invalidation as it was previously fetched, because a
+//! program may write it in several phases before it is read. Both sides compute the schedule from
+//! the same write notices, so no extra messages are needed, and a page is awaited if and only if it
+//! is sent. A reader that stops using a page receives at most four times as many useless pushes as
+//! it had useful ones.
 //!
-//! **Invariant**: when a barrier has opened, what a reader knows to be due of a page is what its home knows.
+//! **Invariant**: after a barrier has opened, a reader and the home agree on the push schedule of
+//! each page.
 
 use std::collections::BTreeMap;
 
@@ -32,41 +36,42 @@ use rustc_hash::FxHashMap;
 use super::state::{Entry, State};
 use super::{Error, View, Weak};
 
-/// A station sends each other one no more pages behind one barrier: they are copied at once.
+/// Maximum number of pages pushed to one station per barrier. All of them are copied in one go.
 const MAX_PUSHED_PAGES: usize = 1024;
-/// A page that is fetched so many barriers after its copy went, or sooner, is one that the program needs in each step.
+/// A page that is fetched within this many barriers of its invalidation is assumed to be needed in
+/// every iteration.
 const MAX_REUSE_DISTANCE: u64 = 3;
 
-/// Who has needed a page each time that it came subscribes for so many times as many.
+/// Factor by which a subscription grows when it is renewed after expiring.
 const GROWTH_FACTOR: u8 = 4;
 
-/// See the module's text.
+/// A station's push subscriptions, both as a reader and as a home.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Pushes {
-    /// What this station reads of others' pages.
+    /// This station's read patterns for remote-homed pages.
     patterns: FxHashMap<PageNumber, ReadPattern>,
-    /// What is due to others of pages that are kept here.
+    /// Remote subscriptions to the pages homed here.
     subscribers: FxHashMap<PageNumber, Vec<(Rank, PushSchedule)>>,
-    /// Pages that may come to this station, or leave it, when an interval begins.
+    /// Pages that may be pushed to or from this station at the start of each interval.
     scheduled: BTreeMap<Interval, Vec<PageNumber>>,
 }
 
-/// How a station reads a page of another one.
+/// How this station reads one remote-homed page.
 #[derive(Debug, Clone, Copy, Default)]
 struct ReadPattern {
     schedule: PushSchedule,
-    /// For how many times it has subscribed last.
+    /// Number of pushes in the latest subscription.
     times: u8,
-    /// Since when the copy has been gone.
+    /// The first interval after the copy was invalidated.
     invalidated_at: Interval,
 }
 
-/// How far a subscription is.
+/// The progress of a subscription.
 #[derive(Debug, Clone, Copy, Default)]
 struct PushSchedule {
-    /// What is left of it.
+    /// The remainder of the subscription.
     subscription: Subscription,
-    /// The page is out of date, and comes when this interval begins.
+    /// If the copy is stale, the interval at whose start the page is pushed.
     next_push: Option<Interval>,
 }
 
@@ -79,7 +84,8 @@ impl PushSchedule {
         }
     }
 
-    /// The copy is out of date since this interval has begun; returns when the page comes, if that is news.
+    /// Records that the copy is stale as of `now`. Returns the interval of the push if this call
+    /// scheduled one.
     fn on_stale(&mut self, now: Interval) -> Option<Interval> {
         if self.subscription.pushes == 0 || self.next_push.is_some() {
             return None;
@@ -88,7 +94,8 @@ impl PushSchedule {
         self.next_push
     }
 
-    /// Whether the page comes now that this interval begins.
+    /// Returns whether a push is due at the start of `now`, and if so deducts it from the
+    /// subscription.
     fn take_if_due(&mut self, now: Interval) -> bool {
         let is_due = self.next_push.take_if(|at| *at == now).is_some();
         self.subscription.pushes -= u8::from(is_due);
@@ -97,7 +104,8 @@ impl PushSchedule {
 }
 
 impl ReadPattern {
-    /// The page is fetched. Who has to although it would come needs it at other times than before.
+    /// Returns the subscription to send with a fetch. A fetch during an active subscription means
+    /// that the access pattern has changed, so the count restarts at one.
     fn subscribe(&mut self, now: Interval, max_pushes: u8) -> Subscription {
         let distance = now.0.wrapping_sub(self.invalidated_at.0);
         let times = match distance {
@@ -119,12 +127,13 @@ impl ReadPattern {
 }
 
 impl Pushes {
-    /// A copy has been gone since this interval began.
+    /// Records that the local copy of `page` is invalid as of `now`.
     pub(super) fn on_invalidated(&mut self, page: PageNumber, now: Interval) {
         self.patterns.entry(page).or_default().invalidated_at = now;
     }
 
-    /// A page is fetched; returns how it shall come by itself from now on, `max_pushes` times.
+    /// Records a fetch by this station, and returns the subscription to send with it, for up to
+    /// `max_pushes`.
     pub(super) fn on_local_fetch(
         &mut self,
         page: PageNumber,
@@ -137,7 +146,7 @@ impl Pushes {
         })
     }
 
-    /// Somebody fetches pages that are kept here.
+    /// Replaces the subscription of `to` for the home pages in `range`.
     pub(super) fn on_remote_fetch(
         &mut self,
         to: Rank,
@@ -155,13 +164,14 @@ impl Pushes {
         }
     }
 
-    /// A page moves: nothing of it is due any more.
+    /// Cancels all subscriptions for a page whose home has migrated.
     pub(super) fn forget(&mut self, page: PageNumber) {
         self.subscribers.remove(&page);
         self.patterns.remove(&page);
     }
 
-    /// A page is out of date, of which `sole` has the newest copy, if somebody has.
+    /// Schedules pushes of a written page for all subscribers except its `sole` writer, whose copy
+    /// is current.
     fn on_stale(&mut self, page: PageNumber, sole: Option<Rank>, own_rank: Rank, now: Interval) {
         let own = self
             .patterns
@@ -177,7 +187,7 @@ impl Pushes {
         }
     }
 
-    /// What may come or go when this interval begins, ascending.
+    /// Returns the pages that may be pushed at the start of `now`, in ascending order.
     fn take_scheduled(&mut self, now: Interval) -> Vec<PageNumber> {
         let mut pages = self.scheduled.remove(&now).unwrap_or_default();
         pages.sort_unstable();
@@ -185,13 +195,14 @@ impl Pushes {
         pages
     }
 
-    /// Whether a page comes to this station when this interval begins.
+    /// Returns whether `page` is pushed to this station at the start of `now`, and if so counts the
+    /// push.
     fn expects_push(&mut self, page: PageNumber, now: Interval) -> bool {
         let pattern = self.patterns.get_mut(&page);
         pattern.is_some_and(|pattern| pattern.schedule.take_if_due(now))
     }
 
-    /// To whom a page goes that is kept here.
+    /// Returns the stations to which a home page must be pushed at the start of `now`.
     fn take_recipients(&mut self, page: PageNumber, now: Interval) -> Vec<Rank> {
         let Some(due) = self.subscribers.get_mut(&page) else {
             return Vec::new();
@@ -205,7 +216,8 @@ impl Pushes {
 }
 
 impl<V: View> Weak<'_, V> {
-    /// An interval has begun behind a barrier, which has put these pages out of date: sends what is due, and awaits it.
+    /// Sends the pushes that are due at the start of an interval, and marks the incoming ones as
+    /// requested. `written` holds the write notices of the barrier.
     pub(in crate::team) fn push(&mut self, written: &[WriteNotice]) -> Result<(), Error> {
         let (own_rank, now) = (self.context.rank, self.context.interval);
         let pushes = &mut self.pages.pushes;

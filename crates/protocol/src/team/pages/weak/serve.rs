@@ -1,5 +1,5 @@
-//! What a station does for others: it gives pages their homes, if it manages them, serves those that it keeps,
-//! and applies what others have changed in them.
+//! Serves remote requests for weak pages: home assignment as a manager, and fetches and diffs as a
+//! home.
 
 use bytes::Bytes;
 use plurix_wire::message::PageRange;
@@ -11,17 +11,18 @@ use super::state::{self, Entry, State};
 use super::{Access, Error, View, Weak};
 use crate::team::MAX_EARLY_MESSAGES;
 
-/// Of a longer run, the first pages are on their way and taken while the next are copied. That so few stay in
-/// the caches, too.
+/// Maximum number of pages per reply. Splitting a long range lets the receiver install the first
+/// pages while the next are being copied, and keeps each batch in the CPU cache.
 const PAGES_PER_REPLY: u32 = 64;
 const _: () = assert!(PAGES_PER_REPLY <= SERVED_PAGES_MAX);
 
 impl<V: View> Weak<'_, V> {
-    /// Gives pages that have no home to whoever asks first.
+    /// Makes the requester the home of those pages in `range` that have none, and replies with all
+    /// homes.
     pub(super) fn on_claim(&mut self, from: Rank, range: PageRange) -> Result<(), Error> {
         let is_managed = |page| self.pages.regions.manager(page) == Some(self.context.rank);
         if !range.pages().all(is_managed) {
-            let reason = "a claim of what is managed elsewhere";
+            let reason = "home request sent to the wrong manager";
             return Err(Error::Violation(from, reason));
         }
         let homes = self.assign_homes(from, range);
@@ -31,7 +32,11 @@ impl<V: View> Weak<'_, V> {
 
     pub(super) fn assign_homes(&mut self, to: Rank, range: PageRange) -> Vec<Home> {
         let homes = range.pages().map(|page| {
-            let entry = self.pages.regions.get_mut(page).expect("managed here");
+            let entry = self
+                .pages
+                .regions
+                .get_mut(page)
+                .expect("this station manages the page");
             let rank = entry.home().unwrap_or(to);
             entry.set_home(rank);
             (page, rank)
@@ -39,9 +44,10 @@ impl<V: View> Weak<'_, V> {
         state::compact_homes(homes)
     }
 
-    /// Somebody wants pages that are kept here.
+    /// Serves a fetch of home pages, or defers it until they are available.
     pub(super) fn on_fetch(&mut self, from: Rank, range: PageRange) -> Result<(), Error> {
-        // Its manager may have told the sender that they are kept here, and this station not yet.
+        // The requester may learn from the manager that this station is the home before this
+        // station does.
         let is_home_known = |page| {
             let entry = self.pages.regions.get(page);
             entry.is_none_or(|e| e.home().is_some() || e.state == State::Invalid)
@@ -52,11 +58,12 @@ impl<V: View> Weak<'_, V> {
         self.pages.deferred_fetches.push((from, range));
         match self.pages.deferred_fetches.len() {
             ..=MAX_EARLY_MESSAGES => Ok(()),
-            _ => Err(Error::Violation(from, "more fetches than there can be")),
+            _ => Err(Error::Violation(from, "too many outstanding fetches")),
         }
     }
 
-    /// Whether some pages of a run are kept here, and have yet to come from the recovery line.
+    /// Starts loading the untouched pages of `range` from the checkpoint, and returns whether any
+    /// page of it is still loading.
     fn is_loading(&mut self, range: PageRange) -> bool {
         if self.context.checkpoint.is_restored {
             let is_untouched =
@@ -71,7 +78,7 @@ impl<V: View> Weak<'_, V> {
             .any(|page| self.pages.regions.has_state(page, State::Loading))
     }
 
-    /// Serves what has waited for homes to be known, or for pages to come from the recovery line.
+    /// Retries the fetches that were waiting for a home assignment or for checkpoint pages.
     pub(super) fn serve_deferred(&mut self) -> Result<(), Error> {
         let deferred = std::mem::take(&mut self.pages.deferred_fetches).into_iter();
         for (from, range) in deferred {
@@ -86,10 +93,15 @@ impl<V: View> Weak<'_, V> {
             match self.pages.entry(from, page)?.state {
                 State::Exclusive => to_protect.push(page),
                 state if state.is_home() => {}
-                _ => return Err(Error::Violation(from, "a fetch of what is kept elsewhere")),
+                _ => {
+                    return Err(Error::Violation(
+                        from,
+                        "fetch sent to a station that is not the home",
+                    ));
+                }
             }
         }
-        // First nobody stores unseen, then the copy: what is stored later is told at the barrier.
+        // Write-protect the pages before copying them, so that later stores cause write notices.
         self.pages
             .regions
             .set_all(to_protect.iter().copied(), State::Shared);
@@ -123,7 +135,7 @@ impl<V: View> Weak<'_, V> {
         Ok(())
     }
 
-    /// Somebody has changed pages that are kept here.
+    /// Applies remote diffs to home pages and acknowledges them.
     pub(super) fn on_diffs(&mut self, from: Rank, on_diffs: &DiffBatch) -> Result<(), Error> {
         for diff in on_diffs.diffs.pages() {
             let page = diff.page();
@@ -133,7 +145,12 @@ impl<V: View> Weak<'_, V> {
                     self.pages.regions.set(page, State::Shared);
                 }
                 state if state.is_resident() => {}
-                _ => return Err(Error::Violation(from, "a change of what is kept elsewhere")),
+                _ => {
+                    return Err(Error::Violation(
+                        from,
+                        "diff sent to a station that is not the home",
+                    ));
+                }
             }
             self.context
                 .checkpoint

@@ -1,44 +1,43 @@
-//! What a station knows of each weak page.
+//! Per-page state of the weak consistency protocol.
 
 use plurix_wire::message::peer::Home;
 use plurix_wire::{PageNumber, Rank};
 
 use super::super::regions::Regions;
 
-/// Where a page is, as this station sees it.
+/// The state of a page on this station.
 ///
 /// ```text
-///  elsewhere    Void ──ask──► Asked ──pages──► Clean ──store──► Dirty ──publish──► Clean
-///                 ▲             │ lock         │
-///                 ├──pages── Invalidated       │ others wrote it
-///                 └────────────────────────────┘
-///  here         Blank ──touch──► Open ──served, cut──► Shared ──store──► Written
-///                 │                ▲                     ▲ │ store, no copies │ barrier
-///                 │                └─────────────────────┼─┴──────────────────┘
-///                 └──touch──► Loading ──of a line────────┘
+///  remote   Invalid ──fetch──► Requested ──pages──► Clean ──write──► Dirty ──flush──► Clean
+///           Requested ──write notice──► RequestedStale ──pages──► Invalid
+///           Clean ──write notice──► Invalid
+///  home     Untouched ──access──► Exclusive ──remote fetch, checkpoint──► Shared
+///           Untouched ──access──► Loading ──loaded from the checkpoint──► Shared
+///           Shared ──write, no copies──► Exclusive
+///           Shared ──write──► Written ──barrier──► Exclusive
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) enum State {
-    /// Nothing is here, and perhaps nobody knows where it is.
+    /// This station has no valid copy, and the page may not have a home yet.
     #[default]
     Invalid,
-    /// Its home, or its bytes, have been asked for.
+    /// The page's home or contents have been requested.
     Requested,
-    /// As `Requested`; what arrives may be out of date already.
+    /// Requested, but a write notice has arrived since, so the reply may be stale.
     RequestedStale,
-    /// A copy; the program may load.
+    /// A read-only copy.
     Clean,
-    /// A copy with a twin; the program may store.
+    /// A writable copy with a twin.
     Dirty,
-    /// This is its home, and memory has nothing of it yet.
+    /// A home page that is not yet in memory.
     Untouched,
-    /// As `Untouched`, and its bytes have been asked of the recovery line.
+    /// A home page that has been requested from the checkpoint.
     Loading,
-    /// This is its home, nobody has a copy, and the program may store unseen.
+    /// A home page without remote copies, which is writable without tracking.
     Exclusive,
-    /// This is its home, others may have copies, and the program may load.
+    /// A read-only home page that may have remote copies.
     Shared,
-    /// As `Shared`, and the program has stored since others were told.
+    /// A writable home page that may have remote copies and needs a write notice.
     Written,
 }
 
@@ -50,17 +49,17 @@ impl State {
         )
     }
 
-    /// Whether this is its home, and memory has it.
+    /// Returns whether the page is homed here and in memory.
     pub(super) fn is_resident(self) -> bool {
         matches!(self, Self::Exclusive | Self::Shared | Self::Written)
     }
 }
 
-/// What is known of one page.
+/// The page table entry of a weak page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) struct Entry {
     pub(super) state: State,
-    /// The rank of its home plus one; zero if that is not known here.
+    /// The rank of the home plus one, or zero if the home is unknown.
     home: u16,
 }
 
@@ -73,7 +72,7 @@ impl Entry {
         self.home = rank.0 + 1;
     }
 
-    /// Of a page of a new region, which is blank if its home is `own_rank`.
+    /// Creates the entry for a page of a new region.
     pub(super) fn new(home: Option<Rank>, own_rank: Rank) -> Self {
         let state = match home == Some(own_rank) {
             true => State::Untouched,
@@ -84,11 +83,11 @@ impl Entry {
     }
 }
 
-/// All weak regions.
+/// The weak regions and their page table.
 pub(super) type WeakRegions = Regions<Entry>;
 
 impl WeakRegions {
-    /// Whether a page is in this state.
+    /// Returns whether `page` is in a weak region and in `state`.
     pub(super) fn has_state(&self, page: PageNumber, state: State) -> bool {
         self.get(page).is_some_and(|entry| entry.state == state)
     }
@@ -104,7 +103,7 @@ impl WeakRegions {
     }
 }
 
-/// The homes of pages, which ascend, in the fewest runs.
+/// Compacts ascending pages and their homes into the fewest ranges.
 pub(super) fn compact_homes(pages: impl IntoIterator<Item = (PageNumber, Rank)>) -> Vec<Home> {
     let mut homes: Vec<Home> = Vec::new();
     for (page, rank) in pages {

@@ -1,5 +1,6 @@
-//! What this station has stored and others may have copies of: found by comparison with twins, sent to
-//! the homes, and named to whoever must drop a copy.
+//! Flushes local writes to weak pages. Dirty copies are compared with their twins, the diffs are
+//! sent to the homes, and write notices are recorded for the stations that must invalidate their
+//! copies.
 
 use plurix_wire::diff::DiffsBuilder;
 use plurix_wire::message::PageRange;
@@ -11,30 +12,31 @@ use rustc_hash::FxHashSet;
 use super::state::{Entry, State};
 use super::{Access, Error, View, Weak};
 
-/// See the module's text.
+/// Tracks unflushed pages, pending write notices, and the diffs in flight.
 #[derive(Debug, Clone, Default)]
 pub(super) struct FlushState {
-    /// Pages that the program may have stored to since they were last published.
+    /// Pages that the program may have written since they were last flushed.
     unflushed: Vec<PageNumber>,
-    /// Pages that were published since the coordinator was last told.
+    /// Flushed pages that have not been reported to the coordinator yet.
     write_notices: Vec<PageNumber>,
-    /// Pages kept elsewhere that this station alone wrote in the last interval in which anybody did: programs that write
-    /// to two arrays in turns come back to each of them in every other one.
+    /// Remote-homed pages of which this station was the sole writer in the last interval in which
+    /// they were written. That need not be the previous interval, because some programs alternate
+    /// between two arrays.
     pub(super) sole_writer: FxHashSet<PageNumber>,
-    /// How many [`Changes`] were sent to each rank,
+    /// Number of diff messages sent to each rank.
     pub(super) sent: Vec<u64>,
-    /// are known to have been applied there,
+    /// Number of diff messages that each rank has acknowledged.
     applied: Vec<u64>,
-    /// and came from each.
+    /// Number of diff messages received from each rank.
     received: Vec<u64>,
 }
 
-/// What becomes of pages that are kept here and that the program has stored to.
+/// The access that written home pages have after a flush.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum HomeAccess {
-    /// The program may go on storing: a barrier drops all copies.
+    /// The pages stay writable, because a barrier is going to invalidate all copies.
     Writable,
-    /// Its next store is to be noted again.
+    /// The pages are write-protected, so that the next store is detected.
     ReadOnly,
 }
 
@@ -49,41 +51,41 @@ impl FlushState {
         }
     }
 
-    /// The program may store to this page from now on.
+    /// Records that the program may write `page` from now on.
     pub(super) fn mark_unflushed(&mut self, page: PageNumber) {
         self.unflushed.push(page);
     }
 
-    /// Changes have come from `from`; returns how many so far.
+    /// Counts a diff message from `from`, and returns the total so far.
     pub(super) fn on_diffs_received(&mut self, from: Rank) -> u64 {
         let count = &mut self.received[usize::from(from.0)];
         *count += 1;
         *count
     }
 
-    /// So many changes are in their pages.
+    /// Records that `from` has applied `count` diff messages in total.
     pub(super) fn on_diffs_acked(&mut self, from: Rank, count: u64) -> Result<(), Error> {
         let at = usize::from(from.0);
         if count <= self.applied[at] || count > self.sent[at] {
-            return Err(Error::Violation(from, "an acknowledgement of nothing"));
+            return Err(Error::Violation(from, "diff acknowledgment out of range"));
         }
         self.applied[at] = count;
         Ok(())
     }
 
-    /// Whether so many changes have come from each rank. Those that some rank has sent since do not
-    /// make up for what another one's still lack.
+    /// Returns whether at least the `expected` number of diff messages has arrived from every rank.
+    /// A surplus from one rank does not compensate for another.
     pub(super) fn has_received(&self, expected: &[u64]) -> bool {
         let mut pairs = self.received.iter().zip(expected);
         pairs.all(|(received, expected)| received >= expected)
     }
 
-    /// Whether everything that was sent is in its pages.
+    /// Returns whether all diffs sent have been acknowledged.
     pub(super) fn is_applied(&self) -> bool {
         self.sent == self.applied
     }
 
-    /// What was published since this was last asked, ascending.
+    /// Returns the pages flushed since the previous call, in ascending order.
     pub(super) fn take_write_notices(&mut self) -> Vec<PageNumber> {
         let mut notices = std::mem::take(&mut self.write_notices);
         notices.sort_unstable();
@@ -96,7 +98,7 @@ impl FlushState {
 }
 
 impl<V: View> Weak<'_, V> {
-    /// Publishes everything that the program has stored, for which `is_selected` holds.
+    /// Flushes the written pages for which `is_selected` returns true.
     pub(super) fn flush(
         &mut self,
         home_access: HomeAccess,
@@ -134,7 +136,7 @@ impl<V: View> Weak<'_, V> {
         self.flush(HomeAccess::ReadOnly, is_selected);
     }
 
-    /// Sends what was stored to copies home; they are clean then.
+    /// Sends the diffs of dirty copies to their homes, which makes the copies clean.
     fn send_diffs(&mut self, pages: &[PageNumber]) {
         self.context
             .view
@@ -143,11 +145,11 @@ impl<V: View> Weak<'_, V> {
         builders.resize_with(usize::from(self.context.size), DiffsBuilder::new);
         for &page in pages {
             let home = self.pages.regions.get(page).and_then(Entry::home);
-            let home = home.expect("a copy came from its home");
+            let home = home.expect("a cached page has a known home");
             let builder = &mut builders[usize::from(home.0)];
             let has_changed = self.context.view.take_diff(page, builder);
-            // A page that was opened by itself was stored to, if only what was there before: told so, it moves to who
-            // does that again and again.
+            // With single-page blocks, a dirty page was certainly written, even if its diff is
+            // empty. The write notice lets its home migrate to a station that does so repeatedly.
             if has_changed || self.pages.regions.block(page).count == 1 {
                 self.pages.flush.write_notices.push(page);
             }
@@ -173,8 +175,8 @@ impl<V: View> Weak<'_, V> {
         }
     }
 
-    /// Drops copies of these pages, which ascend and others have written; what this station stored to them is
-    /// sent home before.
+    /// Invalidates the local copies of the ascending ranges in `written`. Local writes to them are
+    /// flushed first.
     pub(in crate::team) fn invalidate(&mut self, written: &[PageRange]) {
         let pages = || written.iter().flat_map(|range| range.pages());
         let is_dirty = |page: &PageNumber| self.pages.regions.has_state(*page, State::Dirty);

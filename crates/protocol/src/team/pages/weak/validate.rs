@@ -1,5 +1,5 @@
-//! What a message says of weak pages beside those that it carries: runs must ascend and be of weak pages,
-//! ranks those of the team, and lists as long as the team is large.
+//! Validates the page metadata in messages. Ranges must be ascending and within weak regions, ranks
+//! must be in the team, and per-rank lists must have one entry for each station.
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Home, WeakArrival, WeakRelease};

@@ -1,4 +1,4 @@
-//! What the coordinator of a team knows of who has written to weak pages, and whom it has told.
+//! The coordinator's log of write notices for weak pages.
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Home, WeakArrival, WeakRelease, WriteNotice};
@@ -6,13 +6,13 @@ use plurix_wire::{PageNumber, Rank};
 
 use super::state;
 
-/// See the module's text.
+/// The write notices of the current interval, and how many of them each station has received.
 #[derive(Debug, Clone, Default)]
 pub(in crate::team) struct WriteNotices {
-    /// What was written since the last barrier, as far as was told by who handed back a lock or raised a
-    /// flag, and so is at its homes.
+    /// Write notices that arrived with returned locks and flag updates since the last barrier.
+    /// Their diffs have been applied at the homes.
     log: Vec<(Rank, PageRange)>,
-    /// How much of it each rank knows.
+    /// For each rank, the length of the prefix of `log` that it has received.
     delivered: Vec<usize>,
 }
 
@@ -24,12 +24,12 @@ impl WriteNotices {
         }
     }
 
-    /// A station has written these pages, and they are at their homes.
+    /// Records that `from` wrote these pages and that their homes are up to date.
     pub(in crate::team) fn record(&mut self, from: Rank, written: &[PageRange]) {
         self.log.extend(written.iter().map(|range| (from, *range)));
     }
 
-    /// What others have written since `to` was last told.
+    /// Returns the pages that other stations have written since the previous call for `to`.
     pub(in crate::team) fn take_new(&mut self, to: Rank) -> Vec<PageRange> {
         let delivered = std::mem::replace(&mut self.delivered[usize::from(to.0)], self.log.len());
         let others = self.log[delivered..].iter().filter(|(rank, _)| *rank != to);
@@ -39,7 +39,7 @@ impl WriteNotices {
         PageRange::coalesce(pages)
     }
 
-    /// All have come to a barrier with these; returns what each is told when it opens.
+    /// Combines the barrier arrivals of all stations, and returns the release data for each rank.
     pub(in crate::team) fn release<'a>(
         &mut self,
         arrivals: impl Iterator<Item = &'a WeakArrival> + Clone,
@@ -62,7 +62,7 @@ impl WriteNotices {
     }
 }
 
-/// Some of the runs that each station came with.
+/// Pairs the ranges that `ranges` selects from each arrival with the rank of that arrival.
 fn by_rank<'a>(
     arrivals: impl Iterator<Item = &'a WeakArrival>,
     ranges: fn(&WeakArrival) -> &[PageRange],
@@ -71,7 +71,7 @@ fn by_rank<'a>(
     ranks.flat_map(move |(rank, arrival)| ranges(arrival).iter().map(move |range| (rank, *range)))
 }
 
-/// Who wrote which pages, ascending; those of several writers have no sole one.
+/// Merges write notices into ascending ranges. A page with several writers has no sole writer.
 fn merge(written: impl Iterator<Item = (Rank, PageRange)>) -> Vec<WriteNotice> {
     let mut pages: Vec<(PageNumber, Rank)> = written
         .flat_map(|(rank, range)| range.pages().map(move |page| (page, rank)))
@@ -97,7 +97,7 @@ fn merge(written: impl Iterator<Item = (Rank, PageRange)>) -> Vec<WriteNotice> {
     merged
 }
 
-/// The pages that their sole writer wants to keep.
+/// Returns the pages whose sole writer asked to become their home.
 fn home_migrations(
     written: &[WriteNotice],
     wanted: impl Iterator<Item = (Rank, PageRange)>,

@@ -1,8 +1,8 @@
-//! One small history for each way to be wrong, and for each that only looks wrong.
+//! One small history for each isolation anomaly, and similar histories that are valid.
 //!
-//! Source of the names: Adya, "Weak consistency", MIT 1999; Berenson et al., "A critique of ANSI SQL
-//! isolation levels", SIGMOD 1995; Sovran et al., "Transactional storage for geo-replicated systems"
-//! (long fork), SOSP 2011.
+//! Source of the names: Adya, "Weak consistency", MIT 1999; Berenson et al., "A critique of ANSI
+//! SQL isolation levels", SIGMOD 1995; Sovran et al., "Transactional storage for geo-replicated
+//! systems" (long fork), SOSP 2011.
 
 use super::super::{OrderEntry, Outcome, Transaction, Verdict, check};
 use super::{committed, with_outcome};
@@ -16,7 +16,7 @@ fn assert_valid(history: &[Transaction]) {
 }
 
 fn assert_invalid(history: &[Transaction], expected: &str) {
-    let violation = check(history, 1000).expect_err("no order explains it");
+    let violation = check(history, 1000).expect_err("the history has no valid order");
     assert!(violation.what.contains(expected), "{violation}");
 }
 
@@ -66,14 +66,17 @@ fn aborted_read() {
     );
     assert_invalid(
         &[aborted.clone(), committed(2, (3, 4), &[(X, 1)], &[])],
-        "did not happen",
+        "which aborted",
     );
     assert_valid(&[aborted, committed(2, (3, 4), &[(X, 0)], &[])]);
 }
 
 #[test]
 fn read_of_unwritten_value() {
-    assert_invalid(&[committed(1, (1, 2), &[(X, 7)], &[])], "nobody wrote");
+    assert_invalid(
+        &[committed(1, (1, 2), &[(X, 7)], &[])],
+        "no transaction wrote",
+    );
 }
 
 #[test]
@@ -124,18 +127,22 @@ fn aborted_transaction_must_see_one_snapshot() {
 fn stale_read_after_acknowledgment() {
     let first = committed(1, (1, 2), &[(X, 0)], &[(X, 1)]);
     let stale = |begin| committed(2, (begin, 9), &[(X, 0)], &[(Y, 1)]);
-    assert_invalid(&[first.clone(), stale(3)], "ended before the begin");
+    assert_invalid(&[first.clone(), stale(3)], "ended before the start");
     assert_valid(&[first.clone(), stale(2)]);
-    // Who only reads may be behind, but for what its own session did, unless it asked.
+    // A read-only transaction may miss the writes of other sessions, unless it requested the latest
+    // snapshot.
     let reader = |session| committed(session, (3, 4), &[(X, 0)], &[]);
     assert_valid(&[first.clone(), reader(2)]);
-    assert_invalid(&[first.clone(), reader(1)], "is in its session before");
+    assert_invalid(&[first.clone(), reader(1)], "precedes in its session");
     let latest_reader = |time| Transaction {
         latest_requested_at: Some(time),
         ..reader(2)
     };
     assert_valid(&[first.clone(), latest_reader(2)]);
-    assert_invalid(&[first, latest_reader(3)], "the newest was asked for");
+    assert_invalid(
+        &[first, latest_reader(3)],
+        "the latest snapshot was requested",
+    );
 }
 
 #[test]
@@ -182,7 +189,7 @@ fn observed_unknown_transaction_counts_as_committed() {
     );
     let read_x = committed(2, (9, 10), &[(X, 1)], &[]);
     assert_valid(&[unknown.clone(), read_x.clone()]);
-    // It happened as a whole, and what it read was so.
+    // Once observed, the transaction must be atomic and its reads must be valid.
     let fractured = committed(3, (11, 12), &[(X, 1), (Y, 0)], &[]);
     assert_invalid(&[unknown.clone(), fractured], "no order is possible");
     let rival = committed(3, (3, 4), &[(X, 0)], &[(X, 3)]);
@@ -215,8 +222,8 @@ fn blind_writes() {
     assert_invalid(&[one, two, read(1, 2)], "no order is possible");
 }
 
-/// Each reader wants its writer's two values at once; only whole pairs one after the other work, and
-/// no pair must come first, so nothing can be deduced.
+/// Each reader must directly follow its writer, but the pairs can come in any order, so deduction
+/// cannot order them.
 #[test]
 fn search_finds_order_that_deduction_cannot() {
     let pairs = (1..=6).flat_map(|n| {
@@ -228,13 +235,13 @@ fn search_finds_order_that_deduction_cannot() {
     assert_valid(&pairs.collect::<Vec<_>>());
 }
 
-/// Writers A and B of one register each have a reader, so one pair must come before the other, and
-/// nothing tells which. Either way two more such choices follow, and together they close a cycle.
+/// Writers A and B of one register each have a reader, so one pair must precede the other, and no
+/// constraint decides which. Either choice forces two further choices that together form a cycle.
 #[test]
 fn search_refutes_history_that_deduction_cannot() {
     let mut history = Vec::new();
-    // Writer `name` of `register`, who writes also a register of its own; and its reader, who comes
-    // after the other writers too.
+    // Adds the writer `name` of `register`, which also writes a private register, and its reader,
+    // which also reads from the writers in `others`.
     let mut pair = |register: u64, name: u64, others: &[u64]| {
         let own = |name| (100 + name, name);
         let writes = [(register, name), own(name)];
@@ -246,7 +253,7 @@ fn search_refutes_history_that_deduction_cannot() {
     let (a, b) = (1, 2);
     pair(X, a, &[11, 13]);
     pair(X, b, &[21, 23]);
-    // If A comes first, then 11 before 12 and 13 before 14; and the same with B.
+    // If A is first, 11 must precede 12 and 13 must precede 14. The same holds for B with 21 to 24.
     for (base, second) in [(10, b), (20, a)] {
         let (y, z) = (base + 200, base + 201);
         pair(y, base + 1, &[base + 4]);
@@ -254,9 +261,9 @@ fn search_refutes_history_that_deduction_cannot() {
         pair(z, base + 3, &[base + 2]);
         pair(z, base + 4, &[second]);
     }
-    let violation = check(&history, 100_000).expect_err("there is none");
+    let violation = check(&history, 100_000).expect_err("the history has no valid order");
     assert!(violation.what.contains("prefixes"), "{violation}");
-    // Without one of the followers there is an order.
+    // Removing one reader makes the history valid.
     history.retain(|transaction| transaction.session != 50 + 14);
     assert_valid(&history);
 }

@@ -1,5 +1,6 @@
-//! The check against a judge that is too simple to be wrong: it tries every choice of unknown
-//! transactions and every order, and follows the table of the module's documentation literally.
+//! Compares the checker with a brute-force reference. The reference tries every subset of the
+//! transactions with unknown outcomes and every order, and implements the table in the checker's
+//! documentation literally.
 
 use super::super::{Outcome, Transaction, Verdict, check};
 use super::committed;
@@ -10,7 +11,7 @@ const HISTORIES: u64 = 4000;
 #[test]
 fn agrees_with_brute_force() {
     let valid = compare_checkers(HISTORIES, short_history);
-    // Neither answer may be so rare that agreeing on it means nothing.
+    // Both verdicts must be common, or the agreement would prove little.
     assert!(
         (HISTORIES / 8..HISTORIES * 7 / 8).contains(&valid),
         "{valid}"
@@ -26,7 +27,7 @@ fn agrees_with_brute_force_on_blind_writes() {
     );
 }
 
-/// Compares the judges on many histories; returns how many were right.
+/// Compares both checkers on `count` random histories. Returns the number of valid histories.
 fn compare_checkers(count: u64, draw: impl Fn(&mut Random) -> Vec<Transaction>) -> u64 {
     let mut valid = 0;
     for seed in 0..count {
@@ -42,7 +43,7 @@ fn compare_checkers(count: u64, draw: impl Fn(&mut Random) -> Vec<Transaction>) 
     valid
 }
 
-/// Up to five transactions of all kinds, which read what anybody may have written.
+/// Generates up to five transactions with any outcome, which read arbitrary values.
 fn short_history(random: &mut Random) -> Vec<Transaction> {
     let count = random.within(2..6);
     let mut history = Vec::new();
@@ -81,7 +82,8 @@ fn short_history(random: &mut Random) -> Vec<Transaction> {
     history
 }
 
-/// Blind writers and readers, all at the same time: who read from whom is all that is known.
+/// Generates concurrent blind writers and readers, so that only the reads-from relation constrains
+/// the order.
 fn blind_write_history(random: &mut Random) -> Vec<Transaction> {
     let writers = 4;
     let registers = 4;
@@ -106,7 +108,7 @@ fn blind_write_history(random: &mut Random) -> Vec<Transaction> {
     history
 }
 
-/// A place to be taken: the transaction, and whether it has an effect.
+/// An element of the order: a transaction, and whether its writes take effect.
 type Slot = (usize, bool);
 
 fn some_order_explains(history: &[Transaction]) -> bool {
@@ -120,7 +122,7 @@ fn some_order_explains(history: &[Transaction]) -> bool {
                 Outcome::Unknown => chosen,
             };
             if chosen && transaction.outcome != Outcome::Unknown {
-                // Nothing to choose.
+                // Only unknown outcomes offer a choice.
                 return false;
             }
             let update = effect && !transaction.writes.is_empty();
@@ -135,7 +137,7 @@ fn some_order_explains(history: &[Transaction]) -> bool {
     })
 }
 
-/// Whether an order that begins with the first `fixed` of `slots` explains the history.
+/// Returns whether a valid order starts with the first `fixed` elements of `slots`.
 fn explains(history: &[Transaction], slots: &mut [Slot], fixed: usize) -> bool {
     if !reads_match(history, &slots[..fixed]) {
         return false;
@@ -166,7 +168,7 @@ fn reads_match(history: &[Transaction], slots: &[Slot]) -> bool {
 
 fn respects_time(history: &[Transaction], slots: &[Slot]) -> bool {
     slots.iter().enumerate().all(|(at, &(later, _))| {
-        // Whoever comes after `later` in the order must not have been due before it.
+        // No transaction that follows `later` in the order may be required to precede it.
         let mut rest = slots[at + 1..].iter();
         !rest.any(|&(first, first_wrote)| {
             let (a, b) = (&history[first], &history[later]);

@@ -1,6 +1,6 @@
-//! Histories made by hand, each with one anomaly by name; histories of real serial runs, which
-//! pass, and fail when one thing in them is broken; and all small histories of some kind, on which
-//! the check must agree with trying every order.
+//! Tests of the black-box checker: handwritten histories with one named anomaly each, generated
+//! serial histories with and without an injected anomaly, and small random histories on which the
+//! checker must agree with a brute-force search.
 
 mod anomalies;
 mod brute_force;
@@ -8,7 +8,7 @@ mod serial_runs;
 
 use super::{Outcome, Register, Transaction, Value};
 
-/// A committed transaction of `session`, from `begin` to `end`.
+/// Returns a committed transaction of `session` that runs from `begin` to `end`.
 fn committed(
     session: u64,
     (begin, end): (u64, u64),
@@ -26,7 +26,7 @@ fn committed(
     }
 }
 
-/// The same, ended in another way.
+/// Returns `transaction` with a different outcome.
 fn with_outcome(outcome: Outcome, transaction: Transaction) -> Transaction {
     Transaction {
         outcome,

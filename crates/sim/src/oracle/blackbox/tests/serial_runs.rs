@@ -1,5 +1,5 @@
-//! Histories of a real serial run, whose times, answers and stale readers are what the product may
-//! show: they pass. With one thing in them broken that no order mends, they fail.
+//! Generates histories from a serial execution, with the timing, outcomes and stale reads that
+//! Plurix allows. They must pass, and must fail after an anomaly is injected.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ fn serial_histories_are_valid() {
 #[test]
 fn detects_lost_update() {
     assert_corruption_is_detected(|history, random| {
-        // The second of two that changed a register reads what the first one read.
+        // Of two updates of a register, make the second read the same value as the first.
         let pairs = pairs(history, |_, second, register| writes(second, register));
         let &(first, second, register) = pairs.get(random.below(pairs.len() as u64) as usize)?;
         let value = read_of(&history[first], register)?;
@@ -38,7 +38,7 @@ fn detects_lost_update() {
 #[test]
 fn detects_stale_read() {
     assert_corruption_is_detected(|history, random| {
-        // Only time tells: the second does not change what the first one changed.
+        // Only real time reveals this anomaly, because the second does not write the register.
         let pairs = pairs(history, |first, second, register| {
             first.end < second.begin && !writes(second, register)
         });
@@ -59,7 +59,8 @@ fn detects_aborted_read() {
     });
 }
 
-/// Breaks something in many runs; returns `None` where there is nothing to break.
+/// Corrupts many histories and asserts that the checker rejects each. `corrupt` returns `None` if a
+/// history has nothing to corrupt.
 fn assert_corruption_is_detected(corrupt: impl Fn(&mut [Transaction], &mut Random) -> Option<()>) {
     let mut broken = 0;
     for seed in 0..RUNS {
@@ -78,7 +79,8 @@ fn writes(transaction: &Transaction, register: Register) -> bool {
     transaction.writes.iter().any(|(r, _)| *r == register)
 }
 
-/// Committed updates of which the first read and wrote a register, and the second read that.
+/// Returns pairs of committed updates in which the first reads and writes a register, and the
+/// second reads the written value.
 fn pairs(
     history: &[Transaction],
     is_wanted: impl Fn(&Transaction, &Transaction, Register) -> bool,
@@ -110,7 +112,7 @@ fn set_read(transaction: &mut Transaction, register: Register, value: Value) {
     transaction.reads.push((register, value));
 }
 
-/// Whether the transactions, one after the other in this order, read what they read.
+/// Returns whether executing the transactions serially in `order` reproduces their reads.
 fn reads_match(history: &[Transaction], order: &[OrderEntry]) -> bool {
     let mut heap: BTreeMap<Register, Value> = BTreeMap::new();
     order.iter().all(|entry| {
@@ -124,13 +126,13 @@ fn reads_match(history: &[Transaction], order: &[OrderEntry]) -> bool {
     })
 }
 
-/// A heap whose transactions happen one after the other, at a moment between begin and end.
+/// A serial execution in which each transaction takes effect between its begin and its end.
 struct Run {
     history: Vec<Transaction>,
     /// The heap after each update.
     states: Vec<BTreeMap<Register, Value>>,
     registers: u64,
-    /// When each session is free again, and the newest state that it has seen.
+    /// For each session, when it becomes idle and the latest state that it has observed.
     sessions: Vec<(u64, usize)>,
 }
 
@@ -147,7 +149,7 @@ impl Run {
         for step in 1..=count {
             run.execute(step * 10, &mut random);
         }
-        // The order of the history must not help.
+        // Shuffle, so that the checker cannot rely on the order of the history.
         for last in (1..run.history.len()).rev() {
             let other = random.below(last as u64 + 1) as usize;
             run.history.swap(last, other);
@@ -155,7 +157,7 @@ impl Run {
         run
     }
 
-    /// One transaction takes its place at the moment `now`, if its session is free.
+    /// Executes one transaction at time `now`, if its randomly chosen session is idle.
     fn execute(&mut self, now: u64, random: &mut Random) {
         let session = random.below(self.sessions.len() as u64) as usize;
         let (free, seen) = self.sessions[session];
@@ -171,7 +173,7 @@ impl Run {
         };
         let newest = self.states.len() - 1;
         let update = random.chance(70) && outcome == Outcome::Committed;
-        // An unknown one may be an update that happens after its end, or never.
+        // A transaction with an unknown outcome may commit after its end, or never.
         let happens = update || outcome == Outcome::Unknown && random.chance(50);
         let at = match happens {
             true => newest,
@@ -192,7 +194,7 @@ impl Run {
         } else {
             at
         };
-        // A station whose transaction is unknown comes back as somebody else.
+        // After an unknown outcome, a station continues under a new session.
         let unique = self.history.len() as u64;
         let name = session as u64;
         self.sessions[session] = (end, at);
@@ -204,7 +206,7 @@ impl Run {
                     0
                 },
             begin,
-            // Whoever saw nothing may have been given up long before it happened.
+            // A transaction without reads may have been abandoned long before it committed.
             end: match outcome {
                 Outcome::Unknown if reads.is_empty() => begin,
                 _ => end,
