@@ -17,7 +17,7 @@ mod checkpoints;
 mod diffs;
 mod frames;
 mod generate;
-#[path = "../../crates/protocol/tests/harness/mod.rs"]
+#[path = "../../crates/core/protocol/tests/harness/mod.rs"]
 mod harness;
 mod input;
 mod leader;

@@ -130,7 +130,7 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
         profile => profile,
     };
     let archive = target.join(profile_dir).join("libplurix_capi.a");
-    let source = root.join("crates/capi/c");
+    let source = root.join("crates/frontends/capi/c");
     let work = target.join("capi").join(profile_dir);
     fs::create_dir_all(&work)?;
     let compile = |names: &[&str]| -> Result<Vec<PathBuf>> {

@@ -40,7 +40,7 @@ const BANNED: [(&str, &str); 5] = [
     ),
     (
         "madsim",
-        "replaces the standard library underneath; use the simulator in crates/sim",
+        "replaces the standard library underneath; use the simulator in crates/testing/sim",
     ),
     ("native-tls", "needs a C library; use rustls"),
     (

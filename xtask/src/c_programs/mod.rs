@@ -1,4 +1,4 @@
-//! Runs the C programs in `crates/capi/tests/programs` on stations, with and without kills, and
+//! Runs the C programs in `crates/frontends/capi/tests/programs` on stations, with and without kills, and
 //! compares their output with that of a pthreads build of the same source.
 
 mod jobs;
@@ -178,7 +178,7 @@ pub(crate) fn check(root: &Path, options: &Options) -> Result<()> {
         return Ok(());
     }
     let target = install_c::target_dir(root);
-    let source = root.join("crates/capi/tests/programs");
+    let source = root.join("crates/frontends/capi/tests/programs");
     if options.speed {
         let work_dir = target.join("c-programs-speed");
         install_c::install(root, &install_c::Options::optimized(&work_dir))?;

@@ -73,8 +73,8 @@ mod tests {
     fn found(map: &str) -> Vec<(usize, String)> {
         let repository = Repository::from_files([
             (MAP, map),
-            ("crates/wire/Cargo.toml", ""),
-            ("crates/wire/src/lib.rs", ""),
+            ("crates/core/wire/Cargo.toml", ""),
+            ("crates/core/wire/src/lib.rs", ""),
             ("xtask/Cargo.toml", ""),
         ]);
         check(&repository)
@@ -85,14 +85,17 @@ mod tests {
 
     #[test]
     fn complete_map_passes() {
-        assert!(found("`crates/wire/` and [wire](crates/wire/src/lib.rs), `xtask`.").is_empty());
+        assert!(
+            found("`crates/core/wire/` and [wire](crates/core/wire/src/lib.rs), `xtask`.")
+                .is_empty()
+        );
     }
 
     #[test]
     fn missing_crate_is_reported() {
-        let message = "the code map does not name crates/wire".to_owned();
+        let message = "the code map does not name crates/core/wire".to_owned();
         assert_eq!(
-            found("`crates/wire/src/lib.rs` and `xtask`"),
+            found("`crates/core/wire/src/lib.rs` and `xtask`"),
             [(1, message)]
         );
     }
@@ -101,7 +104,7 @@ mod tests {
     fn stale_path_is_reported_with_its_line_number() {
         let message = "crates/gone does not exist".to_owned();
         assert_eq!(
-            found("`crates/wire`, xtask\n\n`crates/gone`"),
+            found("`crates/core/wire`, xtask\n\n`crates/gone`"),
             [(3, message)]
         );
     }

@@ -10,51 +10,46 @@ use super::PURE_CRATES;
 use crate::repository::{Repository, line_starting_with};
 use crate::violation::Violation;
 
-/// Each crate's directory, with the workspace crates that it may depend on.
+/// Each crate, by the name of its directory, with the workspace crates that it may depend on.
 const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
-    ("crates/wire", &[]),
-    ("crates/protocol", &["wire"]),
+    ("wire", &[]),
+    ("protocol", &["wire"]),
     // Implements the protocol's page access traits.
-    ("crates/memory", &["wire", "protocol"]),
+    ("memory", &["wire", "protocol"]),
     // Uses `memory` only for mapped files: see `sources::STORE_USES_OF_MEMORY`.
-    ("crates/store", &["wire", "memory"]),
-    ("crates/backup", &["wire", "store"]),
+    ("store", &["wire", "memory"]),
+    ("backup", &["wire", "store"]),
     // Uses `memory` for the ring buffers of the shm transport.
-    ("crates/net", &["wire", "memory", "net"]),
+    ("net", &["wire", "memory", "net"]),
+    ("server", &["wire", "protocol", "memory", "store", "net"]),
+    ("derive", &[]),
     (
-        "crates/server",
-        &["wire", "protocol", "memory", "store", "net"],
-    ),
-    ("crates/derive", &[]),
-    (
-        "crates/plurix",
+        "plurix",
         &["wire", "derive", "protocol", "memory", "net", "server"],
     ),
     // Shared by stations and the jobs that they run.
-    ("crates/programs", &["plurix"]),
+    ("jobs", &["plurix"]),
     // Linked into C programs, so it must not include the page server or the CLI.
-    ("crates/capi", &["plurix", "programs"]),
-    ("crates/apps", &["plurix", "programs"]),
+    ("capi", &["plurix", "jobs"]),
+    ("apps", &["plurix", "jobs"]),
     // Replays recorded traces directly on the protocol state machines.
-    ("crates/estimate", &["plurix", "protocol", "wire"]),
+    ("estimate", &["plurix", "protocol", "wire"]),
     // Plans runs and evaluates their results, but starts no processes.
-    ("crates/compare", &["estimate"]),
+    ("compare", &["estimate"]),
     (
-        "crates/cli",
-        &[
-            "plurix", "programs", "apps", "backup", "compare", "estimate",
-        ],
+        "cli",
+        &["plurix", "jobs", "apps", "backup", "compare", "estimate"],
     ),
     // Examples may use only the public API.
     ("examples", &["plurix"]),
     (
-        "crates/sim",
+        "sim",
         &["wire", "protocol", "memory", "store", "server", "plurix"],
     ),
-    ("crates/chaos", &["wire", "store", "plurix", "sim", "skip"]),
-    ("crates/skip", &[]),
+    ("chaos", &["wire", "store", "plurix", "sim", "skip"]),
+    ("skip", &[]),
     (
-        "crates/lab",
+        "bench",
         &[
             "wire", "protocol", "memory", "store", "plurix", "apps", "sim",
         ],
@@ -104,7 +99,7 @@ pub(crate) fn check(repository: &Repository, metadata: &Metadata) -> Vec<Violati
     for member in &members {
         if PURE_CRATES
             .iter()
-            .any(|name| member.directory == format!("crates/{name}"))
+            .any(|name| member.directory == format!("crates/core/{name}"))
         {
             violations.extend(check_transitive_purity(member, &links));
         }
@@ -144,12 +139,17 @@ impl Member {
     }
 }
 
+/// Returns the last component of a crate's directory, such as `wire`.
+fn short_name(directory: &str) -> &str {
+    directory.rsplit('/').next().unwrap_or(directory)
+}
+
 fn check_member(member: &Member, repository: &Repository) -> Vec<Violation> {
     let manifest = format!("{}/Cargo.toml", member.directory);
     let text = repository.text(&manifest).unwrap_or_default();
     let Some((_, allowed)) = ALLOWED_DEPENDENCIES
         .iter()
-        .find(|(directory, _)| *directory == member.directory)
+        .find(|(name, _)| *name == short_name(&member.directory))
     else {
         let message = format!("{} is missing from the dependency rules", member.directory);
         return vec![Violation::new(
@@ -160,16 +160,14 @@ fn check_member(member: &Member, repository: &Repository) -> Vec<Violation> {
         )];
     };
     let forbidden = member.uses.iter().filter(|(used, kind)| {
-        let name = used.strip_prefix("crates/").unwrap_or(used);
+        let name = short_name(used);
         let for_tests =
             *kind == DependencyKind::Development && ALLOWED_DEV_DEPENDENCIES.contains(&name);
         !allowed.contains(&name) && !for_tests
     });
     forbidden
         .map(|(used, _)| {
-            let crate_name = used
-                .replace("crates/plurix", "plurix")
-                .replace("crates/", "plurix-");
+            let crate_name = format!("plurix-{}", short_name(used)).replace("-plurix", "");
             let message = format!("{} must not depend on {used}", member.directory);
             let remedy = "move the code to a crate that may use it, or pass the value in";
             Violation::new(
@@ -247,7 +245,7 @@ mod tests {
 
     fn member(directory: &str, uses: &[(&str, DependencyKind)]) -> Member {
         Member {
-            name: directory.replace("crates/", "plurix-"),
+            name: format!("plurix-{}", short_name(directory)),
             directory: directory.to_owned(),
             uses: uses
                 .iter()
@@ -260,33 +258,33 @@ mod tests {
     fn unlisted_dependencies_are_rejected() {
         use DependencyKind::{Build, Development, Normal};
         for (directory, used, kind, allowed) in [
-            ("crates/protocol", "crates/wire", Normal, true),
-            ("crates/protocol", "crates/memory", Normal, false),
-            ("crates/protocol", "crates/memory", Development, false),
-            ("crates/protocol", "crates/memory", Build, false),
-            ("crates/protocol", "crates/sim", Normal, false),
-            ("crates/protocol", "crates/sim", Development, true),
-            ("crates/wire", "crates/protocol", Normal, false),
-            ("crates/memory", "crates/protocol", Normal, true),
-            ("crates/memory", "crates/store", Normal, false),
-            ("crates/store", "crates/memory", Normal, true),
-            ("crates/store", "crates/protocol", Normal, false),
-            ("crates/plurix", "crates/sim", Normal, false),
-            ("crates/apps", "crates/wire", Normal, false),
-            ("crates/cli", "crates/store", Normal, false),
-            ("crates/sim", "crates/apps", Normal, false),
-            ("crates/chaos", "crates/sim", Normal, true),
-            ("crates/chaos", "crates/cli", Normal, false),
-            ("crates/cli", "crates/chaos", Normal, false),
-            ("crates/cli", "crates/chaos", Development, true),
-            ("crates/lab", "crates/apps", Normal, true),
-            ("crates/lab", "crates/cli", Normal, false),
-            ("crates/cli", "crates/lab", Normal, false),
-            ("crates/apps", "xtask", Normal, false),
-            ("fuzz", "crates/apps", Normal, true),
-            ("fuzz", "crates/cli", Normal, false),
-            ("crates/sim", "fuzz", Development, false),
-            ("xtask", "crates/wire", Normal, false),
+            ("protocol", "wire", Normal, true),
+            ("protocol", "memory", Normal, false),
+            ("protocol", "memory", Development, false),
+            ("protocol", "memory", Build, false),
+            ("protocol", "sim", Normal, false),
+            ("protocol", "sim", Development, true),
+            ("wire", "protocol", Normal, false),
+            ("memory", "protocol", Normal, true),
+            ("memory", "store", Normal, false),
+            ("store", "memory", Normal, true),
+            ("store", "protocol", Normal, false),
+            ("plurix", "sim", Normal, false),
+            ("apps", "wire", Normal, false),
+            ("cli", "store", Normal, false),
+            ("sim", "apps", Normal, false),
+            ("chaos", "sim", Normal, true),
+            ("chaos", "cli", Normal, false),
+            ("cli", "chaos", Normal, false),
+            ("cli", "chaos", Development, true),
+            ("bench", "apps", Normal, true),
+            ("bench", "cli", Normal, false),
+            ("cli", "bench", Normal, false),
+            ("apps", "xtask", Normal, false),
+            ("fuzz", "apps", Normal, true),
+            ("fuzz", "cli", Normal, false),
+            ("sim", "fuzz", Development, false),
+            ("xtask", "wire", Normal, false),
         ] {
             let found = check_member(&member(directory, &[(used, kind)]), &Repository::default());
             assert_eq!(
@@ -300,12 +298,12 @@ mod tests {
     #[test]
     fn a_violation_points_at_the_line_of_the_manifest() {
         let text = "[package]\n\n[dependencies]\nplurix-memory.workspace = true\n";
-        let repository = Repository::from_files([("crates/protocol/Cargo.toml", text)]);
-        let uses = [("crates/memory", DependencyKind::Normal)];
-        let found = check_member(&member("crates/protocol", &uses), &repository);
+        let repository = Repository::from_files([("crates/core/protocol/Cargo.toml", text)]);
+        let uses = [("crates/core/memory", DependencyKind::Normal)];
+        let found = check_member(&member("crates/core/protocol", &uses), &repository);
         assert_eq!(
             (found[0].path.as_str(), found[0].line),
-            ("crates/protocol/Cargo.toml", 4)
+            ("crates/core/protocol/Cargo.toml", 4)
         );
     }
 
@@ -327,7 +325,7 @@ mod tests {
             ),
             ("plurix-wire".to_owned(), linked(&["bytes"])),
         ]);
-        let protocol = member("crates/protocol", &[]);
+        let protocol = member("crates/core/protocol", &[]);
         assert_eq!(check_transitive_purity(&protocol, &links), []);
         links.insert("bytes".to_owned(), linked(&["getrandom"]));
         let found = check_transitive_purity(&protocol, &links);

@@ -7,7 +7,7 @@ use super::tokens::{next_segments, walk};
 use crate::repository::Repository;
 use crate::violation::Violation;
 
-const LIBRARY: &str = "crates/plurix/src/";
+const LIBRARY: &str = "crates/frontends/plurix/src/";
 
 /// The top-level modules, lowest first. Modules below `station` work with transactions only.
 const LAYERS: [&str; 15] = [

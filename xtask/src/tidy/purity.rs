@@ -39,7 +39,7 @@ const IMPURE_MACROS: [&str; 5] = ["dbg", "eprint", "eprintln", "print", "println
 
 /// Per-file exceptions. The active mutant is thread-local so that tests can run in parallel, and it
 /// exists only in test builds.
-const EXCEPTIONS: [(&str, &str); 1] = [("crates/wire/src/mutant.rs", "thread_local")];
+const EXCEPTIONS: [(&str, &str); 1] = [("crates/core/wire/src/mutant.rs", "thread_local")];
 
 /// Crates that must be deterministic, although some of them do file I/O. Each needs its own
 /// clippy.toml that bans clocks and randomness.
@@ -53,7 +53,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
         .filter_map(|name| check_clippy_config(repository, name))
         .collect();
     for name in PURE_CRATES {
-        for (path, text) in repository.files_under(&format!("crates/{name}/"), ".rs") {
+        for (path, text) in repository.files_under(&format!("crates/core/{name}/"), ".rs") {
             match text.parse::<TokenStream>() {
                 Ok(tokens) => violations.extend(check_file(path, tokens)),
                 Err(error) => violations.push(Violation::new(
@@ -69,14 +69,19 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
 }
 
 fn check_clippy_config(repository: &Repository, name: &str) -> Option<Violation> {
-    let path = format!("crates/{name}/clippy.toml");
+    let path = format!("crates/core/{name}/clippy.toml");
     let text = repository.text(&path).unwrap_or_default();
     let is_configured = ["Instant::now", "HashMap"]
         .iter()
         .all(|banned| text.contains(banned));
     (!is_configured).then(|| {
         let message = "clippy.toml does not ban clocks and randomly ordered maps in this crate";
-        Violation::new(&path, 1, message, "link it to crates/protocol/clippy.toml")
+        Violation::new(
+            &path,
+            1,
+            message,
+            "link it to crates/core/protocol/clippy.toml",
+        )
     })
 }
 
@@ -124,14 +129,14 @@ fn impurity(name: &str, after: &[TokenTree]) -> Option<String> {
 mod tests {
     use super::*;
 
-    const LINTS: &str = include_str!("../../../crates/protocol/clippy.toml");
+    const LINTS: &str = include_str!("../../../crates/core/protocol/clippy.toml");
 
     fn lines(path: &str, source: &str) -> Vec<usize> {
         let repository = Repository::from_files([
             (path, source),
-            ("crates/protocol/clippy.toml", LINTS),
-            ("crates/store/clippy.toml", LINTS),
-            ("crates/sim/clippy.toml", LINTS),
+            ("crates/core/protocol/clippy.toml", LINTS),
+            ("crates/core/store/clippy.toml", LINTS),
+            ("crates/testing/sim/clippy.toml", LINTS),
         ]);
         check(&repository).iter().map(|found| found.line).collect()
     }
@@ -140,8 +145,8 @@ mod tests {
     fn missing_determinism_lints_are_reported() {
         let lax = "allow-unwrap-in-tests = true";
         let repository = Repository::from_files([
-            ("crates/protocol/clippy.toml", LINTS),
-            ("crates/store/clippy.toml", lax),
+            ("crates/core/protocol/clippy.toml", LINTS),
+            ("crates/core/store/clippy.toml", lax),
         ]);
         let found: Vec<_> = check(&repository)
             .into_iter()
@@ -149,7 +154,10 @@ mod tests {
             .collect();
         assert_eq!(
             found,
-            ["crates/store/clippy.toml", "crates/sim/clippy.toml"]
+            [
+                "crates/core/store/clippy.toml",
+                "crates/testing/sim/clippy.toml"
+            ]
         );
     }
 
@@ -178,7 +186,7 @@ mod tests {
             "fn f() { println!() }",
         ] {
             let source = format!("//! Why.\n\n{bad}\n");
-            let found = lines("crates/protocol/src/a.rs", &source);
+            let found = lines("crates/core/protocol/src/a.rs", &source);
             assert!(
                 !found.is_empty() && found.iter().all(|line| *line == 3),
                 "{bad}: {found:?}"
@@ -188,7 +196,7 @@ mod tests {
 
     #[test]
     fn unparsable_file_is_reported() {
-        assert_eq!(lines("crates/wire/src/a.rs", "fn f() {").len(), 1);
+        assert_eq!(lines("crates/core/wire/src/a.rs", "fn f() {").len(), 1);
     }
 
     #[test]
@@ -199,24 +207,33 @@ mod tests {
             /// See std::net.
             fn f(time: u64, net: u8) -> &'static str { "std::fs println!" }
         "#;
-        assert!(lines("crates/protocol/src/a.rs", source).is_empty());
+        assert!(lines("crates/core/protocol/src/a.rs", source).is_empty());
     }
 
     #[test]
     fn other_crates_may_do_io() {
-        assert!(lines("crates/plurix/src/a.rs", "use std::net::TcpStream;").is_empty());
+        assert!(
+            lines(
+                "crates/frontends/plurix/src/a.rs",
+                "use std::net::TcpStream;"
+            )
+            .is_empty()
+        );
     }
 
     #[test]
     fn an_exception_holds_for_one_name_in_one_file() {
         let source = "thread_local! { static A: u8 = 0; }";
-        assert!(lines("crates/wire/src/mutant.rs", source).is_empty());
-        assert_eq!(lines("crates/wire/src/ids.rs", source), [1]);
-        assert_eq!(lines("crates/wire/src/mutant.rs", "use std::fs;"), [1]);
+        assert!(lines("crates/core/wire/src/mutant.rs", source).is_empty());
+        assert_eq!(lines("crates/core/wire/src/ids.rs", source), [1]);
+        assert_eq!(lines("crates/core/wire/src/mutant.rs", "use std::fs;"), [1]);
     }
 
     #[test]
     fn tests_of_a_pure_crate_are_pure_as_well() {
-        assert_eq!(lines("crates/protocol/tests/a.rs", "use std::fs;"), [1]);
+        assert_eq!(
+            lines("crates/core/protocol/tests/a.rs", "use std::fs;"),
+            [1]
+        );
     }
 }

@@ -11,7 +11,7 @@ use crate::violation::Violation;
 const MAX_LINES: usize = 600;
 
 /// The only crates that may contain unsafe code.
-const UNSAFE_CRATES: [&str; 2] = ["crates/memory/", "crates/capi/"];
+const UNSAFE_CRATES: [&str; 2] = ["crates/core/memory/", "crates/frontends/capi/"];
 
 /// The items of plurix-memory that the store may use.
 const STORE_USES_OF_MEMORY: [&str; 2] = ["MappedFile", "Error"];
@@ -79,7 +79,7 @@ fn check_unsafe_and_memory_use(path: &str, tokens: TokenStream) -> Vec<Violation
             let remedy = "add a safe wrapper to plurix-memory";
             violations.push(Violation::new(path, line, message, remedy));
         }
-        if name == "plurix_memory" && path.starts_with("crates/store/") {
+        if name == "plurix_memory" && path.starts_with("crates/core/store/") {
             let used = next_segments(after);
             let is_allowed = |name: &String| STORE_USES_OF_MEMORY.contains(&name.as_str());
             if used.is_empty() || !used.iter().all(is_allowed) {
@@ -139,17 +139,24 @@ mod tests {
             "\n//! Why.\n",
             "/// Why.\nfn f() {}\n",
         ] {
-            assert_eq!(lines("crates/plurix/src/a.rs", bad), [1], "{bad:?}");
+            assert_eq!(
+                lines("crates/frontends/plurix/src/a.rs", bad),
+                [1],
+                "{bad:?}"
+            );
         }
-        assert!(lines("crates/plurix/tests/a.rs", "//! Why.\n").is_empty());
+        assert!(lines("crates/frontends/plurix/tests/a.rs", "//! Why.\n").is_empty());
     }
 
     #[test]
     fn a_file_of_601_lines_is_too_long() {
         let longest = format!("//! Why.\n{}", "\n".repeat(MAX_LINES - 1));
-        assert!(lines("crates/plurix/src/a.rs", &longest).is_empty());
+        assert!(lines("crates/frontends/plurix/src/a.rs", &longest).is_empty());
         assert_eq!(
-            lines("crates/plurix/src/a.rs", &(longest.clone() + "\n")),
+            lines(
+                "crates/frontends/plurix/src/a.rs",
+                &(longest.clone() + "\n")
+            ),
             [MAX_LINES + 1]
         );
     }
@@ -158,13 +165,13 @@ mod tests {
     fn unsafe_code_is_restricted_to_listed_crates() {
         let source =
             "//! No unsafe here.\n\nfn f() { unsafe { g(\"unsafe\") } }\nunsafe impl A {}\n";
-        assert_eq!(lines("crates/plurix/src/a.rs", source), [3, 4]);
-        assert!(lines("crates/memory/src/a.rs", source).is_empty());
+        assert_eq!(lines("crates/frontends/plurix/src/a.rs", source), [3, 4]);
+        assert!(lines("crates/core/memory/src/a.rs", source).is_empty());
     }
 
     #[test]
     fn store_may_use_only_mapped_files() {
-        let path = "crates/store/src/a.rs";
+        let path = "crates/core/store/src/a.rs";
         assert!(
             lines(
                 path,
@@ -191,10 +198,16 @@ mod tests {
         for marker in TASK_MARKERS {
             let bare = format!("//! Why.\n// {marker}: later\n");
             let named = format!("//! Why.\n// {marker}(#12): later\n");
-            assert_eq!(lines("crates/plurix/src/a.rs", &bare), [2]);
-            assert!(lines("crates/plurix/src/a.rs", &named).is_empty());
+            assert_eq!(lines("crates/frontends/plurix/src/a.rs", &bare), [2]);
+            assert!(lines("crates/frontends/plurix/src/a.rs", &named).is_empty());
             assert_eq!(lines("docs/guide.md", &format!("{marker} # later")), [1]);
-            assert!(lines("crates/plurix/src/a.rs", &format!("//! {marker}S")).is_empty());
+            assert!(
+                lines(
+                    "crates/frontends/plurix/src/a.rs",
+                    &format!("//! {marker}S")
+                )
+                .is_empty()
+            );
         }
     }
 }

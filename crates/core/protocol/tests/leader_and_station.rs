@@ -1,0 +1,548 @@
+//! Tests of the leader and station state machines. Each test checks one guarantee that drivers rely
+//! on. The simulator (`crates/testing/sim`) covers their combinations.
+use plurix_protocol::leader::{Command, Event, Leader, Settings};
+use plurix_protocol::station::{self, Miss, Outcome, Station};
+use plurix_protocol::{ConnectionId, Span, Time};
+use plurix_wire::message::{
+    Batch, CacheLineUpdate, CommitRejection, Join, PageRange, Request, Resume, SessionRejection,
+    StreamItem, ToLeader, ToStation, Welcome,
+};
+use plurix_wire::wal_record::{Body, Record, Stamp};
+use plurix_wire::{
+    CACHE_LINE_BYTES, CommitId, CommitNumber, CommitSequence, Durability, Generation, Incarnation,
+    PAGE_BYTES, PageNumber, StationId, Term, WriteSetBuilder,
+};
+
+use crate::harness::cluster::{self, Cluster, HEAP_BYTES, read_first_cache_line, write_byte};
+
+/// Fetches a page for the running transaction.
+fn fetch(cluster: &mut Cluster, index: usize, page: u32) {
+    let page = PageNumber(page);
+    let first = cluster.stations[index].miss(page, &cluster.memories[index]);
+    assert_eq!(first, Miss::Pending);
+    cluster.run();
+    let second = cluster.stations[index].miss(page, &cluster.memories[index]);
+    assert_eq!(second, Miss::Installed);
+}
+
+#[test]
+fn holder_receives_every_remote_commit() {
+    let mut cluster = Cluster::new(2, |_| {});
+    cluster.begin(1);
+    fetch(&mut cluster, 1, 3);
+    cluster.abort(1);
+    for value in 1..=5 {
+        let number = CommitNumber(u64::from(value));
+        assert_eq!(cluster.write(0, 3, value), Outcome::Committed(number));
+        cluster.flush_delayed();
+        assert_eq!(cluster.begin(1), number);
+        assert_eq!(cluster.memories[1].byte(3, 0), Some(value));
+        cluster.abort(1);
+    }
+}
+
+#[test]
+fn commit_with_stale_read_is_rejected() {
+    let mut cluster = Cluster::new(2, |_| {});
+    cluster.begin(1);
+    fetch(&mut cluster, 1, 3);
+    cluster.write(0, 3, 1);
+    cluster.stations[1].commit(read_first_cache_line(3), write_byte(4, 1));
+    cluster.run();
+    let outcome = cluster.stations[1].finish_commit(&mut cluster.memories[1]);
+    assert!(matches!(
+        outcome,
+        Outcome::Rejected(CommitRejection::Conflict(_))
+    ));
+    assert_eq!(
+        cluster.memories[1].byte(3, 0),
+        Some(1),
+        "the conflicting write is visible"
+    );
+}
+
+#[test]
+fn opening_station_does_not_spin() {
+    let mut station = Station::new(station::Settings::default());
+    assert_eq!(station.next_timeout(), Time(u64::MAX));
+    station.connected(Time(5));
+    let mut now = Time(5);
+    for _ in 0..3 {
+        let due = station.next_timeout();
+        assert!(due > now, "the timeout is in the future");
+        now = due;
+        assert!(station.tick(now), "the leader has timed out");
+        station.disconnected();
+        station.connected(now);
+    }
+}
+
+/// Returns a cluster in which station 1 has received a page in the first batch of a two-batch
+/// group. The stream has reached commit 2, which the running transaction does not see.
+fn with_incomplete_group(page_is_too_new: bool) -> Cluster {
+    let mut cluster = Cluster::new(2, |settings| {
+        settings.batch_bytes = 1;
+        settings.version_store_bytes_max = if page_is_too_new { 0 } else { 1 << 20 };
+    });
+    cluster.begin(1);
+    fetch(&mut cluster, 1, 9);
+    cluster.write(0, 3, 7);
+    cluster.write(0, 9, 1);
+    cluster.flush_delayed();
+    cluster.slow[1] = true;
+    cluster.stations[1].prefetch(PageNumber(3), 1);
+    cluster.stations[1].request_latest();
+    cluster.run();
+    cluster.deliver_queued(1, 1);
+    cluster
+}
+
+#[test]
+fn page_of_incomplete_group_is_reinstalled_at_later_snapshot() {
+    let mut cluster = with_incomplete_group(false);
+    let page = PageNumber(3);
+    let found = cluster.stations[1].miss(page, &cluster.memories[1]);
+    assert_eq!(
+        (found, cluster.memories[1].byte(3, 0)),
+        (Miss::Installed, Some(0))
+    );
+    cluster.abort(1);
+    assert_eq!(cluster.begin(1), CommitNumber(2));
+    assert_eq!(
+        cluster.memories[1].byte(3, 0),
+        None,
+        "the copy as of commit 0 was evicted"
+    );
+    let found = cluster.stations[1].miss(page, &cluster.memories[1]);
+    assert_eq!(
+        (found, cluster.memories[1].byte(3, 0)),
+        (Miss::Installed, Some(7))
+    );
+    cluster.abort(1);
+    cluster.deliver_queued(1, 1);
+    cluster.begin(1);
+    assert_eq!(cluster.memories[1].byte(3, 0), Some(7));
+    assert_eq!(cluster.stations[1].pages_held(), 2);
+}
+
+#[test]
+fn too_new_page_stays_pending_until_a_retry_can_succeed() {
+    let mut cluster = with_incomplete_group(true);
+    let page = PageNumber(3);
+    let snapshot = cluster.stations[1].snapshot();
+    let early = cluster.stations[1].miss(page, &cluster.memories[1]);
+    if early == Miss::Pending {
+        assert!(!cluster.stations[1].has_arrived(page));
+        cluster.deliver_queued(1, 1);
+    }
+    let late = cluster.stations[1].miss(page, &cluster.memories[1]);
+    assert_eq!(late, Miss::SnapshotTooOld);
+    cluster.abort(1);
+    assert!(
+        cluster.begin(1) > snapshot,
+        "a retry at the same snapshot would fail again"
+    );
+    assert_eq!(cluster.memories[1].byte(3, 0), Some(7));
+}
+
+#[test]
+fn queued_bytes_excludes_applied_and_discarded_entries() {
+    let mut cluster = with_incomplete_group(false);
+    let total = cluster.stations[1].queued_bytes();
+    cluster.abort(1);
+    cluster.begin(1);
+    let incomplete = cluster.stations[1].queued_bytes();
+    assert!(
+        0 < incomplete && incomplete < total,
+        "{incomplete} of {total}"
+    );
+    cluster.abort(1);
+    cluster.stations[1].disconnected();
+    cluster.stations[1].connected(Time(1));
+    assert_eq!(
+        cluster.stations[1].queued_bytes(),
+        0,
+        "the incomplete group was discarded"
+    );
+}
+
+/// Returns a non-final batch that updates one cache line in each of two pages.
+fn hot_cache_lines(sequence: u64, value: u8) -> ToStation {
+    let lines = |page| {
+        let mut writes = WriteSetBuilder::new();
+        writes.push(PageNumber(page), 0, &[value; CACHE_LINE_BYTES]);
+        StreamItem::CacheLines(Box::new(CacheLineUpdate {
+            number: CommitNumber(sequence),
+            writes: writes.finish(),
+        }))
+    };
+    ToStation::Batch(Batch {
+        last: false,
+        ..cluster::batch(sequence, sequence, vec![lines(3), lines(4)])
+    })
+}
+
+fn welcome(failure_timeout_ms: u32) -> ToStation {
+    ToStation::Welcome(Welcome {
+        failure_timeout_ms,
+        ..cluster::welcome(0)
+    })
+}
+
+#[test]
+fn heartbeat_interval_follows_failure_timeout() {
+    for (failure_timeout_ms, interval_ms) in [(60_000, 100), (80, 20), (0, 1)] {
+        let mut station = Station::new(station::Settings::default());
+        station.connected(Time(0));
+        station
+            .handle(Time(0), welcome(failure_timeout_ms))
+            .unwrap();
+        let due = Time(0) + Span::from_millis(interval_ms);
+        assert_eq!(station.next_timeout(), due, "{failure_timeout_ms} ms");
+        while station.poll().is_some() {}
+        assert!(!station.tick(due));
+        let is_heartbeat = |message: &ToLeader| {
+            let request = Request::Heartbeat;
+            matches!(message, ToLeader::Request(_, sent) if *sent == request)
+        };
+        assert!(station.poll().is_some_and(is_heartbeat));
+    }
+}
+
+#[test]
+fn repeated_cache_line_updates_are_merged() {
+    let mut station = Station::new(station::Settings::default());
+    station.connected(Time(0));
+    station.handle(Time(0), welcome(1000)).unwrap();
+    station.handle(Time(0), hot_cache_lines(1, 1)).unwrap();
+    let once = station.queued_bytes();
+    for sequence in 2..100 {
+        let batch = hot_cache_lines(sequence, sequence as u8);
+        station.handle(Time(0), batch).unwrap();
+    }
+    assert!(once > 0);
+    assert_eq!(station.queued_bytes(), once);
+}
+
+#[test]
+fn stale_reply_does_not_satisfy_latest_request() {
+    let mut cluster = Cluster::new(2, |_| {});
+    cluster.stations[1].request_latest();
+    cluster.run();
+    assert!(cluster.stations[1].has_latest());
+    cluster.write(0, 3, 1);
+    cluster.slow[1] = true;
+    cluster.stations[1].request_latest();
+    cluster.run();
+    assert!(
+        !cluster.stations[1].has_latest(),
+        "the reply is still in transit"
+    );
+    let count = cluster.queued_messages(1);
+    cluster.deliver_queued(1, count);
+    assert!(cluster.stations[1].has_latest());
+    assert_eq!(cluster.begin(1), CommitNumber(1));
+    assert!(
+        !cluster.stations[1].has_latest(),
+        "the reply has been applied"
+    );
+}
+
+#[test]
+fn prefetch_respects_outstanding_page_limit() {
+    let settings = Settings {
+        heap_bytes: 1 << 30,
+        ..Settings::new(1 << 30, Durability::Memory)
+    };
+    let mut cluster = Cluster::new(1, |old| *old = settings);
+    cluster.begin(0);
+    cluster.stations[0].prefetch(PageNumber(0), 1 << 18);
+    cluster.run();
+    assert_eq!(cluster.stations[0].state(), station::State::Active);
+}
+
+#[test]
+fn cache_is_trimmed_to_its_capacity() {
+    let mut cluster = Cluster::new(0, |_| {});
+    cluster.join(station::Settings {
+        cache_pages_max: 4,
+        read_ahead: 1,
+        ..Default::default()
+    });
+    cluster.join(station::Settings::default());
+    let held_by_leader =
+        |cluster: &Cluster| cluster.server.leader.status(cluster.server.now).stations[0].pages;
+    for first in [0, 10, 20] {
+        cluster.begin(0);
+        (first..first + 7).for_each(|page| fetch(&mut cluster, 0, page));
+        let cached = cluster.stations[0].pages_held() + cluster.stations[0].pages_queued();
+        assert!(
+            cached >= 7,
+            "pages read by the running transaction stay cached: {cached}"
+        );
+        cluster.abort(0);
+        cluster.begin(0);
+        assert!(cluster.stations[0].pages_held() <= 4);
+        assert_eq!(
+            cluster.memories[0].pages(),
+            cluster.stations[0].pages_held()
+        );
+        cluster.abort(0);
+        cluster.run();
+        let held = cluster.stations[0].pages_held() as u64;
+        assert_eq!(
+            held_by_leader(&cluster),
+            held,
+            "the leader knows of the evictions"
+        );
+    }
+    // An evicted page has its current contents when it is fetched again.
+    cluster.write(1, 0, 9);
+    cluster.flush_delayed();
+    cluster.begin(0);
+    fetch(&mut cluster, 0, 0);
+    assert_eq!(cluster.memories[0].byte(0, 0), Some(9));
+}
+
+#[test]
+fn sequential_reads_trigger_read_ahead() {
+    let mut cluster = Cluster::new(1, |_| {});
+    cluster.begin(0);
+    let mut waits = 0;
+    for page in 0..64 {
+        let page = PageNumber(page);
+        if cluster.memories[0].byte(page.0, 0).is_none() {
+            if cluster.stations[0].miss(page, &cluster.memories[0]) == Miss::Pending {
+                waits += 1;
+                cluster.run();
+                let second = cluster.stations[0].miss(page, &cluster.memories[0]);
+                assert_eq!(second, Miss::Installed);
+            }
+            cluster.run();
+        }
+    }
+    assert!(waits <= 6, "waited {waits} times");
+}
+
+/// Returns a cluster in which station 1 has timed out and a new station has taken its id.
+fn with_reassigned_id(configured: Option<StationId>) -> Cluster {
+    let mut cluster = Cluster::new(1, |_| {});
+    cluster.join(station::Settings {
+        station: configured,
+        ..Default::default()
+    });
+    assert_eq!(cluster.stations[1].station(), Some(StationId(2)));
+    cluster.expire_session(1);
+    cluster.join(station::Settings::default());
+    assert_eq!(cluster.stations[2].station(), Some(StationId(2)));
+    cluster.reconnect(1);
+    assert_eq!(cluster.stations[1].state(), station::State::Disconnected);
+    cluster.reconnect(1);
+    cluster
+}
+
+#[test]
+fn assigned_id_is_replaced_when_taken() {
+    let mut cluster = with_reassigned_id(None);
+    assert_eq!(cluster.stations[1].state(), station::State::Disconnected);
+    cluster.reconnect(1);
+    assert_eq!(cluster.stations[1].state(), station::State::Active);
+    assert_eq!(cluster.stations[1].station(), Some(StationId(3)));
+    assert!(matches!(cluster.write(1, 3, 1), Outcome::Committed(_)));
+    assert!(matches!(cluster.write(2, 3, 2), Outcome::Committed(_)));
+}
+
+#[test]
+fn configured_id_is_requested_again() {
+    let mut cluster = with_reassigned_id(Some(StationId(2)));
+    let taken = station::State::Rejected(SessionRejection::StationTaken(StationId(2)));
+    assert_eq!(cluster.stations[1].state(), taken);
+    cluster.stations[2].leave();
+    cluster.run();
+    cluster.stations[1].retry();
+    cluster.reconnect(1);
+    assert_eq!(cluster.stations[1].station(), Some(StationId(2)));
+}
+
+#[test]
+fn previous_id_is_reused_when_free() {
+    let mut cluster = Cluster::new(2, |_| {});
+    cluster.expire_session(0);
+    cluster.expire_session(1);
+    for _ in 0..2 {
+        cluster.reconnect(1);
+    }
+    assert_eq!(cluster.stations[1].station(), Some(StationId(2)));
+}
+
+#[test]
+fn leader_starts_in_the_requested_generation() {
+    let mut leader = Leader::new(Settings::new(HEAP_BYTES, Durability::Memory));
+    leader.start(Time(0), Term(4), Some(Generation(3)));
+    assert_eq!(leader.generation(), Generation(3));
+}
+
+/// Returns how a leader rejects `message` after a rollback to the empty heap has started generation
+/// 3.
+fn rejection_after_rollback(message: ToLeader) -> Option<SessionRejection> {
+    let mut leader = Leader::new(Settings::new(HEAP_BYTES, Durability::Memory));
+    leader.start(Time(0), Term(4), Some(Generation(3)));
+    rejection_of(&mut leader, message)
+}
+
+fn rejection_of(leader: &mut Leader, message: ToLeader) -> Option<SessionRejection> {
+    let event = Event::Message(ConnectionId(1), message);
+    leader.handle(Time(0), event);
+    std::iter::from_fn(|| leader.poll()).find_map(|command| match command {
+        Command::Send(_, ToStation::Rejected(rejection)) => Some(rejection),
+        _ => None,
+    })
+}
+
+const ROLLED_BACK: Option<SessionRejection> = Some(SessionRejection::RolledBack {
+    generation: Generation(3),
+    rollback_point: CommitNumber(0),
+});
+
+/// The log lost both the station's join and the commits that the station has seen.
+#[test]
+fn resume_past_rollback_point_is_rejected_as_rolled_back() {
+    let resumes = |through| {
+        rejection_after_rollback(ToLeader::Resume(Resume {
+            process: 0,
+            incarnation: Incarnation(7),
+            generation: Generation(2),
+            through: CommitNumber(through),
+            pages: Vec::new(),
+        }))
+    };
+    assert_eq!(resumes(0), Some(SessionRejection::UnknownIncarnation));
+    assert_eq!(resumes(5), ROLLED_BACK);
+}
+
+/// A station that saw no lost commit may still have learned of one from another station in its
+/// process. Generation 2 was abandoned when a checkpoint of generation 1 was restored, so its
+/// commit numbers may denote different commits.
+#[test]
+fn join_from_earlier_generation_is_rejected_if_it_saw_any_commit() {
+    let joins = |generation, seen| {
+        let mut leader = Leader::new(Settings::new(HEAP_BYTES, Durability::Memory));
+        for (generation, number, body) in [
+            (0, 1, commit_body(1)),
+            (1, 1, Body::Generation),
+            (1, 2, commit_body(2)),
+        ] {
+            let stamp = Stamp::new(Generation(generation), Term(1), CommitNumber(number));
+            leader.replay(&Record { stamp, body }).unwrap();
+        }
+        leader.start(Time(0), Term(4), Some(Generation(3)));
+        let join = Join {
+            generation: Generation(generation),
+            last_seen: CommitNumber(seen),
+            ..Join::default()
+        };
+        rejection_of(&mut leader, ToLeader::Join(join))
+    };
+    for generation in 0..3 {
+        assert_eq!(joins(generation, 0), None, "g{generation}");
+    }
+    // The rollback point is the commit at which the first generation after the station's own
+    // started.
+    for (generation, seen, rollback_point) in [
+        (0, 1, 1),
+        (0, 2, 1),
+        (1, 1, 2),
+        (1, 3, 2),
+        (2, 1, 2),
+        (2, 9, 2),
+    ] {
+        let rejected = SessionRejection::RolledBack {
+            generation: Generation(3),
+            rollback_point: CommitNumber(rollback_point),
+        };
+        let joined = joins(generation, seen);
+        assert_eq!(joined, Some(rejected), "g{generation}c{seen}");
+    }
+}
+
+fn commit_body(sequence: u64) -> Body {
+    Body::Commit {
+        id: CommitId::new(Incarnation(7), CommitSequence(sequence)),
+        acknowledged: CommitSequence(0),
+        writes: write_byte(3, 1),
+    }
+}
+
+/// The station was removed before the rollback, so it has no incarnation to resume.
+#[test]
+fn rejoin_past_rollback_point_is_rejected_as_rolled_back() {
+    let joins = |seen| {
+        rejection_after_rollback(ToLeader::Join(Join {
+            generation: Generation(2),
+            last_seen: CommitNumber(seen),
+            ..Join::default()
+        }))
+    };
+    assert_eq!(joins(0), None);
+    assert_eq!(joins(5), ROLLED_BACK);
+}
+
+#[test]
+fn prefetch_stops_at_end_of_heap() {
+    let mut cluster = Cluster::new(1, |_| {});
+    let last = (HEAP_BYTES / PAGE_BYTES as u64) as u32 - 1;
+    cluster.stations[0].prefetch(PageNumber(last), 5);
+    cluster.run();
+    cluster.begin(0);
+    assert_eq!(cluster.stations[0].pages_held(), 1);
+}
+
+/// A failed station's task claims are released at a snapshot that must include all of its commits.
+#[test]
+fn failed_station_stays_a_member_until_its_commit_is_logged() {
+    let mut cluster = Cluster::new(1, |settings| settings.durability = Durability::Durable);
+    let incarnation = cluster.stations[0]
+        .incarnation()
+        .expect("the station has joined");
+    cluster.begin(0);
+    cluster.stations[0].commit(Vec::new(), write_byte(3, 1));
+    cluster.run();
+    cluster.close(0, true);
+    cluster.join(station::Settings::default());
+    assert_eq!(cluster.begin(1), CommitNumber(0));
+    assert!(cluster.stations[1].is_alive(incarnation));
+    cluster.abort(1);
+    cluster
+        .server
+        .leader
+        .handle(cluster.server.now, Event::Logged(CommitNumber(1)));
+    cluster.run();
+    assert_eq!(cluster.begin(1), CommitNumber(1));
+    assert!(!cluster.stations[1].is_alive(incarnation));
+}
+
+#[test]
+fn rejected_resume_also_closes_the_old_connection() {
+    let mut leader = Leader::new(Settings::new(HEAP_BYTES, Durability::Memory));
+    leader.start(Time(0), Term(1), None);
+    let mut send = |connection, message| {
+        let connection = ConnectionId(connection);
+        leader.handle(Time(0), Event::Message(connection, message));
+        let commands = std::iter::from_fn(|| leader.poll()).collect::<Vec<_>>();
+        let closed = commands.iter().filter_map(|command| match command {
+            Command::Close { connection } => Some(connection.0),
+            _ => None,
+        });
+        closed.collect::<Vec<_>>()
+    };
+    assert_eq!(send(1, ToLeader::Join(Join::default())), []);
+    let beyond = PageRange::new(PageNumber(1 << 20), 1);
+    let resume = ToLeader::Resume(Resume {
+        process: 0,
+        incarnation: Incarnation::of(Term(1), 1),
+        generation: Generation(0),
+        through: CommitNumber(0),
+        pages: vec![beyond],
+    });
+    assert_eq!(send(2, resume), [1, 2]);
+}

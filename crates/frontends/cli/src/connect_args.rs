@@ -1,0 +1,99 @@
+//! Options shared by the commands that connect to a page server: its address, and the credentials
+//! to authenticate with.
+
+use std::path::PathBuf;
+
+use clap::Args;
+use plurix::net::{Address, Credentials, Secret};
+
+use crate::output;
+
+#[derive(Debug, Args)]
+pub(crate) struct ConnectArgs {
+    /// Address of the page server: HOST:PORT or unix:PATH.
+    #[arg(long = "join", value_name = "ADDR")]
+    pub(crate) address: Address,
+    #[command(flatten)]
+    pub(crate) protection: SecurityArgs,
+}
+
+/// Options of a command that queries a page server and prints the result.
+#[derive(Debug, Args)]
+pub(crate) struct QueryArgs {
+    #[command(flatten)]
+    pub(crate) contact: ConnectArgs,
+    /// Print JSON.
+    #[arg(long)]
+    pub(crate) json: bool,
+}
+
+/// Options for authenticating and encrypting connections.
+#[derive(Debug, Clone, Args)]
+pub(crate) struct SecurityArgs {
+    /// Directory with this machine's TLS keys, from 'plurix keys issue'. Enables mutual TLS on TCP
+    /// connections. Required between machines.
+    #[arg(long, global = true, value_name = "DIR", env = "PLURIX_KEYS")]
+    keys: Option<PathBuf>,
+    /// File with the cluster's shared secret: at least 16 bytes, identical on every machine
+    /// [default: the secret in the --keys directory].
+    #[arg(long, global = true, value_name = "FILE")]
+    secret_file: Option<PathBuf>,
+    /// Allow unencrypted connections between machines. Anyone on the network path can read and
+    /// modify the traffic.
+    #[arg(long, global = true)]
+    insecure_plain: bool,
+}
+
+impl ConnectArgs {
+    /// Loads the credentials for authenticating to the page server.
+    pub(crate) fn credentials(&self) -> anyhow::Result<Credentials> {
+        self.protection.load_credentials()
+    }
+}
+
+impl SecurityArgs {
+    /// Returns these options as environment variables for a job's worker processes.
+    pub(crate) fn environment(&self) -> Vec<(&'static str, std::ffi::OsString)> {
+        use plurix_jobs::environment::{KEYS, PLAIN, SECRET};
+        let path = |name, path: &Option<PathBuf>| {
+            let path = path
+                .as_ref()
+                .and_then(|path| std::path::absolute(path).ok());
+            path.map(|path| (name, path.into()))
+        };
+        let plain = self.insecure_plain.then(|| (PLAIN, "1".into()));
+        let all = [
+            path(KEYS, &self.keys),
+            path(SECRET, &self.secret_file),
+            plain,
+        ];
+        all.into_iter().flatten().collect()
+    }
+
+    /// Loads the keys and the secret. Warns if encryption is off or the certificate expires soon.
+    pub(crate) fn load_credentials(&self) -> anyhow::Result<Credentials> {
+        let mut credentials = match &self.keys {
+            Some(dir) => Credentials::from_dir(dir)?,
+            None => Credentials::default(),
+        };
+        if let Some(file) = &self.secret_file {
+            credentials.secret = Some(Secret::from_file(file)?);
+        }
+        credentials.insecure_plain = self.insecure_plain;
+        match &credentials.keys {
+            None if self.insecure_plain => output::eprint_line(
+                "warning: --insecure-plain: traffic between machines can be read and modified",
+            ),
+            None => {}
+            Some(keys) => {
+                if let Some(days) = keys.expires_in_days() {
+                    output::eprint_line(format_args!(
+                        "warning: this machine's certificate expires in {days} days; renew it \
+                         with 'plurix keys issue --force'"
+                    ));
+                }
+            }
+        }
+        Ok(credentials)
+    }
+}

@@ -1,0 +1,85 @@
+//! `plurix jobs`: lists the jobs in a heap and their states.
+
+use clap::Args;
+use plurix_jobs::{Job, State, list};
+use serde_json::{Value, json};
+
+use super::join_observer;
+use crate::connect_args::ConnectArgs;
+use crate::table;
+use crate::units::format_duration;
+use crate::{Exit, output};
+
+const EXAMPLES: &str = "\
+Example:
+  plurix jobs --join node-1:7700 --json";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct JobsOptions {
+    #[command(flatten)]
+    contact: ConnectArgs,
+    /// Print JSON.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn list_jobs(options: &JobsOptions) -> anyhow::Result<Exit> {
+    let jobs = list(&mut join_observer(&options.contact)?)?;
+    if options.json {
+        let all: Vec<Value> = jobs.iter().map(as_json).collect();
+        output::print_line(serde_json::to_string_pretty(&all)?);
+        return Ok(Exit::Done);
+    }
+    if jobs.is_empty() {
+        output::eprint_line("no jobs; submit one with 'plurix submit'");
+        return Ok(Exit::Done);
+    }
+    let header = "number|state|exit code|workers|checkpoints|elapsed|command";
+    table::print(header, jobs.iter().map(row));
+    for job in &jobs {
+        if let Some(reason) = &job.waiting {
+            output::print_line(format_args!("job {} is waiting for {reason}", job.number));
+        }
+        if let Some(failure) = job.failure.as_ref().and_then(|it| it.lines().next()) {
+            output::print_line(format_args!("job {} failed: {failure}", job.number));
+        }
+    }
+    Ok(Exit::Done)
+}
+
+fn row(job: &Job) -> Vec<String> {
+    let is_running = job.state == State::Running;
+    let exit_code = match is_running {
+        true => "-".to_owned(),
+        false => job.exit_code.to_string(),
+    };
+    let workers = match is_running {
+        true => format!("{}/{}", job.live_workers, job.workers),
+        false => job.workers.to_string(),
+    };
+    vec![
+        job.number.to_string(),
+        job.state.name().to_owned(),
+        exit_code,
+        workers,
+        job.progress_count.to_string(),
+        format_duration(job.elapsed),
+        job.command.join(" "),
+    ]
+}
+
+fn as_json(job: &Job) -> Value {
+    json!({
+        "number": job.number,
+        "state": job.state.name(),
+        "exit_code": (job.state != State::Running).then_some(job.exit_code),
+        "failure": job.failure,
+        "waiting_for": job.waiting,
+        "workers": job.workers,
+        "present": job.live_workers,
+        "lines": job.progress_count,
+        "lasted_s": job.elapsed.as_secs_f64(),
+        "command": job.command,
+    })
+}

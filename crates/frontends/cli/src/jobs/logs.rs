@@ -1,0 +1,118 @@
+//! `plurix logs`: prints a job's committed output, which a rollback after a station failure cannot
+//! undo.
+
+use std::time::{Duration, SystemTime};
+
+use clap::Args;
+use plurix::Station;
+use plurix_apps::job::print;
+use plurix_jobs::{Job, JobError, OutputReader, State, WaitReporter, find};
+
+use super::observer_options;
+use crate::connect_args::ConnectArgs;
+use crate::join::{is_lost_session, is_shutdown, join, join_running, report_wait};
+use crate::{Exit, output};
+
+/// Maximum interval between two checks for new output.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Maximum number of consecutive sessions that are lost before they could read anything.
+const RECONNECTS_MAX: u32 = 20;
+
+const EXAMPLES: &str = "\
+Examples:
+  plurix logs 3 --join node-1:7700
+  plurix logs 3 --join node-1:7700 --follow
+      Stream the output until the job finishes, and exit with the job's exit code";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct LogsOptions {
+    /// Job number.
+    number: u64,
+    #[command(flatten)]
+    contact: ConnectArgs,
+    /// Stream the output until the job finishes, and exit with its exit code.
+    #[arg(long, short)]
+    follow: bool,
+    /// Print each chunk of output as a JSON line that names its stream (stdout or stderr).
+    #[arg(long)]
+    json: bool,
+}
+
+pub(crate) fn logs(options: &LogsOptions) -> anyhow::Result<Exit> {
+    let (address, session) = (
+        &options.contact.address,
+        observer_options(&options.contact)?,
+    );
+    let mut station = join_running(address, &session)?;
+    let mut reader = Reader {
+        options,
+        printed: OutputReader::new(options.number),
+        submitted: None,
+        reconnects: 0,
+    };
+    let job = loop {
+        match reader.read(&mut station) {
+            Ok(Some(job)) => break job,
+            // The reader of the standard output has exited.
+            Ok(None) => return Ok(Exit::Done),
+            Err(JobError::Heap(error))
+                if (is_lost_session(&error) || is_shutdown(&error))
+                    && reader.reconnects < RECONNECTS_MAX =>
+            {
+                std::thread::sleep(POLL_INTERVAL * reader.reconnects);
+                reader.reconnects += 1;
+                station = join(address, &session, report_wait)?;
+            }
+            Err(error) => return Err(error.into()),
+        }
+    };
+    if let Some(failure) = &job.failure {
+        output::eprint_line(failure);
+    }
+    Ok(match (options.follow, job.state) {
+        (true, State::Cancelled) => Exit::Interrupted,
+        (true, _) => Exit::Code(job.exit_code as u8),
+        (false, _) => Exit::Done,
+    })
+}
+
+/// The position in a job's output, which outlives a session.
+struct Reader<'o> {
+    options: &'o LogsOptions,
+    printed: OutputReader,
+    /// Identifies the job: its number is reused if the heap is rolled back to before it.
+    submitted: Option<SystemTime>,
+    reconnects: u32,
+}
+
+impl Reader<'_> {
+    /// Prints the output, and returns the job's last state; `None` if nothing can be printed.
+    fn read(&mut self, station: &mut Station) -> Result<Option<Job>, JobError> {
+        let number = self.options.number;
+        let mut waits = WaitReporter::default();
+        loop {
+            let job = find(station, number)?;
+            if *self.submitted.get_or_insert(job.submitted) != job.submitted {
+                return Err(JobError::Unknown(number));
+            }
+            for entry in self.printed.read(station)? {
+                if self.options.json {
+                    let stream = format!("{:?}", entry.stream).to_lowercase();
+                    let text = String::from_utf8_lossy(&entry.bytes);
+                    output::print_line(serde_json::json!({ "stream": stream, "text": text }));
+                } else if print(entry.stream, &entry.bytes).is_err() {
+                    return Ok(None);
+                }
+            }
+            self.reconnects = 0;
+            if self.printed.is_finished() || !self.options.follow {
+                return find(station, number).map(Some);
+            }
+            if let Some(report) = waits.report(number, job.waiting.as_deref()) {
+                output::eprint_line(report);
+            }
+            station.wait_for_update(POLL_INTERVAL)?;
+        }
+    }
+}

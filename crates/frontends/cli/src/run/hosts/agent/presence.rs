@@ -1,0 +1,141 @@
+//! The agent's own membership in the cluster, as an observer. It lets the cluster's failure
+//! detector monitor this host, and lets the agent detect membership changes cheaply.
+
+use std::io;
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use plurix::net::{Address, Credentials};
+use plurix::{Options, Station};
+use plurix_jobs::State;
+
+use crate::run::hosts::spawn;
+
+/// Interval between polls of the membership, and the initial delay before rejoining.
+const PERIOD: Duration = Duration::from_millis(40);
+const REJOIN_DELAY_MAX: Duration = Duration::from_millis(250);
+/// Time without membership after which the reason is reported.
+const REPORT_AFTER: Duration = Duration::from_secs(5);
+
+/// Cluster state as observed through the agent's session.
+#[derive(Debug, Clone, Default)]
+pub(super) struct View {
+    /// When the current session began, if there is one.
+    pub(super) joined_at: Option<Instant>,
+    /// Number of members that are not observers.
+    pub(super) stations: usize,
+    wants_idle: bool,
+    is_idle: bool,
+    problem: Option<String>,
+}
+
+/// A thread that stays a member until this is dropped.
+#[derive(Debug)]
+pub(super) struct Presence(Arc<Mutex<View>>);
+
+impl Presence {
+    /// Joins under the station `number`, or under any number.
+    pub(super) fn spawn(
+        address: Address,
+        credentials: Credentials,
+        number: Option<u32>,
+    ) -> io::Result<Self> {
+        let mut options = Options::default();
+        (options.station, options.observer) = (number, true);
+        (options.credentials, options.spin) = (credentials, Duration::ZERO);
+        options.join_timeout = Duration::ZERO;
+        let view = Arc::default();
+        let shared = Arc::downgrade(&view);
+        spawn("plurix-presence", move || {
+            rejoin_loop(&address, &options, &shared)
+        })?;
+        Ok(Self(view))
+    }
+
+    pub(super) fn view(&self) -> View {
+        update(&self.0, |view| view.clone())
+    }
+
+    /// Whether the heap holds no unfinished work. This is only checked while `is_wanted`.
+    pub(super) fn is_idle(&self, is_wanted: bool) -> bool {
+        update(&self.0, |view| {
+            view.wants_idle = is_wanted;
+            view.is_idle &= is_wanted;
+            view.is_idle
+        })
+    }
+
+    /// Why the agent cannot join, once for each outage.
+    pub(super) fn take_problem(&self) -> Option<String> {
+        update(&self.0, |view| view.problem.take())
+    }
+}
+
+fn update<T>(view: &Mutex<View>, change: impl FnOnce(&mut View) -> T) -> T {
+    change(&mut view.lock().unwrap_or_else(PoisonError::into_inner))
+}
+
+/// Rejoins for as long as the agent runs the job. The daemon limits that time.
+fn rejoin_loop(address: &Address, options: &Options, shared: &Weak<Mutex<View>>) {
+    let (mut delay, mut report_at) = (PERIOD, Some(Instant::now() + REPORT_AFTER));
+    loop {
+        let joined = Station::join(address, options.clone());
+        let result = joined.and_then(|mut station| {
+            let result = observe(&mut station, options, shared);
+            (delay, report_at) = (PERIOD, Some(Instant::now() + REPORT_AFTER));
+            result
+        });
+        let Some(view) = shared.upgrade() else {
+            return;
+        };
+        update(&view, |view| {
+            view.joined_at = None;
+            if let Err(error) = result
+                && report_at.take_if(|at| *at < Instant::now()).is_some()
+            {
+                view.problem = Some(format!("cannot join the cluster: {error}"));
+            }
+        });
+        drop(view);
+        sleep(delay);
+        delay = REJOIN_DELAY_MAX.min(delay + PERIOD / 4);
+    }
+}
+
+/// Updates the view until the session ends or the [`Presence`] is dropped.
+fn observe(
+    station: &mut Station,
+    options: &Options,
+    shared: &Weak<Mutex<View>>,
+) -> plurix::Result<()> {
+    let (joined_at, incarnation) = (Instant::now(), station.incarnation());
+    // A station that was dropped rejoins automatically, possibly under another number.
+    while options.station.is_none_or(|it| it == station.number())
+        && station.incarnation() == incarnation
+    {
+        station.latest()?;
+        // The member list changes only when a transaction begins.
+        station.transaction(|_| Ok(()))?;
+        let wants_idle = shared
+            .upgrade()
+            .is_some_and(|it| update(&it, |it| it.wants_idle));
+        let is_idle = wants_idle && !has_work(station)?;
+        let Some(view) = shared.upgrade() else {
+            break;
+        };
+        update(&view, |view| {
+            (view.joined_at, view.stations) = (Some(joined_at), station.members());
+            view.is_idle = is_idle;
+        });
+        drop(view);
+        sleep(PERIOD);
+    }
+    Ok(())
+}
+
+fn has_work(station: &mut Station) -> plurix::Result<bool> {
+    let jobs = plurix_jobs::list(station)?;
+    let is_running = jobs.iter().any(|it| it.state == State::Running);
+    Ok(is_running || station.task_counts()?.outstanding() > 0)
+}

@@ -1,0 +1,172 @@
+//! `plurix station`: runs a station, the compute process that executes tasks and jobs.
+
+use std::process::exit;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use clap::Args;
+use plurix::{ErrorKind, Interrupt, Station};
+use plurix_jobs::{Launcher, LauncherOptions};
+use rustix::process::Signal;
+
+use crate::connect_args::ConnectArgs;
+use crate::join::{is_lost_session, is_shutdown, join};
+use crate::member_events::{MemberEvent, Reporter};
+use crate::ready::{Ready, StationReady};
+use crate::supervised::SupervisorArgs;
+use crate::timeline::{Lane, TimelineFile};
+use crate::units::{parse_bytes, parse_duration};
+use crate::{Exit, signals};
+
+const EXAMPLES: &str = "\
+Examples:
+  plurix station --join 127.0.0.1:7700
+  plurix station --join node-1:7700 --keys keys --station 2
+  plurix station --join unix:/run/plurix.sock --connect-timeout 10min
+  plurix station --join node-1:7700 --cache-bytes 256MiB
+
+Exits with code 0 on SIGINT or SIGTERM, or when the page server shuts down. Killing a station is
+safe: other stations redo its unfinished work.";
+
+#[derive(Debug, Args)]
+#[command(after_help = EXAMPLES)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    contact: ConnectArgs,
+    /// Station number to use, for example that of a failed station [default: the lowest free one].
+    #[arg(long, value_name = "N")]
+    station: Option<u32>,
+    /// Maximum time to wait for an unavailable page server, at startup or when reconnecting.
+    #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
+    patience: Duration,
+    /// Memory limit for cached heap pages. The least recently used pages are evicted. A transaction
+    /// may exceed the limit until it ends [default: no limit].
+    #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
+    cache_bytes: Option<u64>,
+    /// On exit, write a timeline of events to this file: .html, .svg, or .json for ui.perfetto.dev.
+    #[arg(long, value_name = "FILE")]
+    timeline: Option<TimelineFile>,
+    /// Do not run submitted jobs, which are executables that other users may have uploaded.
+    #[arg(long)]
+    no_programs: bool,
+    /// Print the ready message as JSON.
+    #[arg(long)]
+    json: bool,
+    #[command(flatten)]
+    supervised: SupervisorArgs,
+}
+
+/// Stops the station on SIGINT or SIGTERM.
+#[derive(Debug, Default)]
+struct StopSignal {
+    requested: AtomicBool,
+    /// Interrupt handle of the current session.
+    interrupt: Mutex<Option<Interrupt>>,
+}
+
+impl StopSignal {
+    fn request(&self) {
+        self.requested.store(true, Ordering::Release);
+        match &*self
+            .interrupt
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+        {
+            Some(interrupt) => interrupt.interrupt(),
+            // The station has not joined yet, so there is nothing to clean up.
+            None => exit(0),
+        }
+    }
+
+    fn is_requested(&self) -> bool {
+        self.requested.load(Ordering::Acquire)
+    }
+
+    fn attach(&self, station: &Station) {
+        let mut interrupt = self
+            .interrupt
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        *interrupt = Some(station.interrupt_handle());
+    }
+}
+
+pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
+    options.supervised.exit_with_supervisor(Signal::KILL)?;
+    let mut config = plurix::Options::default();
+    config.station = options.station;
+    config.connect_timeout = options.patience;
+    config.cache_bytes = options.cache_bytes.unwrap_or(u64::MAX);
+    // Wait indefinitely for a full log. Exiting would free no space, and the page server reports
+    // the problem.
+    config.log_full_timeout = Duration::MAX;
+    config.credentials = options.contact.credentials()?;
+    let stop = Arc::new(StopSignal::default());
+    let handler = Arc::clone(&stop);
+    signals::on_stop(move || handler.request())?;
+    let lane = Lane::Station(options.station.unwrap_or_default());
+    let reporter = options
+        .supervised
+        .reporter(lane, options.timeline.as_ref())?;
+    let served = run_until_stopped(options, &config, &stop, &reporter);
+    let written = reporter.finish();
+    served?;
+    written?;
+    Ok(Exit::Done)
+}
+
+/// Runs the station until it is stopped, and rejoins whenever its session is lost.
+fn run_until_stopped(
+    options: &Options,
+    config: &plurix::Options,
+    stop: &StopSignal,
+    reporter: &Reporter,
+) -> plurix::Result<()> {
+    while !stop.is_requested() {
+        match run_session(options, config, stop, reporter) {
+            Err(error) if stop.is_requested() && matches!(error.kind(), ErrorKind::Interrupted) => {
+                break;
+            }
+            Err(error) if is_shutdown(&error) => break,
+            Err(error) if is_lost_session(&error) => reporter.session_lost(error),
+            result => return result,
+        }
+    }
+    Ok(())
+}
+
+/// Joins the cluster and runs tasks and jobs until the session ends.
+fn run_session(
+    options: &Options,
+    config: &plurix::Options,
+    stop: &StopSignal,
+    reporter: &Reporter,
+) -> plurix::Result<()> {
+    let on_wait = |error: &plurix::Error| {
+        reporter.report(MemberEvent::notice(format_args!("waiting: {error}")));
+    };
+    let mut station = join(&options.contact.address, config, on_wait)?;
+    stop.attach(&station);
+    plurix_apps::register_all(&mut station);
+    reporter.ready(&Ready::Station(StationReady::new(&station)), options.json);
+    let mut launcher = (!options.no_programs).then(|| {
+        Launcher::new(LauncherOptions {
+            address: options.contact.address.clone(),
+            security_env: options.contact.protection.environment(),
+            credentials: config.credentials.clone(),
+        })
+    });
+    let Some(launcher) = &mut launcher else {
+        return station.serve(|_| Ok(stop.is_requested()));
+    };
+    while !stop.is_requested() {
+        if let Some(warning) = launcher.poll(&mut station)? {
+            reporter.report(MemberEvent::notice(warning));
+        }
+        if !station.run_next_task()? {
+            station.wait_for_update(launcher.poll_interval())?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,471 @@
+//! Tests of submitted jobs: restart limits and failure causes, reporting of waits, reclamation of
+//! memory, and clients that follow a job across a leader change.
+
+use std::ffi::OsStr;
+use std::fs;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use std::sync::OnceLock;
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+
+use crate::common::c::compile_job;
+use crate::common::{
+    Member, PLURIX, assert_fails, join, json, json_of, output, plurix, stderr_text, text, wait_for,
+    wait_until, write_file,
+};
+use crate::replication::Servers;
+
+/// The path of the compiled `data/job.c`, or `None` after reporting a skip.
+fn program() -> Option<&'static str> {
+    static PROGRAM: OnceLock<String> = OnceLock::new();
+    plurix_skip::require_program("cc", &["--version"]).then_some(())?;
+    let path = PROGRAM.get_or_init(|| {
+        let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/job.c");
+        let path = format!("{}/job", env!("CARGO_TARGET_TMPDIR"));
+        compile_job(&source, Path::new(&path));
+        path
+    });
+    Some(path)
+}
+
+fn submit(address: &str, arguments: &str) -> u64 {
+    let number = text(&format!("submit --join {address} {arguments}"));
+    number.trim().parse().unwrap()
+}
+
+fn job(address: &str, number: u64) -> Value {
+    let jobs = json(&format!("programs --join {address} --json"));
+    let mut jobs = jobs.as_array().unwrap().iter();
+    jobs.find(|job| job["number"] == number).unwrap().clone()
+}
+
+fn wait_for_checkpoints(address: &str, number: u64) {
+    let checkpoints = || job(address, number)["lines"].as_u64().unwrap();
+    let before = checkpoints();
+    wait_until("checkpoints", || checkpoints() > before + 1);
+}
+
+fn wait_for_reason(address: &str, number: u64, part: &str) {
+    wait_until(part, || {
+        job(address, number)["waiting_for"]
+            .to_string()
+            .contains(part)
+    });
+}
+
+fn station(address: &str) -> Member {
+    Member::start_ready(&format!("station --join {address}")).0
+}
+
+/// Starts `plurix logs --follow`, with its standard output and error redirected to files in `dir`.
+fn follow(dir: &Path, address: &str, number: u64) -> (Member, [PathBuf; 2]) {
+    let files = ["out", "err"].map(|name| dir.join(name));
+    let [out, err] = files.each_ref().map(|file| file.display());
+    let setup = format!("exec >{out} 2>{err}");
+    let command = after_shell_setup(
+        &setup,
+        &format!("output {number} --follow --join {address}"),
+    );
+    (Member::spawn(command), files)
+}
+
+/// Returns a `plurix` command that runs after the shell command `setup`.
+fn after_shell_setup(setup: &str, arguments: &str) -> Command {
+    let mut command = Command::new("sh");
+    command.args(["-c", &format!("{setup} && exec \"$@\""), "sh", PLURIX]);
+    command
+        .args(arguments.split_whitespace())
+        .stdin(Stdio::null());
+    command
+}
+
+/// Checks the output of the job `count`: no line is missing or repeated.
+#[track_caller]
+fn assert_counted(printed: &str) {
+    let numbers = printed.strip_suffix("end\n").unwrap().lines();
+    assert!(
+        numbers
+            .zip(0..)
+            .all(|(line, number)| line.parse() == Ok(number)),
+        "{printed}"
+    );
+}
+
+fn workers_of(station: &Member) -> Vec<Pid> {
+    let threads = fs::read_dir(format!("/proc/{}/task", station.pid().as_raw_nonzero()));
+    let lists = threads.unwrap().map(|thread| {
+        fs::read_to_string(thread.unwrap().path().join("children")).unwrap_or_default()
+    });
+    let list: String = lists.collect();
+    let pids = list.split_whitespace();
+    pids.filter_map(|pid| Pid::from_raw(pid.parse().ok()?))
+        .collect()
+}
+
+#[test]
+fn worker_startup_failure_fails_job_with_cause() {
+    let Some(program) = program() else { return };
+    // The station can map this heap once, but a worker cannot map it three times more.
+    let line = format!("run {program} fill 4 x --stations 1 --heap-bytes 16GiB --memory 1MiB");
+    let run = after_shell_setup("ulimit -v 20000000", &line)
+        .output()
+        .unwrap();
+    assert_eq!(run.status.code(), Some(1));
+    assert!(
+        stderr_text(&run).contains("ulimit -v"),
+        "{}",
+        stderr_text(&run)
+    );
+    let run = output(&format!("run {program} fill 4 x --heap-bytes 1GiB"));
+    assert_eq!(run.status.code(), Some(1));
+    assert!(
+        stderr_text(&run).contains("--heap-bytes"),
+        "{}",
+        stderr_text(&run)
+    );
+}
+
+#[test]
+fn job_reports_waiting_for_station_or_address_space() {
+    let Some(program) = program() else { return };
+    let dir = tempfile::tempdir().unwrap();
+    // The heap's address space fits only one job.
+    let (_server, address) = Member::server(&dir.path().join("heap"), "--heap-bytes 16GiB");
+    let stop = dir.path().join("stop");
+    let line = format!(
+        "--memory 1MiB --every 20ms {program} count {}",
+        stop.display()
+    );
+    let first = submit(&address, &line);
+    let (follower, [out, err]) = follow(dir.path(), &address, first);
+    assert!(text(&format!("programs --join {address}")).contains("waiting for a station"));
+    wait_until("a report", || {
+        fs::read_to_string(&err).is_ok_and(|text| text.contains("waiting for a station"))
+    });
+    let _station = station(&address);
+    wait_for_checkpoints(&address, first);
+    let second = submit(&address, &format!("--memory 1MiB {program} fill 64 second"));
+    wait_for_reason(&address, second, "address space");
+    fs::write(stop, "").unwrap();
+    let printed = text(&format!("output {second} --follow --join {address}"));
+    assert_eq!(printed, "filled\nsecond\n");
+    assert_eq!(follower.wait().0, Some(0));
+    assert_counted(&fs::read_to_string(out).unwrap());
+}
+
+#[test]
+fn stopped_worker_is_replaced_and_failed_station_taken_over() {
+    let Some(program) = program() else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let (_server, address) = Member::server(&dir.path().join("heap"), "");
+    let (survivor, victim) = (station(&address), station(&address));
+    let stop = dir.path().join("stop");
+    let line = format!(
+        "--workers 3 --apart --every 20ms {program} count {}",
+        stop.display()
+    );
+    let number = submit(&address, &line);
+    wait_for_checkpoints(&address, number);
+    let stopped = [workers_of(&survivor), workers_of(&victim)].concat()[0];
+    kill_process(stopped, Signal::STOP).unwrap();
+    wait_until("the end of the stopped worker", || {
+        !workers_of(&survivor).contains(&stopped) && !workers_of(&victim).contains(&stopped)
+    });
+    wait_for_checkpoints(&address, number);
+    drop(victim);
+    wait_until("the takeover", || workers_of(&survivor).len() == 3);
+    fs::write(stop, "").unwrap();
+    assert_counted(&text(&format!("output {number} --follow --join {address}")));
+}
+
+#[test]
+fn clients_continue_when_the_leader_fails() {
+    let Some(program) = program() else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let mut servers = Servers::start(dir.path());
+    let address = servers.addresses();
+    let _station = station(&address);
+    let stop = dir.path().join("stop");
+    let number = submit(
+        &address,
+        &format!("--every 20ms {program} count {}", stop.display()),
+    );
+    let (follower, [out, err]) = follow(dir.path(), &address, number);
+    let mut top = Member::start(&format!("top {address} --json --every 250ms"));
+    top.next_json();
+    for signal in [Signal::KILL, Signal::STOP, Signal::TERM] {
+        let length = || fs::metadata(&out).map_or(0, |file| file.len());
+        let before = length();
+        wait_until("more output", || length() > before);
+        let leader = servers.leader();
+        servers.members[leader].as_ref().unwrap().signal(signal);
+        // This job is submitted during the election.
+        let other = submit(&address, &format!("{program} fill 4 other"));
+        let printed = text(&format!("output {other} --follow --join {address}"));
+        assert_eq!(printed, "filled\nother\n");
+        servers.members[leader] = None;
+        servers.launch(leader);
+        servers.wait_for_catch_up();
+    }
+    fs::write(stop, "").unwrap();
+    assert_eq!(follower.wait().0, Some(0), "{:?}", fs::read_to_string(err));
+    assert_counted(&fs::read_to_string(out).unwrap());
+    assert!(!top.has_exited());
+}
+
+#[test]
+fn crashed_job_is_not_reported_as_verified() {
+    let Some(program) = program() else { return };
+    let run = output(&format!("run {program} crash --stations 1"));
+    assert_eq!(run.status.code(), Some(139));
+    assert!(
+        !stderr_text(&run).contains("verified"),
+        "{}",
+        stderr_text(&run)
+    );
+    let summary = json("run jacobi --side 20 --iterations 2 --no-verify --json");
+    assert_eq!(summary.get("verified"), None);
+}
+
+#[test]
+fn many_locks_survive_a_rollback_and_too_many_are_an_error() {
+    let Some(program) = program() else { return };
+    let dir = tempfile::tempdir().unwrap();
+    let mark = write_file(dir.path(), "mark", b"");
+    let run = |held: u32, extra_args: &str| {
+        output(&format!(
+            "run {program} locks {held} {} --every 10ms {extra_args}",
+            mark.display()
+        ))
+    };
+    let held = run(200, "--apart");
+    assert_eq!(held.stdout, b"released 1\n", "{}", stderr_text(&held));
+    assert!(!mark.exists());
+    let refused = run(5000, "");
+    assert_eq!(refused.status.code(), Some(1));
+    assert!(
+        stderr_text(&refused).contains("5000 locks"),
+        "{}",
+        stderr_text(&refused)
+    );
+}
+
+#[test]
+fn any_directory_name_works_also_from_another_working_directory() {
+    let Some(program) = program() else { return };
+    let long = "x".repeat(95);
+    for (name, servers) in [
+        (&b"caf\xe9,./b:1 %2C"[..], 3),
+        (b"\xff", 1),
+        (long.as_bytes(), 1),
+    ] {
+        let dir = tempfile::tempdir().unwrap();
+        let (heap, stop) = (Path::new(OsStr::from_bytes(name)), dir.path().join("stop"));
+        let line = format!(
+            "run {program} count {} --page-servers {servers}",
+            stop.display()
+        );
+        let run = |cwd: &Path, heap: &Path, extra_args: &str| {
+            let mut command = plurix(&format!("{line} --every 20ms {extra_args} --dir"));
+            command.arg(heap).current_dir(cwd);
+            command
+        };
+        let mut first = Member::spawn(run(dir.path(), heap, ""));
+        assert_eq!(first.next_json(), 0);
+        first.stop_with(Signal::INT);
+        fs::write(&stop, "").unwrap();
+        let (parent, inner) = (
+            dir.path().parent().unwrap(),
+            dir.path().file_name().unwrap(),
+        );
+        let summary = json_of(run(parent, &Path::new(inner).join(heap), "--json"));
+        assert_counted(summary["facts"]["output"].as_str().unwrap());
+    }
+}
+
+#[test]
+fn socket_path_may_be_long_and_non_utf8() {
+    let dir = tempfile::tempdir().unwrap();
+    let heap = dir
+        .path()
+        .join("x".repeat(200))
+        .join(OsStr::from_bytes(b"caf\xe9,x"));
+    fs::create_dir_all(&heap).unwrap();
+    let socket = heap.join("socket");
+    let mut server = plurix("page-server --dir");
+    server.arg(heap.join("heap")).arg("--listen").arg(&socket);
+    let _server = Member::spawn_ready(server);
+    let mut checkpoint = plurix("checkpoint now --json --join");
+    checkpoint.arg(&socket);
+    json_of(checkpoint);
+    let mut list = plurix("checkpoint list --json --dir");
+    list.arg(heap.join("heap"));
+    json_of(list);
+}
+
+/// A memory cgroup below this process's, which is removed when this is dropped.
+struct Cgroup(PathBuf);
+
+impl Cgroup {
+    fn create(name: &str, bytes: u64) -> std::io::Result<Self> {
+        let own = fs::read_to_string("/proc/self/cgroup")?;
+        let v1 = own.lines().find_map(|line| line.split_once(":memory:"));
+        let name = format!("plurix-{name}-{}", std::process::id());
+        let (path, limit, swap) = match v1 {
+            Some((_, own)) => (
+                format!("memory{own}/{name}"),
+                "limit_in_bytes",
+                "swappiness",
+            ),
+            // In version 2, a cgroup that has processes cannot delegate a controller.
+            None => (name, "max", "swap.max"),
+        };
+        let cgroup = Self(Path::new("/sys/fs/cgroup").join(path));
+        fs::create_dir(&cgroup.0)?;
+        fs::write(cgroup.0.join(format!("memory.{limit}")), bytes.to_string())?;
+        // The kernel may have been built without swap.
+        let _ = fs::write(cgroup.0.join(format!("memory.{swap}")), "0");
+        Ok(cgroup)
+    }
+}
+
+impl Drop for Cgroup {
+    fn drop(&mut self) {
+        if self.0.exists() && !std::thread::panicking() {
+            wait_until("an empty cgroup", || fs::remove_dir(&self.0).is_ok());
+        }
+    }
+}
+
+#[test]
+fn run_over_memory_limit_stops_and_reports_limit() {
+    let cgroup = Cgroup::create("oom", 200 << 20);
+    let Some(cgroup) = plurix_skip::or_skip("cgroups", cgroup) else {
+        return;
+    };
+    let enter = format!("echo $$ >{}/cgroup.procs", cgroup.0.display());
+    let job = program().map(|program| format!("{program} fill 400000 x --stations 1"));
+    for line in std::iter::once("jacobi --side 4000".to_owned()).chain(job) {
+        let run = after_shell_setup(&enter, &format!("run {line} --quiet --timeout 120s"));
+        let run = { run }.output().unwrap();
+        assert!(!run.status.success());
+        assert!(
+            stderr_text(&run).contains("limit is 200 MiB"),
+            "{}",
+            stderr_text(&run)
+        );
+    }
+}
+
+/// Resource usage of the cluster while no job is running, in bytes.
+#[derive(Debug)]
+struct ResourceUsage {
+    heap: u64,
+    server_memory: u64,
+    station_memory: u64,
+    disk: u64,
+}
+
+fn resident_bytes(process: &Member) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{}/status", process.pid().as_raw_nonzero()));
+    let status = status.unwrap();
+    let line = status
+        .lines()
+        .find_map(|line| line.strip_prefix("RssAnon:"));
+    line.unwrap()
+        .trim_end_matches("kB")
+        .trim()
+        .parse::<u64>()
+        .unwrap()
+        << 10
+}
+
+fn disk_bytes(path: &Path) -> u64 {
+    match fs::read_dir(path) {
+        Ok(entries) => entries
+            .flatten()
+            .map(|entry| disk_bytes(&entry.path()))
+            .sum(),
+        Err(_) => fs::metadata(path).map_or(0, |file| file.len()),
+    }
+}
+
+/// Runs batches of jobs in sequence that each fill `kib` KiB, and measures after each batch.
+fn run_jobs<const N: usize>(
+    batches: [u64; N],
+    kib: u64,
+    options: &str,
+) -> Option<[ResourceUsage; N]> {
+    let program = program()?;
+    let dir = tempfile::tempdir().unwrap();
+    let heap = dir.path().join("heap");
+    let (server, address) = Member::server(&heap, options);
+    let station = station(&address);
+    let mut observer = join(&address);
+    let mut last = 0;
+    let usages = batches.map(|count| {
+        for _ in 0..count {
+            last += 1;
+            let line = format!("--workers 1 --every 1ms {program} fill {kib} {last}");
+            assert_eq!(submit(&address, &line), last);
+            let printed = text(&format!("output {last} --follow --join {address}"));
+            assert_eq!(printed, format!("filled\n{last}\n"));
+        }
+        let allocated = wait_for("the collection of the last job", || {
+            observer.latest().unwrap();
+            Some(observer.usage().unwrap().allocated_bytes).filter(|bytes| *bytes < 1 << 30)
+        });
+        // The two newest checkpoints, and the log since the older one, are always retained.
+        for _ in 0..3 {
+            observer.transaction(|tx| tx.alloc(0_u64)).unwrap();
+            text(&format!("checkpoint now --join {address}"));
+        }
+        ResourceUsage {
+            heap: allocated,
+            server_memory: resident_bytes(&server),
+            station_memory: resident_bytes(&station),
+            disk: disk_bytes(&heap),
+        }
+    });
+    let first = output(&format!("output 1 --join {address}"));
+    if last > plurix_jobs::RETAINED_JOBS as u64 {
+        assert_fails(&first, 1, &["expired"]);
+    } else {
+        assert_eq!(first.stdout, b"filled\n1\n");
+    }
+    observer.check_heap().unwrap();
+    Some(usages)
+}
+
+#[test]
+fn more_jobs_run_in_sequence_than_fit_into_the_heap() {
+    for coherence in ["update", "invalidate"] {
+        // Three jobs fit at a time.
+        run_jobs(
+            [8],
+            256,
+            &format!("--heap-bytes 64GiB --coherence {coherence}"),
+        );
+    }
+}
+
+#[test]
+#[ignore = "slow; PLURIX_JOBS sets the number of jobs (default 2200)"]
+fn jobs_run_in_constant_space() {
+    let count: u64 = std::env::var("PLURIX_JOBS").map_or(2200, |count| count.parse().unwrap());
+    let Some([before, after]) = run_jobs([count / 2, count - count / 2], 1024, "") else {
+        return;
+    };
+    println!(
+        "after {} jobs: {before:?}\nafter {count} jobs: {after:?}",
+        count / 2
+    );
+    // The slack covers the last job's executable, retained records, and bounded caches.
+    assert!(after.heap <= before.heap + (32 << 20));
+    assert!(after.server_memory <= before.server_memory + (48 << 20));
+    assert!(after.station_memory <= before.station_memory + (32 << 20));
+    assert!(after.disk <= before.disk + (128 << 20));
+}

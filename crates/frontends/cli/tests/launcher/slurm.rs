@@ -1,0 +1,154 @@
+//! A real Slurm: the controller on the switch, and a node in each of four network namespaces.
+
+use std::fs;
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::Duration;
+
+use plurix_skip::{require_program, skip};
+use serde_json::Value;
+
+use super::{JACOBI, Launcher, assert_clean, path_with, start_long_job};
+use crate::common::network::{Host, Network};
+use crate::common::{PLURIX, wait_until, write_file};
+
+const NODES: usize = 4;
+
+struct Slurm {
+    network: Network,
+    daemons: Vec<Child>,
+}
+
+impl Slurm {
+    /// Returns `None` after a skip.
+    fn start() -> Option<Self> {
+        if !rustix::process::geteuid().is_root() {
+            skip("root", "slurmd needs root");
+            return None;
+        }
+        let programs = ["munged", "slurmctld", "slurmd"];
+        let has_programs = programs.iter().all(|it| require_program(it, &["-V"]));
+        has_programs.then_some(())?;
+        let network = Network::new(NODES)?;
+        let path = network.dir().to_owned();
+        let (dir, controller) = (path.display(), &network.switch().ip);
+        let hostname = fs::read_to_string("/proc/sys/kernel/hostname").unwrap();
+        let hostname = hostname.trim().split('.').next().unwrap();
+        let mut config = format!(
+            "ClusterName=test\nSlurmctldHost={hostname}({controller})\nSlurmUser=root\n\
+             AuthInfo=socket={dir}/munge.socket\nStateSaveLocation={dir}/state\n\
+             SlurmdSpoolDir={dir}/spool-%n\nSlurmctldPidFile={dir}/slurmctld.pid\n\
+             SlurmdPidFile={dir}/%n.pid\nSlurmctldLogFile={dir}/slurmctld.log\n\
+             SlurmdLogFile={dir}/%n.log\nProctrackType=proctrack/linuxproc\n\
+             TaskPlugin=task/none\nMpiDefault=none\nSelectType=select/cons_tres\n\
+             SlurmdParameters=config_overrides\nSchedulerParameters=batch_sched_delay=0\n"
+        );
+        for (number, host) in network.hosts().iter().enumerate() {
+            config += &format!("NodeName=node{number} NodeAddr={} CPUs=1\n", host.ip);
+        }
+        config += "PartitionName=all Nodes=ALL Default=YES State=UP\n";
+        write_file(&path, "slurm.conf", config.as_bytes());
+        let key = write_file(&path, "munge.key", &[7; 32]);
+        fs::set_permissions(key, fs::Permissions::from_mode(0o600)).unwrap();
+        let mut slurm = Self {
+            network,
+            daemons: Vec::new(),
+        };
+        fs::create_dir(slurm.tmp()).unwrap();
+        let munge = format!(
+            "--foreground --force --socket={dir}/munge.socket --key-file={dir}/munge.key \
+             --pid-file={dir}/munge.pid --seed-file={dir}/munge.seed"
+        );
+        slurm.daemon(None, "munged", &munge);
+        wait_until("munged", || path.join("munge.socket").exists());
+        slurm.daemon(None, "slurmctld", "-D");
+        (0..NODES).for_each(|it| slurm.daemon(Some(it), "slurmd", &format!("-D -N node{it}")));
+        wait_until("idle nodes", || {
+            let states = slurm.client("sinfo", "--noheader --format=%D-%t").output();
+            states.unwrap().stdout == format!("{NODES}-idle\n").as_bytes()
+        });
+        Some(slurm)
+    }
+
+    fn tmp(&self) -> PathBuf {
+        self.network.dir().join("tmp")
+    }
+
+    fn command(&self, host: &Host, program: &str, arguments: &str) -> Command {
+        let (mut command, dir) = (host.command(program, arguments), self.network.dir());
+        command.env("SLURM_CONF", dir.join("slurm.conf"));
+        command.env("PATH", path_with(Path::new(PLURIX).parent().unwrap()));
+        command.env("TMPDIR", self.tmp()).current_dir(dir);
+        command
+    }
+
+    fn client(&self, program: &str, arguments: &str) -> Command {
+        self.command(self.network.switch(), program, arguments)
+    }
+
+    fn daemon(&mut self, node: Option<usize>, program: &str, arguments: &str) {
+        let host = node.map_or(self.network.switch(), |it| self.network.host(it));
+        let mut command = self.command(host, program, arguments);
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        self.daemons.push(command.spawn().unwrap());
+    }
+}
+
+impl Drop for Slurm {
+    fn drop(&mut self) {
+        for daemon in &mut self.daemons {
+            // The daemon of a crashed node has already exited.
+            let _ = daemon.kill();
+            let _ = daemon.wait();
+        }
+    }
+}
+
+#[test]
+fn slurm_runs_batch_script_and_survives_launcher_and_node_loss() {
+    let Some(slurm) = Slurm::start() else {
+        return;
+    };
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../../deploy/slurm/plurix.sbatch");
+    let mut sbatch = slurm.client("sbatch", "--output=batch.out --error=batch.err");
+    sbatch.arg(script).args(JACOBI.split(' ')).arg("20");
+    assert!(sbatch.output().unwrap().status.success());
+    wait_until("the end of the batch job", || {
+        let jobs = slurm.client("squeue", "--noheader").output().unwrap();
+        std::thread::sleep(Duration::from_millis(100));
+        jobs.status.success() && jobs.stdout.is_empty()
+    });
+    let read = |name| fs::read_to_string(slurm.network.dir().join(name)).unwrap();
+    let sample = serde_json::from_str::<Value>(&read("batch.out"));
+    let sample = sample.unwrap_or_else(|_| panic!("{}", read("batch.err")));
+    assert_eq!(sample["verified"], true);
+    assert_eq!(sample["stations"], NODES);
+    assert_clean(&slurm.tmp());
+
+    let allocate = format!("--nodes={NODES} --no-kill --no-shell");
+    assert!(
+        slurm
+            .client("salloc", &allocate)
+            .output()
+            .unwrap()
+            .status
+            .success()
+    );
+    let launch = |line: &str| {
+        let mut command = slurm.client(PLURIX, &format!("run {line}"));
+        command
+            .env("SLURM_JOB_ID", "2")
+            .env("SLURM_JOB_NODELIST", "node[0-3]");
+        Launcher::spawn(command)
+    };
+    let (first, line) = start_long_job(launch);
+    drop(first);
+    let mut run = launch(&line);
+    run.wait_for_log("attaching");
+    slurm.network.crash(1);
+    // Slurm would notice only after SlurmdTimeout.
+    let down = "update NodeName=node1 State=DOWN Reason=test";
+    assert!(slurm.client("scontrol", down).status().unwrap().success());
+    run.summary();
+}

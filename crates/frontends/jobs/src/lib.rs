@@ -1,0 +1,48 @@
+//! Jobs: programs that are stored in the heap and run by the cluster's stations.
+//!
+//! A job consists of an executable with its arguments, environment and input, the assignment of its
+//! workers to stations, and its output. It therefore outlives every process that runs it, and the
+//! client that submitted it.
+//!
+//! ```text
+//!   submit ──► job record in the heap ◄── a station claims a slot and starts a worker process,
+//!                  │    ▲                 and restarts it when it or another worker fails
+//!                  │    │                                                    │
+//!                  │    └── finish: exit code, remaining output ◄────────────┘
+//!                  └──► output, once no rollback can undo it
+//! ```
+//!
+//! A job runs as one process per *worker slot*. The runtime linked into the executable decides how
+//! the processes cooperate. The C library (`crates/frontends/capi`) forms a team on the memory that
+//! [`Layout`] describes. A Rust program forms its team by calling [`plurix::team::launch`].
+
+mod address_space;
+mod catalog;
+mod collector;
+mod error;
+mod executable;
+mod launcher;
+mod layout;
+mod oom;
+mod output;
+mod record;
+pub mod rendezvous;
+mod restart;
+mod rust_job;
+mod slots;
+mod submit;
+mod supervisor;
+
+pub use collector::{RETAINED_BYTES, RETAINED_JOBS};
+pub use error::JobError;
+pub use executable::{INTERFACE, Language, check as check_executable};
+pub use launcher::{Launcher, LauncherOptions};
+pub use layout::{CHUNK_BYTES, GLOBALS_BASE, Layout, MEMORY_BASE, OUTPUT_BYTES, STACK_BYTES};
+pub use oom::OomWatch;
+pub use output::{DEFAULT_MODELS, Entry, OutputReader, Stream};
+pub use plurix::team::job::{EXIT_EXCLUDED, EXIT_RESTART, EXIT_RETRY, environment};
+pub use record::{
+    Job, JobExit, SLOTS_MAX, State, cancel, find, finish, list, poll, restart_with_workers,
+};
+pub use slots::{WaitReporter, is_registered, register};
+pub use submit::{Submission, submit, submit_with};

@@ -1,0 +1,318 @@
+//! Runs a user-supplied C or Rust executable that is linked with Plurix.
+//!
+//! The executable is submitted to the heap as a job and run by the stations. Its output is
+//! forwarded to this process.
+
+use std::ffi::OsString;
+use std::io::{self, Write};
+use std::path::PathBuf;
+
+use plurix::team::{CheckpointPolicy, Consistency};
+use plurix::{Ptr, Station, Transaction, plain};
+use plurix_jobs::{
+    DEFAULT_MODELS, JobError, Language, OutputReader, State, Stream, Submission, WaitReporter,
+    check_executable, find, poll, submit_with,
+};
+
+use crate::app::{App, AppError, Progress, Report};
+use crate::job_inputs::Inputs;
+use crate::team::Placement;
+
+const NAME: &str = "program";
+const DEFAULT_MEMORY_BYTES: u64 = 2 << 30;
+const EXAMPLES: &str = "\
+Examples:
+  plurix run --stations 4 ./fft -m20 -p4
+  plurix run --stations 2 --kill 2@1s ./barnes < input
+  plurix run --model weak ./ocean -n258 -p2
+  plurix run --stations 3 target/release/life 1024 2000
+      (a Rust program that calls plurix::team::launch)
+
+Unrecognized options, and all arguments after --, are passed to the program.";
+
+/// Options for running an executable.
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+#[command(after_help = EXAMPLES)]
+pub struct Options {
+    /// The job's configuration.
+    #[command(flatten)]
+    pub start: StartOptions,
+    /// The executable and its arguments
+    #[arg(
+        required = true,
+        trailing_var_arg = true,
+        allow_hyphen_values = true,
+        value_name = "PROGRAM"
+    )]
+    pub command: Vec<OsString>,
+    /// Captures the job's output in the report instead of printing it.
+    #[arg(skip)]
+    pub keeps_output: bool,
+}
+
+/// The configuration of a job, apart from its command line.
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+pub struct StartOptions {
+    /// Consistency model: weak, tso, sequential, or for Rust also transactional. For a Rust
+    /// program it applies to all regions [default: as the program chooses]. For a C program it
+    /// applies to G_MALLOC memory: tso orders stores as x86 does, weak is faster, and sequential
+    /// suits programs with their own fences or locks [default: tso]
+    #[arg(long, value_name = "MODEL")]
+    pub model: Option<Consistency>,
+    /// C only: consistency model for global variables and malloc memory [default: weak]
+    #[arg(long, value_name = "MODEL")]
+    pub variables: Option<Consistency>,
+    /// Disable host-shared memory: workers on the same host exchange pages as if each ran on a
+    /// separate host
+    #[arg(long)]
+    pub apart: bool,
+    /// Number of worker processes [default: one per station, or more if the program creates more]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub workers: Option<u16>,
+    /// C only: maximum size of the malloc arena, and separately of the G_MALLOC arena [default:
+    /// 2GiB]
+    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+    pub memory: Option<u64>,
+}
+
+fn parse_size(text: &str) -> Result<u64, String> {
+    let invalid = || format!("invalid size '{text}': expected a value such as 512MiB or 4GiB");
+    let end = text
+        .find(|c: char| !c.is_ascii_digit())
+        .ok_or_else(invalid)?;
+    let number: u64 = text[..end].parse().map_err(|_| invalid())?;
+    let shift = match &text[end..] {
+        "KiB" => 10,
+        "MiB" => 20,
+        "GiB" => 30,
+        _ => return Err(invalid()),
+    };
+    number.checked_mul(1 << shift).ok_or_else(invalid)
+}
+
+impl StartOptions {
+    /// Rejects options that are not supported for programs in `language`.
+    fn check(&self, language: Language) -> Result<(), AppError> {
+        let is_transactional =
+            [self.model, self.variables].contains(&Some(Consistency::Transactional));
+        let text = match language {
+            Language::C if is_transactional => {
+                "a C program cannot use the transactional model; choose tso, weak or sequential"
+            }
+            Language::Rust if self.variables.is_some() || self.memory.is_some() => {
+                "--variables and --memory apply only to C programs; a Rust program allocates its \
+                 regions in setup"
+            }
+            _ => return Ok(()),
+        };
+        Err(AppError::Input(text.to_owned()))
+    }
+
+    /// Builds the job submission for `command`, capturing this process's environment, working
+    /// directory and standard input.
+    pub fn submission(
+        &self,
+        command: &[OsString],
+        stations: u16,
+        checkpoints: Option<CheckpointPolicy>,
+    ) -> Result<Submission, AppError> {
+        let (path, arguments) = command
+            .split_first()
+            .ok_or_else(|| AppError::Input("no program given; specify an executable".to_owned()))?;
+        let bytes = std::fs::read(path).map_err(AppError::file(path))?;
+        let language = check_executable(path.as_ref(), &bytes).map_err(to_app_error)?;
+        self.check(language)?;
+        let directory = std::env::current_dir().map_err(AppError::file("."))?;
+        Ok(Submission {
+            path: PathBuf::from(path),
+            arguments: arguments.to_vec(),
+            environment: std::env::vars_os().collect(),
+            directory,
+            input: crate::stdin::read_all().map_err(AppError::file("standard input"))?,
+            workers: self.workers.unwrap_or(stations),
+            memory_bytes: self.memory.unwrap_or(DEFAULT_MEMORY_BYTES),
+            models: [
+                self.variables.unwrap_or(DEFAULT_MODELS[0]),
+                self.model.unwrap_or(DEFAULT_MODELS[1]),
+            ],
+            rust_model: self.model.filter(|_| language == Language::Rust),
+            no_shared_memory: self.apart,
+            checkpoints,
+        })
+    }
+}
+
+/// The heap record that identifies the job of this run.
+#[plain]
+struct JobRecord {
+    number: u64,
+    /// The job's [`Inputs`], encoded as JSON.
+    inputs: Ptr<[u8]>,
+}
+
+fn store_inputs(tx: &mut Transaction<'_>, inputs: &Inputs) -> plurix::Result<Ptr<[u8]>> {
+    let json = serde_json::to_vec(inputs).map_err(|error| tx.abort(error))?;
+    tx.alloc_slice_from(&json)
+}
+
+/// The [`App`] that submits an executable as a job and monitors it.
+pub(crate) struct JobApp {
+    submission: Submission,
+    /// The inputs of this command.
+    inputs: Inputs,
+    /// The inputs as the heap records them.
+    stored: Inputs,
+    number: u64,
+    output: OutputReader,
+    waits: WaitReporter,
+    /// The output so far, if it is captured instead of printed.
+    captured: Option<String>,
+}
+
+impl JobApp {
+    pub(crate) fn new(options: &Options, placement: Placement) -> Result<Self, AppError> {
+        let stations = placement.stations.min(64) as u16;
+        let submission =
+            options
+                .start
+                .submission(&options.command, stations, placement.checkpoints)?;
+        let bytes = std::fs::read(&submission.path).map_err(AppError::file(&submission.path))?;
+        let inputs = Inputs::collect(&submission, &bytes);
+        Ok(Self {
+            stored: inputs.clone(),
+            inputs,
+            submission,
+            number: 0,
+            output: OutputReader::new(0),
+            waits: WaitReporter::default(),
+            captured: options.keeps_output.then(String::new),
+        })
+    }
+
+    fn print(&mut self, station: &mut Station) -> Result<(), AppError> {
+        for entry in self.output.read(station)? {
+            match &mut self.captured {
+                Some(captured) => *captured += &String::from_utf8_lossy(&entry.bytes),
+                None => {
+                    print(entry.stream, &entry.bytes).map_err(AppError::file("standard output"))?
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes job output to the corresponding standard stream of this process.
+pub fn print(stream: Stream, bytes: &[u8]) -> io::Result<()> {
+    match stream {
+        Stream::Stdout => {
+            let mut output = io::stdout().lock();
+            output.write_all(bytes)?;
+            output.flush()
+        }
+        Stream::Stderr => io::stderr().lock().write_all(bytes),
+    }
+}
+
+fn to_app_error(error: JobError) -> AppError {
+    match error {
+        JobError::Heap(error) => error.into(),
+        error => AppError::Input(error.to_string()),
+    }
+}
+
+impl App for JobApp {
+    fn root(&self) -> &'static str {
+        NAME
+    }
+
+    fn setup(&mut self, station: &mut Station) -> Result<(), AppError> {
+        station.latest()?;
+        let existing = station.transaction(|tx| {
+            let Some(record) = tx.find_root::<JobRecord>(NAME)? else {
+                return Ok(None);
+            };
+            let record = tx.get(record)?;
+            let inputs = serde_json::from_slice::<Inputs>(tx.get(record.inputs)?);
+            Ok(Some((
+                record.number,
+                inputs.map_err(|error| tx.abort(error))?,
+            )))
+        })?;
+        self.number = match existing {
+            Some((number, original)) => {
+                let job = find(station, number).map_err(to_app_error)?;
+                let ended = (job.state != State::Running).then(|| job.submitted + job.elapsed);
+                if let Some(input) = self.inputs.difference(&original, ended) {
+                    return Err(AppError::JobMismatch(input));
+                }
+                self.stored = original;
+                number
+            }
+            None => {
+                self.stored = self.inputs.clone();
+                let save_record = |tx: &mut Transaction<'_>, number| {
+                    let inputs = store_inputs(tx, &self.stored)?;
+                    let record = tx.alloc(JobRecord { number, inputs })?;
+                    tx.set_root(NAME, record)
+                };
+                submit_with(station, &self.submission, save_record).map_err(to_app_error)?
+            }
+        };
+        // When `setup` is repeated after a lost session, keep the read position, so that no output
+        // is printed twice.
+        if self.output.number() != self.number {
+            self.output = OutputReader::new(self.number);
+        }
+        Ok(())
+    }
+
+    fn progress(&mut self, station: &mut Station) -> Result<Progress, AppError> {
+        self.print(station)?;
+        let job = poll(station, self.number).map_err(to_app_error)?;
+        if self.inputs.forget_outputs(&mut self.stored) {
+            station.transaction(|tx| {
+                let (record, inputs) =
+                    (tx.root::<JobRecord>(NAME)?, store_inputs(tx, &self.stored)?);
+                let old = std::mem::replace(&mut tx.get_mut(record)?.inputs, inputs);
+                tx.free(old)
+            })?;
+        }
+        if let Some(report) = self.waits.report(self.number, job.waiting.as_deref()) {
+            let _ = writeln!(io::stderr().lock(), "{report}");
+        }
+        let (state, checkpoints) = (job.state, job.progress_count);
+        let done = checkpoints + u64::from(state != State::Running);
+        Ok(Progress {
+            done,
+            total: checkpoints + 1,
+            unit: match job.language {
+                Language::C => "checkpoints plus exit",
+                Language::Rust => "phases plus exit",
+            },
+        })
+    }
+
+    fn finish(&mut self, station: &mut Station) -> Result<Report, AppError> {
+        station.latest()?;
+        self.print(station)?;
+        let job = find(station, self.number).map_err(to_app_error)?;
+        if let Some(failure) = &job.failure {
+            let _ = writeln!(io::stderr().lock(), "{failure}");
+        }
+        let mut report = Report::default()
+            .with("exit code", job.exit_code)
+            .with("state", job.state.name())
+            .with("workers", job.workers)
+            .with("program seconds", job.elapsed.as_secs_f64());
+        // For a Rust job, the counter is a sample of its phase number, not a checkpoint count.
+        if job.language == Language::C {
+            report = report.with("recovery lines", job.progress_count);
+        }
+        report.exit_code = Some(job.exit_code);
+        Ok(match self.captured.take() {
+            Some(output) => report.with("output", output),
+            None => report,
+        })
+    }
+}

@@ -1,0 +1,133 @@
+//! Records a job's inputs, so that `plurix run --dir` resumes the job only for the same command.
+//!
+//! In addition to the executable, the arguments and standard input, two kinds of input are
+//! inferred: regular files that an argument names, and environment variables whose name occurs in
+//! the executable. A file that changes while the job runs is assumed to be an output.
+
+use std::collections::BTreeMap;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
+
+use flate2::CrcReader;
+use plurix_jobs::Submission;
+use serde::{Deserialize, Serialize};
+
+use crate::run_record::fingerprint;
+
+/// Larger files are compared by size and modification time instead of by contents.
+const CHECKSUM_BYTES_MAX: u64 = 256 << 20;
+/// Variables that describe the login session or the machine, and differ between two terminals.
+const SESSION_VARIABLES: &str = "_ CI COLORTERM COLUMNS DISPLAY EDITOR HOME HOST HOSTNAME LANG \
+    LANGUAGE LINES LOGNAME MAIL NAME NO_COLOR OLDPWD PAGER PATH PWD SHELL SHLVL STY TEMP TERM TMP \
+    TMPDIR TMUX TZ USER WINDOW";
+const SESSION_PREFIXES: &str = "CARGO CLICOLOR LC_ LD_ PLURIX_ RUST SLURM SSH_ TERM_ XDG_";
+
+/// Checksums of a job's inputs, each under a description for error messages.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(crate) struct Inputs {
+    values: BTreeMap<String, String>,
+    /// File checksums, keyed by the path as it appears in the argument.
+    files: BTreeMap<String, String>,
+    /// The files' modification times when the checksums were taken.
+    #[serde(skip)]
+    modified: Vec<(PathBuf, SystemTime)>,
+}
+
+impl Inputs {
+    pub(crate) fn collect(submission: &Submission, executable: &[u8]) -> Self {
+        let Submission {
+            workers,
+            models,
+            rust_model,
+            memory_bytes,
+            ..
+        } = submission;
+        let options = format!("{workers} {models:?} {rust_model:?} {memory_bytes}");
+        let arguments = submission.arguments.iter().map(|text| text.as_bytes());
+        let mut values = BTreeMap::from([
+            ("the executable".to_owned(), digest([executable])),
+            ("the arguments".to_owned(), digest(arguments)),
+            ("standard input".to_owned(), digest([&submission.input[..]])),
+            ("the workers, model or memory size".to_owned(), options),
+        ]);
+        for (name, value) in &submission.environment {
+            let text = name.to_string_lossy();
+            let is_session = SESSION_VARIABLES.split(' ').any(|known| text == known)
+                || SESSION_PREFIXES.split(' ').any(|it| text.starts_with(it));
+            if !is_session && memchr::memmem::find(executable, name.as_bytes()).is_some() {
+                let description = format!("the environment variable {text}");
+                values.insert(description, digest([value.as_bytes()]));
+            }
+        }
+        let (mut files, mut modified) = (BTreeMap::new(), Vec::new());
+        for argument in &submission.arguments {
+            // `FILE`, `--option=FILE` and `-oFILE`.
+            let bytes = argument.as_bytes();
+            let attached = bytes.strip_prefix(b"-").and_then(|option| option.get(1..));
+            for path in bytes.splitn(2, |byte| *byte == b'=').chain(attached) {
+                let path = Path::new(OsStr::from_bytes(path));
+                if let Ok((checksum, time)) = file_checksum(path) {
+                    files.insert(path.display().to_string(), checksum);
+                    modified.push((path.to_owned(), time));
+                }
+            }
+        }
+        Self {
+            values,
+            files,
+            modified,
+        }
+    }
+
+    /// Describes an input that differs from that of the `original` run. If that run has `ended`,
+    /// files that have not been modified since are not compared: it may have written them.
+    pub(crate) fn difference(&self, original: &Self, ended: Option<SystemTime>) -> Option<String> {
+        let mut names = self.values.keys().chain(original.values.keys());
+        let value = names.find(|name| self.values.get(*name) != original.values.get(*name));
+        let file = self.modified.iter().find_map(|(path, modified)| {
+            let name = path.display().to_string();
+            let has_changed = original.files.get(&name)? != self.files.get(&name)?;
+            (has_changed && ended.is_none_or(|ended| *modified > ended))
+                .then(|| format!("the file {name}"))
+        });
+        value.cloned().or(file)
+    }
+
+    /// Removes the files from `stored` that have changed since this value was created. Returns
+    /// whether there were any.
+    pub(crate) fn forget_outputs(&mut self, stored: &mut Self) -> bool {
+        let count = stored.files.len();
+        self.modified.retain(|(path, modified)| {
+            let now = fs::metadata(path).and_then(|metadata| metadata.modified());
+            let is_unchanged = now.is_ok_and(|now| now == *modified);
+            if !is_unchanged {
+                stored.files.remove(&path.display().to_string());
+            }
+            is_unchanged
+        });
+        stored.files.len() < count
+    }
+}
+
+fn digest<'a>(chunks: impl IntoIterator<Item = &'a [u8]>) -> String {
+    format!("{:02x?}", &fingerprint(chunks)[..8])
+}
+
+/// The checksum and modification time of a regular file.
+fn file_checksum(path: &Path) -> io::Result<(String, SystemTime)> {
+    let metadata = fs::metadata(path)?;
+    if !metadata.is_file() {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    let (length, modified) = (metadata.len(), metadata.modified()?);
+    if length > CHECKSUM_BYTES_MAX {
+        return Ok((format!("{length} {modified:?}"), modified));
+    }
+    let mut reader = CrcReader::new(File::open(path)?.take(length));
+    io::copy(&mut reader, &mut io::sink())?;
+    Ok((format!("{length} {}", reader.crc().sum()), modified))
+}

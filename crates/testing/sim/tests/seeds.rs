@@ -1,0 +1,165 @@
+//! Seeds that must pass for clusters and teams, one long run under faults, and an offline check of
+//! 100,000 commits.
+//!
+//! Any change to plan generation changes what a seed does, so seeds make poor regression tests.
+//! Bugs that seeds have found are covered by tests of the state machines instead: session, stream,
+//! cache and team bugs in `crates/core/protocol/tests/leader_and_station.rs`, `team.rs` and `leader/update_stream.rs`, and
+//! the generation that was started twice in `crates/core/store/tests/crash.rs`.
+
+use plurix_sim::oracle::{Attempt, CommitPoint, Model, opacity, serializability};
+use plurix_sim::{CoveragePoint, Mask, Options, Report, RunStats, Target, run};
+use plurix_wire::{
+    CommitId, CommitNumber, CommitSequence, Generation, Incarnation, PageNumber, WriteSet,
+};
+
+const COMMITS: u64 = 100_000;
+
+fn passes(stage: Target, seed: u64, mask: Mask) -> Report {
+    let options = Options {
+        target: stage,
+        mask,
+        ..Options::default()
+    };
+    let report = run(seed, &options);
+    let mask = &report.mask;
+    assert_eq!(report.failure, None, "{stage:?} --seed {seed}{mask}");
+    report
+}
+
+#[test]
+fn cluster_seeds_pass() {
+    for seed in 1000..1100 {
+        let report = passes(Target::Cluster, seed, Mask::default());
+        assert!(report.stats.commits > 0);
+    }
+}
+
+#[test]
+fn untouched_page_is_held_for_the_waiting_worker() {
+    passes(Target::Team, 52448, Mask::default());
+}
+
+#[test]
+fn team_seeds_pass_and_cover_all_edge_cases() {
+    let mut tally = RunStats::default();
+    // This many seeds are needed to hit the rare loss of a checkpoint that a team restarted from.
+    for seed in 1000..4000 {
+        tally += &passes(Target::Team, seed, Mask::default()).stats;
+    }
+    for mark in CoveragePoint::TEAM
+        .iter()
+        .chain(&[CoveragePoint::CheckpointTaken])
+    {
+        assert!(
+            tally.coverage.contains_key(mark),
+            "never reached: {}",
+            mark.name()
+        );
+    }
+    for fault in [
+        "crash-station",
+        "give-up",
+        "freeze-station",
+        "forge-message",
+        "silent-crash",
+        "silent-leader-crash",
+        "pause",
+        "brief-pause",
+        "suspend-all",
+        "half-open",
+        "isolate-host",
+        "partition-peers",
+        "partition-peers-one-way",
+    ] {
+        assert!(
+            tally.faults_by_kind.contains_key(fault),
+            "never injected: {fault}"
+        );
+    }
+}
+
+#[test]
+fn replicated_server_seeds_pass_and_cover_all_edge_cases() {
+    let mut tally = RunStats::default();
+    for seed in 1000..1300 {
+        tally += &passes(Target::Servers, seed, Mask::default()).stats;
+    }
+    for mark in CoveragePoint::SERVERS {
+        assert!(
+            tally.coverage.contains_key(mark),
+            "never reached: {}",
+            mark.name()
+        );
+    }
+}
+
+#[test]
+fn same_seed_gives_the_same_run() {
+    for (stage, seeds) in [
+        (Target::Cluster, 3..8),
+        (Target::Team, 1..20),
+        (Target::Servers, 1..5),
+    ] {
+        let all = || {
+            let reports = seeds
+                .clone()
+                .map(|seed| passes(stage, seed, Mask::default()));
+            let runs = reports.map(|it| (it.trace_hash, it.stats.events, it.virtual_ns));
+            runs.collect::<Vec<_>>()
+        };
+        let runs = all();
+        assert_eq!(runs, all());
+        assert!(runs.windows(2).all(|pair| pair[0].0 != pair[1].0));
+    }
+}
+
+#[test]
+fn masked_team_seeds_pass() {
+    for seed in 1..60 {
+        let mask = Mask {
+            stations: Some([0, 2].into_iter().collect()),
+            faults: Some((0..6).step_by(2).collect()),
+            until_event: Some(20 * seed),
+        };
+        passes(Target::Team, seed, mask);
+    }
+}
+
+/// CI runs ten times as many commits, in an optimized build.
+#[test]
+fn ten_thousand_commits_under_faults() {
+    let options = Options {
+        commits: COMMITS / 10,
+        ..Options::default()
+    };
+    let report = run(5, &options);
+    assert_eq!(report.failure, None);
+    assert!(report.stats.commits >= COMMITS / 10);
+    assert!(report.stats.faults > 0);
+}
+
+/// Each commit reads the previous commit's write to one register. All are checked afterward.
+#[test]
+fn oracles_check_a_hundred_thousand_commits_offline() {
+    let at = |number| CommitPoint::new(Generation(0), CommitNumber(number));
+    let id = |number| CommitId::new(Incarnation(1), CommitSequence(number));
+    let mut model = Model::default();
+    for number in 1..=COMMITS {
+        let writes = WriteSet::single(PageNumber(0), 0, &number.to_le_bytes());
+        model.append(at(number), id(number), writes);
+    }
+    for number in 1..=COMMITS {
+        let mut attempt = Attempt {
+            at: at(number - 1),
+            acknowledged_before: at(number - 1),
+            id: Some(id(number)),
+            ..Attempt::default()
+        };
+        let seen = (number - 1).to_le_bytes();
+        assert_eq!(opacity::check_read(&model, &attempt, 0..8, &seen), Ok(()));
+        attempt.reads.push(0..8);
+        attempt.writes.extend((0..8).zip(number.to_le_bytes()));
+        let verdict = serializability::check_commit(&model, &attempt, at(number));
+        assert_eq!(verdict, Ok(()));
+    }
+}
