@@ -43,7 +43,7 @@ const EXCEPTIONS: [(&str, &str); 1] = [("crates/core/wire/src/mutant.rs", "threa
 
 /// Crates that must be deterministic, although some of them do file I/O. Each needs its own
 /// clippy.toml that bans clocks and randomness.
-const DETERMINISTIC_CRATES: [&str; 3] = ["protocol", "store", "sim"];
+const DETERMINISTIC_CRATES: [&str; 3] = ["core/protocol", "core/store", "testing/sim"];
 
 /// Checks all source files of the pure crates, including tests, and the clippy configuration of the
 /// deterministic crates.
@@ -69,7 +69,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
 }
 
 fn check_clippy_config(repository: &Repository, name: &str) -> Option<Violation> {
-    let path = format!("crates/core/{name}/clippy.toml");
+    let path = format!("crates/{name}/clippy.toml");
     let text = repository.text(&path).unwrap_or_default();
     let is_configured = ["Instant::now", "HashMap"]
         .iter()
