@@ -1,4 +1,4 @@
-//! Persists the Raft hard state of a replicated page server in the file `hard_state`, independently of
+//! Persists the Raft hard state of a replicated page server in the file `ballot`, independently of
 //! the WAL. A standalone page server has no such file.
 //!
 //! ```text

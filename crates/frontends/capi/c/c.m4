@@ -1,8 +1,8 @@
 divert(-1)
-dnl The PARMACS macros on Plurix: m4 c.m4 program.C > program.c
+dnl PARMACS macros for Plurix. Usage: m4 c.m4 program.C > program.c
 dnl
-dnl Workers are processes that share the program's variables and whatever it allocates. Each macro declares what it calls,
-dnl so that it works before any #include, in C and in C++.
+dnl Workers are processes that share the program's global variables and allocations. Each macro
+dnl declares the functions that it calls, so it works before any #include, in both C and C++.
 
 define(PLURIX_CALL, `{ extern void $1($2) __asm__("$1"); $1($3); }')
 
@@ -26,9 +26,9 @@ define(MAIN_END, `{ exit(0); }')
 define(PROBEND, `{;}')
 define(THREAD_INIT_FREE, `{;}')
 
-dnl Workers. CREATE(f) begins one; CREATE(f, n) begins n - 1, and calls f itself; CREATE(f, pointer) begins one with f(pointer).
-dnl Which of the two a second argument is, the compiler says: 5 is the class of pointers. The call goes by a variable, since functions of
-dnl other types may be called without arguments, too.
+dnl Workers. CREATE(f) starts one worker. CREATE(f, n) starts n - 1 workers and then calls f.
+dnl CREATE(f, pointer) starts one worker that runs f(pointer). __builtin_classify_type returns 5 for
+dnl pointers. The direct call uses a volatile function pointer, so that f may have any signature.
 define(CREATE, `ifelse(`$2', `', `PLURIX_CALL(plurix_begin, `void *, void *', `(void *)($1), (void *)0')', `{
   if (__builtin_classify_type($2) == 5) PLURIX_CALL(plurix_begin, `void *, void *', `(void *)($1), (void *)(long)($2)')
   else {
@@ -72,7 +72,7 @@ define(ALOCK, `PLURIX_CALL(plurix_lock, `void *', `(void *)&(($1)[$2])')')
 define(AULOCK, `PLURIX_CALL(plurix_unlock, `void *', `(void *)&(($1)[$2])')')
 define(AUNLOCK, `AULOCK($1, $2)')
 
-dnl Conditions.
+dnl Condition variables.
 define(CONDVARDEC, `unsigned long $1[2];')
 define(CONDVARINIT, `PLURIX_CALL(plurix_condition_begin, `void *', `(void *)&($1)')')
 define(CONDVARWAIT, `PLURIX_CALL(plurix_condition_wait, `void *, void *', `(void *)&($1), (void *)&($2)')')
@@ -96,7 +96,8 @@ define(ASETPAUSE, `SETPAUSE(($1)[$2])')
 define(ACLEARPAUSE, `CLEARPAUSE(($1)[$2])')
 define(AWAITPAUSE, `WAITPAUSE(($1)[$2])')
 
-dnl Subscripts that workers share: GETSUB(gs, i, most, n) gives each from 0 to most once, and then -1 to all n.
+dnl Self-scheduled loops. GETSUB(gs, i, max, n) assigns each index from 0 to max to one worker, and
+dnl then assigns -1 to all n workers.
 define(GSDEC, `unsigned long $1[6];')
 define(GSINIT, `{ ($1)[0] = ($1)[1] = 0; PLURIX_CALL(plurix_barrier_begin, `void *, unsigned long', `(void *)&($1)[2], 0ul') }')
 define(GETSUB, `{
@@ -115,12 +116,12 @@ define(CLOCK, `{
 }')
 define(AUG_DELAY, `{ sleep($1); }')
 
-dnl Where a worker runs, which nothing here depends on.
+dnl Worker placement, which Plurix ignores.
 define(GET_HOME, `{ ($1) = 0; }')
 define(GET_PID, `{ ($1) = getpid(); }')
 define(SET_HOME, `{;}')
 
-dnl Monitors and simulators of their time.
+dnl Monitors and simulator controls, which have no effect.
 define(ADEC, `unsigned long $1;')
 define(AINIT, `{;}')
 define(MENTER, `{;}')
@@ -146,7 +147,7 @@ define(DYN_SCHED_OFF, `;')
 define(AUG_SET_LOLIMIT, `;')
 define(AUG_SET_HILIMIT, `;')
 
-dnl Words of m4 that are as likely to be functions of a program.
+dnl Remove the m4 builtins whose names could collide with identifiers in the program.
 undefine(`index', `len', `substr', `eval', `format', `incr', `decr', `shift', `translit', `regexp', `patsubst', `syscmd',
   `esyscmd', `sysval', `errprint', `maketemp', `mkstemp', `dumpdef', `traceon', `traceoff', `debugmode', `indir', `builtin')
 divert(0)dnl

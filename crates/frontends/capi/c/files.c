@@ -1,10 +1,10 @@
-/* Files, for programs whose workers are processes that may be replaced at any time.
+/* File I/O that is shared between worker processes and survives their replacement.
  *
- * What the program has for a FILE is one of our handles, which has the same address in each process; behind it, each
- * process has a FILE of its own, opened when it is first used. The program's memory says which file it is, how long, and
- * how far the program was at the last recovery line, so that a successor goes on there, and what was written since is
- * written again. Files that the program has by their descriptors are opened once more under the same numbers, which are so
- * high that nobody else has them. */
+ * The program's FILE pointers are handles with the same address in every process. Each process
+ * lazily opens a real FILE for each handle. A table in shared memory records each file's path,
+ * position and length, and is part of every checkpoint. After a rollback, files are truncated to
+ * their checkpointed length and reopened at their checkpointed position. File descriptors are
+ * reopened under the same numbers, which are high enough not to collide with others. */
 
 #define _GNU_SOURCE
 #include <errno.h>
@@ -21,43 +21,45 @@
 
 enum { FILES = 1024, PATH = 440, CHUNK = 1024, DESCRIPTORS = 256 };
 
-/* Whether the program's memory is there, which worker this is, and of how many. */
+/* Returns whether shared memory is mapped. If so, stores the worker's index and the worker
+ * count. */
 int plurix_place(int *index, int *count);
 void *__wrap_malloc(size_t bytes);
 void *__wrap_realloc(void *block, size_t bytes);
 
-/* What the program's memory says of a file. One worker, the owner, has opened it; all use it in turn. */
+/* Shared state of an open file. Any worker can use the file; the one that opened it is the
+ * owner. */
 struct noted {
   char path[PATH];
-  char mode[16]; /* Of a FILE, */
-  int descriptor; /* or the number of a file that the program has by that, and how it was opened. */
+  char mode[16]; /* The fopen mode, if the file is a stream. */
+  int descriptor; /* The descriptor, if the file was opened with open and `flags`. */
   int flags;
-  long place; /* Where in it the program is, as of the last time that a worker let others go on, */
-  unsigned turn; /* and how often that has changed. */
-  unsigned opened; /* How often this handle was used for a file. */
-  long length; /* At the last recovery line. */
+  long place; /* File position as of the latest release operation of any worker. */
+  unsigned turn; /* Incremented whenever `place` changes. */
+  unsigned opened; /* Incremented whenever the handle is reused. */
+  long length; /* File length at the latest checkpoint. */
   int is_open;
   int owner;
-  int is_shared; /* Others write to it, too. */
+  int is_shared; /* Workers other than the owner also write to the file. */
 };
 
-/* In the control part of the program's memory (crates/frontends/jobs/src/layout.rs). */
+/* The table is in the job's control area (crates/frontends/jobs/src/layout.rs). */
 static struct noted *const noted = (struct noted *)((1ul << 32) + (64 << 10));
 
-/* All zeros: to what compilers have put of the C library into the program, they are FILEs with nothing in their buffers, for which
- * it calls us. */
+/* Handles are all zeros. To stdio code that was inlined into the program, they look like streams
+ * with empty buffers, so that code calls the wrappers below. */
 static struct handle {
   char blank[sizeof(FILE)];
 } handles[FILES];
-/* What this process has for it. */
+/* Per-process state of each handle. */
 static struct {
   FILE *file;
   unsigned opened;
   unsigned turn;
   int appends;
-  int is_used; /* Since this worker has last let others go on. */
+  int is_used; /* Used since this worker's latest release operation. */
 } here[FILES];
-/* No handle behind this one is in use so. */
+/* Upper bound of the handles that have is_used set. */
 static int used_end;
 
 FILE *__wrap_stdin = (FILE *)&handles[0];
@@ -70,7 +72,7 @@ static int is_writing(const struct noted *note) {
   return note->descriptor ? (note->flags & O_ACCMODE) != O_RDONLY : note->mode[0] != 'r' || strchr(note->mode, '+');
 }
 
-/* Opens a file in this process that another one has opened before. */
+/* Opens a stream that another process opened first. */
 static FILE *open_again(int handle, int index) {
   struct noted *note = &noted[handle];
   int is_owner = note->owner == index, is_new = note->mode[0] != 'r';
@@ -87,7 +89,7 @@ static FILE *open_again(int handle, int index) {
   return file;
 }
 
-/* Stands for files that are closed, or cannot be opened here. */
+/* Returns a placeholder for streams that are closed or cannot be opened in this process. */
 static FILE *nothing(void) {
   static FILE *none;
   if (!none)
@@ -95,7 +97,7 @@ static FILE *nothing(void) {
   return none;
 }
 
-/* The FILE that this process has for what the program has. */
+/* Translates a handle to this process's real FILE. */
 static FILE *real(FILE *file) {
   size_t handle = handle_of(file);
   if (!file || handle >= FILES)
@@ -122,7 +124,7 @@ static FILE *real(FILE *file) {
     here[handle].appends = 1;
   }
   if (here[handle].turn != note->turn) {
-    /* Another worker has been there. */
+    /* Another worker has moved the file position. */
     fseek(own, note->place, SEEK_SET);
     here[handle].turn = note->turn;
   }
@@ -136,7 +138,8 @@ int reopen_descriptor(int descriptor);
 
 int plurix_files_hold(void) { return used_end || __fpending(stdout) || __fpending(stderr); }
 
-/* This worker is about to let others go on: they find files as it leaves them. */
+/* Called before a release operation: flushes this worker's streams and publishes their
+ * positions. */
 void plurix_files_flush(void) {
   fflush(stdout);
   fflush(stderr);
@@ -157,7 +160,8 @@ void plurix_files_flush(void) {
   used_end = 0;
 }
 
-/* The handles that a worker gives to what it opens; they are used from the first one on. */
+/* Returns the end of this worker's range of handles and stores its start. Handles are assigned in
+ * ascending order. */
 static int own_handles(int *first) {
   int index, count;
   if (!plurix_place(&index, &count))
@@ -167,7 +171,7 @@ static int own_handles(int *first) {
   return *first + own;
 }
 
-/* All workers have let others go on, so whatever they have written is in the files. */
+/* Records positions and lengths for a checkpoint. All workers have flushed their streams by now. */
 void plurix_files_save(void) {
   plurix_files_flush();
   int first, end = own_handles(&first);
@@ -186,7 +190,7 @@ void plurix_files_save(void) {
   }
 }
 
-/* Nobody writes yet: takes back what was written since. */
+/* Truncates files to their checkpointed lengths. Runs before any worker resumes. */
 void plurix_files_restore(void) {
   int first, end = own_handles(&first);
   here[0].turn = noted[0].turn - 1;
@@ -195,14 +199,15 @@ void plurix_files_restore(void) {
     if (!note->is_open)
       continue;
     if (is_writing(note) && truncate(note->path, note->length) != 0) {
-      /* A device has no length. */
+      /* Devices cannot be truncated. */
     }
     if (note->descriptor)
       reopen_descriptor(note->descriptor);
   }
 }
 
-/* Notes a file that this worker has opened; returns its handle, or 0 if there is none left, or no need for one. */
+/* Records a newly opened file. Returns its handle, or 0 if the file cannot be tracked or shared
+ * memory is not mapped yet. */
 static int note_new(const char *name, const char *mode, int descriptor, int flags) {
   int index, count, first, end = own_handles(&first), handle = first;
   if (!plurix_place(&index, &count))
@@ -228,7 +233,7 @@ static int note_new(const char *name, const char *mode, int descriptor, int flag
   return fits ? handle : 0;
 }
 
-/* A name for the kernel, which could not read closed pages. */
+/* Copies a path to private memory, because the kernel cannot read protected pages. */
 static const char *copy_name(char *to, const char *path) {
   size_t length = strnlen(path, PATH_MAX - 1);
   memcpy(to, path, length);
@@ -267,7 +272,8 @@ int __wrap_fclose(FILE *file) {
   return own == nothing() ? 0 : fclose(own);
 }
 
-/* A number is free again, or was freed by a call that is not seen here, such as `fclose` behind `fdopen`. */
+/* Removes the entry of a descriptor that is being closed, or that was closed by a call that is not
+ * intercepted, such as fclose after fdopen. */
 static void forget_descriptor(int descriptor) {
   int first, end = own_handles(&first);
   for (int handle = first; handle < end && noted[handle].opened; handle++)
@@ -289,7 +295,7 @@ static int open_descriptor(const char *path, int flags, mode_t mode) {
   return high;
 }
 
-/* Opens what another process has opened under this number, if there is any; returns whether there was. */
+/* Reopens a descriptor that another process opened. Returns whether that succeeded. */
 int reopen_descriptor(int descriptor) {
   int index, count;
   if (descriptor < DESCRIPTORS || !plurix_place(&index, &count))
@@ -298,7 +304,7 @@ int reopen_descriptor(int descriptor) {
     struct noted *note = &noted[handle];
     if (!note->is_open || note->descriptor != descriptor)
       continue;
-    /* Where other processes are in it is not known here. */
+    /* Non-owners append, because they do not know the other processes' positions. */
     int file = open(note->path, note->flags | (note->owner != index && is_writing(note) ? O_APPEND : 0));
     if (file < 0)
       return 0;
@@ -356,7 +362,8 @@ int __wrap_clock_gettime(clockid_t clock, struct timespec *to) {
   return failed;
 }
 
-/* In pieces that the C library copies: the kernel could not read closed pages. */
+/* Writes chunks small enough for the C library to copy into its buffer, because the kernel cannot
+ * read protected pages. */
 size_t __wrap_fwrite(const void *from, size_t size, size_t count, FILE *file) {
   FILE *own = real(file);
   size_t whole = size * count, done = 0;
@@ -490,7 +497,7 @@ TWO(int, putc_unlocked, int)
 TWO(int, ungetc, int)
 TWO(int, fputs, const char *)
 
-/* What compilers put into programs in the place of getc_unlocked and putc_unlocked calls these. */
+/* The inlined versions of getc_unlocked and putc_unlocked call these functions. */
 int __wrap___uflow(FILE *file) { return getc(real(file)); }
 int __wrap___overflow(FILE *file, int value) { return putc(value, real(file)); }
 ssize_t __wrap___getdelim(char **line, size_t *room, int end, FILE *file) {
@@ -521,7 +528,8 @@ char *__wrap___fgets_chk(char *to, size_t size, int room, FILE *file) {
 int __wrap_fseek(FILE *file, long offset, int from) { return fseek(real(file), offset, from); }
 int __wrap_fseeko(FILE *file, off_t offset, int from) { return fseeko(real(file), offset, from); }
 
-/* The library keeps what is printed anyway, and a buffer of the program's would be closed to the kernel at times. */
+/* Buffering requests are ignored. The runtime captures output anyway, and a buffer in shared memory
+ * may be inaccessible to the kernel. */
 int __wrap_setvbuf(FILE *file, char *buffer, int mode, size_t size) {
   (void)file, (void)buffer, (void)mode, (void)size;
   return 0;
@@ -529,7 +537,7 @@ int __wrap_setvbuf(FILE *file, char *buffer, int mode, size_t size) {
 void __wrap_setbuf(FILE *file, char *buffer) { (void)file, (void)buffer; }
 void __wrap_setlinebuf(FILE *file) { (void)file; }
 
-/* What programs call that are compiled with _FILE_OFFSET_BITS=64; offsets have as many bits anyway. */
+/* Aliases for programs compiled with _FILE_OFFSET_BITS=64. Offsets already have 64 bits. */
 #define ALSO_64(name) extern __typeof(__wrap_##name) __wrap_##name##64 __attribute__((alias("__wrap_" #name)))
 
 ALSO_64(fopen);

@@ -1,6 +1,6 @@
-# find_package(plurix CONFIG) gives
-#   plurix::plurix   for programs that `plurix run` starts, whose workers share their memory
-#   plurix::client   for programs that join a cluster
+# find_package(plurix CONFIG) defines two targets:
+#   plurix::plurix   for shared-memory programs that are started with `plurix run`
+#   plurix::client   for programs that join a cluster and use transactions
 get_filename_component(_plurix_lib "${CMAKE_CURRENT_LIST_DIR}/../.." ABSOLUTE)
 
 if(NOT TARGET plurix::plurix)

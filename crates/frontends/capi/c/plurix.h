@@ -1,14 +1,15 @@
-/* Plurix for C and C++: memory that several machines share, and that outlives each of them.
+/* Fault-tolerant distributed shared memory for C and C++.
  *
- * Workers. A program that `plurix run ./program` starts has several workers, each a process, maybe on a machine of its own.
- * They share its variables and all that it allocates; their stacks are their own. A worker that is killed is replaced, and
- * the program goes on from its last recovery line, which is a barrier that all workers have come to.
+ * Worker API. A program started with `plurix run ./program` consists of workers, each of which is a
+ * process and may run on a different machine. Workers share the program's global variables and
+ * allocations, and have private stacks. When a worker fails, it is replaced and the program resumes
+ * from its latest checkpoint. Checkpoints are taken at barriers in which all workers take part.
  * Link with: pkg-config --cflags --libs plurix
  *
- * Stations. Any program can join a cluster and work on named memory in transactions.
- * Link with: pkg-config --cflags --libs plurix-client (or plurix, for workers)
+ * Station API. Any program can join a cluster and update named memory in transactions.
+ * Link with: pkg-config --cflags --libs plurix-client (or plurix, if it also uses workers)
  *
- * Functions that return int return 0, or one of the codes below, whose text plurix_error_text gives. */
+ * Station functions that return int return PLURIX_OK or an error code. */
 #ifndef PLURIX_H
 #define PLURIX_H
 
@@ -19,88 +20,94 @@
 extern "C" {
 #endif
 
-/* Codes stay as they are in all versions. */
+/* Error codes. The values are stable across versions. */
 enum plurix_error {
   PLURIX_OK = 0,
-  PLURIX_BAD_ARGUMENT = 1, /* an argument makes no sense */
-  PLURIX_NOT_REACHED = 2,  /* there is no page server at this address */
-  PLURIX_REFUSED = 3,      /* the page server does not want this station: keys, secret or version */
-  PLURIX_LOST = 4,         /* the cluster is gone, or took this station for dead: join again */
+  PLURIX_BAD_ARGUMENT = 1, /* an argument is invalid */
+  PLURIX_NOT_REACHED = 2,  /* no page server is reachable at the address */
+  PLURIX_REFUSED = 3,      /* the page server rejected the keys, secret or version */
+  PLURIX_LOST = 4,         /* the session has ended; join the cluster again */
   PLURIX_NO_MEMORY = 5,    /* the heap is full */
-  PLURIX_OTHER_LENGTH = 6, /* the name stands for memory of another length */
-  PLURIX_ABORTED = 7,      /* the step has returned something else than 0: nothing was changed */
-  PLURIX_TOO_LARGE = 8,    /* one transaction cannot change so much */
-  PLURIX_FAILED = 9        /* something else; the text on the standard error says what */
+  PLURIX_OTHER_LENGTH = 6, /* the root exists with a different length */
+  PLURIX_ABORTED = 7,      /* the callback returned nonzero; nothing was changed */
+  PLURIX_TOO_LARGE = 8,    /* the transaction exceeds the maximum commit size */
+  PLURIX_FAILED = 9        /* any other error; details are printed to standard error */
 };
 
-/* What a code means, in one sentence. */
+/* Returns a description of an error code. */
 const char *plurix_error_text(int code);
 
 /* ---- Workers ---- */
 
-/* How many workers the program can have: --workers, or one for each station. */
+/* Returns the number of worker slots: the value of --workers, or one per station by default. */
 int plurix_workers(void);
-/* Which of them this is, from 0, which runs main. */
+/* Returns the index of the calling worker. Worker 0 runs main. */
 int plurix_worker(void);
-/* Begins another worker with function(argument). If the program has created more workers than it can have, it begins anew
- * with as many. */
+/* Starts a worker that runs function(argument). If the program creates more workers than there are
+ * slots, it is restarted with enough slots. */
 void plurix_create(void (*function)(void *), void *argument);
-/* Waits until all workers that were created have ended. */
+/* Waits until all created workers have exited. */
 void plurix_wait_for_all(void);
 
-/* Memory that all workers share, all zeros. malloc gives such memory as well; this has a page of its own if it is large,
- * and in this all see each other's stores in their order, unless the program was started with --model weak. NULL if there is
- * none. */
+/* Allocates zeroed shared memory, or returns NULL if none is left. Large allocations get their own
+ * pages. Memory from malloc is also shared, but is weakly consistent by default, whereas this
+ * memory follows the consistency model selected with --model. */
 void *plurix_alloc(size_t bytes);
 void plurix_free(void *memory);
 
-/* A barrier for some workers, or for all of them. Anywhere in shared memory; set it up once. */
+/* A barrier for some or all workers. It can be anywhere in shared memory, and must be initialized
+ * once with plurix_barrier_begin. */
 typedef struct { unsigned long words[4]; } plurix_barrier_t;
 void plurix_barrier_begin(plurix_barrier_t *barrier, unsigned long workers);
-/* Waits until as many are there; 0 stands for what the barrier was set up for. */
+/* Waits until `workers` workers have arrived. 0 means the count given at initialization. */
 void plurix_barrier(plurix_barrier_t *barrier, unsigned long workers);
 
-/* A lock; zero is free. What was stored under it is seen by whoever has it next. */
+/* A mutex, initialized by zeroing it. Stores made while holding it are visible to the next
+ * holder. */
 typedef struct { unsigned long word; } plurix_lock_t;
 void plurix_lock(plurix_lock_t *lock);
 void plurix_unlock(plurix_lock_t *lock);
 
-/* A condition that workers wait for, having a lock; zero has nobody waiting. */
+/* A condition variable, initialized by zeroing it. */
 typedef struct { unsigned long words[2]; } plurix_condition_t;
 void plurix_condition_wait(plurix_condition_t *condition, plurix_lock_t *lock);
 void plurix_condition_signal(plurix_condition_t *condition);
 void plurix_condition_broadcast(plurix_condition_t *condition);
 
-/* What all workers of the program bring, folded in their order, so that all get the same bits; each is a barrier. */
+/* Reductions (sum, minimum, maximum) over all workers. Each acts as a barrier. The values are
+ * combined in worker order, so every worker gets a bit-identical result. */
 double plurix_sum(double value);
 double plurix_least(double value);
 double plurix_most(double value);
 
 /* ---- Stations ---- */
 
-/* This process as a member of a cluster; for one thread at a time. */
+/* A session with a cluster. Only one thread may use it at a time. */
 typedef struct plurix_station plurix_station;
 
-/* Joins the cluster whose page server is at HOST:PORT or unix:PATH; NULL stands for $PLURIX_JOIN. Between machines,
- * $PLURIX_KEYS names the directory with this one's keys. */
+/* Joins the cluster whose page server is at HOST:PORT or unix:PATH. If `address` is NULL,
+ * $PLURIX_JOIN is used. For TLS, $PLURIX_KEYS names the directory with this machine's keys. */
 int plurix_join(const char *address, plurix_station **station);
 void plurix_leave(plurix_station *station);
 
-/* A part of the heap, and where a step finds its bytes. */
+/* A byte range in the heap, and the buffer through which a transaction accesses it. */
 typedef struct {
-  uint64_t offset; /* in the heap */
+  uint64_t offset; /* heap offset */
   size_t length;   /* in bytes */
-  void *bytes;     /* the caller's, as long */
+  void *bytes;     /* caller-provided buffer of `length` bytes */
 } plurix_range;
 
-/* Finds the memory that a name of at most 60 bytes stands for; makes it, all zeros, if there is none. */
+/* Looks up the root `name` (at most 60 bytes). Creates it with `length` zero bytes if it does not
+ * exist. */
 int plurix_root(plurix_station *station, const char *name, size_t length, plurix_range *root);
 
-/* Runs step(argument) as if nobody else did anything meanwhile. Before that the bytes of all ranges are as in the heap; if
- * it returns 0, what it has changed of them is in the heap, all of it at once, and survives any process. If others were
- * faster the step runs again: so it does nothing but look at these bytes and change them. A worker that goes back to a
- * recovery line does again what it has done since. It orders nothing else: for other memory that they share, workers have
- * barriers and locks. */
+/* Runs step(argument) as a serializable transaction. The ranges are first copied from the heap into
+ * their buffers. If the callback returns 0, its changes to the buffers are committed atomically and
+ * survive the failure of any process.
+ *
+ * After a conflict the callback runs again, so it must have no effect other than on the buffers. A
+ * worker that rolls back to a checkpoint repeats the transactions that it has committed since. A
+ * transaction does not order accesses to other shared memory; use barriers and locks for that. */
 int plurix_atomically(plurix_station *station, plurix_range *ranges, size_t count, int (*step)(void *), void *argument);
 
 #ifdef __cplusplus

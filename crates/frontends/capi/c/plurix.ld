@@ -1,9 +1,10 @@
-/* Puts the program's variables by themselves, where all processes of it have the same pages: apart from those of the C
- * library, of Plurix and of the compiler's own files, which each process has for itself. The address is GLOBALS in
+/* Places the program's global variables in separate sections, which all of its processes map to the
+ * same shared pages. Variables of the C library, the Plurix runtime and the compiler's support
+ * files are excluded and stay private to each process. The address must equal GLOBALS_BASE in
  * crates/frontends/jobs/src/layout.rs.
  *
- * Where the compiler gives each variable a section of its own (-fdata-sections), arrays come first and small ones behind them: so workers
- * that store to an array are not in the way of those who read a pointer that happened to lie beside it. */
+ * With -fdata-sections, sorting by alignment puts arrays before small variables. That avoids false
+ * sharing between an array that workers write and a pointer that they only read. */
 SECTIONS
 {
   .plurix_variables 0x10000000 :
@@ -16,7 +17,8 @@ SECTIONS
   }
   .plurix_unset (NOLOAD) : ALIGN(64)
   {
-    /* In the middle of a cache line: of an array of 32 bytes for each worker, the first two are in different ones then. */
+    /* Start in the middle of a cache line, so that the first two elements of an array with 32 bytes
+     * per worker are in different cache lines. */
     . = . + 32;
     EXCLUDE_FILE(*libplurix.a:plurix.o *libc.a:* *libc_nonshared.a:* *libm.a:* *libm-*.a:* *libmvec.a:* *libgcc*.a:* *libstdc++.a:* *libsupc++.a:* *libpthread*.a:* *crt1.o *crti.o *crtn.o *crtbegin*.o *crtend*.o)
       *(SORT_BY_ALIGNMENT(.bss.*) .bss COMMON)

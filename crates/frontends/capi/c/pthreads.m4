@@ -1,5 +1,6 @@
 divert(-1)
-dnl The PARMACS macros by threads of one process, to compare with: m4 pthreads.m4 program.C > program.c; cc -pthread …
+dnl PARMACS macros for POSIX threads, used as the reference in tests and benchmarks.
+dnl Usage: m4 pthreads.m4 program.C > program.c; cc -pthread program.c
 
 define(PT_HEAD, `
 #include <assert.h>

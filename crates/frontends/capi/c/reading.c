@@ -1,8 +1,11 @@
-/* Calls that hand the program's memory to the kernel, taken from the library in the place of the C library's. The kernel
- * finds closed pages of that memory closed; crates/core/memory opens them, some at a time, so that a long call is done in parts
- * here. Short texts and results are copied.
+/* Replacements for C library functions that pass the program's memory to the kernel.
  *
- * These are not wrapped but found first by the linker: a program that has functions of these names keeps its own. */
+ * A system call fails with EFAULT on a protected page instead of raising a page fault. The runtime
+ * therefore faults in a limited number of pages before each call, and long transfers are split into
+ * chunks. Paths and small results are copied through the stack.
+ *
+ * The functions are weak symbols and not linker wrappers, so a program can define its own functions
+ * with the same names. */
 
 #define _GNU_SOURCE
 #include <errno.h>
@@ -21,7 +24,7 @@
 
 #define OURS __attribute__((weak))
 
-/* A part: 64 pages are opened at once, of which the first and the last one may have less. */
+/* Chunk size. At most 64 pages are faulted in per call, and an unaligned chunk spans one extra. */
 enum { PART = 63 * 4096 };
 
 ssize_t plurix_read(int file, void *to, size_t bytes);
@@ -30,13 +33,14 @@ ssize_t plurix_pread(int file, void *to, size_t bytes, off_t at);
 ssize_t plurix_pwrite(int file, const void *from, size_t bytes, off_t at);
 int plurix_reopen(int descriptor);
 
-/* Whether less than what was asked for may mean that a page was closed meanwhile, and not that there is no more. */
+/* Returns whether to retry a short read. For a regular file, the cause may be a page that was
+ * protected during the call. */
 static int has_more(int file) {
   struct stat found;
   return syscall(SYS_fstat, file, &found) == 0 && S_ISREG(found.st_mode);
 }
 
-/* The kernel does what it can up to a closed page; `more` is whether to go on then. */
+/* The kernel stops at the first protected page. `more` decides whether to continue after that. */
 #define IN_PARTS(call, more)                                                                                          \
   size_t done = 0;                                                                                                    \
   do {                                                                                                                \
@@ -65,7 +69,7 @@ OURS ssize_t pwrite(int file, const void *from, size_t bytes, off_t at) {
   IN_PARTS(plurix_pwrite(file, (const char *)from + done, part, at + (off_t)done), 1);
 }
 
-/* One buffer after the other. */
+/* Transfers the buffers one at a time. */
 #define IN_TURN(call)                                                                                                 \
   ssize_t done = 0;                                                                                                   \
   for (int at = 0; at < count; at++) {                                                                                \
@@ -81,7 +85,7 @@ OURS ssize_t pwrite(int file, const void *from, size_t bytes, off_t at) {
 ssize_t __wrap_readv(int file, const struct iovec *buffers, int count) { IN_TURN(read); }
 ssize_t __wrap_writev(int file, const struct iovec *buffers, int count) { IN_TURN(write); }
 
-/* The path as a text on the stack. */
+/* Copies a path to the stack. */
 #define NAME(name, path)                                                                                              \
   char name[PATH_MAX];                                                                                                \
   size_t name##_length = strnlen(path, PATH_MAX);                                                                     \
@@ -143,7 +147,7 @@ OURS clock_t times(struct tms *to) {
   RESULT(struct tms, to, (SYS_times, &result));
 }
 
-/* What programs call that are compiled with _FILE_OFFSET_BITS=64; the types are the same anyway. */
+/* Aliases for programs compiled with _FILE_OFFSET_BITS=64. The types are identical. */
 #define ALSO_64(name) __asm__(".weak " #name "64\n.set " #name "64, " #name)
 
 ALSO_64(pread);

@@ -1,6 +1,8 @@
-/* Handlers of signals. Those that end programs, or come from a terminal, never come here: stations end processes by force,
- * and report crashes. A handler that runs in the middle of the program could store to memory which another process has at
- * that moment. The linker finds these before those of the C library. */
+/* Replacements for the C library's signal and sigaction, which never install a handler.
+ *
+ * Handlers for termination, terminal and crash signals are ignored, because stations kill workers
+ * with SIGKILL and report crashes themselves. Handlers for timers and other asynchronous signals
+ * are rejected, because they could store to a page that another process owns. */
 
 #include <signal.h>
 #include <stdlib.h>
@@ -24,8 +26,9 @@ static int interrupts(int number) {
 
 static void check(int number) {
   if (interrupts(number))
-    plurix_refuse("handles signals in the middle of its work, where a handler could store to memory that another process "
-                  "has just then; let the program look at the time itself, or use SIG_IGN");
+    plurix_refuse("installs a handler for an asynchronous signal (SIGALRM, SIGVTALRM, SIGPROF, "
+                  "SIGUSR1, SIGUSR2 or SIGIO), which is not supported; poll the clock instead, or "
+                  "use SIG_IGN");
 }
 
 void (*signal(int number, void (*handler)(int)))(int) {

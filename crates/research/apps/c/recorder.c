@@ -1,12 +1,12 @@
-/* Records what the threads of a program do to the memory that they share: `plurix record --native` has the program load
- * this before all other libraries.
+/* Records the shared-memory accesses of a pthreads program. `plurix trace record --native` loads
+ * this library with LD_PRELOAD.
  *
- * Each thread becomes a process of its own, so that the kernel can tell whose access it was: a page is closed until a
- * thread touches it, and again when it next meets others. What is mapped as shared stays shared. All else, such as
- * variables, is a copy from then on, as it was when the thread began. Mutexes, conditions and barriers work wherever they
- * lie: for each of them there is one that all processes have.
+ * Each thread runs as a separate process, so that page faults identify the accessing thread. Pages
+ * are protected again at each synchronization operation. Only MAP_SHARED mappings stay shared; all
+ * other memory, including global variables, is copied when the thread starts. Mutexes, condition
+ * variables and barriers work at any address, because each is mapped to a process-shared object.
  *
- * What was done is written as records of three words to one file for each thread: see `native.rs`. */
+ * Each thread writes three-word records to its own file, which `native.rs` reads. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -29,13 +29,13 @@
 #define THREADS_MAX 4096
 #define EXPORT __attribute__((visibility("default")))
 
-/* What the reader of the files knows as well. */
+/* Record kinds. They must match `native.rs`. */
 enum { READ = 1, WRITE, MEET, LOCK, UNLOCK, WORK, BEGIN, JOIN, END };
 enum { CLOSED, LOADED, STORED };
 
 typedef struct { uint64_t kind, first, second; } record;
 typedef struct { uintptr_t begin, bytes, before; uint8_t *pages; } region;
-/* What stands for a mutex, condition or barrier of the program, which is found by its address. */
+/* The process-shared replacement for a mutex, condition variable or barrier, keyed by address. */
 typedef struct {
   uintptr_t address;
   int is_ready;
@@ -51,7 +51,7 @@ static region regions[REGIONS_MAX];
 static unsigned region_count;
 static uintptr_t region_bytes;
 static common *all;
-/* Nothing is recorded before the first thread begins. */
+/* Recording starts when the first thread is created. */
 static int is_recording;
 static unsigned me;
 static int file = -1;
@@ -61,8 +61,8 @@ static uint64_t worked;
 
 static void fail(const char *what) {
   char text[256];
-  int length = snprintf(text, sizeof text, "plurix record: %s\n", what);
-  if (write(2, text, length) < 0) { /* There is nobody to tell. */ }
+  int length = snprintf(text, sizeof text, "plurix trace record: %s\n", what);
+  if (write(2, text, length) < 0) { /* The error cannot be reported. */ }
   _exit(125);
 }
 
@@ -71,7 +71,7 @@ static void flush(void) {
   size_t left = record_count * sizeof(record);
   while (left > 0) {
     ssize_t count = write(file, at, left);
-    if (count < 0 && errno != EINTR) fail("cannot write what the program does: is the disk full?");
+    if (count < 0 && errno != EINTR) fail("cannot write the trace; check for free disk space");
     if (count > 0) at += count, left -= count;
   }
   record_count = 0;
@@ -93,13 +93,13 @@ static uint64_t clock_of_thread(void) {
   return now.tv_sec * 1000000000ull + now.tv_nsec;
 }
 
-/* The thread meets others: notes for how long it has computed since the last time. */
+/* Called before a synchronization operation: records the CPU time since the previous one. */
 static void meet_others(void) {
   uint64_t now = clock_of_thread();
   note(WORK, (now - worked) / 1000, 0);
 }
 
-/* It goes on behind that, with all pages closed again. */
+/* Called after a synchronization operation: protects all pages again. */
 static void go_on(void) {
   for (unsigned at = 0; at < region_count; at++) {
     region *it = &regions[at];
@@ -116,7 +116,7 @@ static int open_page(uintptr_t address, int stores) {
     region *it = &regions[at];
     if (address - it->begin >= it->bytes) continue;
     uintptr_t page = (address - it->begin) / PAGE;
-    /* Where the processor does not say what it was, a load comes first. */
+    /* If the architecture does not report the access type, the first fault counts as a load. */
     int to_store = stores || it->pages[page] == LOADED;
     if (it->pages[page] == STORED) return 0;
     it->pages[page] = to_store ? STORED : LOADED;
@@ -135,7 +135,7 @@ static void on_fault(int signal, siginfo_t *info, void *context) {
 #endif
   (void)context;
   if (!open_page((uintptr_t)info->si_addr, stores)) {
-    /* A fault of the program's own: it happens again, and ends it. */
+    /* A real segmentation fault. Restore the default action, so that the retry terminates. */
     struct sigaction usual = {.sa_handler = SIG_DFL};
     sigaction(signal, &usual, NULL);
   }
@@ -143,7 +143,7 @@ static void on_fault(int signal, siginfo_t *info, void *context) {
   errno = before;
 }
 
-/* A system call finds no closed page, but fails. */
+/* Unprotects a buffer before a system call, which would otherwise fail with EFAULT. */
 static void touch(const void *from, size_t bytes, int stores) {
   if (!is_recording) return;
   for (uintptr_t at = (uintptr_t)from & ~(PAGE - 1); at < (uintptr_t)from + bytes; at += PAGE)
@@ -152,7 +152,7 @@ static void touch(const void *from, size_t bytes, int stores) {
 
 static void *original(const char *name) {
   void *found = dlsym(RTLD_NEXT, name);
-  if (!found) fail("the C library lacks a function that it should have");
+  if (!found) fail("cannot find an intercepted function in the C library");
   return found;
 }
 #define ORIGINAL(name) ((__typeof__(&name))original(#name))
@@ -179,7 +179,7 @@ static object *object_of(const void *address) {
       return it;
     }
   }
-  fail("the program has too many mutexes, conditions and barriers");
+  fail("the program uses more than 8192 mutexes, condition variables and barriers");
   return NULL;
 }
 
@@ -189,7 +189,7 @@ static void begin_file(void) {
   char name[4096];
   snprintf(name, sizeof name, "%s/%u", getenv("PLURIX_RECORD"), me);
   file = open(name, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600);
-  if (file < 0) fail("cannot make a file for what the program does");
+  if (file < 0) fail("cannot create the trace file");
   record_count = 0;
 }
 
@@ -204,7 +204,7 @@ static void begin_recording(void) {
 
 __attribute__((constructor)) static void begin(void) {
   all = mmap(NULL, sizeof *all, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
-  if (all == MAP_FAILED) fail("there is too little memory");
+  if (all == MAP_FAILED) fail("cannot allocate the recorder's shared memory");
   unsetenv("LD_PRELOAD");
   begin_file();
 }
@@ -220,7 +220,7 @@ EXPORT void *mmap(void *address, size_t bytes, int protection, int flags, int fr
   void *mapped = ORIGINAL(mmap)(address, bytes, protection, flags, from, offset);
   int is_shared = (flags & MAP_TYPE) == MAP_SHARED || (flags & MAP_TYPE) == MAP_SHARED_VALIDATE;
   if (mapped == MAP_FAILED || !is_shared || !(protection & PROT_WRITE) || !all || is_recording) return mapped;
-  if (region_count == REGIONS_MAX) fail("the program maps too many pieces of shared memory");
+  if (region_count == REGIONS_MAX) fail("the program has more than 256 shared mappings");
   uintptr_t whole = (bytes + PAGE - 1) / PAGE * PAGE;
   regions[region_count++] = (region){(uintptr_t)mapped, whole, region_bytes, calloc(whole / PAGE, 1)};
   region_bytes += whole;
@@ -229,10 +229,10 @@ EXPORT void *mmap(void *address, size_t bytes, int protection, int flags, int fr
 
 EXPORT int pthread_create(pthread_t *made, const pthread_attr_t *how, void *(*function)(void *), void *argument) {
   (void)how;
-  if (me != 0) fail("only the first thread may make others");
+  if (me != 0) fail("only the main thread may create threads");
   begin_recording();
   unsigned number = ++all->begun;
-  if (number >= THREADS_MAX) fail("the program makes too many threads");
+  if (number >= THREADS_MAX) fail("the program creates more than 4095 threads");
   touch(made, sizeof *made, 1);
   *made = number;
   fflush(NULL);
@@ -254,7 +254,7 @@ EXPORT int pthread_create(pthread_t *made, const pthread_attr_t *how, void *(*fu
 }
 
 EXPORT void pthread_exit(void *result) {
-  /* The others of the first thread go on without it. */
+  /* When the main thread exits, the other threads continue. */
   while (me == 0 && (waitpid(-1, NULL, 0) > 0 || errno == EINTR)) {}
   all->threads[me].result = result;
   fflush(NULL);
@@ -268,7 +268,7 @@ EXPORT int pthread_join(pthread_t joined, void **result) {
   meet_others();
   while (waitpid(it->process, &status, 0) < 0)
     if (errno != EINTR) return ESRCH;
-  if (!WIFEXITED(status) || WEXITSTATUS(status) != 0) fail("a thread of the program has ended in the middle");
+  if (!WIFEXITED(status) || WEXITSTATUS(status) != 0) fail("a thread terminated abnormally");
   note(JOIN, joined, 0);
   go_on();
   if (result) touch(result, sizeof *result, 1), *result = it->result;

@@ -1,4 +1,4 @@
-/* Workers and transactions of plurix.h: money moves between accounts in the heap, and none appears or vanishes. */
+/* Bank transfers with the worker and transaction APIs of plurix.h. The total must not change. */
 #include <plurix.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -25,7 +25,7 @@ static int give(void *argument) {
   return 0;
 }
 
-/* Only looks. */
+/* A read-only transaction. */
 static int look(void *nothing) {
   (void)nothing;
   return 0;

@@ -1,4 +1,4 @@
-/* A matrix is factored in dense blocks, each with memory of its own. */
+/* Blocked dense matrix factorization, with a separate allocation for each block. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -46,7 +46,7 @@ void SlaveStart() {
   LOCK(Global->id)
     MyNum = Global->id_next++;
   UNLOCK(Global->id)
-  /* Each worker touches its blocks first. */
+  /* First-touch placement: each worker initializes its own blocks. */
   for (int i = 0; i < blocks; i++)
     for (int j = 0; j < blocks; j++)
       if (owner(i, j) == MyNum)

@@ -1,5 +1,5 @@
-/* Bodies that attract each other, by a tree: cells are read without their locks, and whoever needs the sum of a cell that
- * another one makes looks at it until it is there. That takes sequential memory. */
+/* Tree-based N-body simulation. Cells are read without locks, and workers spin on flags that other
+ * workers set, so weak consistency is not sufficient. */
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -65,7 +65,7 @@ static void load(long me, body *b) {
   }
 }
 
-/* Each sums up the cells that it has made, the last ones first. */
+/* Computes the center of mass of this worker's cells, in reverse order of creation. */
 static void sum(long me) {
   for (long i = Local[me].made - 1; i >= 0; i--) {
     cell *c = &Local[me].cells[i];

@@ -1,4 +1,4 @@
-/* All workers print: in turns between barriers, and when they have a lock. */
+/* Tests output order: workers print in rotation between barriers, and while holding a lock. */
 #include <stdio.h>
 #include <stdlib.h>
 

@@ -1,8 +1,9 @@
-/* What recovery lines and deaths cost: cuts WORKERS PAGES ROUNDS MILLIONS [NOTE].
-
-   In each round all store to one page of a hundred, read their part of a large piece of memory, and compute so many
-   millions of steps. The first line has all pages, so the first rounds do not count. With NOTE, the name of a file that
-   is not there, one worker dies once, and the program tells how long it took until all computed again. */
+/* Measures checkpoint overhead and recovery time. Usage: cuts WORKERS PAGES ROUNDS MILLIONS [NOTE]
+ *
+ * In each round, the workers write 1% of the pages, read their share of a large array, and run
+ * MILLIONS million loop iterations. The first rounds are not timed, because the first checkpoint
+ * contains all pages. If NOTE names a file that does not exist, one worker is killed once, and the
+ * program prints the time until all workers have resumed. */
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -17,7 +18,8 @@ long *memory;
 long P = 1, pages = 25600, rounds = 40, millions = 80;
 char *note;
 
-/* Memory goes back to the line, so the time of the death is kept in a link. Only the first process can make it. */
+/* Memory is rolled back, so the time of the failure is stored in a symbolic link. Only the first
+ * attempt to create the link succeeds. */
 void die_once(void) {
   unsigned long now;
   char text[32];
@@ -45,7 +47,7 @@ void work(void) {
     if (me == 0 && r == rounds / 3) CLOCK(G->begun)
     for (long page = first + r % 100; page < end; page += 100) memory[page * PAGE + r % PAGE] += page + r;
     for (long i = first * PAGE; i < end * PAGE; i++) sum += memory[i];
-    /* Each step needs the one before: that takes the same time whatever else uses the caches. */
+    /* A dependency chain, whose duration does not depend on cache contention. */
     for (long step = 0; step < millions * 1000000; step++) sum = sum * 6364136223846793005ul + 1;
     if (note && me == P - 1 && r == 2 * rounds / 3) die_once();
     BARRIER(G->bar, P)

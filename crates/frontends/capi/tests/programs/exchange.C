@@ -1,4 +1,4 @@
-/* Everybody has something for everybody: rows are transformed, then the matrix is transposed, again and again. */
+/* All-to-all communication: repeatedly transforms the rows of a matrix and transposes it. */
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -39,7 +39,7 @@ void work() {
     }
     BARRIER(all, P)
   }
-  /* Whoever has time takes the next row. */
+  /* Rows are assigned dynamically. */
   for (;;) {
     GETSUB(rows, i, N - 1, P)
     if (i < 0) break;

@@ -1,6 +1,5 @@
-/* Files as programs of threads have them: the first worker to come writes behind the header of main, then all in turn; one
-   file is open by its descriptor, and is read in pieces into shared memory. Letters are told apart, and errors looked at, in
-   the middle of all that. */
+/* Tests shared files. Workers append to a stream that main opened, and read from a file descriptor
+ * into shared memory. Also uses ctype.h and errno. */
 #include <ctype.h>
 #include <errno.h>
 #include <fcntl.h>

@@ -1,5 +1,5 @@
-/* A file that was removed is there for the worker that has opened it, and for no other: each of his attempts finds the end,
-   however many there are. */
+/* A deleted file stays readable only for the worker that opened it. Every read by another worker
+ * must return end of file. */
 #include <plurix.h>
 
 #include <stdio.h>

@@ -1,4 +1,4 @@
-/* Heat on a plate: a stencil with a barrier after each step, and partial sums that the first worker adds up. */
+/* Heat diffusion stencil with a barrier after each step, and partial sums that worker 0 adds up. */
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>

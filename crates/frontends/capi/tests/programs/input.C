@@ -1,4 +1,5 @@
-/* Reads parameters from the standard input and data from a file, and writes a file that stays open all the time. */
+/* Reads parameters from standard input and data from a file, and writes to a file that stays open
+ * for the whole run. */
 #include <stdio.h>
 #include <stdlib.h>
 

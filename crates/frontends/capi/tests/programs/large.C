@@ -1,4 +1,4 @@
-/* Hundreds of megabytes of variables that nobody has set, of which a few pages are used; and some that are set. */
+/* Hundreds of megabytes of sparsely used uninitialized globals, and some initialized ones. */
 #include <stdio.h>
 #include <stdlib.h>
 

@@ -1,4 +1,5 @@
-/* Variables that change when all workers run, by barriers and by locks; and memory of malloc that others read. */
+/* Global variables that change while all workers run, synchronized by barriers and locks, and
+ * memory from malloc that other workers read. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>

@@ -1,5 +1,6 @@
-/* The first worker counts rounds in the heap. The second one dies once, of which a directory tells: then all go back to a
-   recovery line, and the first one counts some rounds again; but none that it has counted is forgotten. */
+/* Tests that transactions survive a rollback. Worker 0 counts rounds in the heap. Worker 1 is
+ * killed once, which a marker directory records. After the rollback, worker 0 counts some rounds
+ * again, but no committed count is lost. */
 #include <plurix.h>
 #include <signal.h>
 #include <stdio.h>

@@ -1,5 +1,5 @@
-/* Files by the functions that programs with large files call: names, texts and results lie in pages that another worker has
-   just written. */
+/* Tests the large-file (64-bit offset) functions, with paths, buffers and results in pages that
+ * another worker has just written. */
 #define _FILE_OFFSET_BITS 64
 #include <fcntl.h>
 #include <stdio.h>

@@ -1,4 +1,4 @@
-/* Sorts integers by digits: all workers write into all parts of one array. */
+/* Radix sort, in which all workers write to all parts of one array. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>

@@ -1,5 +1,5 @@
-/* Workers come and go: sections of other sizes one after the other, in which the first one only waits, or works as well; and
- * a barrier for some of them while others do something else. */
+/* Consecutive parallel sections with different numbers of workers, with and without the main
+ * worker, and a barrier for a subset of the workers. */
 #include <stdio.h>
 #include <stdlib.h>
 
@@ -24,7 +24,7 @@ void loop() {
   }
 }
 
-/* Two go through a barrier, and the others wait until they have. */
+/* Two workers pass a barrier while the others wait for them. */
 void some() {
   long me;
   LOCK(lock) me = ids++; UNLOCK(lock)
@@ -42,7 +42,7 @@ void some() {
   }
 }
 
-/* Each is given a place of its own. */
+/* Each worker receives its own pointer argument. */
 void given(long *place) {
   *place = 2 * *place + 1;
 }
@@ -52,12 +52,12 @@ int main(int argc, char **argv) {
   MAIN_INITENV(,,)
   CONDVARINIT(turn)
   for (long round = 0; round < 4; round++) {
-    /* The first one waits. */
+    /* The main worker only waits. */
     n = P > 1 ? P - 1 : 1, ids = where = 0;
     BARINIT(bar, n)
     if (P > 1) { for (long i = 0; i < n; i++) CREATE(loop) } else loop();
     WAIT_FOR_END(n)
-    /* All work. */
+    /* The main worker takes part. */
     n = P, ids = 0;
     BARINIT(bar, n)
     CREATE(loop, n)

@@ -1,5 +1,5 @@
-// C++ as people write it: virtual functions, containers, exceptions and std::cout, on memory that all workers share. What
-// was made by `new`, also before `main`, belongs to all of them, and survives them.
+// C++ features on shared memory: virtual functions, containers, exceptions and std::cout. Objects
+// allocated with `new`, even before `main`, are shared by all workers and survive their failure.
 #include <plurix.h>
 
 #include <iostream>

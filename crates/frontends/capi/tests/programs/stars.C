@@ -1,5 +1,5 @@
-/* Stars attract each other by way of a tree that all workers build, with a lock for each cell. Masses are summed upwards:
-   each worker does that for the cells that it has made, and waits for those of others without a lock. */
+/* N-body simulation on a tree that all workers build, with one lock per cell. Masses are summed
+ * bottom-up: each worker handles the cells that it created, and spins on those of other workers. */
 #include <math.h>
 #include <stdio.h>
 #include <stdlib.h>
@@ -61,7 +61,7 @@ void insert(int me, star *s) {
       AULOCK(G->cells, n->lock)
       return;
     }
-    if (next->kind == LEAVES) { /* A full one becomes a cell with smaller ones. */
+    if (next->kind == LEAVES) { /* Split a full leaf. */
       node *cell = below(me, CELL, n, which);
       for (int i = 0; i < LEAF; i++) {
         int place = side(cell, next->stars[i]);
@@ -88,7 +88,7 @@ void sum(int me) {
       node *sub = n->sub[j];
       if (!sub) continue;
       while (!sub->summed) {}
-      __asm__ volatile("" ::: "memory"); /* What was stored before it is loaded behind it. */
+      __asm__ volatile("" ::: "memory"); /* Compiler barrier: load after the flag. */
       mass += sub->mass;
       EACH(d) at[d] += sub->mass * sub->at[d];
     }

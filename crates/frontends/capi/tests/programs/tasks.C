@@ -1,4 +1,4 @@
-/* A queue of tasks: whoever has nothing to do waits at a condition, and tasks make new ones. */
+/* A task queue. Idle workers wait on a condition variable, and tasks create further tasks. */
 #include <stdio.h>
 #include <stdlib.h>
 

@@ -1,4 +1,4 @@
-/* Points are put into a tree whose cells have a lock each; then everybody reads all of it. */
+/* Inserts points into a tree with one lock per cell. Every worker then reads the whole tree. */
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -46,7 +46,7 @@ void insert(int me, int p) {
       AULOCK(G->locks, c->number)
       return;
     }
-    if (next->point >= 0) { /* One that has a point gets a cell between. */
+    if (next->point >= 0) { /* Insert an inner cell above an occupied leaf. */
       cell *between = deeper(me, c, which);
       int old = next->point, place = side(between, old);
       cell *leaf = deeper(me, between, place);

@@ -1,4 +1,5 @@
-/* Threads that pass the edges of their parts of an array to each other, and add up under a lock. */
+/* Threads exchange the boundaries of their chunks of an array, and accumulate a sum under a
+ * lock. */
 #include <pthread.h>
 #include <stdio.h>
 #include <stdlib.h>

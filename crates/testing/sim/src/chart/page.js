@@ -22,7 +22,7 @@ document.getElementById("last").onclick = (event) => {
 for (const box of document.querySelectorAll("nav input")) {
   box.onchange = () => document.body.classList.toggle("hide-" + box.dataset.kind, !box.checked);
 }
-// The browser's own hints come late and cannot be wide.
+// Custom tooltips, because native ones appear late and have a limited width.
 for (const title of svg.querySelectorAll("title")) {
   title.parentNode.dataset.hint = title.textContent;
   title.remove();

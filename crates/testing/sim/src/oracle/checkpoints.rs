@@ -1,7 +1,7 @@
 //! A checkpoint equals the heap at its position, byte for byte, and is usable if it was written to
 //! a healthy disk.
 //!
-//! Source: ARCHITECTURE.md, invariant 7, and docs/file-format.md.
+//! Source: ARCHITECTURE.md, invariant 8, and docs/file-format.md.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! Oracle: an invalid message is rejected with a typed error, and a valid message is never
 //! rejected.
 //!
-//! Source: design invariant 7: malformed bytes from a peer produce a typed error.
+//! Source: ARCHITECTURE.md, invariant 5: malformed bytes from a peer produce a typed error.
 
 use std::fmt::{self, Display};
 
