@@ -1,12 +1,13 @@
-# Three page servers, each with a volume of its own, and stations. The secret plurix-keys holds the files of one
-# directory of keys, issued for the host plurix-page-server and for each of its pods.
+# Three page servers with persistent volumes, and three stations. The secret plurix-keys must hold
+# keys that are valid for the service plurix-page-server and for each of its pods.
+# See docs/guide/how-to/deploy.md.
 apiVersion: v1
 kind: Service
 metadata:
   name: plurix-page-server
 spec:
   clusterIP: None
-  # Stations connect while the page server starts, and wait for it.
+  # Page servers must resolve each other to elect a leader, which they need to become ready.
   publishNotReadyAddresses: true
   selector:
     app: plurix-page-server
@@ -19,10 +20,10 @@ kind: StatefulSet
 metadata:
   name: plurix-page-server
 spec:
-  # They have one heap, and any one of them may be lost. A successor finds the same volume.
+  # Each pod stores a replica of the heap. The cluster tolerates the loss of any one.
   replicas: 3
   serviceName: plurix-page-server
-  # A new cluster begins when all of them are there.
+  # A new cluster waits for all page servers, so they must start in parallel.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -37,7 +38,7 @@ spec:
         runAsUser: 7700
         fsGroup: 7700
       initContainers:
-        # Keys must be for their owner alone, which a mounted secret with an fsGroup is not.
+        # Plurix rejects group-readable keys, and fsGroup makes a mounted secret group-readable.
         - name: keys
           image: plurix
           command: [sh, -c, "cp /secret/* /keys/ && chmod 600 /keys/*"]
@@ -59,7 +60,7 @@ spec:
           ports:
             - containerPort: 7700
             - containerPort: 9100
-          # It lives while it reads its log, and is ready when it knows who leads.
+          # /healthz succeeds during log replay. /readyz succeeds once a leader is elected.
           livenessProbe:
             httpGet: { path: /healthz, port: 9100 }
             timeoutSeconds: 5

@@ -4,7 +4,7 @@
 #SBATCH --time=01:00:00
 #SBATCH --no-kill
 #SBATCH --requeue
-# Usage: sbatch deploy/slurm/plurix.sbatch PROGRAM [ARGUMENTS] [options of plurix run]
+# Usage: sbatch deploy/slurm/plurix.sbatch [options of plurix run] PROGRAM [ARGUMENTS]
 #
 # Runs PROGRAM on all nodes of the allocation. With --no-kill, the job survives the loss of a node.
 # If the node that runs this script fails, Slurm requeues the job, which resumes from HEAP. HEAP

@@ -1,4 +1,5 @@
-# Builds heat for a cluster, and heat-threads for one machine, of one source.
+# Builds heat.c twice: heat for Plurix, and heat-threads for pthreads.
+# PREFIX is the directory that was passed to `cargo xtask install-c --prefix`.
 PREFIX ?= ../../target/c
 
 all: heat heat-threads

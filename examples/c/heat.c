@@ -1,5 +1,7 @@
-/* Heat spreads over a plate, computed by several workers: threads of one process, or, with -DPLURIX, processes on several
- * machines, any of which may be killed. Only what is between #ifdef and #endif differs. */
+/* Jacobi solver for the 2D heat equation. Usage: heat [WORKERS] [STEPS]
+ *
+ * By default the workers are pthreads. With -DPLURIX they are processes of a fault-tolerant job.
+ * Only the macros below differ between the two builds. */
 #include <stdio.h>
 #include <stdlib.h>
 

@@ -168,19 +168,18 @@ fn run_chapter(name: &str) {
 
 #[test]
 fn first_program_builds_and_survives_kills() {
-    run_chapter("first-program.md");
+    run_chapter("tutorial/first-program.md");
 }
 
 #[test]
 fn other_chapters_match_their_output() {
     for name in [
-        "activities.md",
-        "effects.md",
-        "teams.md",
-        "failure.md",
-        "cluster.md",
-        "weeks.md",
-        "tuning.md",
+        "tutorial/tasks.md",
+        "how-to/cluster.md",
+        "how-to/inject-faults.md",
+        "how-to/replicate.md",
+        "how-to/backup.md",
+        "how-to/monitor.md",
     ] {
         run_chapter(name);
     }
@@ -188,18 +187,16 @@ fn other_chapters_match_their_output() {
 
 #[test]
 fn deployment_chapter_connects_with_keys() {
-    run_chapter("deployment.md");
+    run_chapter("how-to/deploy.md");
 }
 
 /// A block that is neither run nor compiled must be marked as plain text or as a file format.
 #[test]
 fn every_code_block_has_a_known_language() {
-    for entry in fs::read_dir(root().join("docs/guide")).unwrap() {
-        let name = entry.unwrap().file_name().into_string().unwrap();
-        if !name.ends_with(".md") {
-            continue;
-        }
-        for block in blocks(&chapter(&name)) {
+    let summary = chapter("SUMMARY.md");
+    let links = summary.lines().filter_map(|line| line.split_once("]("));
+    for name in links.map(|(_, link)| link.trim_end_matches(')')) {
+        for block in blocks(&chapter(name)) {
             let known = [
                 "sh",
                 "sh run",

@@ -1,5 +1,5 @@
-//! Includes the chapters of `docs/guide` so that their examples are documentation tests. Examples
-//! that join an external cluster are compiled but not run.
+//! Includes the README and the chapters of `docs/guide` so that their examples are documentation
+//! tests. Examples that join an external cluster are compiled but not run.
 
 macro_rules! chapters {
     ($($name:ident: $file:literal,)*) => {
@@ -11,13 +11,12 @@ macro_rules! chapters {
 }
 
 chapters! {
-    first_program: "first-program.md",
-    transactions: "transactions.md",
-    collections: "collections.md",
-    tasks: "activities.md",
-    effects: "effects.md",
-    teams: "teams.md",
-    failure: "failure.md",
-    deployment: "deployment.md",
-    tuning: "tuning.md",
+    readme: "../../README.md",
+    first_program: "tutorial/first-program.md",
+    transactions: "tutorial/transactions.md",
+    collections: "tutorial/collections.md",
+    tasks: "tutorial/tasks.md",
+    outboxes: "tutorial/outboxes.md",
+    teams: "tutorial/teams.md",
+    deploy: "how-to/deploy.md",
 }

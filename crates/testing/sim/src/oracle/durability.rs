@@ -8,7 +8,7 @@
 //!
 //! In both modes, a commit that was reported as durable is on disk and survives a power failure.
 //!
-//! Source: docs/guide/failure.md, and ARCHITECTURE.md, invariant 4.
+//! Source: docs/guide/concepts/failures.md, and ARCHITECTURE.md, invariant 4.
 
 use std::collections::BTreeMap;
 
