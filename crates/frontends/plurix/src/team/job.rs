@@ -20,7 +20,7 @@ use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::{CheckpointStrategy, Incarnation};
 use zerocopy::FromZeros;
 
-use super::lifecycle::take_root;
+use super::record::lifecycle::take_root;
 use super::{CheckpointPolicy, Consistency};
 use crate::collections::HeapVec;
 use crate::error::{OrCorrupt as _, Result};

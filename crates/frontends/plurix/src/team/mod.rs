@@ -52,39 +52,19 @@
 //! one of them writes it, and no lock orders the accesses, the value read is unspecified. Races
 //! between workers of the same station are detected.
 
-mod atomic_section;
-mod checkpoint;
-mod checkpoint_client;
-mod datagram_transport;
-mod discard;
 mod engine;
-mod fingerprint;
-mod host_memory;
 #[doc(hidden)]
 pub mod job;
-mod join;
 mod launch;
-mod lifecycle;
 mod membership;
-mod mesh;
-mod message_logging;
-mod monitor;
-mod poller;
 mod record;
+mod recovery;
 mod region;
-mod region_counts;
-mod reporter;
 mod run;
 mod statistics;
 mod threads;
-mod trace;
 mod transactional;
-mod type_erasure;
-mod wait_time;
-mod watchdog;
 mod worker;
-mod worker_sessions;
-mod worker_threads;
 
 use std::time::Duration;
 
@@ -99,20 +79,20 @@ use crate::error::{ErrorKind, Result};
 use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
-pub use checkpoint::CheckpointPolicy;
 pub use engine::Counts;
 pub use launch::{Finished, launch};
-pub use lifecycle::remove;
 use record::REGIONS_MAX;
+pub use record::lifecycle::remove;
+pub use recovery::checkpoint::CheckpointPolicy;
 use region::RegionRecord;
 pub use region::{Region, RegionOptions};
-pub use region_counts::RegionCounts;
 pub use run::{Report, run};
+pub use statistics::region_counts::RegionCounts;
 pub use statistics::{
     RegionStatistics, StationSample, StationStatistics, TeamStatistics, names, statistics,
 };
 pub use threads::run_on_threads;
-pub use trace::{Event, TraceSink, run_traced};
+pub use threads::trace::{Event, TraceSink, run_traced};
 pub use worker::{LockGuard, Worker};
 
 /// An SPMD program. All state that outlives a phase must be in the heap.
@@ -161,7 +141,7 @@ pub struct Setup<'a, 's> {
     /// Bit `n` is set if region `n` was adopted.
     adopted: u64,
     /// The heap block that holds the program's data, once it is allocated.
-    data: Option<lifecycle::Block>,
+    data: Option<record::lifecycle::Block>,
 }
 
 impl<'a, 's> Setup<'a, 's> {
@@ -393,7 +373,7 @@ impl TeamOptions {
     /// which is usually the program itself.
     #[must_use]
     pub fn fingerprint_of(mut self, input: &impl std::fmt::Debug) -> Self {
-        self.fingerprint = Some(fingerprint::of_value(input));
+        self.fingerprint = Some(record::fingerprint::of_value(input));
         self
     }
 

@@ -4,7 +4,7 @@ use plurix_wire::message::peer::{SequentialMessage, ToPeer, WeakMessage};
 
 use super::Core;
 use crate::plain;
-use crate::team::region_counts::RegionCounts;
+use crate::team::statistics::region_counts::RegionCounts;
 
 /// The protocol counters of one station in a team.
 #[plain]

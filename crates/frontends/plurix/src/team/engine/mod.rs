@@ -13,6 +13,9 @@
 //! driver lock arms it again.
 
 mod counts;
+pub(super) mod datagram_transport;
+mod monitor;
+mod poller;
 mod suspension;
 
 use std::sync::{Arc, OnceLock};
@@ -27,15 +30,15 @@ use plurix_wire::message::team_checkpoint::{CheckpointBarrier, TeamCheckpointSta
 use plurix_wire::{CommitNumber, PageNumber, Rank};
 use rustix::event::PollFlags;
 
+use super::membership::mesh::Links;
+use super::recovery::checkpoint::Checkpoints;
+use super::statistics::region_counts::RegionTable;
+use super::statistics::wait_time::ns;
 use crate::team::TeamError;
-use crate::team::checkpoint::Checkpoints;
-use crate::team::datagram_transport::DatagramTransport;
-use crate::team::mesh::Links;
-use crate::team::monitor::{Monitor, StateMachine};
-use crate::team::poller::EpollPoller;
-use crate::team::region_counts::RegionTable;
-use crate::team::wait_time::ns;
 pub use counts::Counts;
+use datagram_transport::DatagramTransport;
+use monitor::{Monitor, StateMachine};
+use poller::EpollPoller;
 pub(super) use suspension::ParkedWorkers;
 
 /// Maximum time for which a worker sleeps without spinning after it was preempted. The limit is low

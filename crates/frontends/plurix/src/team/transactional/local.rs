@@ -7,10 +7,10 @@ use plurix_wire::{Incarnation, Rank};
 
 use super::progress::ProgressTable;
 use super::side_session::Missing;
+use super::worker_sessions::WorkerSessions;
 use crate::error::Result;
 use crate::station::Station;
-use crate::team::region_counts::RegionTable;
-use crate::team::worker_sessions::WorkerSessions;
+use crate::team::statistics::region_counts::RegionTable;
 use crate::team::{TeamError, TeamOptions};
 
 /// The sessions, progress table and team layout that a station's workers share.

@@ -18,12 +18,14 @@
 //! - [`local`]: state shared by the workers of one station.
 //! - [`takeover`]: takes over the ranks of failed stations in a shrinking team.
 
+pub(super) mod atomic_section;
 mod large_phase;
 mod local;
 mod phase;
 mod progress;
 mod side_session;
 mod takeover;
+pub(super) mod worker_sessions;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -32,14 +34,14 @@ use std::time::Instant;
 
 use tracing::info;
 
-use super::lifecycle::take_root;
+use super::record::lifecycle::take_root;
 use super::region::RegionRecord;
-use super::reporter::{Reporter, Totals};
+use super::run::type_erasure::{ErasedProgram, OutputHandle};
+use super::run::worker_threads::{self, WorkerResult};
 use super::run::{Finish, data_name, set_up};
-use super::type_erasure::{ErasedProgram, OutputHandle};
-use super::wait_time::{WaitClock, WaitTimes};
+use super::statistics::reporter::{Reporter, Totals};
+use super::statistics::wait_time::{WaitClock, WaitTimes};
 use super::worker::Memory;
-use super::worker_threads::{self, WorkerResult};
 use super::{Phase, Report, TeamError, TeamOptions, Worker, record};
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::station::Station;

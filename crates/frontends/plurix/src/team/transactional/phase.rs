@@ -8,7 +8,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 use super::side_session::SideSession;
 use crate::error::Result;
 use crate::team::TeamError;
-use crate::team::wait_time::WaitClock;
+use crate::team::statistics::wait_time::WaitClock;
 use crate::transaction::Slices;
 
 /// The transaction of a running phase, or of an atomic section. An atomic section has no side

@@ -10,10 +10,10 @@ use std::time::Duration;
 use tracing::info;
 
 use super::run_rank;
+use super::worker_sessions::JoinConfig;
 use crate::error::{ErrorKind, Result};
 use crate::station::Station;
-use crate::team::type_erasure::{ErasedProgram, OutputHandle};
-use crate::team::worker_sessions::JoinConfig;
+use crate::team::run::type_erasure::{ErasedProgram, OutputHandle};
 use crate::team::{Report, TeamError, TeamOptions, record};
 
 /// Interval between two checks for failed stations.

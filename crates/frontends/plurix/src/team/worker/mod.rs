@@ -14,9 +14,9 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::TeamError;
 use super::region::Region;
-use super::trace::Event;
+use super::statistics::wait_time::WaitClock;
+use super::threads::trace::Event;
 use super::transactional::PhaseTransaction;
-use super::wait_time::WaitClock;
 use crate::error::{Error, ErrorKind, Result};
 use crate::plain::Plain;
 use crate::transaction::Slices;

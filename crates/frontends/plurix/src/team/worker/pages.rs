@@ -9,13 +9,13 @@ use plurix_wire::message::PageRange;
 use plurix_wire::{Rank, SyncId};
 
 use super::super::TeamError;
-use super::super::atomic_section::{AtomicSection, SectionKind, SectionRunner};
 use super::super::engine::{Core, Engine, at_barrier};
-use super::super::message_logging::Recorder;
-use super::super::wait_time::WaitClock;
 use super::{Memory, Worker};
 use crate::error::Result;
 use crate::plain::Plain;
+use crate::team::recovery::message_logging::Recorder;
+use crate::team::statistics::wait_time::WaitClock;
+use crate::team::transactional::atomic_section::{AtomicSection, SectionKind, SectionRunner};
 use crate::transaction::Slices;
 
 /// A worker's handle to its station's engine and memory view.

@@ -9,9 +9,9 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use plurix_memory::ViewHandle;
 
 use super::super::TeamError;
-use super::super::trace::{Event, TraceSink, discard_cpu_time};
-use super::super::wait_time::WaitClock;
 use crate::error::Result;
+use crate::team::statistics::wait_time::WaitClock;
+use crate::team::threads::trace::{Event, TraceSink, discard_cpu_time};
 
 /// Spin iterations at a barrier before the worker sleeps, about 20 µs.
 const BARRIER_SPINS: u32 = 10_000;

@@ -1,5 +1,9 @@
 //! A team's record in the heap: its stations, their addresses, and its regions.
 
+mod discard;
+pub(super) mod fingerprint;
+pub(super) mod lifecycle;
+
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use std::ops::Range;
 
@@ -8,7 +12,7 @@ use plurix_wire::{Incarnation, TeamId};
 use zerocopy::FromZeros;
 
 use super::region::RegionRecord;
-use super::{TeamError, TeamOptions, lifecycle};
+use super::{TeamError, TeamOptions};
 use crate::error::{OrCorrupt as _, Result};
 use crate::ptr::Ptr;
 use crate::station::Station;

@@ -20,14 +20,14 @@ use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, timerfd_create, timerfd_settime,
 };
 
-use super::mesh::Links;
 use super::monitor::Poller;
+use crate::team::membership::mesh::Links;
 
 /// The epoll flags of an armed poller.
 const ARMED: EventFlags = EventFlags::IN.union(EventFlags::ONESHOT);
 
 /// Waits for events on all peer connections of a station.
-pub(super) struct EpollPoller {
+pub(crate) struct EpollPoller {
     /// The inner epoll instance, which watches the connections. Event data is the rank.
     sockets: OwnedFd,
     /// The outer epoll instance, which watches `waker`, `timer` and, while armed, `sockets`.
@@ -39,7 +39,7 @@ pub(super) struct EpollPoller {
 
 impl EpollPoller {
     /// Creates an armed poller for `links`.
-    pub(super) fn new(links: &Links) -> std::io::Result<Self> {
+    pub(crate) fn new(links: &Links) -> std::io::Result<Self> {
         let sockets = epoll::create(CreateFlags::CLOEXEC)?;
         let outer = epoll::create(CreateFlags::CLOEXEC)?;
         let waker = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
@@ -58,7 +58,7 @@ impl EpollPoller {
     }
 
     /// Adds `links` to the poller. They stay registered until they are closed.
-    pub(super) fn register(&self, links: &Links) -> std::io::Result<()> {
+    pub(crate) fn register(&self, links: &Links) -> std::io::Result<()> {
         for (rank, link) in links.iter().enumerate() {
             if let Some(link) = link {
                 let data = EventData::new_u64(rank as u64);
@@ -70,7 +70,7 @@ impl EpollPoller {
 
     /// Wakes the service thread after `delay`, even if the poller is disarmed. `None` cancels the
     /// timer.
-    pub(super) fn set_timer(&self, delay: Option<Duration>) {
+    pub(crate) fn set_timer(&self, delay: Option<Duration>) {
         let never = Timespec::default();
         let value = match delay {
             // A zero value would cancel the timer.
@@ -89,7 +89,7 @@ impl EpollPoller {
     }
 
     /// Sets whether the poller also wakes when the connection to `rank` becomes writable.
-    pub(super) fn set_write_interest(&self, rank: Rank, link: &Connection, enabled: bool) {
+    pub(crate) fn set_write_interest(&self, rank: Rank, link: &Connection, enabled: bool) {
         let mut flags = EventFlags::IN;
         flags.set(EventFlags::OUT, enabled);
         let data = EventData::new_u64(u64::from(rank.0));

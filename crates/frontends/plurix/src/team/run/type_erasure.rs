@@ -8,13 +8,13 @@
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError, RwLock};
 
-use super::lifecycle::Block;
-use super::{Phase, Program, Report, Setup, Worker};
 use crate::error::{OrCorrupt as _, Result};
+use crate::team::record::lifecycle::Block;
+use crate::team::{Phase, Program, Report, Setup, Worker};
 use crate::transaction::Transaction;
 
 /// The object-safe interface of a [`Program`].
-pub(super) trait ErasedProgram: Sync {
+pub(crate) trait ErasedProgram: Sync {
     /// Runs the program's setup. If there is a heap, stores the resulting data under the root
     /// `name`.
     fn set_up(&self, setup: &mut Setup<'_, '_>, name: &str) -> Result<()>;
@@ -28,19 +28,19 @@ pub(super) trait ErasedProgram: Sync {
 
 /// Refers to a worker's output, which is stored in [`TypedProgram`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct OutputHandle {
+pub(crate) struct OutputHandle {
     worker: usize,
 }
 
 /// A program together with its typed data and outputs.
-pub(super) struct TypedProgram<'p, P: Program> {
+pub(crate) struct TypedProgram<'p, P: Program> {
     program: &'p P,
     data: RwLock<Option<P::Data>>,
     outputs: Mutex<BTreeMap<usize, P::Output>>,
 }
 
 impl<'p, P: Program> TypedProgram<'p, P> {
-    pub(super) fn new(program: &'p P) -> Self {
+    pub(crate) fn new(program: &'p P) -> Self {
         Self {
             program,
             data: RwLock::new(None),
@@ -53,14 +53,14 @@ impl<'p, P: Program> TypedProgram<'p, P> {
     }
 
     /// Removes and returns the outputs that `handles` refer to.
-    pub(super) fn take(&self, handles: &[OutputHandle]) -> Vec<P::Output> {
+    pub(crate) fn take(&self, handles: &[OutputHandle]) -> Vec<P::Output> {
         let mut outputs = self.outputs.lock().unwrap_or_else(PoisonError::into_inner);
         let take = |handle: &OutputHandle| outputs.remove(&handle.worker);
         handles.iter().filter_map(take).collect()
     }
 
     /// Calls `inspect` with a version of `report` that contains the typed outputs.
-    pub(super) fn with_typed_report<T>(
+    pub(crate) fn with_typed_report<T>(
         &self,
         report: &Report<OutputHandle>,
         inspect: impl FnOnce(&Report<P::Output>) -> T,

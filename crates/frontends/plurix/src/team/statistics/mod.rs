@@ -1,9 +1,13 @@
 //! Live statistics of a team, stored in the heap for monitoring. Each station writes its own
 //! cache-line-aligned slot, so that updates never conflict.
 
+pub(super) mod region_counts;
+pub(super) mod reporter;
+pub(super) mod wait_time;
+
 use std::time::Duration;
 
-use super::lifecycle::free_root;
+use super::record::lifecycle::free_root;
 use super::record::{self, PREFIX};
 use super::region::RegionRecord;
 use super::{Consistency, Counts, RegionCounts};

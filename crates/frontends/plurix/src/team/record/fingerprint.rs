@@ -8,24 +8,24 @@ use std::sync::OnceLock;
 
 use plurix_net::LeaderLocator;
 
-use super::TeamOptions;
 use crate::error::{ErrorKind, Result};
 use crate::plain::{FNV_OFFSET, fnv};
 use crate::station::Station;
+use crate::team::TeamOptions;
 
 /// Identifies the program and input with which a station joins a team.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Fingerprint {
+pub(crate) struct Fingerprint {
     /// Covers the team's options. It must be the same on all stations.
-    pub(super) team: u64,
+    pub(crate) team: u64,
     /// Covers the executable and its arguments, unless [`TeamOptions::fingerprint`] is set. The
     /// first stations may differ in it, but a station that resumes the run must match one of them.
-    pub(super) process: u64,
+    pub(crate) process: u64,
 }
 
 impl Fingerprint {
     /// The fingerprint of `station` running a program of type `P`.
-    pub(super) fn of<P>(station: &Station, team: &TeamOptions) -> Result<Self> {
+    pub(crate) fn of<P>(station: &Station, team: &TeamOptions) -> Result<Self> {
         let model = team.consistency.map(|model| model as u8);
         let process = match team.fingerprint {
             Some(_) => 0,
@@ -45,7 +45,7 @@ impl Fingerprint {
 }
 
 /// Hashes the `Debug` output of `value`. Unlike `Hash`, that covers floating-point numbers.
-pub(super) fn of_value(value: &dyn Debug) -> u64 {
+pub(crate) fn of_value(value: &dyn Debug) -> u64 {
     struct Hasher(u64);
 
     impl fmt::Write for Hasher {

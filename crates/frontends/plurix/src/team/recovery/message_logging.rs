@@ -9,9 +9,9 @@ use std::sync::{Mutex, PoisonError};
 use plurix_protocol::team::message_log::{Event, EventResult, MessageLog, ReplayAction};
 use plurix_wire::message::peer::DeterminantLog;
 
-use super::TeamError;
-use super::engine::{Core, Engine, ParkedWorkers};
 use crate::error::Result;
+use crate::team::TeamError;
+use crate::team::engine::{Core, Engine, ParkedWorkers};
 
 /// Maximum total size of the determinants that all stations exchange, which must fit in one
 /// message.
@@ -22,7 +22,7 @@ const DETERMINANT_BYTES_MAX: u64 = 16 << 20;
 ///
 /// # Errors
 /// [`TeamError::ReplayIncomplete`] if the logs are insufficient for the suspended workers to resume.
-pub(super) fn exchange_determinants(
+pub(crate) fn exchange_determinants(
     engine: &Engine,
     checkpoint_phase: u64,
     stations: u16,
@@ -54,7 +54,7 @@ pub(super) fn exchange_determinants(
 }
 
 /// Replays the logs of the suspended workers until they can resume.
-pub(super) fn replay(engine: &Engine, local_workers: &Range<usize>) {
+pub(crate) fn replay(engine: &Engine, local_workers: &Range<usize>) {
     let mut advance = |core: &mut Core| {
         let mut progressed = false;
         for worker in local_workers.clone() {
@@ -91,7 +91,7 @@ fn replay_next(
 }
 
 /// A worker's handle to its station's message log.
-pub(super) struct Recorder<'t> {
+pub(crate) struct Recorder<'t> {
     engine: &'t Engine,
     parked: &'t ParkedWorkers,
     worker: usize,
@@ -102,7 +102,7 @@ pub(super) struct Recorder<'t> {
 }
 
 impl<'t> Recorder<'t> {
-    pub(super) fn new(engine: &'t Engine, parked: &'t ParkedWorkers, worker: usize) -> Self {
+    pub(crate) fn new(engine: &'t Engine, parked: &'t ParkedWorkers, worker: usize) -> Self {
         let has_raced = AtomicBool::new(false);
         Self {
             engine,
@@ -114,7 +114,7 @@ impl<'t> Recorder<'t> {
     }
 
     /// Replays the log of a worker that is starting. Returns the first phase that it must compute.
-    pub(super) fn catch_up(&self) -> Result<u64> {
+    pub(crate) fn catch_up(&self) -> Result<u64> {
         let mut advance = |core: &mut Core| {
             if !core.peer.is_replaying(self.worker) {
                 return Ok(Some(Some(core.peer.phase())));
@@ -129,12 +129,12 @@ impl<'t> Recorder<'t> {
     }
 
     /// Records that the worker has mutably borrowed this byte range.
-    pub(super) fn record_borrow(&self, range: Range<u64>) {
+    pub(crate) fn record_borrow(&self, range: Range<u64>) {
         self.parked.borrows(self.worker).add(range);
     }
 
     /// Performs and logs a synchronization operation, and waits for its result.
-    pub(super) fn perform(&self, event: Event) -> Result<EventResult> {
+    pub(crate) fn perform(&self, event: Event) -> Result<EventResult> {
         if matches!(event, Event::Barrier { ends_phase, .. } if ends_phase) {
             self.has_raced.store(false, Ordering::Relaxed);
         }
@@ -161,7 +161,7 @@ impl<'t> Recorder<'t> {
     }
 
     /// Records that the worker is about to make a racy access, which cannot be replayed.
-    pub(super) fn record_race(&self) -> Result<()> {
+    pub(crate) fn record_race(&self) -> Result<()> {
         match self.has_raced.swap(true, Ordering::Relaxed) {
             true => Ok(()),
             false => self.perform(Event::Race).map(drop),
@@ -169,7 +169,7 @@ impl<'t> Recorder<'t> {
     }
 
     /// Returns whether the log is nearly full, and so needs a checkpoint soon.
-    pub(super) fn is_nearly_full(&self) -> bool {
+    pub(crate) fn is_nearly_full(&self) -> bool {
         self.engine.with(|core| {
             core.peer
                 .message_log()

@@ -14,12 +14,12 @@ use plurix_wire::Rank;
 use plurix_wire::message::introspection::TeamHealth;
 use tracing::warn;
 
-use super::TeamError;
-use super::engine::Engine;
-use super::record::{self, Epoch};
-use super::wait_time::ns;
 use crate::session::SessionWatch;
 use crate::station::Station;
+use crate::team::TeamError;
+use crate::team::engine::Engine;
+use crate::team::record::{self, Epoch};
+use crate::team::statistics::wait_time::ns;
 
 /// Interval between two checks of the membership. It adds to the recovery time.
 const PERIOD: Duration = Duration::from_millis(20);
@@ -34,7 +34,7 @@ const OVERDUE_GRACE: Duration = Duration::from_secs(5);
 type ProbeResult = (Rank, bool);
 
 /// Publishes the warnings of one team, and withdraws them when it is dropped.
-pub(super) struct Warnings {
+pub(crate) struct Warnings {
     session: SessionWatch,
     team: String,
     /// Since when the team has been incomplete, as far as this station has checked.
@@ -43,7 +43,7 @@ pub(super) struct Warnings {
 }
 
 impl Warnings {
-    pub(super) fn new(session: SessionWatch, team: &str) -> Self {
+    pub(crate) fn new(session: SessionWatch, team: &str) -> Self {
         Self {
             session,
             team: team.to_owned(),
@@ -53,7 +53,7 @@ impl Warnings {
     }
 
     /// Warns if ranks of the team have been vacant for several seconds.
-    pub(super) fn check_vacancies(
+    pub(crate) fn check_vacancies(
         &mut self,
         station: &mut Station,
         size: u16,
@@ -68,7 +68,7 @@ impl Warnings {
     }
 
     /// Replaces the warning. `overdue` is the age of the last checkpoint if the next one is overdue.
-    pub(super) fn set(&mut self, warning: Option<String>, overdue: Option<Duration>) {
+    pub(crate) fn set(&mut self, warning: Option<String>, overdue: Option<Duration>) {
         let health = TeamHealth {
             warning: warning.map(|text| format!("team {}: {text}", self.team)),
             checkpoint_overdue_ms: overdue.map_or(0, |age| age.as_millis() as u64),
@@ -93,7 +93,7 @@ impl Drop for Warnings {
 }
 
 /// Failure detection for one membership epoch of a team.
-pub(super) struct Watchdog {
+pub(crate) struct Watchdog {
     detector: FailureDetector,
     warnings: Warnings,
     rank: Rank,
@@ -105,7 +105,7 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    pub(super) fn new(session: SessionWatch, team: &str, epoch: &Epoch) -> Self {
+    pub(crate) fn new(session: SessionWatch, team: &str, epoch: &Epoch) -> Self {
         let mut hosts: Vec<&str> = epoch.addresses.iter().map(Address::host).collect();
         hosts.sort_unstable();
         hosts.dedup();
@@ -131,7 +131,7 @@ impl Watchdog {
     ///
     /// # Errors
     /// [`TeamError::Excluded`] or [`TeamError::Fenced`] if this station must leave the team.
-    pub(super) fn check_connecting(&mut self, connected: &[Rank]) -> Result<(), TeamError> {
+    pub(crate) fn check_connecting(&mut self, connected: &[Rank]) -> Result<(), TeamError> {
         let now = self.now();
         connected
             .iter()
@@ -148,7 +148,7 @@ impl Watchdog {
     }
 
     /// Watches the team of `engine` until it fails, or until the sender of `stop` is dropped.
-    pub(super) fn run(mut self, engine: &Engine, stop: &Receiver<()>) {
+    pub(crate) fn run(mut self, engine: &Engine, stop: &Receiver<()>) {
         let mut received = vec![0; self.addresses.len()];
         let mut checkpoints = CheckpointClock::default();
         let mut engine_due = Instant::now();

@@ -8,6 +8,11 @@
 //!                                └─► new epoch ──► init_regions ──► log replay ──┘
 //! ```
 
+mod host_memory;
+pub(super) mod join;
+pub(super) mod mesh;
+pub(super) mod watchdog;
+
 use std::ops::Range;
 use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Weak};
@@ -18,19 +23,20 @@ use plurix_wire::Incarnation;
 use plurix_wire::message::team_checkpoint::{TeamCheckpoint, TeamCheckpointError};
 use tracing::{info, warn};
 
-use super::atomic_section::{self, TransactionalRegions};
-use super::checkpoint_client::{self, CheckpointConnector};
 use super::engine::{Core, Engine, ParkedWorkers};
-use super::join::{self, Endpoint};
 use super::record::{self, Epoch};
+use super::recovery::checkpoint_client::{self, CheckpointConnector};
+use super::recovery::message_logging;
 use super::region::RegionRecord;
+use super::run::type_erasure::ErasedProgram;
+use super::run::worker_threads::Supervisor;
 use super::run::{data_name, set_up};
-use super::type_erasure::ErasedProgram;
-use super::watchdog::Watchdog;
-use super::worker_threads::Supervisor;
-use super::{TeamError, TeamOptions, host_memory, message_logging};
+use super::transactional::atomic_section::{self, TransactionalRegions};
+use super::{TeamError, TeamOptions};
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::station::Station;
+use join::Endpoint;
+use watchdog::Watchdog;
 
 /// The state and background threads of one station in a team.
 pub(super) struct Membership<'t> {

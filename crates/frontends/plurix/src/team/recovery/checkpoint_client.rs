@@ -29,11 +29,11 @@ use plurix_wire::message::{IncarnationTag, ToLeader, ToStation};
 use plurix_wire::{ClusterId, Generation, Incarnation};
 use rustix::event::{EventfdFlags, PollFd, PollFlags, Timespec, eventfd, poll};
 
-use super::TeamError;
-use super::engine::Engine;
-use super::wait_time::ns;
 use crate::admin::wait_until;
 use crate::session::{HANDSHAKE_TIMEOUT, SessionWatch};
+use crate::team::TeamError;
+use crate::team::engine::Engine;
+use crate::team::statistics::wait_time::ns;
 
 /// Number of pages to collect per batch. A batch holds the driver lock for about 20 µs, which may
 /// delay a worker.
@@ -49,7 +49,7 @@ const CHECK_PERIOD: Duration = Duration::from_millis(50);
 
 /// The queue of jobs from the engine to the checkpoint thread.
 #[derive(Debug, Clone)]
-pub(super) struct Mailbox(Arc<Shared>);
+pub(crate) struct Mailbox(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
@@ -59,7 +59,7 @@ struct Shared {
 }
 
 impl Mailbox {
-    pub(super) fn new() -> std::io::Result<Self> {
+    pub(crate) fn new() -> std::io::Result<Self> {
         Ok(Self(Arc::new(Shared {
             jobs: Mutex::default(),
             waker: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?,
@@ -67,7 +67,7 @@ impl Mailbox {
         })))
     }
 
-    pub(super) fn post(&self, job: CheckpointRequest) {
+    pub(crate) fn post(&self, job: CheckpointRequest) {
         let mut jobs = self.0.jobs.lock().unwrap_or_else(PoisonError::into_inner);
         jobs.push_back(job);
         drop(jobs);
@@ -75,7 +75,7 @@ impl Mailbox {
     }
 
     /// Closes the mailbox, which stops the checkpoint thread.
-    pub(super) fn close(&self) {
+    pub(crate) fn close(&self) {
         self.0.is_closed.store(true, Ordering::Release);
         self.wake();
     }
@@ -99,19 +99,19 @@ impl Mailbox {
 
 /// Opens the connections over which a station stores and loads checkpoints.
 #[derive(Debug, Clone)]
-pub(super) struct CheckpointConnector {
-    pub(super) route: LeaderLocator,
-    pub(super) cluster: ClusterId,
-    pub(super) credentials: Credentials,
+pub(crate) struct CheckpointConnector {
+    pub(crate) route: LeaderLocator,
+    pub(crate) cluster: ClusterId,
+    pub(crate) credentials: Credentials,
     /// Maximum time for which the page server may be unreachable.
-    pub(super) timeout: Duration,
-    pub(super) session: SessionWatch,
-    pub(super) incarnation: Incarnation,
-    pub(super) generation: Generation,
-    pub(super) settings: CheckpointClientSettings,
+    pub(crate) timeout: Duration,
+    pub(crate) session: SessionWatch,
+    pub(crate) incarnation: Incarnation,
+    pub(crate) generation: Generation,
+    pub(crate) settings: CheckpointClientSettings,
     /// Delay between a checkpoint barrier and the collection of its pages, during which the page
     /// server may snoop them.
-    pub(super) delay: Duration,
+    pub(crate) delay: Duration,
 }
 
 impl CheckpointConnector {
@@ -145,7 +145,7 @@ impl CheckpointConnector {
 
     /// Asks the page server for the number of the new membership epoch and the team's latest
     /// checkpoint.
-    pub(super) fn get_latest(&self) -> Result<(u64, Option<TeamCheckpoint>), TeamError> {
+    pub(crate) fn get_latest(&self) -> Result<(u64, Option<TeamCheckpoint>), TeamError> {
         let start = Instant::now();
         let deadline = start + self.timeout.min(MAX_TIMEOUT);
         loop {
@@ -246,7 +246,7 @@ impl Liveness {
 }
 
 /// The state of the checkpoint thread.
-pub(super) struct CheckpointDriver<'e> {
+pub(crate) struct CheckpointDriver<'e> {
     engine: &'e Engine,
     mailbox: Mailbox,
     connector: &'e CheckpointConnector,
@@ -261,7 +261,7 @@ pub(super) struct CheckpointDriver<'e> {
 }
 
 impl<'e> CheckpointDriver<'e> {
-    pub(super) fn new(
+    pub(crate) fn new(
         engine: &'e Engine,
         mailbox: Mailbox,
         connector: &'e CheckpointConnector,
@@ -279,7 +279,7 @@ impl<'e> CheckpointDriver<'e> {
     }
 
     /// Processes jobs from the engine until the mailbox is closed.
-    pub(super) fn run(mut self) {
+    pub(crate) fn run(mut self) {
         while !self.mailbox.is_closed() {
             for job in self.mailbox.take() {
                 if matches!(job, CheckpointRequest::Upload { .. }) {

@@ -8,15 +8,15 @@ use plurix_wire::Incarnation;
 use tracing::error;
 use zerocopy::FromZeros;
 
-use super::statistics::{self, Slot};
 use super::wait_time::{WaitTimes, ns};
-use super::watchdog::Warnings;
-use super::worker_sessions::SessionCounters;
-use super::worker_threads::Supervisor;
-use super::{Consistency, Counts, RegionCounts, TeamOptions};
 use crate::error::{ErrorKind, Result, is_station_error};
 use crate::ptr::Ptr;
 use crate::station::Station;
+use crate::team::membership::watchdog::Warnings;
+use crate::team::run::worker_threads::Supervisor;
+use crate::team::statistics::{self, Slot};
+use crate::team::transactional::worker_sessions::SessionCounters;
+use crate::team::{Consistency, Counts, RegionCounts, TeamOptions};
 
 /// Exit code of a process whose workers do not stop after a team failure.
 const EXIT_STUCK: i32 = 75;
@@ -26,21 +26,21 @@ const PROGRESS_PERIOD: Duration = Duration::from_millis(100);
 const STATISTICS_PERIOD: Duration = Duration::from_millis(250);
 
 /// A station's cumulative counters for its team.
-pub(super) struct Totals {
-    pub(super) counts: Counts,
+pub(crate) struct Totals {
+    pub(crate) counts: Counts,
     /// Number of committed checkpoints.
-    pub(super) checkpoints: u64,
+    pub(crate) checkpoints: u64,
     /// Pages that this station contributed to checkpoints.
-    pub(super) checkpoint_pages: u64,
+    pub(crate) checkpoint_pages: u64,
     /// Number of checkpoint pages that the page server had already snooped.
-    pub(super) snooped_pages: u64,
+    pub(crate) snooped_pages: u64,
     /// Counters of each region that is known so far.
-    pub(super) regions: Vec<RegionCounts>,
+    pub(crate) regions: Vec<RegionCounts>,
 }
 
 impl Totals {
     /// Adds the counters of the sessions in which this station's workers run atomic sections.
-    pub(super) fn merge(mut self, sessions: &SessionCounters) -> Self {
+    pub(crate) fn merge(mut self, sessions: &SessionCounters) -> Self {
         self.counts = self.counts.merge(&sessions.counts());
         let regions = self.regions.iter_mut().zip(sessions.regions());
         regions.for_each(|(region, extra)| *region = region.merge(&extra));
@@ -49,15 +49,15 @@ impl Totals {
 }
 
 /// Publishes the progress and statistics of a station's workers.
-pub(super) struct Reporter<'t> {
+pub(crate) struct Reporter<'t> {
     /// Reads the counters. Returns `None` after a team failure, when nothing is reported because
     /// the team is about to restart or exit.
-    pub(super) totals: &'t dyn Fn() -> Option<Totals>,
-    pub(super) waits: &'t WaitTimes,
+    pub(crate) totals: &'t dyn Fn() -> Option<Totals>,
+    pub(crate) waits: &'t WaitTimes,
     /// Number of completed phases.
-    pub(super) phases: &'t AtomicU64,
+    pub(crate) phases: &'t AtomicU64,
     /// The phase at which the workers started.
-    pub(super) first_phase: u64,
+    pub(crate) first_phase: u64,
 }
 
 /// The heap locations of the reports, and the values that were last reported.
@@ -77,7 +77,7 @@ struct ReportState {
 
 impl Reporter<'_> {
     /// Reports periodically until `wakeups` is closed, which happens when the last worker exits.
-    pub(super) fn report(
+    pub(crate) fn report(
         &self,
         station: &mut Station,
         team: &TeamOptions,

@@ -11,15 +11,15 @@ use plurix_memory::HostMemory;
 use plurix_protocol::team::Consistency;
 use tracing::debug;
 
-use super::engine::Engine;
-use super::record::Epoch;
-use super::region::RegionRecord;
-use super::{TeamError, TeamOptions};
 use crate::error::Result;
+use crate::team::engine::Engine;
+use crate::team::record::Epoch;
+use crate::team::region::RegionRecord;
+use crate::team::{TeamError, TeamOptions};
 
 /// Maps the same memory into all stations, if that is enabled and they are on one host. This is a
 /// collective operation, and must precede adding the regions.
-pub(super) fn negotiate(
+pub(crate) fn negotiate(
     engine: &Engine,
     epoch: &Epoch,
     team: &TeamOptions,

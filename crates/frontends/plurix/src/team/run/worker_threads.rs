@@ -5,18 +5,18 @@ use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::TeamOptions;
-use super::reporter::Reporter;
 use super::type_erasure::OutputHandle;
-use super::wait_time::WaitClock;
 use crate::error::Result;
 use crate::station::Station;
+use crate::team::TeamOptions;
+use crate::team::statistics::reporter::Reporter;
+use crate::team::statistics::wait_time::WaitClock;
 
 /// A worker's output and its total wait time.
-pub(super) type WorkerResult = (OutputHandle, Duration);
+pub(crate) type WorkerResult = (OutputHandle, Duration);
 
 /// Hooks that run on the station's own thread while its workers run.
-pub(super) trait Supervisor {
+pub(crate) trait Supervisor {
     /// Called before the workers start. A message sent through the waker triggers
     /// [`on_wakeup`](Self::on_wakeup).
     fn on_start(&mut self, _waker: Weak<Sender<()>>) {}
@@ -31,7 +31,7 @@ pub(super) trait Supervisor {
 }
 
 /// Runs `work` in a separate thread for each local worker, and waits for all of them to exit.
-pub(super) fn run(
+pub(crate) fn run(
     (station, rank): (&mut Station, u16),
     team: &TeamOptions,
     local_workers: Range<usize>,

@@ -45,7 +45,7 @@ const LOCK_SPINS: u32 = 100;
 const LOCK_SPINS: u32 = 1;
 
 /// A state machine and its connections, as driven by a [`Monitor`].
-pub(super) trait StateMachine {
+pub(crate) trait StateMachine {
     /// The poller that wakes the service thread on input.
     type Poller: Poller;
     /// Limits how long a waiter spins before it sleeps.
@@ -82,7 +82,7 @@ pub(super) trait StateMachine {
 }
 
 /// The wait mechanism of the service thread.
-pub(super) trait Poller {
+pub(crate) trait Poller {
     /// Lets pending or future input wake the service thread once.
     fn arm(&self);
     /// Prevents input from waking the service thread.
@@ -95,7 +95,7 @@ pub(super) trait Poller {
 }
 
 /// The driver lock around a state machine, and the state that coordinates the threads using it.
-pub(super) struct Monitor<D: StateMachine> {
+pub(crate) struct Monitor<D: StateMachine> {
     shared: Mutex<Shared<D>>,
     /// Signaled when a thread has driven the state machine.
     progressed: Condvar,
@@ -110,7 +110,7 @@ pub(super) struct Monitor<D: StateMachine> {
 }
 
 /// The state that the driver lock protects.
-pub(super) struct Shared<D> {
+pub(crate) struct Shared<D> {
     machine: D,
     /// Number of workers that are sleeping on `progressed`.
     sleepers: usize,
@@ -125,7 +125,7 @@ type Guard<'a, D> = MutexGuard<'a, Shared<D>>;
 
 impl<D: StateMachine> Monitor<D> {
     /// Creates a monitor. `poller` must be armed.
-    pub(super) fn new(machine: D, poller: D::Poller, spin: Duration) -> Self {
+    pub(crate) fn new(machine: D, poller: D::Poller, spin: Duration) -> Self {
         Self {
             shared: Mutex::new(Shared {
                 machine,
@@ -144,7 +144,7 @@ impl<D: StateMachine> Monitor<D> {
 
     /// Waits until `ready` returns a value. The caller drives the state machine, unless another
     /// waiting worker already does.
-    pub(super) fn wait<R>(&self, mut ready: impl FnMut(&mut D) -> Option<R>) -> R {
+    pub(crate) fn wait<R>(&self, mut ready: impl FnMut(&mut D) -> Option<R>) -> R {
         let mut guard = self.take();
         let mut budget = guard.machine.spin_budget();
         let (mut is_driver, mut has_slept) = (false, false);
@@ -190,7 +190,7 @@ impl<D: StateMachine> Monitor<D> {
     }
 
     /// Runs the service thread: sleeps on the poller and handles input, until shutdown.
-    pub(super) fn serve(&self) {
+    pub(crate) fn serve(&self) {
         while !self.is_shut_down.load(Ordering::Acquire) {
             if !self.poller.sleep() {
                 return;
@@ -209,7 +209,7 @@ impl<D: StateMachine> Monitor<D> {
     }
 
     /// Runs `action` with the driver lock held.
-    pub(super) fn with<R>(&self, action: impl FnOnce(&mut D) -> R) -> R {
+    pub(crate) fn with<R>(&self, action: impl FnOnce(&mut D) -> R) -> R {
         let mut guard = self.take();
         let result = action(&mut guard.machine);
         self.release(guard);
@@ -217,7 +217,7 @@ impl<D: StateMachine> Monitor<D> {
     }
 
     /// Runs `fail`, which must leave the state machine failed, and wakes all waiting workers.
-    pub(super) fn fail(&self, fail: impl FnOnce(&mut D)) {
+    pub(crate) fn fail(&self, fail: impl FnOnce(&mut D)) {
         let mut guard = self.take();
         fail(&mut guard.machine);
         debug_assert!(
@@ -227,12 +227,12 @@ impl<D: StateMachine> Monitor<D> {
         self.notify_workers(&guard);
     }
 
-    pub(super) fn poller(&self) -> &D::Poller {
+    pub(crate) fn poller(&self) -> &D::Poller {
         &self.poller
     }
 
     /// Stops the service thread.
-    pub(super) fn shutdown(&self) {
+    pub(crate) fn shutdown(&self) {
         self.is_shut_down.store(true, Ordering::Release);
         self.poller.wake();
     }

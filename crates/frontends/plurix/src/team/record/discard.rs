@@ -58,7 +58,7 @@ impl Station {
     /// Like [`discard`](Self::discard). The page server first forgets the checkpoint of `team`, and
     /// drops any that is still being uploaded. Without a route to the page server there are no
     /// checkpoints, and nothing is discarded.
-    pub(super) fn discard_range(
+    pub(crate) fn discard_range(
         &mut self,
         team: Option<TeamId>,
         range: PageRange,

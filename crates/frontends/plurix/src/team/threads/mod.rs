@@ -1,17 +1,19 @@
 //! Runs a team program on local threads with ordinary memory. This is the baseline for benchmarks,
 //! and an easy way to test a program.
 
+pub(super) mod trace;
+
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use plurix_memory::{Mechanism, View};
 
 use super::region::RegionRecord;
-use super::trace::TraceSink;
-use super::type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
-use super::wait_time::{WaitClock, WaitTimes};
+use super::run::type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
+use super::statistics::wait_time::{WaitClock, WaitTimes};
 use super::worker::{Memory, ThreadBackend, ThreadSync};
 use super::{Consistency, Phase, Program, Setup, TeamError, Worker};
 use crate::error::{ErrorKind, Result};
+use trace::TraceSink;
 
 /// Runs `program` on `workers` threads of this process, without a cluster. Returns the output of
 /// each worker.

@@ -1,6 +1,6 @@
 //! Transactional regions in a team that also has page-based (weak or sequential) regions.
 //!
-//! Workers access these regions only in [atomic sections](super::Worker::atomically). Each section
+//! Workers access these regions only in [atomic sections](crate::team::Worker::atomically). Each section
 //! is a heap transaction that is retried on conflict. A whole phase cannot be retried, because
 //! other workers may have seen its writes to page-based regions.
 //!
@@ -24,16 +24,16 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber, Rank};
 
-use super::lifecycle::free_root;
-use super::record::Epoch;
-use super::region::RegionRecord;
 use super::worker_sessions::WorkerSessions;
-use super::{TeamError, TeamOptions};
 use crate::collections::{HeapMap, PlainKey};
 use crate::error::Result;
 use crate::plain;
 use crate::ptr::Ptr;
 use crate::station::{Station, Statistics};
+use crate::team::record::Epoch;
+use crate::team::record::lifecycle::free_root;
+use crate::team::region::RegionRecord;
+use crate::team::{TeamError, TeamOptions};
 use crate::transaction::{Slices, Transaction};
 
 /// Number of pages that one rollback transaction restores.
@@ -62,16 +62,16 @@ impl PlainKey for ImageKey {}
 
 /// The checkpoint progress of a station, as phase numbers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct CheckpointPhases {
+pub(crate) struct CheckpointPhases {
     /// The phase that follows the last checkpoint barrier.
-    pub(super) barrier: u64,
+    pub(crate) barrier: u64,
     /// The phase that follows the last committed checkpoint.
-    pub(super) committed: u64,
+    pub(crate) committed: u64,
 }
 
 /// A station's access to the transactional regions of its team.
-pub(super) struct TransactionalRegions {
-    pub(super) sessions: Arc<WorkerSessions>,
+pub(crate) struct TransactionalRegions {
+    pub(crate) sessions: Arc<WorkerSessions>,
     record: Ptr<Record>,
     epoch: u64,
     rank: Rank,
@@ -83,7 +83,7 @@ fn root(name: &str) -> String {
 
 /// Restores the transactional regions to their state at the start of `phase`, and fences the
 /// workers of earlier epochs.
-pub(super) fn roll_back(
+pub(crate) fn roll_back(
     station: &mut Station,
     team: &TeamOptions,
     epoch: &Epoch,
@@ -134,7 +134,7 @@ pub(super) fn roll_back(
 }
 
 /// Frees the before-images of a team, if it has any.
-pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
+pub(crate) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     let Some(record) = tx.find_root::<Record>(&root(name))? else {
         return Ok(());
     };
@@ -151,7 +151,7 @@ pub(super) fn remove(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
 
 impl TransactionalRegions {
     /// Opens the regions. [`roll_back`] must have run for this epoch.
-    pub(super) fn new(
+    pub(crate) fn new(
         station: &mut Station,
         team: &TeamOptions,
         epoch: &Epoch,
@@ -226,7 +226,7 @@ fn image_key(page: PageNumber, barrier: u64) -> ImageKey {
 }
 
 /// Runs the atomic sections of one worker.
-pub(super) struct SectionRunner<'t> {
+pub(crate) struct SectionRunner<'t> {
     regions: &'t TransactionalRegions,
     /// Opened on first use.
     session: Mutex<Option<Box<RunnerSession>>>,
@@ -242,14 +242,14 @@ struct RunnerSession {
 }
 
 impl<'t> SectionRunner<'t> {
-    pub(super) fn new(regions: &'t TransactionalRegions) -> Self {
+    pub(crate) fn new(regions: &'t TransactionalRegions) -> Self {
         let session = Mutex::default();
         Self { regions, session }
     }
 
     /// Runs `body` as a transaction. `body` must return the slices that it is given. `context` is
     /// passed through, so that it can be borrowed for the lifetime of the slices.
-    pub(super) fn run<R, P>(
+    pub(crate) fn run<R, P>(
         &self,
         phases: CheckpointPhases,
         context: &P,
@@ -292,15 +292,15 @@ impl<'t> SectionRunner<'t> {
 
 /// A running atomic section. It may either access transactional regions or modify other regions,
 /// but not both: a transaction can be retried, whereas other writes cannot be undone.
-pub(super) struct AtomicSection<'t> {
-    pub(super) slices: Slices<'t>,
+pub(crate) struct AtomicSection<'t> {
+    pub(crate) slices: Slices<'t>,
     kind: AtomicU8,
 }
 
 /// The kind of memory that an atomic section uses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum SectionKind {
+pub(crate) enum SectionKind {
     /// The section accesses transactional regions.
     Heap = 1,
     /// The section modifies page-based regions.
@@ -308,13 +308,13 @@ pub(super) enum SectionKind {
 }
 
 impl<'t> AtomicSection<'t> {
-    pub(super) fn new(slices: Slices<'t>) -> Self {
+    pub(crate) fn new(slices: Slices<'t>) -> Self {
         let kind = AtomicU8::new(0);
         Self { slices, kind }
     }
 
     /// Records that the section uses memory of this kind. Fails if it has used the other kind.
-    pub(super) fn restrict_to(&self, kind: SectionKind) -> Result<()> {
+    pub(crate) fn restrict_to(&self, kind: SectionKind) -> Result<()> {
         let (kind, relaxed) = (kind as u8, Ordering::Relaxed);
         match self.kind.compare_exchange(0, kind, relaxed, relaxed) {
             Err(other) if other != kind => Err(TeamError::MixedAtomicSection.into()),

@@ -13,7 +13,7 @@ const WAITING: u64 = 1 << 63;
 
 /// The wait times of a station's workers.
 #[derive(Debug)]
-pub(super) struct WaitTimes {
+pub(crate) struct WaitTimes {
     origin: Instant,
     cells: Vec<ClockCell>,
 }
@@ -25,14 +25,14 @@ struct ClockCell(AtomicU64);
 
 /// The handle with which one worker records its waits.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct WaitClock<'t> {
+pub(crate) struct WaitClock<'t> {
     origin: Instant,
     cell: &'t AtomicU64,
 }
 
 impl WaitTimes {
     /// Creates the clocks for `workers` workers that start now.
-    pub(super) fn new(workers: usize) -> Self {
+    pub(crate) fn new(workers: usize) -> Self {
         Self {
             origin: Instant::now(),
             cells: (0..workers).map(|_| ClockCell::default()).collect(),
@@ -40,17 +40,17 @@ impl WaitTimes {
     }
 
     /// Returns the number of workers.
-    pub(super) fn count(&self) -> usize {
+    pub(crate) fn count(&self) -> usize {
         self.cells.len()
     }
 
     /// Returns the time since the workers started.
-    pub(super) fn elapsed(&self) -> Duration {
+    pub(crate) fn elapsed(&self) -> Duration {
         self.origin.elapsed()
     }
 
     /// Returns the clock of each worker.
-    pub(super) fn clocks(&self) -> impl Iterator<Item = WaitClock<'_>> {
+    pub(crate) fn clocks(&self) -> impl Iterator<Item = WaitClock<'_>> {
         self.cells.iter().map(|cell| WaitClock {
             origin: self.origin,
             cell: &cell.0,
@@ -58,7 +58,7 @@ impl WaitTimes {
     }
 
     /// Returns each worker's total wait time at `elapsed` after the start.
-    pub(super) fn at(&self, elapsed: Duration) -> impl Iterator<Item = Duration> {
+    pub(crate) fn at(&self, elapsed: Duration) -> impl Iterator<Item = Duration> {
         self.cells.iter().map(move |cell| {
             let value = cell.0.load(Ordering::Relaxed);
             let time = Duration::from_nanos(value & !WAITING);
@@ -74,18 +74,18 @@ impl WaitTimes {
 
 impl WaitClock<'_> {
     /// Marks the start of a wait.
-    pub(super) fn start(&self) {
+    pub(crate) fn start(&self) {
         let computed = self.origin.elapsed().saturating_sub(self.waited());
         self.cell.store(WAITING | ns(computed), Ordering::Relaxed);
     }
 
     /// Marks the end of a wait.
-    pub(super) fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.cell.store(ns(self.waited()), Ordering::Relaxed);
     }
 
     /// Returns the worker's total wait time so far.
-    pub(super) fn waited(&self) -> Duration {
+    pub(crate) fn waited(&self) -> Duration {
         let value = self.cell.load(Ordering::Relaxed);
         let time = Duration::from_nanos(value & !WAITING);
         match value & WAITING {
@@ -96,7 +96,7 @@ impl WaitClock<'_> {
 }
 
 /// Converts `time` to 63-bit nanoseconds, which cover 292 years.
-pub(super) fn ns(time: Duration) -> u64 {
+pub(crate) fn ns(time: Duration) -> u64 {
     u64::try_from(time.as_nanos()).unwrap_or(u64::MAX) & !WAITING
 }
 

@@ -5,9 +5,9 @@ use std::cell::Cell;
 
 use rustix::time::{ClockId, clock_gettime};
 
-use super::threads::run_with_sink;
-use super::{Program, TeamError};
+use super::run_with_sink;
 use crate::error::Result;
+use crate::team::{Program, TeamError};
 
 /// A traced operation of a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -40,12 +40,12 @@ pub enum Event {
 /// A callback that receives each traced event with the index of its worker.
 pub type TraceSink<'t> = &'t (dyn Fn(usize, Event) + Sync);
 
-/// Like [`run_on_threads`](super::run_on_threads), but passes every worker's operations to `sink`.
-/// All regions are in one contiguous block of memory. Returns the size of that block in bytes and
-/// the output of each worker.
+/// Like [`run_on_threads`](crate::team::run_on_threads), but passes every worker's operations to
+/// `sink`. All regions are in one contiguous block of memory. Returns the size of that block in
+/// bytes and the output of each worker.
 ///
 /// # Errors
-/// As [`run_on_threads`](super::run_on_threads).
+/// As [`run_on_threads`](crate::team::run_on_threads).
 pub fn run_traced<P: Program>(
     workers: u16,
     program: &P,
@@ -72,7 +72,7 @@ pub fn run_traced<P: Program>(
 
 /// Discards the CPU time that this thread has spent on synchronization since its last event. With a
 /// thousand threads on a few CPUs, that time exceeds the program's own.
-pub(super) fn discard_cpu_time() {
+pub(crate) fn discard_cpu_time() {
     take_cpu_time();
 }
 

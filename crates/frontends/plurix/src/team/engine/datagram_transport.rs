@@ -18,9 +18,9 @@ use plurix_wire::message::peer::{SnoopMessage, ToPeer};
 use plurix_wire::{ClusterId, Digest, PageNumber, Rank, Snooping, UdpAddress};
 use tracing::warn;
 
-use super::TeamError;
-use super::mesh::Links;
-use super::record::Epoch;
+use crate::team::TeamError;
+use crate::team::membership::mesh::Links;
+use crate::team::record::Epoch;
 
 /// Maximum number of buffered pages whose messages have not arrived yet (16 MiB).
 const BUFFERED_PAGES_MAX: usize = 1 << 12;
@@ -28,7 +28,7 @@ const BUFFERED_PAGES_MAX: usize = 1 << 12;
 const DATAGRAM_TIMEOUT: Duration = Duration::from_micros(300);
 
 /// A station's datagram sockets and per-peer framing state.
-pub(super) struct DatagramTransport {
+pub(crate) struct DatagramTransport {
     own: Recipient,
     sender: PageSender,
     received: ReceiveBuffer,
@@ -40,7 +40,7 @@ pub(super) struct DatagramTransport {
 impl DatagramTransport {
     /// Opens the datagram sockets and announces their address to all peers. Returns `None` if
     /// snooping is off or datagrams are unavailable.
-    pub(super) fn open(
+    pub(crate) fn open(
         snooping: Snooping,
         cluster: ClusterId,
         epoch: &Epoch,
@@ -88,7 +88,7 @@ impl DatagramTransport {
 
     /// Removes the pages from an outgoing message and sends them as datagrams, if the peer accepts
     /// datagrams.
-    pub(super) fn send_pages(
+    pub(crate) fn send_pages(
         &mut self,
         rank: Rank,
         link: &mut Connection,
@@ -113,7 +113,7 @@ impl DatagramTransport {
     }
 
     /// Returns the next message from `rank`, once all of its pages have arrived.
-    pub(super) fn receive(
+    pub(crate) fn receive(
         &mut self,
         rank: Rank,
         link: &mut Connection,

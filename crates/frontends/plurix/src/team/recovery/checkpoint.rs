@@ -9,8 +9,8 @@ use plurix_wire::message::team_checkpoint::{CheckpointBarrier, SyncState};
 use plurix_wire::{CheckpointStrategy, CommitNumber};
 use tracing::debug;
 
-use super::atomic_section::CheckpointPhases;
 use super::checkpoint_client::Mailbox;
+use crate::team::transactional::atomic_section::CheckpointPhases;
 
 /// How often a team takes checkpoints, and whether its workers wait for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +49,7 @@ impl CheckpointPolicy {
 
 /// The engine's checkpoint state.
 #[derive(Debug)]
-pub(super) struct Checkpoints {
+pub(crate) struct Checkpoints {
     policy: Option<CheckpointPolicy>,
     mailbox: Mailbox,
     /// Start of the current interval: the last checkpoint barrier, or the end of the last blocking
@@ -61,20 +61,20 @@ pub(super) struct Checkpoints {
     has_failed: bool,
     chain: CheckpointChain,
     /// Number of committed checkpoints.
-    pub(super) taken: u64,
+    pub(crate) taken: u64,
     /// Pages that this station contributed to committed checkpoints.
-    pub(super) pages: u64,
+    pub(crate) pages: u64,
     /// Number of contributed pages that the page server had already snooped.
-    pub(super) snooped: u64,
+    pub(crate) snooped: u64,
     /// The phases of the last checkpoint barrier and of the last committed checkpoint.
-    pub(super) phases: CheckpointPhases,
+    pub(crate) phases: CheckpointPhases,
     /// Page count and phase of each unfinished checkpoint, by barrier ordinal. Several can be
     /// pending if rank 0 learned of a result before this station did.
     pending: BTreeMap<u32, (u64, u64)>,
 }
 
 impl Checkpoints {
-    pub(super) fn new(policy: Option<CheckpointPolicy>, mailbox: Mailbox) -> Self {
+    pub(crate) fn new(policy: Option<CheckpointPolicy>, mailbox: Mailbox) -> Self {
         Self {
             policy,
             mailbox,
@@ -91,36 +91,36 @@ impl Checkpoints {
     }
 
     /// Takes over the counters of the previous epoch.
-    pub(super) fn inherit_counts(&mut self, previous: &Self) {
+    pub(crate) fn inherit_counts(&mut self, previous: &Self) {
         (self.taken, self.pages, self.snooped) = (previous.taken, previous.pages, previous.snooped);
     }
 
     /// Starts an epoch, with the number that the page server assigned to it.
-    pub(super) fn begin_epoch(&mut self, epoch: u64) {
+    pub(crate) fn begin_epoch(&mut self, epoch: u64) {
         self.chain.begin_epoch(epoch);
     }
 
     /// Resumes at `phase` from the checkpoint that was committed as `start`.
-    pub(super) fn resume_from(&mut self, start: CommitNumber, phase: u64) {
+    pub(crate) fn resume_from(&mut self, start: CommitNumber, phase: u64) {
         let (barrier, committed) = (phase, phase);
         self.phases = CheckpointPhases { barrier, committed };
         self.chain.restore(start);
         self.interval_start = Instant::now();
     }
 
-    pub(super) fn mailbox(&self) -> &Mailbox {
+    pub(crate) fn mailbox(&self) -> &Mailbox {
         &self.mailbox
     }
 
     /// Returns the kind of barrier that this station proposes before `phase`. Only the coordinator
     /// (rank 0) initiates checkpoints, so the other stations do not read the clock.
-    pub(super) fn barrier_kind(&mut self, phase: u64, is_coordinator: bool) -> BarrierKind {
+    pub(crate) fn barrier_kind(&mut self, phase: u64, is_coordinator: bool) -> BarrierKind {
         let wants_checkpoint = is_coordinator && self.is_due();
         self.chain.barrier_kind(phase, wants_checkpoint)
     }
 
     /// Returns whether a checkpoint is due and none is in progress.
-    pub(super) fn is_due(&self) -> bool {
+    pub(crate) fn is_due(&self) -> bool {
         let is_due = |policy: CheckpointPolicy| {
             self.is_urgent || self.interval_start.elapsed() >= policy.interval
         };
@@ -129,17 +129,17 @@ impl Checkpoints {
 
     /// Requests a checkpoint before the interval expires, unless one is in progress. Used when a
     /// message log is nearly full.
-    pub(super) fn request_early(&mut self) {
+    pub(crate) fn request_early(&mut self) {
         self.is_urgent |= !self.chain.is_in_progress();
     }
 
     /// The checkpoint interval, or `None` if the team takes no checkpoints.
-    pub(super) fn interval(&self) -> Option<Duration> {
+    pub(crate) fn interval(&self) -> Option<Duration> {
         self.policy.map(|policy| policy.interval)
     }
 
     /// Describes why an overdue checkpoint has not completed.
-    pub(super) fn overdue_reason(&self) -> &'static str {
+    pub(crate) fn overdue_reason(&self) -> &'static str {
         if self.has_failed {
             "the last attempt was abandoned; check the page server's disk space and its connections"
         } else if self.chain.is_in_progress() {
@@ -150,17 +150,17 @@ impl Checkpoints {
     }
 
     /// Returns whether a blocking checkpoint is in progress.
-    pub(super) fn blocks_workers(&self) -> bool {
+    pub(crate) fn blocks_workers(&self) -> bool {
         self.chain.is_in_progress() && self.policy.is_some_and(CheckpointPolicy::is_blocking)
     }
 
     /// Requests pages from the checkpoint that the team resumed from.
-    pub(super) fn load(&self, range: PageRange) {
+    pub(crate) fn load(&self, range: PageRange) {
         self.mailbox.post(self.chain.load(range));
     }
 
     /// Starts a checkpoint after its barrier has been released.
-    pub(super) fn begin(
+    pub(crate) fn begin(
         &mut self,
         barrier: CheckpointBarrier,
         pages: u64,
@@ -175,7 +175,7 @@ impl Checkpoints {
     }
 
     /// Records the result of a checkpoint: its commit number, or `None` if it was aborted.
-    pub(super) fn end(
+    pub(crate) fn end(
         &mut self,
         barrier: CheckpointBarrier,
         number: Option<CommitNumber>,

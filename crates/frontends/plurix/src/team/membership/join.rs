@@ -13,16 +13,16 @@ use plurix_net::{Address, Listener, MAX_TIMEOUT};
 use plurix_protocol::team::{CheckpointClientSettings, Peer, Settings};
 use plurix_wire::{Incarnation, Rank, Snooping};
 
-use super::checkpoint::{CheckpointPolicy, Checkpoints};
-use super::checkpoint_client::{CheckpointConnector, Mailbox};
-use super::datagram_transport::DatagramTransport;
-use super::engine::{Engine, EpochResources};
 use super::mesh::MeshBuilder;
-use super::record::{self, Epoch};
 use super::watchdog::{Warnings, Watchdog};
-use super::{TeamError, TeamOptions};
 use crate::error::{ErrorKind, Result};
 use crate::station::Station;
+use crate::team::engine::datagram_transport::DatagramTransport;
+use crate::team::engine::{Engine, EpochResources};
+use crate::team::record::{self, Epoch};
+use crate::team::recovery::checkpoint::{CheckpointPolicy, Checkpoints};
+use crate::team::recovery::checkpoint_client::{CheckpointConnector, Mailbox};
+use crate::team::{TeamError, TeamOptions};
 
 /// Interval at which a joining station checks for membership changes.
 const POLL_PERIOD: Duration = Duration::from_millis(20);
@@ -33,18 +33,18 @@ const POLL_PERIOD: Duration = Duration::from_millis(20);
 const SNOOP_DELAY_DIVISOR: u32 = 10;
 
 /// The endpoint on which a station accepts connections from its peers.
-pub(super) struct Endpoint {
+pub(crate) struct Endpoint {
     listener: Listener,
     /// The address that is advertised to the peers.
     address: Address,
     /// The incarnation that joined the team. Later incarnations of this station are fenced.
-    pub(super) incarnation: Incarnation,
+    pub(crate) incarnation: Incarnation,
 }
 
 impl Endpoint {
     /// Opens an endpoint on the interface that reaches the page server, or a Unix socket if the
     /// page server is local.
-    pub(super) fn open(station: &Station, team: &TeamOptions) -> Result<Self> {
+    pub(crate) fn open(station: &Station, team: &TeamOptions) -> Result<Self> {
         let host = match &station.route {
             Some(route) => route.address().local_ip().map_err(TeamError::from)?,
             None => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -138,7 +138,7 @@ fn reserve_view(
 }
 
 /// Waits until the team is complete, connects to all peers, and creates the engine.
-pub(super) fn create_engine(
+pub(crate) fn create_engine(
     station: &mut Station,
     team: &TeamOptions,
     endpoint: &mut Endpoint,
@@ -158,7 +158,7 @@ pub(super) fn create_engine(
 }
 
 /// Waits until the team is complete, and connects to all peers.
-pub(super) fn connect(
+pub(crate) fn connect(
     station: &mut Station,
     team: &TeamOptions,
     endpoint: &mut Endpoint,
@@ -214,7 +214,7 @@ pub(super) fn connect(
 
 /// Returns the connector for the station's checkpoints, or `None` if the page server has no
 /// address.
-pub(super) fn checkpoint_connector(
+pub(crate) fn checkpoint_connector(
     station: &Station,
     epoch: &Epoch,
     team: &TeamOptions,

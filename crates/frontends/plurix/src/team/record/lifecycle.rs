@@ -24,13 +24,13 @@ use tracing::warn;
 use zerocopy::FromZeros;
 
 use super::fingerprint::Fingerprint;
-use super::record;
-use super::run::data_name;
-use super::{TeamError, TeamOptions, atomic_section, statistics, transactional};
 use crate::error::{ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::plain::Plain;
 use crate::ptr::{Pointee, Ptr};
 use crate::station::Station;
+use crate::team::run::data_name;
+use crate::team::transactional::atomic_section;
+use crate::team::{TeamError, TeamOptions, record, statistics, transactional};
 use crate::transaction::Transaction;
 
 /// Interval at which a station that waits for admission checks the team again.
@@ -55,14 +55,14 @@ struct Run {
 
 /// A heap block whose type is unknown to the station that frees it.
 #[plurix::plain]
-pub(super) struct Block {
+pub(crate) struct Block {
     offset: u64,
     bytes: u64,
     align: u64,
 }
 
 impl Block {
-    pub(super) fn of<T: Plain>(ptr: Ptr<T>) -> Self {
+    pub(crate) fn of<T: Plain>(ptr: Ptr<T>) -> Self {
         Self {
             offset: ptr.offset(),
             bytes: size_of::<T>() as u64,
@@ -91,7 +91,7 @@ fn find(tx: &Transaction<'_>, name: &str) -> Result<Option<Ptr<Run>>> {
 }
 
 /// The identifier of the current run of team `name`, if the team exists.
-pub(super) fn id(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamId>> {
+pub(crate) fn id(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamId>> {
     match find(tx, name)? {
         Some(run) => Ok(Some(TeamId(tx.get(run)?.id))),
         None => Ok(record::offset(tx, name)?.map(TeamId)),
@@ -99,7 +99,7 @@ pub(super) fn id(tx: &Transaction<'_>, name: &str) -> Result<Option<TeamId>> {
 }
 
 /// Records what setup has allocated, so that [`remove`] can free it.
-pub(super) fn set_up(
+pub(crate) fn set_up(
     tx: &mut Transaction<'_>,
     name: &str,
     data: Block,
@@ -117,7 +117,7 @@ pub(super) fn set_up(
 ///
 /// Waits for up to [`TeamOptions::join_timeout`] while all ranks are taken: the page server may not
 /// yet have noticed that the predecessor failed, or stations may still be leaving the previous run.
-pub(super) fn enter(
+pub(crate) fn enter(
     station: &mut Station,
     team: &TeamOptions,
     fingerprint: Fingerprint,
@@ -223,7 +223,7 @@ fn count_inside(tx: &Transaction<'_>, name: &str) -> Result<usize> {
 }
 
 /// The incarnations that have left the team, and whose ranks are therefore free.
-pub(super) fn departures<'t>(tx: &'t Transaction<'_>, name: &str) -> Result<&'t [u64]> {
+pub(crate) fn departures<'t>(tx: &'t Transaction<'_>, name: &str) -> Result<&'t [u64]> {
     match find(tx, name)? {
         Some(run) => Ok(&tx.get(run)?.left),
         None => Ok(&[]),
@@ -239,7 +239,7 @@ fn check_empty(tx: &Transaction<'_>, name: &str) -> Result<()> {
 
 /// Removes `station` from the team after it finished with `outcome`. The last station to leave a
 /// finished run removes the run, unless the team is retained.
-pub(super) fn leave<T>(station: &mut Station, team: &TeamOptions, outcome: &Result<T>) {
+pub(crate) fn leave<T>(station: &mut Station, team: &TeamOptions, outcome: &Result<T>) {
     // A station whose session has failed cannot commit. It leaves the team by leaving the cluster.
     if matches!(outcome, Err(error) if is_station_error(error.kind())) {
         return;
@@ -277,9 +277,9 @@ fn try_leave(station: &mut Station, team: &TeamOptions) -> Result<()> {
 /// statistics, checkpoint, and the regions that its setup allocated. Returns whether the team
 /// existed.
 ///
-/// Memory that setup [adopted](super::Setup::adopt), or allocated through
-/// [`Setup::transaction`](super::Setup::transaction), remains the caller's. No checkpoint writes to
-/// it after this function returns, so the caller may free it.
+/// Memory that setup [adopted](crate::team::Setup::adopt), or allocated through
+/// [`Setup::transaction`](crate::team::Setup::transaction), remains the caller's. No checkpoint
+/// writes to it after this function returns, so the caller may free it.
 ///
 /// A finished team removes itself unless [`TeamOptions::retain`] is set.
 ///
@@ -354,7 +354,7 @@ fn discard_checkpoints(station: &mut Station, name: &str, id: TeamId) -> Result<
 }
 
 /// Removes the root `name` and frees its block, if there is such a root.
-pub(super) fn free_root<T: Pointee + ?Sized>(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
+pub(crate) fn free_root<T: Pointee + ?Sized>(tx: &mut Transaction<'_>, name: &str) -> Result<()> {
     if let Some(ptr) = tx.find_root::<T>(name)? {
         tx.free(ptr)?;
         tx.remove_root(name)?;
@@ -363,7 +363,7 @@ pub(super) fn free_root<T: Pointee + ?Sized>(tx: &mut Transaction<'_>, name: &st
 }
 
 /// Like [`free_root`], and returns the value that the block held.
-pub(super) fn take_root<T: Plain>(tx: &mut Transaction<'_>, name: &str) -> Result<Option<T>> {
+pub(crate) fn take_root<T: Plain>(tx: &mut Transaction<'_>, name: &str) -> Result<Option<T>> {
     let ptr = tx.find_root::<T>(name)?;
     let value = ptr.map(|ptr| tx.get(ptr).copied()).transpose()?;
     free_root::<T>(tx, name)?;

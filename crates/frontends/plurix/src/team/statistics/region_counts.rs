@@ -35,7 +35,7 @@ pub struct RegionCounts {
 
 impl RegionCounts {
     /// Returns the field-wise sum.
-    pub(super) fn merge(self, other: &Self) -> Self {
+    pub(crate) fn merge(self, other: &Self) -> Self {
         Self {
             loads: self.loads + other.loads,
             stores: self.stores + other.stores,
@@ -51,7 +51,7 @@ impl RegionCounts {
 
 /// The counters of all regions, in order of allocation.
 #[derive(Debug, Default)]
-pub(super) struct RegionTable(Vec<(PageRange, RegionCounts)>);
+pub(crate) struct RegionTable(Vec<(PageRange, RegionCounts)>);
 
 fn contains(range: PageRange, page: PageNumber) -> bool {
     page.0.wrapping_sub(range.first.0) < range.count
@@ -70,14 +70,14 @@ impl FromIterator<PageRange> for RegionTable {
 
 impl RegionTable {
     /// Adds a region, unless it is already present.
-    pub(super) fn add(&mut self, range: PageRange) {
+    pub(crate) fn add(&mut self, range: PageRange) {
         if self.counts_for(range.first).is_none() {
             self.0.push((range, RegionCounts::default()));
         }
     }
 
     /// Adds the protocol's write notice counts to the totals, before the protocol resets them.
-    pub(super) fn carry_over(&mut self, write_notices: &[(PageRange, u64)]) {
+    pub(crate) fn carry_over(&mut self, write_notices: &[(PageRange, u64)]) {
         for (index, counts) in self.counts(write_notices).into_iter().enumerate() {
             self.0[index].1 = counts;
         }
@@ -90,7 +90,7 @@ impl RegionTable {
         region.map(|(_, counts)| counts)
     }
 
-    pub(super) fn record_fault(&mut self, page: PageNumber, access: Access) {
+    pub(crate) fn record_fault(&mut self, page: PageNumber, access: Access) {
         if let Some(counts) = self.counts_for(page) {
             match access {
                 Access::Write => counts.stores += 1,
@@ -99,14 +99,14 @@ impl RegionTable {
         }
     }
 
-    pub(super) fn record_wait(&mut self, page: PageNumber, ns: u64) {
+    pub(crate) fn record_wait(&mut self, page: PageNumber, ns: u64) {
         if let Some(counts) = self.counts_for(page) {
             counts.waited_ns += ns;
         }
     }
 
     /// Records a transaction's cache miss on `page`, which took `time`.
-    pub(super) fn record_load(&mut self, page: PageNumber, time: Duration) {
+    pub(crate) fn record_load(&mut self, page: PageNumber, time: Duration) {
         self.record_fault(page, Access::Read);
         self.record_wait(page, time.as_nanos() as u64);
         if let Some(counts) = self.counts_for(page) {
@@ -115,7 +115,7 @@ impl RegionTable {
     }
 
     /// Records the write set of a transaction that is about to commit.
-    pub(super) fn record_commit(&mut self, writes: &WriteSet) {
+    pub(crate) fn record_commit(&mut self, writes: &WriteSet) {
         for (range, counts) in &mut self.0 {
             let is_here = |section: &Section<'_>| contains(*range, section.page());
             let bytes = writes
@@ -128,7 +128,7 @@ impl RegionTable {
         }
     }
 
-    pub(super) fn record_send(&mut self, message: &ToPeer) {
+    pub(crate) fn record_send(&mut self, message: &ToPeer) {
         let (page, fetches, diffs, bytes) = match message {
             ToPeer::Weak(WeakMessage::Fetch { range, .. }) => (range.first, 1, 0, 0),
             ToPeer::Sequential(SequentialMessage::Request(request)) => {
@@ -158,7 +158,7 @@ impl RegionTable {
 
     /// Returns the counters of all regions, including the protocol's current `write_notices`
     /// counts.
-    pub(super) fn counts(&self, write_notices: &[(PageRange, u64)]) -> Vec<RegionCounts> {
+    pub(crate) fn counts(&self, write_notices: &[(PageRange, u64)]) -> Vec<RegionCounts> {
         let write_notices =
             |range: &PageRange| write_notices.iter().find(|(region, _)| region == range);
         let regions = self.0.iter().map(|(range, counts)| RegionCounts {

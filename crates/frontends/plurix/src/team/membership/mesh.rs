@@ -11,10 +11,10 @@ use plurix_wire::frame::HANDSHAKE_BYTES_MAX;
 use plurix_wire::message::peer::{PeerHello, PeerHelloAck};
 use plurix_wire::{ClusterId, Rank};
 
-use super::TeamError;
 use crate::admin::wait_until;
 use crate::error::{ErrorKind, Result};
 use crate::session::HANDSHAKE_TIMEOUT;
+use crate::team::TeamError;
 
 /// Maximum time to retry a live peer's local address. If it stays unreachable, the peer is on
 /// another host and reaches the page server through a tunnel.
@@ -24,22 +24,22 @@ const POLL_PERIOD: Duration = Duration::from_millis(1);
 const RETRY_MAX: Duration = Duration::from_millis(100);
 
 /// The connections to the peers, indexed by rank. The station's own entry is `None`.
-pub(super) type Links = Vec<Option<Connection>>;
+pub(crate) type Links = Vec<Option<Connection>>;
 
 /// The parameters that a station needs to connect to its peers.
-pub(super) struct MeshBuilder<'a> {
-    pub(super) listener: &'a Listener,
-    pub(super) cluster: ClusterId,
-    pub(super) credentials: &'a Credentials,
+pub(crate) struct MeshBuilder<'a> {
+    pub(crate) listener: &'a Listener,
+    pub(crate) cluster: ClusterId,
+    pub(crate) credentials: &'a Credentials,
     /// Use the shm transport for peers on the same host.
-    pub(super) shm_transport: bool,
+    pub(crate) shm_transport: bool,
     /// The unique id of the membership epoch.
-    pub(super) team: u64,
-    pub(super) rank: Rank,
+    pub(crate) team: u64,
+    pub(crate) rank: Rank,
     /// The listening address of each station, by rank.
-    pub(super) addresses: &'a [Address],
+    pub(crate) addresses: &'a [Address],
     /// The time by which all peers must be connected.
-    pub(super) deadline: Instant,
+    pub(crate) deadline: Instant,
 }
 
 impl MeshBuilder<'_> {
@@ -47,7 +47,7 @@ impl MeshBuilder<'_> {
     ///
     /// `is_current` is called during every wait, with the ranks that are connected so far. If it
     /// returns `false`, or if a peer belongs to another membership epoch, the result is `None`.
-    pub(super) fn connect_all(
+    pub(crate) fn connect_all(
         &self,
         mut is_current: impl FnMut(&[Rank]) -> Result<bool>,
     ) -> Result<Option<Links>> {

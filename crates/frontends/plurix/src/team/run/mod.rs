@@ -2,6 +2,9 @@
 //! fails, the team re-forms and the workers restart, unless message logging lets them be
 //! [suspended](super::membership).
 
+pub(super) mod type_erasure;
+pub(super) mod worker_threads;
+
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
@@ -15,26 +18,27 @@ use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::{PageNumber, Rank, TeamId};
 use tracing::warn;
 
-use super::atomic_section::SectionRunner;
-use super::checkpoint::CheckpointPolicy;
 use super::engine::{Counts, Engine};
-use super::fingerprint::Fingerprint;
-use super::lifecycle;
+use super::membership::join;
+use super::membership::watchdog::Warnings;
 use super::membership::{Membership, is_recoverable};
-use super::message_logging::Recorder;
-use super::reporter::{Reporter, Totals};
-use super::type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
-use super::wait_time::{WaitClock, WaitTimes, ns};
-use super::watchdog::Warnings;
+use super::record::fingerprint::Fingerprint;
+use super::record::lifecycle;
+use super::recovery::checkpoint::CheckpointPolicy;
+use super::recovery::message_logging::Recorder;
+use super::statistics::reporter::{Reporter, Totals};
+use super::statistics::wait_time::{WaitClock, WaitTimes, ns};
+use super::transactional::atomic_section::SectionRunner;
 use super::worker::{Memory, PageBackend};
-use super::worker_threads::{self, WorkerResult};
 use super::{
-    Phase, Program, Setup, TeamError, TeamOptions, Worker, join, record, statistics, transactional,
+    Phase, Program, Setup, TeamError, TeamOptions, Worker, record, statistics, transactional,
 };
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result};
 use crate::session::Options;
 use crate::station::Station;
 use crate::transaction::Transaction;
+use type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
+use worker_threads::WorkerResult;
 
 /// A team that fails within this time and without a checkpoint has made no progress.
 const QUICK_RESTART: Duration = Duration::from_secs(2);

@@ -1,0 +1,5 @@
+//! Rollback recovery for page-based regions: coordinated checkpoints and message logging.
+
+pub(super) mod checkpoint;
+pub(super) mod checkpoint_client;
+pub(super) mod message_logging;
