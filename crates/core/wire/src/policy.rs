@@ -207,6 +207,9 @@ pub enum Consistency {
     ///
     /// A worker that read data which was modified concurrently repeats the phase. The pages are
     /// ordinary heap pages, so there is no protocol between stations.
+    ///
+    /// In a team that also has other regions, a transactional region is accessible only in atomic
+    /// sections, which run one at a time.
     Transactional,
     /// Total store order as on x86 (Sewell et al., "x86-TSO", CACM 53(7), 2010), but without
     /// fences.

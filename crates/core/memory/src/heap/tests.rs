@@ -369,24 +369,6 @@ fn missing_or_out_of_bounds_range_cannot_be_borrowed() {
 }
 
 #[test]
-fn before_images_match_pages_before_transaction() {
-    let mut heap = heap();
-    heap.write(PageNumber(1), 8, &[1; 8]);
-    heap.write(PageNumber(2), 4000, &[2; 8]);
-    assert_eq!(heap.written_pages(), []);
-    // Write across a page boundary, and to one separate cache line.
-    *heap.open::<[u8; 200]>(2 * PAGE_BYTES as u64 - 100).unwrap() = [7; 200];
-    heap.overwrite(PAGE_BYTES as u64 + 8, &[9; 8]).unwrap();
-    let pages = [PageNumber(1), PageNumber(2)];
-    assert_eq!(heap.written_pages(), pages);
-    let before_images = heap.before_images(&pages);
-    heap.rollback();
-    let before = pages.map(|page| *heap.page_bytes(page).unwrap());
-    assert_eq!(before_images, before);
-    assert_eq!((before[0][8], before[1][4000]), (1, 2));
-}
-
-#[test]
 fn take_writes_undoes_writes_and_keeps_read_set() {
     let mut heap = heap();
     heap.write(PageNumber(0), 0, &[1; 64]);

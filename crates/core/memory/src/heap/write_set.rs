@@ -19,7 +19,7 @@ use std::slice;
 
 use plurix_wire::message::PageCacheLines;
 use plurix_wire::mutant::{self, Mutant};
-use plurix_wire::{CACHE_LINE_BYTES, CacheLineMask, PAGE_BYTES, PageBytes, PageNumber, WriteSet};
+use plurix_wire::{CACHE_LINE_BYTES, CacheLineMask, PAGE_BYTES, PageNumber, WriteSet};
 
 use super::HeapMemory;
 use super::page_table::PageTable;
@@ -116,41 +116,6 @@ impl HeapMemory {
         }
         pending.into_iter().for_each(&mut push);
         builder.finish()
-    }
-
-    /// Returns the pages in which the transaction opened or overwrote cache lines, ascending.
-    pub fn written_pages(&mut self) -> Vec<PageNumber> {
-        let extents = self.undo.sorted().flat_map(|extent| extent.split_by_page());
-        let mut pages: Vec<_> = extents
-            .map(|extent| PageNumber::containing(extent.range().start as u64))
-            .collect();
-        pages.dedup();
-        pages
-    }
-
-    /// Returns the contents that `pages` had before the transaction. `pages` must be a sorted
-    /// subset of the [written pages](Self::written_pages).
-    ///
-    /// # Panics
-    /// If any of the pages is absent.
-    #[must_use]
-    pub fn before_images(&self, pages: &[PageNumber]) -> Vec<PageBytes> {
-        let current = pages.iter().map(|page| self.page_bytes(*page));
-        let mut before_images: Vec<PageBytes> = current
-            .map(|bytes| *bytes.expect("written pages are present"))
-            .collect();
-        for extent in self
-            .undo
-            .extents()
-            .flat_map(|extent| extent.split_by_page())
-        {
-            let start = extent.range().start;
-            if let Ok(at) = pages.binary_search(&PageNumber::containing(start as u64)) {
-                let bytes = extent.lines.as_flattened();
-                before_images[at][start % PAGE_BYTES..][..bytes.len()].copy_from_slice(bytes);
-            }
-        }
-        before_images
     }
 
     /// Undoes the transaction's writes and returns them exactly, without filling gaps. The

@@ -46,6 +46,13 @@ pub enum TeamError {
          plurix::team::remove (TeamOptions::fingerprint defines what is compared)"
     )]
     FingerprintMismatch(String),
+    /// The named team has an unfinished run whose transactional regions are not in its checkpoints.
+    #[error(
+        "team '{0}' has an unfinished run with transactional regions that an earlier version of \
+         Plurix started; finish it with that version, or start over with another heap or team \
+         name, or after plurix::team::remove"
+    )]
+    IncompatibleRun(String),
     /// The processes of a job passed different programs to [`launch`](crate::team::launch()).
     #[error(
         "the processes of this job passed different values to launch; the Debug output of the \
@@ -139,12 +146,9 @@ pub enum TeamError {
          that also has other regions, because its phases cannot be restarted"
     )]
     OutsideAtomicSection,
-    /// An atomic section accessed a transactional region and also wrote to another kind of region.
-    #[error(
-        "an atomic section that uses a transactional region may restart, so it must not write to \
-         other regions; return the values from Worker::atomically and write them afterwards"
-    )]
-    MixedAtomicSection,
+    /// A team with mixed consistency models used the lock number that its atomic sections need.
+    #[error("lock {0} is reserved in a team that has transactional regions; use another number")]
+    ReservedLock(u32),
     /// The named operation is not available in a transactional team.
     #[error("{0} is not supported in a transactional team; use Worker::atomically")]
     UnsupportedInTransactions(&'static str),

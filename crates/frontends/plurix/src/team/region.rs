@@ -188,16 +188,14 @@ impl RegionRecord {
         u64::from(self.pages) * PAGE_BYTES as u64
     }
 
-    /// Returns the region as the page protocols describe it, or `None` if it is transactional.
-    pub(super) fn to_protocol(&self) -> Option<protocol::Region> {
-        let consistency = match self.consistency {
-            0 => Consistency::Weak,
-            1 => Consistency::Sequential,
-            3 => Consistency::TotalStoreOrder,
-            _ => return None,
-        };
-        Some(protocol::Region {
-            consistency,
+    /// Returns the region as the page protocols describe it. A transactional region of a mixed team
+    /// consists of weak pages.
+    pub(super) fn to_protocol(&self) -> protocol::Region {
+        protocol::Region {
+            consistency: match self.consistency() {
+                Consistency::Transactional => Consistency::Weak,
+                other => other,
+            },
             range: self.range(),
             block_pages: self.block_pages,
             placement: match self.placement {
@@ -205,6 +203,6 @@ impl RegionRecord {
                 1 => Placement::Block,
                 _ => Placement::Cyclic(self.stripe_pages),
             },
-        })
+        }
     }
 }

@@ -127,14 +127,16 @@ fn one_team_has_regions_of_all_models() {
 #[test]
 fn transactional_regions_roll_back_with_the_others() {
     use CheckpointStrategy::{Blocking, NonBlocking};
-    for (stations, workers, strategy) in [
-        (2, 1, None),
-        (2, 2, Some(Blocking)),
-        (3, 1, Some(NonBlocking)),
-        (1, 2, Some(NonBlocking)),
+    for (stations, workers, strategy, message_logging) in [
+        (2, 1, None, None),
+        (2, 2, Some(Blocking), None),
+        (3, 1, Some(NonBlocking), None),
+        (1, 2, Some(NonBlocking), None),
+        (3, 1, Some(Blocking), Some(1 << 20)),
     ] {
         let cluster = Cluster::local(0).unwrap();
         let mut options = TeamOptions::new("bank").stations(stations).workers(workers);
+        options.message_logging = message_logging;
         options.checkpoints =
             strategy.map(|kind| CheckpointPolicy::every(Duration::ZERO).strategy(kind));
         let (has_failed, address) = (AtomicBool::default(), cluster.address());
@@ -159,68 +161,82 @@ fn transactional_regions_roll_back_with_the_others() {
     }
 }
 
-/// Checks the errors for invalid accesses inside and outside atomic sections.
-struct InvalidAccesses;
+/// Checks the rules for accesses to a transactional region in a mixed team.
+struct SectionRules;
 
-impl Program for InvalidAccesses {
+impl Program for SectionRules {
     type Data = [Region<u64>; 2];
     type Output = ();
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<[Region<u64>; 2]> {
         let transactional = RegionOptions::default().consistency(Consistency::Transactional);
-        Ok([setup.region_with(1, &transactional)?, setup.region(1)?])
+        Ok([setup.region_with(1024, &transactional)?, setup.region(1)?])
     }
 
     fn phase(
         &self,
         worker: &mut Worker<'_>,
-        [transactional_region, weak]: &[Region<u64>; 2],
+        &[transactional, weak]: &[Region<u64>; 2],
         _: u64,
     ) -> Result<Phase<()>> {
-        let outside = worker
-            .read(*transactional_region, 0..1)
-            .map(drop)
-            .unwrap_err();
-        assert!(
-            matches!(team_error(&outside), TeamError::OutsideAtomicSection),
-            "{outside}"
-        );
-        let assert_rejected = |error: plurix::Error| {
-            assert!(
-                matches!(team_error(&error), TeamError::MixedAtomicSection),
-                "{error}"
-            );
-        };
         worker.atomically(0, |worker| {
-            worker.write(*transactional_region, 0..1)?[0] = worker.read(*weak, 0..1)?[0] + 5;
-            assert_rejected(worker.write(*weak, 0..1).map(drop).unwrap_err());
-            assert_rejected(worker.fetch_add(0, 1).unwrap_err());
+            worker.write(transactional, 0..1)?[0] += 5;
+            worker.write(weak, 0..1)?[0] += 1;
             Ok(())
         })?;
-        worker.atomically(0, |worker| {
-            worker.write(*weak, 0..1)?[0] += 1;
-            assert_rejected(
-                worker
-                    .read(*transactional_region, 0..1)
-                    .map(drop)
-                    .unwrap_err(),
-            );
-            Ok(())
-        })?;
-        assert_eq!(worker.read(*weak, 0..1)?[0], 1);
-        let committed =
-            worker.atomically(0, |worker| Ok(worker.read(*transactional_region, 0..1)?[0]))?;
-        assert_eq!(committed, 5);
+        let failed = worker.atomically(1, |worker| -> Result<()> {
+            worker.write(transactional, 0..1)?[0] = 6;
+            worker.write_from(transactional, 0, &[7; 1024])?;
+            Err(worker.abort("the section fails"))
+        });
+        assert!(matches!(
+            team_error(&failed.unwrap_err()),
+            TeamError::Aborted(_)
+        ));
+        let outside = worker.read(transactional, 0..1).map(drop).unwrap_err();
+        assert!(matches!(
+            team_error(&outside),
+            TeamError::OutsideAtomicSection
+        ));
+        let reserved = worker.atomically(u32::MAX, |_| Ok(())).unwrap_err();
+        assert!(matches!(team_error(&reserved), TeamError::ReservedLock(_)));
+        worker.barrier()?;
+        let sum = |worker: &Worker<'_>| Ok(worker.read(transactional, 0..1024)?.iter().sum());
+        let sum: u64 = worker.atomically(0, sum)?;
+        assert_eq!((sum, worker.read(weak, 0..1)?[0]), (10, 2));
         Ok(Phase::Done(()))
     }
 }
 
 #[test]
-fn atomic_section_cannot_mix_transactional_and_other_writes() {
+fn only_successful_sections_change_a_transactional_region() {
     let cluster = Cluster::local(0).unwrap();
-    outputs(
-        cluster.address(),
-        &TeamOptions::new("refused"),
-        &InvalidAccesses,
-    );
+    for (share_host_memory, message_logging) in
+        [(false, None), (true, None), (false, Some(1 << 20))]
+    {
+        let mut options = TeamOptions::new("rules").stations(2);
+        options.share_host_memory = share_host_memory;
+        options.message_logging = message_logging;
+        outputs(cluster.address(), &options, &SectionRules);
+    }
+}
+
+#[test]
+fn unfinished_mixed_team_of_an_earlier_release_is_not_resumed() {
+    let cluster = Cluster::local(0).unwrap();
+    let (mut station, options) = (cluster.join().unwrap(), TeamOptions::new("bank"));
+    let fail = |tx: &mut plurix::Transaction<'_>, _: &_| tx.root::<u8>("missing").map(drop);
+    station
+        .run_team_and_finish(&options, &Bank::default(), fail)
+        .unwrap_err();
+    let add_old_root = |tx: &mut plurix::Transaction<'_>| {
+        let record = tx.alloc(0_u64)?;
+        tx.set_root("steps/bank", record)
+    };
+    station.transaction(add_old_root).unwrap();
+    let error = station.run_team(&options, &Bank::default()).unwrap_err();
+    assert!(matches!(team_error(&error), TeamError::IncompatibleRun(_)));
+    assert!(team::remove(&mut station, "bank").unwrap());
+    let report = station.run_team(&options, &Bank::default()).unwrap();
+    assert_eq!(report.outputs, [expected(1)]);
 }

@@ -224,7 +224,7 @@ impl Engine {
         // The result is irrelevant if the team has failed.
         let _ = self.wait(|core| {
             core.checkpoints.end(barrier, number, snooped);
-            core.peer.truncate_log(core.checkpoints.phases.committed);
+            core.peer.truncate_log(core.checkpoints.committed_phase);
             Ok(Some(()))
         });
     }

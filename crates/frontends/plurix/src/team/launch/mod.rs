@@ -158,10 +158,10 @@ impl<P: Program> Finished<P> {
             return Err(ErrorKind::OutOfRegion { start, end, len }.into());
         };
         let values = match self.process {
-            Some(process) if region.consistency() == Consistency::Transactional => {
-                process.read_heap(offset, count)
-            }
+            Some(process) if process.is_transactional() => process.read_heap(offset, count),
             _ => {
+                // All workers have finished, so a transactional region needs no atomic section.
+                let region = Region::at(region.offset(), region.len(), Consistency::Weak);
                 let (reply, values) = channel();
                 let read = move |worker: &Worker<'_>| {
                     let mut values = vec![T::new_zeroed(); count];

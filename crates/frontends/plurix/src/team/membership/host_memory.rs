@@ -25,8 +25,7 @@ pub(crate) fn negotiate(
     team: &TeamOptions,
     regions: &[RegionRecord],
 ) -> Result<()> {
-    let models = regions.iter().map(RegionRecord::consistency);
-    let mut models = models.filter(|model| *model != Consistency::Transactional);
+    let mut models = regions.iter().map(RegionRecord::consistency);
     // Message logging requires every page transfer to go through the protocol.
     let is_wanted = team.share_host_memory && team.message_logging.is_none();
     if !is_wanted || models.any(|model| model == Consistency::Sequential) {

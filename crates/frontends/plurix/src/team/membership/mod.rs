@@ -31,7 +31,6 @@ use super::region::RegionRecord;
 use super::run::type_erasure::ErasedProgram;
 use super::run::worker_threads::Supervisor;
 use super::run::{data_name, set_up};
-use super::transactional::atomic_section::{self, TransactionalRegions};
 use super::{TeamError, TeamOptions};
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::station::Station;
@@ -46,8 +45,8 @@ pub(super) struct Membership<'t> {
     pub(super) epoch: Epoch,
     /// Number of times that the team has re-formed.
     pub(super) restarts: &'t mut u32,
-    /// The team's transactional regions, if it has any.
-    pub(super) tx_regions: Option<Arc<TransactionalRegions>>,
+    /// Set if the team has transactional regions.
+    pub(super) is_mixed: bool,
     /// State that the workers share if message logging is enabled.
     pub(super) parked: Option<Arc<ParkedWorkers>>,
     endpoint: &'t mut Endpoint,
@@ -72,7 +71,7 @@ impl<'t> Membership<'t> {
             engine,
             epoch,
             restarts,
-            tx_regions: None,
+            is_mixed: false,
             parked: None,
             endpoint,
             service: None,
@@ -157,26 +156,9 @@ impl<'t> Membership<'t> {
             self.threads.push(self.spawn("plurix-ckpt", run_client)?);
         }
         let (phase, regions) = self.init_regions(station, connector.as_ref())?;
-        let is_transactional =
-            |region: &RegionRecord| region.consistency() == Consistency::Transactional;
-        let is_transactional = regions.iter().any(is_transactional);
-        if is_transactional {
-            // Transactions cannot be replayed, so drop the message log.
-            self.engine.with(|core| core.peer.take_message_log());
-            if rank == 0 {
-                atomic_section::roll_back(station, team, &self.epoch, phase)?;
-            }
-        }
+        let mut models = regions.iter().map(RegionRecord::consistency);
+        self.is_mixed = models.any(|model| model == Consistency::Transactional);
         message_logging::exchange_determinants(self.engine, phase, size, self.local_workers())?;
-        if is_transactional {
-            station.latest()?;
-            self.tx_regions = Some(Arc::new(TransactionalRegions::new(
-                station,
-                team,
-                &self.epoch,
-                &regions,
-            )?));
-        }
         Ok(phase)
     }
 
@@ -221,8 +203,7 @@ impl<'t> Membership<'t> {
         engine.with(|core| {
             let disjoint = regions.iter().all(|region| {
                 core.regions.add(region.range());
-                let region = region.to_protocol();
-                region.is_none_or(|region| core.peer.add_region(region))
+                core.peer.add_region(region.to_protocol())
             });
             match disjoint {
                 true => Ok(()),
@@ -279,9 +260,6 @@ impl Supervisor for Membership<'_> {
 
     fn abort(&mut self) {
         self.engine.abandon();
-        self.tx_regions
-            .iter()
-            .for_each(|tx_regions| tx_regions.sessions.interrupt_all());
     }
 }
 

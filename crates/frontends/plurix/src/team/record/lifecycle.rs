@@ -29,7 +29,6 @@ use crate::plain::Plain;
 use crate::ptr::{Pointee, Ptr};
 use crate::station::Station;
 use crate::team::run::data_name;
-use crate::team::transactional::atomic_section;
 use crate::team::{TeamError, TeamOptions, record, statistics, transactional};
 use crate::transaction::Transaction;
 
@@ -83,6 +82,12 @@ enum Admission {
 
 fn root(name: &str) -> String {
     format!("trun/{name}")
+}
+
+/// The root that marks a mixed team of an earlier release. The checkpoints of such a team lack its
+/// transactional regions, so it cannot be resumed.
+fn old_mixed_root(name: &str) -> String {
+    format!("steps/{name}")
 }
 
 /// The run of team `name`. Teams that an earlier release created have none.
@@ -174,6 +179,9 @@ fn admit(
     let is_set_up = record::regions(tx, name)?.is_some();
     let is_empty = count_inside(tx, name)? == 0;
     let rank = usize::from(record::claim_rank(tx, team)?);
+    if is_set_up && tx.has_root(&old_mixed_root(name))? {
+        return Err(TeamError::IncompatibleRun(name.clone()).into());
+    }
     let resumes = is_set_up && stations.incarnations[rank].is_some();
     let changed = || TeamError::FingerprintMismatch(name.clone()).into();
     let Some(run) = find(tx, name)? else {
@@ -327,7 +335,9 @@ fn free(station: &mut Station, name: &str, id: TeamId) -> Result<()> {
             }
         }
         statistics::remove(tx, name)?;
-        atomic_section::remove(tx, name)?;
+        if tx.has_root(&old_mixed_root(name))? {
+            tx.remove_root(&old_mixed_root(name))?;
+        }
         transactional::remove(tx, name)?;
         record::remove(tx, name)
     })

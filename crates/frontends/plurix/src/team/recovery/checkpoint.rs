@@ -10,7 +10,6 @@ use plurix_wire::{CheckpointStrategy, CommitNumber};
 use tracing::debug;
 
 use super::checkpoint_client::Mailbox;
-use crate::team::transactional::atomic_section::CheckpointPhases;
 
 /// How often a team takes checkpoints, and whether its workers wait for them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -66,8 +65,8 @@ pub(crate) struct Checkpoints {
     pub(crate) pages: u64,
     /// Number of contributed pages that the page server had already snooped.
     pub(crate) snooped: u64,
-    /// The phases of the last checkpoint barrier and of the last committed checkpoint.
-    pub(crate) phases: CheckpointPhases,
+    /// The phase that follows the last committed checkpoint.
+    pub(crate) committed_phase: u64,
     /// Page count and phase of each unfinished checkpoint, by barrier ordinal. Several can be
     /// pending if rank 0 learned of a result before this station did.
     pending: BTreeMap<u32, (u64, u64)>,
@@ -85,7 +84,7 @@ impl Checkpoints {
             taken: 0,
             pages: 0,
             snooped: 0,
-            phases: CheckpointPhases::default(),
+            committed_phase: 0,
             pending: BTreeMap::new(),
         }
     }
@@ -102,8 +101,7 @@ impl Checkpoints {
 
     /// Resumes at `phase` from the checkpoint that was committed as `start`.
     pub(crate) fn resume_from(&mut self, start: CommitNumber, phase: u64) {
-        let (barrier, committed) = (phase, phase);
-        self.phases = CheckpointPhases { barrier, committed };
+        self.committed_phase = phase;
         self.chain.restore(start);
         self.interval_start = Instant::now();
     }
@@ -168,9 +166,8 @@ impl Checkpoints {
     ) {
         self.interval_start = Instant::now();
         self.is_urgent = false;
-        self.phases.barrier = self.chain.phase();
         self.pending
-            .insert(barrier.ordinal, (pages, self.phases.barrier));
+            .insert(barrier.ordinal, (pages, self.chain.phase()));
         self.mailbox.post(self.chain.begin(barrier, sync_state));
     }
 
@@ -197,7 +194,7 @@ impl Checkpoints {
         let pending = self.pending.remove(&barrier.ordinal);
         self.pending.retain(|ordinal, _| *ordinal > barrier.ordinal);
         if let Some((pages, phase)) = pending.filter(|_| number.is_some()) {
-            self.phases.committed = self.phases.committed.max(phase);
+            self.committed_phase = self.committed_phase.max(phase);
             self.taken += 1;
             self.pages += pages;
             self.snooped += snooped;

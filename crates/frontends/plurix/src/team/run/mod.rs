@@ -28,8 +28,7 @@ use super::recovery::checkpoint::CheckpointPolicy;
 use super::recovery::message_logging::Recorder;
 use super::statistics::reporter::{Reporter, Totals};
 use super::statistics::wait_time::{WaitClock, WaitTimes, ns};
-use super::transactional::atomic_section::SectionRunner;
-use super::worker::{Memory, PageBackend};
+use super::worker::{CurrentSection, Memory, PageBackend};
 use super::{
     Phase, Program, Setup, TeamError, TeamOptions, Worker, record, statistics, transactional,
 };
@@ -293,10 +292,6 @@ fn run_member(
     }
     let succeeded = succeeded.into_iter().flatten();
     let (outputs, waited): (Vec<_>, Vec<_>) = succeeded.unzip();
-    let session_counts = member
-        .tx_regions
-        .as_ref()
-        .map(|tx_regions| tx_regions.sessions.counters.counts());
     let report = engine.with(|core| Report {
         outputs,
         rank: member.epoch.rank,
@@ -304,7 +299,7 @@ fn run_member(
         first_phase: first,
         elapsed,
         waited,
-        counts: core.counts().merge(&session_counts.unwrap_or_default()),
+        counts: core.counts(),
         mechanism: Some(core.peer.view().mechanism()),
         restarts: *member.restarts,
         checkpoints: core.checkpoints.taken,
@@ -333,12 +328,11 @@ fn run_workers(
 ) -> Result<Vec<Result<WorkerResult>>> {
     let (team, program, engine) = (member.team, member.program, &**member.engine);
     let (count, local_workers) = (team.total_workers(), member.local_workers());
-    let (tx_regions, parked) = (member.tx_regions.clone(), member.parked.clone());
-    let tx_regions = tx_regions.as_deref();
+    let (is_mixed, parked) = (member.is_mixed, member.parked.clone());
     let handle = engine.with(|core| core.peer.view().handle());
     let waits = WaitTimes::new(local_workers.len());
     let totals = || {
-        let totals = engine.with(|core| {
+        engine.with(|core| {
             core.failure().is_none().then(|| Totals {
                 counts: core.counts(),
                 checkpoints: core.checkpoints.taken,
@@ -346,10 +340,6 @@ fn run_workers(
                 snooped_pages: core.checkpoints.snooped,
                 regions: core.region_counts(),
             })
-        });
-        totals.map(|totals| match tx_regions {
-            Some(tx_regions) => totals.merge(&tx_regions.sessions.counters),
-            None => totals,
         })
     };
     let reporter = Reporter {
@@ -366,8 +356,7 @@ fn run_workers(
             local_count: local_workers.len(),
             waits,
             waits_for_checkpoints: team.checkpoints.is_some_and(CheckpointPolicy::is_blocking),
-            section_runner: tx_regions.map(SectionRunner::new),
-            current_section: None,
+            section: is_mixed.then(CurrentSection::default),
             recorder: parked
                 .as_deref()
                 .map(|parked| Recorder::new(engine, parked, index)),

@@ -53,10 +53,6 @@ impl RegionCounts {
 #[derive(Debug, Default)]
 pub(crate) struct RegionTable(Vec<(PageRange, RegionCounts)>);
 
-fn contains(range: PageRange, page: PageNumber) -> bool {
-    page.0.wrapping_sub(range.first.0) < range.count
-}
-
 impl FromIterator<PageRange> for RegionTable {
     fn from_iter<I: IntoIterator<Item = PageRange>>(regions: I) -> Self {
         let regions = regions.into_iter();
@@ -86,7 +82,7 @@ impl RegionTable {
     /// Returns the counters of the region that contains `page`. A linear search suffices, because
     /// regions are few.
     fn counts_for(&mut self, page: PageNumber) -> Option<&mut RegionCounts> {
-        let region = self.0.iter_mut().find(|(range, _)| contains(*range, page));
+        let region = self.0.iter_mut().find(|(range, _)| range.contains(page));
         region.map(|(_, counts)| counts)
     }
 
@@ -117,7 +113,7 @@ impl RegionTable {
     /// Records the write set of a transaction that is about to commit.
     pub(crate) fn record_commit(&mut self, writes: &WriteSet) {
         for (range, counts) in &mut self.0 {
-            let is_here = |section: &Section<'_>| contains(*range, section.page());
+            let is_here = |section: &Section<'_>| range.contains(section.page());
             let bytes = writes
                 .sections()
                 .filter(is_here)

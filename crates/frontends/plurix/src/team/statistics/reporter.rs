@@ -15,7 +15,6 @@ use crate::station::Station;
 use crate::team::membership::watchdog::Warnings;
 use crate::team::run::worker_threads::Supervisor;
 use crate::team::statistics::{self, Slot};
-use crate::team::transactional::worker_sessions::SessionCounters;
 use crate::team::{Consistency, Counts, RegionCounts, TeamOptions};
 
 /// Exit code of a process whose workers do not stop after a team failure.
@@ -36,16 +35,6 @@ pub(crate) struct Totals {
     pub(crate) snooped_pages: u64,
     /// Counters of each region that is known so far.
     pub(crate) regions: Vec<RegionCounts>,
-}
-
-impl Totals {
-    /// Adds the counters of the sessions in which this station's workers run atomic sections.
-    pub(crate) fn merge(mut self, sessions: &SessionCounters) -> Self {
-        self.counts = self.counts.merge(&sessions.counts());
-        let regions = self.regions.iter_mut().zip(sessions.regions());
-        regions.for_each(|(region, extra)| *region = region.merge(&extra));
-        self
-    }
 }
 
 /// Publishes the progress and statistics of a station's workers.

@@ -15,17 +15,17 @@
 //! - [`phase`]: a worker's view of a running phase.
 //! - [`large_phase`]: phases whose writes exceed the commit size limit.
 //! - [`side_session`]: synchronization within a phase.
+//! - [`worker_sessions`]: the sessions in which workers run their transactions.
 //! - [`local`]: state shared by the workers of one station.
 //! - [`takeover`]: takes over the ranks of failed stations in a shrinking team.
 
-pub(super) mod atomic_section;
 mod large_phase;
 mod local;
 mod phase;
 mod progress;
 mod side_session;
 mod takeover;
-pub(super) mod worker_sessions;
+mod worker_sessions;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};

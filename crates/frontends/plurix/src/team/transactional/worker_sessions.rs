@@ -16,14 +16,14 @@ use crate::team::statistics::region_counts::RegionTable;
 use crate::team::{Counts, RegionCounts, TeamError, TeamOptions};
 
 /// The address and options with which worker sessions join the cluster.
-pub(crate) struct JoinConfig {
+pub(super) struct JoinConfig {
     address: Address,
     options: Options,
 }
 
 impl JoinConfig {
     /// Derives the configuration from that of `station`.
-    pub(crate) fn for_station(station: &Station, team: &TeamOptions) -> Result<Self> {
+    pub(super) fn for_station(station: &Station, team: &TeamOptions) -> Result<Self> {
         let address = station
             .route
             .as_ref()
@@ -39,16 +39,16 @@ impl JoinConfig {
         Ok(Self { address, options })
     }
 
-    pub(crate) fn join(&self) -> Result<Station> {
+    pub(super) fn join(&self) -> Result<Station> {
         Station::join(&self.address, self.options.clone())
     }
 }
 
 /// The sessions of a station's workers, which can be interrupted together.
-pub(crate) struct WorkerSessions {
+pub(super) struct WorkerSessions {
     config: JoinConfig,
     joined: Mutex<OpenSessions>,
-    pub(crate) counters: SessionCounters,
+    pub(super) counters: SessionCounters,
 }
 
 #[derive(Default)]
@@ -59,7 +59,7 @@ struct OpenSessions {
 
 /// Counters summed over all worker sessions.
 #[derive(Default)]
-pub(crate) struct SessionCounters {
+pub(super) struct SessionCounters {
     restarts: AtomicU64,
     commits: AtomicU64,
     misses: AtomicU64,
@@ -69,7 +69,7 @@ pub(crate) struct SessionCounters {
 
 impl WorkerSessions {
     /// Creates an empty set of sessions for the workers of `station`.
-    pub(crate) fn for_station(
+    pub(super) fn for_station(
         station: &Station,
         team: &TeamOptions,
         regions: RegionTable,
@@ -85,7 +85,7 @@ impl WorkerSessions {
     }
 
     /// Opens a new session.
-    pub(crate) fn join(self: &Arc<Self>) -> Result<Station> {
+    pub(super) fn join(self: &Arc<Self>) -> Result<Station> {
         let mut station = self.config.join()?;
         let all = Arc::clone(self);
         let observe = move |writes: &_| all.counters.record_writes(writes);
@@ -100,7 +100,7 @@ impl WorkerSessions {
     }
 
     /// Interrupts all current and future sessions.
-    pub(crate) fn interrupt_all(&self) {
+    pub(super) fn interrupt_all(&self) {
         let mut joined = self.joined();
         joined.is_interrupted = true;
         joined.interrupts.iter().for_each(Interrupt::interrupt);
@@ -119,7 +119,7 @@ impl Supervisor for &WorkerSessions {
 
 impl SessionCounters {
     /// Adds the difference between two readings of a session's statistics, and updates `before`.
-    pub(crate) fn add(&self, before: &mut Statistics, now: Statistics) {
+    pub(super) fn add(&self, before: &mut Statistics, now: Statistics) {
         let add = |sum: &AtomicU64, before: u64, now: u64| {
             sum.fetch_add(now - before, Ordering::Relaxed);
         };
@@ -131,7 +131,7 @@ impl SessionCounters {
     }
 
     /// Records a transaction's cache misses and their durations.
-    pub(crate) fn record_misses(&self, pages: &[(PageNumber, Duration)]) {
+    pub(super) fn record_misses(&self, pages: &[(PageNumber, Duration)]) {
         if !pages.is_empty() {
             let mut regions = self.table();
             pages
@@ -141,12 +141,12 @@ impl SessionCounters {
     }
 
     /// Records the write set of a transaction that is about to commit.
-    pub(crate) fn record_writes(&self, writes: &WriteSet) {
+    pub(super) fn record_writes(&self, writes: &WriteSet) {
         self.table().record_commit(writes);
     }
 
     /// Returns the counters of each region.
-    pub(crate) fn regions(&self) -> Vec<RegionCounts> {
+    pub(super) fn regions(&self) -> Vec<RegionCounts> {
         self.table().counts(&[])
     }
 
@@ -155,7 +155,7 @@ impl SessionCounters {
     }
 
     /// Returns the counters in the form of team protocol counters.
-    pub(crate) fn counts(&self) -> Counts {
+    pub(super) fn counts(&self) -> Counts {
         let [restarts, commits, misses, bytes] =
             [&self.restarts, &self.commits, &self.misses, &self.bytes]
                 .map(|sum| sum.load(Ordering::Relaxed));

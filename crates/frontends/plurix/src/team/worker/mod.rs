@@ -1,5 +1,6 @@
 //! The [`Worker`] API: work partitioning, access to regions, and synchronization.
 
+mod mixed;
 mod pages;
 mod threads;
 
@@ -20,6 +21,7 @@ use super::transactional::PhaseTransaction;
 use crate::error::{Error, ErrorKind, Result};
 use crate::plain::Plain;
 use crate::transaction::Slices;
+pub(super) use mixed::CurrentSection;
 pub(super) use pages::PageBackend;
 pub(super) use threads::{ThreadBackend, ThreadSync};
 
@@ -35,8 +37,7 @@ pub(super) use threads::{ThreadBackend, ThreadSync};
 /// the same results from its synchronization operations.
 ///
 /// In a team that mixes transactional and other regions, transactional regions are accessible only
-/// in [atomic sections](Self::atomically) ([`TeamError::OutsideAtomicSection`]), and such a section must not
-/// modify anything else ([`TeamError::MixedAtomicSection`]).
+/// in [atomic sections](Self::atomically) ([`TeamError::OutsideAtomicSection`]).
 pub struct Worker<'t> {
     pub(super) index: usize,
     pub(super) count: usize,
@@ -65,7 +66,8 @@ impl<'t> Worker<'t> {
     fn backing<T: Plain>(&self, region: Region<T>) -> Result<Backing<'_, 't>> {
         Ok(match &self.memory {
             Memory::Pages(pages) if region.consistency() == Consistency::Transactional => {
-                Backing::Heap(pages.heap()?)
+                pages.open_transactional(None)?;
+                Backing::Pages(pages)
             }
             Memory::Pages(pages) => Backing::Pages(pages),
             Memory::Heap(phase) => Backing::Heap(&phase.slices),
@@ -135,7 +137,12 @@ impl<'t> Worker<'t> {
     ) -> Result<Exclusive<'_, T>> {
         let (offset, count) = locate(region, &range)?;
         match self.backing(region)? {
-            Backing::Pages(pages) => pages.write(offset, count),
+            Backing::Pages(pages) => {
+                if region.consistency() == Consistency::Transactional {
+                    pages.open_transactional(region.pages(&range))?;
+                }
+                pages.write(offset, count)
+            }
             Backing::Heap(slices) => slices.write(offset, count),
             Backing::Threads(threads) => {
                 threads.trace(Event::Write(offset, bytes_of::<T>(count)));
@@ -235,7 +242,7 @@ impl<'t> Worker<'t> {
             let (offset, count) = locate(region, &range)?;
             self.trace(Event::Write(offset, bytes_of::<T>(count)));
             if let Memory::Pages(pages) = &self.memory {
-                pages.note_write(offset, bytes_of::<T>(count))?;
+                pages.note_write(offset, bytes_of::<T>(count));
             }
             self.prefault(region, &range, Access::Write)?;
             return Ok(view.store_from(offset, from.as_bytes())?);
@@ -247,14 +254,6 @@ impl<'t> Worker<'t> {
     fn trace(&self, event: Event) {
         if let Memory::Threads(threads) = &self.memory {
             threads.trace(event);
-        }
-    }
-
-    /// Records a non-transactional side effect in the current atomic section, if there is one.
-    fn note_side_effect(&self) -> Result<()> {
-        match &self.memory {
-            Memory::Pages(pages) => pages.note_side_effect(),
-            _ => Ok(()),
         }
     }
 
@@ -286,7 +285,7 @@ impl<'t> Worker<'t> {
     /// programs that implement their own synchronization.
     ///
     /// # Errors
-    /// [`TeamError::UnsupportedInTransactions`] if the region is transactional; otherwise as
+    /// [`TeamError::UnsupportedInTransactions`] in a transactional team; otherwise as
     /// [`read`](Self::read).
     pub fn publish<T: Plain>(&mut self, region: Region<T>, range: Range<usize>) -> Result<()> {
         locate(region, &range)?;
@@ -424,10 +423,14 @@ impl<'t> Worker<'t> {
     ///
     /// # Errors
     /// [`TeamError::UnsupportedInTransactions`] in a transactional team. Use
-    /// [`atomically`](Self::atomically) there.
+    /// [`atomically`](Self::atomically) there. [`TeamError::ReservedLock`] for `u32::MAX` in a team
+    /// that mixes transactional and other regions.
     pub fn lock(&mut self, lock: u32) -> Result<LockGuard<'_, 't>> {
         match &self.memory {
-            Memory::Pages(pages) => pages.lock(lock)?,
+            Memory::Pages(pages) => {
+                pages.check_lock_number(lock)?;
+                pages.lock(lock)?;
+            }
             Memory::Heap(_) => return Err(TeamError::UnsupportedInTransactions("lock").into()),
             Memory::Threads(threads) => threads.lock(lock)?,
         }
@@ -480,14 +483,13 @@ impl<'t> Worker<'t> {
 
     /// Runs `section` atomically with respect to other workers.
     ///
-    /// On weak and sequential regions, the section holds the lock with number `lock`. On
-    /// transactional regions, it runs as a transaction and is retried on conflict. `section` must
-    /// therefore have no side effects other than writes to regions. Between two barriers, all
-    /// sections that access the same data must use the same lock number.
+    /// In a transactional team, the section runs as a transaction and is retried on conflict, so it
+    /// must have no side effects other than writes to regions. In any other team it holds the lock
+    /// with number `lock`. Between two barriers, all sections that access the same data must use
+    /// the same lock number, unless the data is in a transactional region.
     ///
-    /// In a team with both kinds of regions, a section holds the lock and also runs as a
-    /// transaction. Sections that rarely conflict on a transactional region can use different
-    /// numbers to run concurrently.
+    /// In a team that mixes transactional and other regions, only one section runs at a time,
+    /// whatever its lock number. If it fails, its writes to transactional regions are undone.
     ///
     /// ```no_run
     /// # use plurix::team::{Region, Worker};
@@ -512,7 +514,7 @@ impl<'t> Worker<'t> {
             Memory::Pages(_) | Memory::Threads(_) => {
                 let locked = self.lock(lock)?;
                 match &locked.memory {
-                    Memory::Pages(pages) => pages.atomic_section(&locked, section),
+                    Memory::Pages(pages) => pages.atomic_section(|| section(&locked)),
                     Memory::Threads(threads) => threads.atomic_section(|| section(&locked)),
                     Memory::Heap(_) => unreachable!("the memory backend does not change"),
                 }
@@ -537,7 +539,6 @@ impl<'t> Worker<'t> {
     /// make other workers' writes visible. The program chooses the counter numbers, and all
     /// counters start at zero.
     pub fn fetch_add(&self, counter: u32, value: u64) -> Result<u64> {
-        self.note_side_effect()?;
         match &self.memory {
             Memory::Pages(pages) => pages.fetch_add(counter, value),
             Memory::Heap(phase) => phase.fetch_add(counter, value),

@@ -10,13 +10,11 @@ use plurix_wire::{Rank, SyncId};
 
 use super::super::TeamError;
 use super::super::engine::{Core, Engine, at_barrier};
-use super::{Memory, Worker};
+use super::CurrentSection;
 use crate::error::Result;
 use crate::plain::Plain;
 use crate::team::recovery::message_logging::Recorder;
 use crate::team::statistics::wait_time::WaitClock;
-use crate::team::transactional::atomic_section::{AtomicSection, SectionKind, SectionRunner};
-use crate::transaction::Slices;
 
 /// A worker's handle to its station's engine and memory view.
 pub(in super::super) struct PageBackend<'t> {
@@ -29,87 +27,27 @@ pub(in super::super) struct PageBackend<'t> {
     pub(in super::super) waits: WaitClock<'t>,
     /// Set if checkpoints are blocking.
     pub(in super::super) waits_for_checkpoints: bool,
-    /// Runs atomic sections, if the team has transactional regions.
-    pub(in super::super) section_runner: Option<SectionRunner<'t>>,
-    /// The atomic section that is running, if the team has transactional regions.
-    pub(in super::super) current_section: Option<AtomicSection<'t>>,
+    /// Set if the team has transactional regions.
+    pub(in super::super) section: Option<CurrentSection>,
     /// Performs all synchronization operations if message logging is enabled.
     pub(in super::super) recorder: Option<Recorder<'t>>,
 }
 
-impl<'t> PageBackend<'t> {
-    /// Returns the current atomic section's access to the transactional regions.
-    pub(super) fn heap(&self) -> Result<&Slices<'t>> {
-        let section = self
-            .current_section
-            .as_ref()
-            .ok_or(TeamError::OutsideAtomicSection)?;
-        section.restrict_to(SectionKind::Heap)?;
-        Ok(&section.slices)
-    }
-
-    /// Records a side effect that a transaction cannot roll back. Fails in an atomic section that
-    /// uses transactional regions.
-    pub(super) fn note_side_effect(&self) -> Result<()> {
-        let section = self.current_section.as_ref();
-        section.map_or(Ok(()), |section| section.restrict_to(SectionKind::Pages))
-    }
-
-    /// Runs `body` as an atomic section of `worker`, which must own this backend.
-    pub(super) fn atomic_section<R>(
-        &self,
-        worker: &Worker<'_>,
-        mut body: impl FnMut(&Worker<'_>) -> Result<R>,
-    ) -> Result<R> {
-        let Some(section_runner) = &self.section_runner else {
-            return body(worker);
-        };
-        let phases = self.engine.with(|core| core.checkpoints.phases);
-        section_runner.run(phases, self, |slices, pages| {
-            let worker = Worker {
-                index: worker.index,
-                count: worker.count,
-                waits: pages.waits,
-                memory: Memory::Pages(PageBackend {
-                    engine: pages.engine,
-                    view: pages.view.clone(),
-                    local_index: pages.local_index,
-                    local_count: pages.local_count,
-                    waits: pages.waits,
-                    waits_for_checkpoints: pages.waits_for_checkpoints,
-                    section_runner: None,
-                    current_section: Some(AtomicSection::new(slices)),
-                    // The section already runs under a lock.
-                    recorder: None,
-                }),
-            };
-            let result = body(&worker);
-            match worker.memory {
-                Memory::Pages(PageBackend {
-                    current_section: Some(section),
-                    ..
-                }) => (result, section.slices),
-                _ => unreachable!("the worker was created with an atomic section"),
-            }
-        })
-    }
-
+impl PageBackend<'_> {
     pub(super) fn read<T: Plain>(&self, offset: u64, count: usize) -> Result<Shared<'_, T>> {
         Ok(self.view.slice(offset, count)?)
     }
 
     pub(super) fn write<T: Plain>(&self, offset: u64, count: usize) -> Result<Exclusive<'_, T>> {
-        self.note_write(offset, (count * size_of::<T>()) as u64)?;
+        self.note_write(offset, (count * size_of::<T>()) as u64);
         Ok(self.view.slice_mut(offset, count)?)
     }
 
-    /// Records that a byte range is about to be written non-transactionally.
-    pub(super) fn note_write(&self, offset: u64, length: u64) -> Result<()> {
-        self.note_side_effect()?;
+    /// Records that a byte range is about to be written, if message logging is enabled.
+    pub(super) fn note_write(&self, offset: u64, length: u64) {
         if let Some(recorder) = &self.recorder {
             recorder.record_borrow(offset..offset + length);
         }
-        Ok(())
     }
 
     /// Records a racy access if message logging is enabled.
@@ -127,7 +65,6 @@ impl<'t> PageBackend<'t> {
 
     pub(super) fn cell<T: Number>(&self, offset: u64) -> Result<Cell<'_, T>> {
         self.note_race()?;
-        self.note_side_effect()?;
         Ok(self.view.cell(offset)?)
     }
 
