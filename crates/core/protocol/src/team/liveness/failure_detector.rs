@@ -85,6 +85,8 @@ struct Link {
     probe_started: Option<Time>,
     /// Whether the latest completed probe of the current silence failed.
     is_unreachable: bool,
+    /// The peer has finished its part of the program.
+    has_left: bool,
 }
 
 /// The failure detector of one station for one membership epoch of its team.
@@ -115,6 +117,7 @@ impl FailureDetector {
                 last_received: now,
                 probe_started: None,
                 is_unreachable: false,
+                has_left: false,
             });
         let last_host = participants.iter().map(|peer| peer.host).max();
         Self {
@@ -143,9 +146,12 @@ impl FailureDetector {
         }
     }
 
-    /// Stops monitoring a peer that has finished its part of the program.
+    /// Stops monitoring a peer that has finished its part of the program. The peer still gets
+    /// heartbeats, because it monitors this station until that has finished too.
     pub fn forget(&mut self, rank: Rank) {
-        self.links.retain(|link| link.rank != rank);
+        if let Some(link) = self.links.iter_mut().find(|link| link.rank == rank) {
+            (link.has_left, link.is_unreachable) = (true, false);
+        }
     }
 
     /// A peer that is silent and did not answer the latest probe.
@@ -165,7 +171,8 @@ impl FailureDetector {
         if cluster.incarnation != Some(self.own.incarnation) {
             return Some(Verdict::Fenced);
         }
-        let has_failed = |link: &&Link| !cluster.members.contains(&link.peer.incarnation);
+        let has_failed =
+            |link: &&Link| !link.has_left && !cluster.members.contains(&link.peer.incarnation);
         if let Some(link) = self.links.iter().find(has_failed)
             && !mutant::triggers(Mutant::IgnoreMembership)
         {
@@ -179,7 +186,7 @@ impl FailureDetector {
         }
         for link in &mut self.links {
             let is_remote = link.peer.host != self.own.host;
-            if !is_remote || was_suspended || !cluster.has_leader {
+            if !is_remote || link.has_left || was_suspended || !cluster.has_leader {
                 link.reset(now);
             }
             if is_remote && sends_heartbeats {
@@ -338,6 +345,17 @@ mod tests {
     fn the_lower_host_leaves_if_only_it_sees_the_partition() {
         let verdicts = Team::on(&[0, 1]).run(|from, _| from == 0, |_, _| false);
         assert_eq!(verdicts, [(0, Verdict::Excluded(Rank(1)))]);
+    }
+
+    #[test]
+    fn a_peer_that_has_left_gets_heartbeats_but_no_verdict() {
+        let mut team = Team::on(&[0, 1]);
+        team.detectors[1].forget(Rank(0));
+        // Only rank 1 sees this partition. Rank 0 would see it too if it got no heartbeats.
+        assert_eq!(team.run(|from, _| from == 1, |_, _| false), []);
+        assert_eq!(team.detectors[1].unreachable(), None);
+        team.cluster.members.remove(&Incarnation(1));
+        assert_eq!(team.detectors[1].tick(team.now, &team.cluster), None);
     }
 
     #[test]

@@ -155,6 +155,7 @@ impl Watchdog {
         while stop.recv_timeout(PERIOD) == Err(RecvTimeoutError::Timeout) {
             if Instant::now() >= engine_due || !self.heartbeats.is_empty() {
                 engine_due = Instant::now() + ENGINE_PERIOD;
+                self.forget_departed(engine);
                 self.exchange_heartbeats(engine, &mut received);
                 let overdue = (self.rank == Rank(0)).then(|| checkpoints.overdue(engine));
                 let (warning, age) = overdue.flatten().unzip();
@@ -163,12 +164,25 @@ impl Watchdog {
             }
             match self.tick() {
                 None => {}
-                Some(Verdict::PeerFailed(rank)) if engine.with(|core| core.peer.has_left(rank)) => {
-                    self.detector.forget(rank);
-                }
+                // The peer has left since the last check of the engine.
+                Some(
+                    Verdict::PeerFailed(rank)
+                    | Verdict::LinkStalled(rank)
+                    | Verdict::Excluded(rank),
+                ) if engine.with(|core| core.peer.has_left(rank)) => self.detector.forget(rank),
                 Some(verdict) => return engine.report_failure(self.error(verdict)),
             }
         }
+    }
+
+    /// Stops monitoring the peers that have left the team, whose silence is harmless.
+    fn forget_departed(&mut self, engine: &Engine) {
+        engine.with(|core| {
+            let ranks = (0..self.addresses.len() as u16).map(Rank);
+            for rank in ranks.filter(|rank| core.peer.has_left(*rank)) {
+                self.detector.forget(rank);
+            }
+        });
     }
 
     /// Sends the heartbeats that are due, and reports to the detector which links have received
