@@ -126,12 +126,15 @@ pub enum TeamError {
     /// Another station aborted or violated the protocol.
     #[error(transparent)]
     Protocol(#[from] ProtocolError),
-    /// A region's options are invalid.
-    #[error(
-        "invalid region: the block size must be a power of two from 4 KiB to 64 KiB, and cyclic \
-         chunks and adopted memory must not be empty"
-    )]
-    InvalidRegion,
+    /// A region's block size, in bytes, is not supported.
+    #[error("invalid block size {0}: expected a power of two from 4 KiB to 64 KiB")]
+    InvalidBlockSize(usize),
+    /// A region's [cyclic placement](crate::team::Placement::Cyclic) has stripes of zero pages.
+    #[error("invalid placement Cyclic(0): expected at least 1 page per stripe")]
+    EmptyStripe,
+    /// The memory at this heap offset was [adopted](crate::team::Setup::adopt), but has no pages.
+    #[error("cannot adopt the empty slice at heap offset {0:#x}: a region needs at least 1 page")]
+    EmptyAdoptedMemory(u64),
     /// The team has more regions than the maximum.
     #[error("a team can have at most {0} regions; combine several arrays into one region")]
     TooManyRegions(usize),

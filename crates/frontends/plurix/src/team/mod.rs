@@ -34,7 +34,7 @@
 //!             numbers.iter_mut().zip(range).for_each(|(number, i)| *number = i as u64);
 //!             return Ok(Phase::Continue);
 //!         }
-//!         // Periodic worker sums its own chunk, and `reduce` combines the partial sums.
+//!         // Each worker sums its own chunk, and `reduce` combines the partial sums.
 //!         let sum = worker.read(*data, range)?.iter().sum();
 //!         Ok(Phase::Done(worker.reduce(sum, |a: u64, b| a + b)?))
 //!     }
@@ -187,7 +187,8 @@ impl<'a, 's> Setup<'a, 's> {
     /// Allocates a zero-initialized region of `len` elements with the given options.
     ///
     /// # Errors
-    /// [`TeamError::InvalidRegion`] if the options are invalid; otherwise as [`region`](Self::region).
+    /// [`TeamError::InvalidBlockSize`] or [`TeamError::EmptyStripe`] if the options are invalid;
+    /// otherwise as [`region`](Self::region).
     pub fn region_with<T: Plain>(
         &mut self,
         len: usize,
@@ -215,9 +216,7 @@ impl<'a, 's> Setup<'a, 's> {
         let options = options
             .consistency(self.consistency.unwrap_or(options.consistency))
             .block_size(self.block_size.unwrap_or(options.block_size));
-        if !options.is_valid() {
-            return Err(TeamError::InvalidRegion.into());
-        }
+        options.validate()?;
         if self.regions.len() == REGIONS_MAX {
             return Err(TeamError::TooManyRegions(REGIONS_MAX).into());
         }
@@ -229,14 +228,15 @@ impl<'a, 's> Setup<'a, 's> {
     /// it afterwards.
     ///
     /// # Errors
-    /// As [`region_with`](Self::region_with).
+    /// [`TeamError::EmptyAdoptedMemory`] if `memory` is empty; otherwise as
+    /// [`region_with`](Self::region_with).
     pub fn adopt(
         &mut self,
         memory: Ptr<[[u8; PAGE_BYTES]]>,
         options: &RegionOptions,
     ) -> Result<()> {
         if memory.is_empty() {
-            return Err(TeamError::InvalidRegion.into());
+            return Err(TeamError::EmptyAdoptedMemory(memory.offset()).into());
         }
         let options = self.effective_options(options)?;
         let region = RegionRecord::new(memory.offset(), memory.len() as u64, &options);

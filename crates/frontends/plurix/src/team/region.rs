@@ -10,6 +10,7 @@ use plurix_wire::message::PageRange;
 use plurix_wire::{PAGE_BYTES, PageNumber};
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
+use super::TeamError;
 use crate::plain::{Layout, Plain};
 
 /// A handle to an array that all workers of a team share.
@@ -132,10 +133,15 @@ impl RegionOptions {
         self
     }
 
-    pub(super) fn is_valid(&self) -> bool {
-        self.block_size.is_power_of_two()
-            && (PAGE_BYTES..=16 * PAGE_BYTES).contains(&self.block_size)
-            && self.placement != Placement::Cyclic(0)
+    pub(super) fn validate(&self) -> Result<(), TeamError> {
+        let sizes = PAGE_BYTES..=16 * PAGE_BYTES;
+        if !self.block_size.is_power_of_two() || !sizes.contains(&self.block_size) {
+            return Err(TeamError::InvalidBlockSize(self.block_size));
+        }
+        if self.placement == Placement::Cyclic(0) {
+            return Err(TeamError::EmptyStripe);
+        }
+        Ok(())
     }
 }
 

@@ -37,11 +37,8 @@ impl Program for Racing {
         _: u64,
     ) -> plurix::Result<Phase<u64>> {
         assert_eq!(weak.consistency(), Consistency::Weak);
-        let error = worker.cell(*weak, 0).map(drop).unwrap_err();
-        assert!(matches!(
-            error.kind(),
-            plurix::ErrorKind::Team(cause) if matches!(**cause, TeamError::CellsUnsupported(_))
-        ));
+        let error = super::team_error(worker.cell(*weak, 0));
+        assert!(matches!(error, TeamError::CellsUnsupported(_)));
         // All workers increment one cell, and the last worker spins until it sees every increment.
         let sum = worker.cell(*region, SUM)?;
         for _ in 0..self.additions {

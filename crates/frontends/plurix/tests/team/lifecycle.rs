@@ -12,7 +12,7 @@ use plurix::{
     CheckpointStrategy, Cluster, ClusterOptions, Error, ErrorKind, Options, Result, Station,
 };
 
-use crate::{outputs, run_all};
+use crate::{outputs, run_all, team_error};
 
 /// Each worker increments a counter of its own, and a shared one, once per phase.
 #[derive(Debug)]
@@ -70,14 +70,6 @@ fn checkpointed(name: &str, stations: u16) -> TeamOptions {
     team
 }
 
-#[track_caller]
-fn team_error(error: Error) -> TeamError {
-    match error.into_kind() {
-        ErrorKind::Team(error) => *error,
-        other => panic!("{other}"),
-    }
-}
-
 /// Leaves an unfinished run of `Count::to(2000)` with a checkpoint at phase 5.
 fn interrupt(station: &mut Station, team: &TeamOptions) {
     let program = Count {
@@ -95,7 +87,7 @@ fn an_unfinished_run_is_resumed_only_with_the_same_fingerprint() {
     interrupt(&mut first, &team(8));
     // The first station is still alive, but has given up its rank.
     let mut second = cluster.join().unwrap();
-    let error = second.run_team(&team(2), &Count::to(2)).unwrap_err();
+    let error = second.run_team(&team(2), &Count::to(2));
     assert!(matches!(
         team_error(error),
         TeamError::FingerprintMismatch(_)
@@ -231,10 +223,7 @@ fn a_retained_team_stays_until_it_is_removed() {
     team.retain = true;
     let run = || run_all(cluster.address(), &team, &Count::to(1)).remove(0);
     run().unwrap();
-    assert!(matches!(
-        team_error(run().unwrap_err()),
-        TeamError::Finished
-    ));
+    assert!(matches!(team_error(run()), TeamError::Finished));
     assert!(team::remove(&mut cluster.join().unwrap(), "retained").unwrap());
     run().unwrap();
 }
@@ -278,14 +267,8 @@ fn a_replacement_waits_for_the_rank_of_its_predecessor() {
         let refused = run(&impatient);
         let removed = team::remove(&mut cluster.join().unwrap(), "gated");
         program.0.store(2, Ordering::SeqCst);
-        assert!(matches!(
-            team_error(refused.unwrap_err()),
-            TeamError::Full(1)
-        ));
-        assert!(matches!(
-            team_error(removed.unwrap_err()),
-            TeamError::InUse(_)
-        ));
+        assert!(matches!(team_error(refused), TeamError::Full(1)));
+        assert!(matches!(team_error(removed), TeamError::InUse(_)));
         replacement.join().unwrap().unwrap();
     });
 }

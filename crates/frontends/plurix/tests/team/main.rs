@@ -15,7 +15,6 @@ mod transactional;
 
 use std::io::Write as _;
 use std::os::unix::fs::FileExt as _;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use plurix::net::Address;
@@ -52,6 +51,15 @@ fn outputs<P: Program>(address: &Address, options: &TeamOptions, program: &P) ->
     reports.sort_by_key(|report| report.rank);
     let outputs = reports.into_iter().map(|report| report.outputs);
     outputs.flatten().collect()
+}
+
+/// Returns the cause of a result that must be a team error.
+#[track_caller]
+fn team_error<T>(result: Result<T>) -> TeamError {
+    match result.err().map(plurix::Error::into_kind) {
+        Some(ErrorKind::Team(cause)) => *cause,
+        other => panic!("expected a team error, found {other:?}"),
+    }
 }
 
 /// Returns the test matrix: station count, workers per station, shm transport, and page fault
@@ -303,17 +311,29 @@ fn reduction_is_bitwise_reproducible() {
     );
 }
 
-/// Borrows overlapping slices, and either records or propagates the error.
-struct OverlappingBorrows {
+/// Requests invalid regions, borrows overlapping slices, and propagates the last error if `fails`.
+struct Misuse {
     fails: bool,
-    errors: Mutex<Vec<String>>,
 }
 
-impl Program for OverlappingBorrows {
+impl Program for Misuse {
     type Data = Region<u32>;
     type Output = ();
 
     fn setup(&self, setup: &mut Setup<'_, '_>) -> Result<Region<u32>> {
+        let options = RegionOptions::default();
+        let error = setup.region_with::<u8>(1, &options.block_size(3000));
+        assert!(matches!(
+            team_error(error),
+            TeamError::InvalidBlockSize(3000)
+        ));
+        let error = setup.region_with::<u8>(1, &options.placement(Placement::Cyclic(0)));
+        assert!(matches!(team_error(error), TeamError::EmptyStripe));
+        let error = setup.adopt(Ptr::slice_at(4096, 0), &options);
+        assert!(matches!(
+            team_error(error),
+            TeamError::EmptyAdoptedMemory(4096)
+        ));
         setup.region(100)
     }
 
@@ -321,10 +341,9 @@ impl Program for OverlappingBorrows {
         if worker.index() == 0 {
             let one = worker.write(*data, 10..20)?;
             let other = worker.read(*data, 19..30);
+            assert!(other.is_err());
             if self.fails {
                 other?;
-            } else if let Err(error) = other {
-                self.errors.lock().unwrap().push(error.to_string());
             }
             drop(one);
         }
@@ -334,22 +353,13 @@ impl Program for OverlappingBorrows {
 }
 
 #[test]
-fn overlapping_borrow_is_rejected_and_error_ends_the_team() {
+fn misuse_is_rejected_and_an_error_ends_the_team() {
     let cluster = Cluster::local(0).unwrap();
-    let program = OverlappingBorrows {
-        fails: false,
-        errors: Mutex::default(),
-    };
     let options = TeamOptions::new("mistaken").stations(2);
-    outputs(cluster.address(), &options, &program);
-    assert_eq!(program.errors.lock().unwrap().len(), 1);
+    outputs(cluster.address(), &options, &Misuse { fails: false });
 
-    let program = OverlappingBorrows {
-        fails: true,
-        errors: Mutex::default(),
-    };
     let options = TeamOptions::new("failing").stations(2).workers(2);
-    let results = run_all(cluster.address(), &options, &program);
+    let results = run_all(cluster.address(), &options, &Misuse { fails: true });
     let errors: Vec<_> = results.into_iter().map(Result::unwrap_err).collect();
     let is_cause = |error: &&plurix::Error| matches!(error.kind(), ErrorKind::AlreadyBorrowed(_));
     assert_eq!(errors.iter().filter(is_cause).count(), 1, "{errors:?}");
@@ -359,16 +369,7 @@ fn overlapping_borrow_is_rejected_and_error_ends_the_team() {
 fn invalid_or_incomplete_team_is_rejected() {
     let cluster = Cluster::local(0).unwrap();
     let run = |options: &TeamOptions| {
-        let results = plurix::team::run(
-            cluster.address(),
-            Options::default(),
-            options,
-            &FloatReduction,
-        );
-        match results.expect_err("the team must be rejected").into_kind() {
-            ErrorKind::Team(error) => *error,
-            other => panic!("{other}"),
-        }
+        team_error(cluster.join().unwrap().run_team(options, &FloatReduction))
     };
     let none = TeamOptions::new("none").stations(0);
     assert!(matches!(run(&none), TeamError::InvalidSize));

@@ -10,8 +10,7 @@ use plurix::team::{
 };
 use plurix::{CheckpointStrategy, Cluster, ErrorKind, Interrupt, Options, Result, Station};
 
-use super::transactional::team_error;
-use super::{on_each_station, outputs};
+use super::{on_each_station, outputs, team_error};
 
 const PHASES: u64 = 16;
 /// The phase in which one station fails, on the first execution only.
@@ -189,17 +188,11 @@ impl Program for SectionRules {
             worker.write_from(transactional, 0, &[7; 1024])?;
             Err(worker.abort("the section fails"))
         });
-        assert!(matches!(
-            team_error(&failed.unwrap_err()),
-            TeamError::Aborted(_)
-        ));
-        let outside = worker.read(transactional, 0..1).map(drop).unwrap_err();
-        assert!(matches!(
-            team_error(&outside),
-            TeamError::OutsideAtomicSection
-        ));
-        let reserved = worker.atomically(u32::MAX, |_| Ok(())).unwrap_err();
-        assert!(matches!(team_error(&reserved), TeamError::ReservedLock(_)));
+        assert!(matches!(team_error(failed), TeamError::Aborted(_)));
+        let outside = team_error(worker.read(transactional, 0..1));
+        assert!(matches!(outside, TeamError::OutsideAtomicSection));
+        let reserved = worker.atomically(u32::MAX, |_| Ok(()));
+        assert!(matches!(team_error(reserved), TeamError::ReservedLock(_)));
         worker.barrier()?;
         let sum = |worker: &Worker<'_>| Ok(worker.read(transactional, 0..1024)?.iter().sum());
         let sum: u64 = worker.atomically(0, sum)?;
@@ -234,8 +227,8 @@ fn unfinished_mixed_team_of_an_earlier_release_is_not_resumed() {
         tx.set_root("steps/bank", record)
     };
     station.transaction(add_old_root).unwrap();
-    let error = station.run_team(&options, &Bank::default()).unwrap_err();
-    assert!(matches!(team_error(&error), TeamError::IncompatibleRun(_)));
+    let error = station.run_team(&options, &Bank::default());
+    assert!(matches!(team_error(error), TeamError::IncompatibleRun(_)));
     assert!(team::remove(&mut station, "bank").unwrap());
     let report = station.run_team(&options, &Bank::default()).unwrap();
     assert_eq!(report.outputs, [expected(1)]);

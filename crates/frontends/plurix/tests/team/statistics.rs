@@ -131,8 +131,5 @@ fn team_publishes_progress_statistics_and_results() {
 
     // A station that joins after the team has finished gets an error.
     let late = team::run(address, Options::default(), &options, &FloatReduction);
-    let error = late.unwrap_err();
-    let is_finished =
-        matches!(error.kind(), ErrorKind::Team(cause) if matches!(**cause, TeamError::Finished));
-    assert!(is_finished, "{error}");
+    assert!(matches!(super::team_error(late), TeamError::Finished));
 }

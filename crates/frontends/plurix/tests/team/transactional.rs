@@ -7,9 +7,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use plurix::team::{
     self, Consistency, Phase, Program, Region, Setup, TeamError, TeamOptions, Worker,
 };
-use plurix::{Cluster, ErrorKind, Options, Result};
+use plurix::{Cluster, Options, Result};
 
-use super::{on_each_station, outputs, run_all};
+use super::{on_each_station, outputs, run_all, team_error};
 
 fn transactional(name: &str, stations: u16, workers: u16) -> TeamOptions {
     let name = format!("{name}-{stations}-{workers}");
@@ -18,18 +18,21 @@ fn transactional(name: &str, stations: u16, workers: u16) -> TeamOptions {
     options
 }
 
-pub(super) fn team_error(error: &plurix::Error) -> &TeamError {
-    match error.kind() {
-        ErrorKind::Team(cause) => cause,
-        other => panic!("{other}"),
-    }
-}
-
 /// Workers use every supported synchronization primitive, and optionally crash.
 struct AllPrimitives {
     phases: u64,
     /// Remaining number of panics, each of which simulates a station crash.
     crashes_left: AtomicU64,
+}
+
+impl AllPrimitives {
+    fn new(phases: u64, crashes: u64) -> Self {
+        let crashes_left = AtomicU64::new(crashes);
+        Self {
+            phases,
+            crashes_left,
+        }
+    }
 }
 
 /// Per-worker values that share one cache line, and a sum that is updated in atomic sections.
@@ -93,10 +96,7 @@ impl Program for AllPrimitives {
 fn sync_operations_take_effect_once_despite_restarts() {
     let cluster = Cluster::local(0).unwrap();
     for (stations, workers) in [(1, 1), (1, 3), (2, 1), (3, 2)] {
-        let program = AllPrimitives {
-            phases: 12,
-            crashes_left: AtomicU64::new(0),
-        };
+        let program = AllPrimitives::new(12, 0);
         let options = transactional("busy", stations, workers);
         let results = run_all(cluster.address(), &options, &program);
         let results: Vec<_> = results.into_iter().map(Result::unwrap).collect();
@@ -122,10 +122,7 @@ fn per_region_statistics_are_reported() {
     let cluster = Cluster::local(0).unwrap();
     let mut options = transactional("told", 2, 1);
     options.retain = true;
-    let program = AllPrimitives {
-        phases: 6,
-        crashes_left: AtomicU64::new(0),
-    };
+    let program = AllPrimitives::new(6, 0);
     outputs(cluster.address(), &options, &program);
     let mut observer = cluster.join().unwrap();
     let statistics = observer.transaction(|tx| team::statistics(tx, &options.name));
@@ -146,10 +143,7 @@ fn per_region_statistics_are_reported() {
 #[test]
 fn station_failure_does_not_roll_back_survivors() {
     let cluster = Cluster::local(0).unwrap();
-    let program = AllPrimitives {
-        phases: 12,
-        crashes_left: AtomicU64::new(3),
-    };
+    let program = AllPrimitives::new(12, 3);
     let options = transactional("mortal", 2, 2);
     let (incarnations, address) = (AtomicU64::new(0), cluster.address().clone());
     let results = on_each_station(&options, || {
@@ -158,8 +152,8 @@ fn station_failure_does_not_roll_back_survivors() {
             let run_station =
                 AssertUnwindSafe(|| team::run(&address, Options::default(), &options, &program));
             match catch_unwind(run_station) {
-                Ok(Err(error)) if matches!(team_error(&error), TeamError::Full(_)) => {}
-                Ok(result) => return result.unwrap(),
+                Ok(Ok(report)) => return report,
+                Ok(error) => assert!(matches!(team_error(error), TeamError::Full(_))),
                 Err(_) => {}
             }
         }
@@ -174,10 +168,7 @@ fn station_failure_does_not_roll_back_survivors() {
 #[test]
 fn survivors_take_over_workers_of_a_failed_station() {
     let cluster = Cluster::local(0).unwrap();
-    let program = AllPrimitives {
-        phases: 12,
-        crashes_left: AtomicU64::new(1),
-    };
+    let program = AllPrimitives::new(12, 1);
     let mut options = transactional("bereaved", 2, 2);
     options.shrink_on_failure = true;
     let address = cluster.address().clone();
@@ -210,32 +201,23 @@ impl Program for UnsupportedOperations {
         use TeamError::{
             CellsUnsupported, SyncAfterWrite, SyncInAtomicSection, UnsupportedInTransactions,
         };
-        let assert_rejected = |error: plurix::Error, is_expected: fn(&TeamError) -> bool| {
-            assert!(is_expected(team_error(&error)), "{error}");
-        };
         match phase {
             0 => {
                 worker.write_from(*region, 7, &[1, 2])?;
-                assert_rejected(worker.barrier().unwrap_err(), |it| {
-                    matches!(it, SyncAfterWrite)
-                });
+                assert!(matches!(team_error(worker.barrier()), SyncAfterWrite));
                 let section = worker.atomically(0, |_| Ok(()));
-                assert_rejected(section.unwrap_err(), |it| matches!(it, SyncAfterWrite));
+                assert!(matches!(team_error(section), SyncAfterWrite));
             }
             1 => {
-                let lock = worker.lock(0).map(drop);
-                assert_rejected(lock.unwrap_err(), |it| {
-                    matches!(it, UnsupportedInTransactions(_))
-                });
-                let cell = worker.cell(*region, 0).map(drop);
-                assert_rejected(cell.unwrap_err(), |it| matches!(it, CellsUnsupported(_)));
-                let publish = worker.publish(*region, 0..1);
-                assert_rejected(publish.unwrap_err(), |it| {
-                    matches!(it, UnsupportedInTransactions(_))
-                });
+                let lock = team_error(worker.lock(0));
+                assert!(matches!(lock, UnsupportedInTransactions(_)));
+                let cell = team_error(worker.cell(*region, 0));
+                assert!(matches!(cell, CellsUnsupported(_)));
+                let publish = team_error(worker.publish(*region, 0..1));
+                assert!(matches!(publish, UnsupportedInTransactions(_)));
                 worker.atomically(0, |worker| {
-                    let counted = worker.fetch_add(0, 1);
-                    assert_rejected(counted.unwrap_err(), |it| matches!(it, SyncInAtomicSection));
+                    let counted = team_error(worker.fetch_add(0, 1));
+                    assert!(matches!(counted, SyncInAtomicSection));
                     Ok(())
                 })?;
             }
@@ -313,14 +295,7 @@ fn missing_station_causes_join_timeout() {
     let cluster = Cluster::local(0).unwrap();
     let mut options = transactional("lonely", 2, 1);
     options.join_timeout = std::time::Duration::from_millis(100);
-    let program = AllPrimitives {
-        phases: 1,
-        crashes_left: AtomicU64::new(0),
-    };
+    let program = AllPrimitives::new(1, 0);
     let result = team::run(cluster.address(), Options::default(), &options, &program);
-    let error = result.unwrap_err();
-    assert!(
-        matches!(team_error(&error), TeamError::JoinTimeout(_)),
-        "{error}"
-    );
+    assert!(matches!(team_error(result), TeamError::JoinTimeout(_)));
 }
