@@ -196,9 +196,9 @@ impl Driver {
         }
         // Receive before checking timeouts: after a local stall, queued data shows that the leader
         // is alive.
-        let was_active = matches!(self.machine.state(), State::Active);
+        let was_active = self.is_active();
         let exchanged = self.exchange(now, received).and(self.poll_follower_reads());
-        if !was_active && matches!(self.machine.state(), State::Active) {
+        if !was_active && self.is_active() {
             self.log_session_open();
         }
         if self.machine.stats_due(now) {
@@ -215,7 +215,7 @@ impl Driver {
         if exchanged.and(sent).is_err() || is_timed_out || waiting {
             self.disconnect();
         }
-        if self.last_step >= self.publish_due || !matches!(self.machine.state(), State::Active) {
+        if self.last_step >= self.publish_due || !self.is_active() {
             self.publish();
             self.handle_silence(now);
         }
@@ -309,8 +309,7 @@ impl Driver {
     /// always polls; otherwise a transaction that was aborted for lack of a session would retry in
     /// a tight loop until the interval had passed.
     pub(crate) fn poll_if_stale(&mut self) -> Result<()> {
-        let is_active = matches!(self.machine.state(), State::Active);
-        if !is_active || self.platform.now() - self.last_step >= self.options.freshness {
+        if !self.is_active() || self.platform.now() - self.last_step >= self.options.freshness {
             self.poll()
         } else {
             Ok(())
@@ -329,18 +328,14 @@ impl Driver {
         let mut received = false;
         loop {
             self.step(received)?;
-            if done(&self.machine) {
-                self.metrics
-                    .record_wait(self.last_step.saturating_duration_since(begin));
-                return Ok(true);
-            }
-            if self.interrupt.is_set() {
+            let is_done = done(&self.machine);
+            if !is_done && self.interrupt.is_set() {
                 return Err(ErrorKind::Interrupted.into());
             }
-            if end.is_some_and(|end| self.last_step >= end) {
-                self.metrics
-                    .record_wait(self.last_step.saturating_duration_since(begin));
-                return Ok(false);
+            if is_done || end.is_some_and(|end| self.last_step >= end) {
+                let waited = self.last_step.saturating_duration_since(begin);
+                self.metrics.record_wait(waited);
+                return Ok(is_done);
             }
             received = false;
             if self.last_step >= spin_end {
@@ -436,6 +431,10 @@ impl Driver {
         })
     }
 
+    fn is_active(&self) -> bool {
+        matches!(self.machine.state(), State::Active)
+    }
+
     fn now(&self) -> Time {
         Time(self.last_step.duration_since(self.origin).as_nanos() as u64)
     }
@@ -472,15 +471,9 @@ impl Driver {
         if self.options.snapshot {
             return Ok(());
         }
-        let Self {
-            machine,
-            platform,
-            follower_reader,
-            cluster,
-            last_step,
-            ..
-        } = self;
-        let result = follower_reader.poll(machine, &mut **platform, *cluster, *last_step);
+        let (machine, platform) = (&mut self.machine, &mut *self.platform);
+        let reader = &mut self.follower_reader;
+        let result = reader.poll(machine, platform, self.cluster, self.last_step);
         result.map_err(|_| NetError::Closed)
     }
 
@@ -566,10 +559,8 @@ impl Driver {
     pub(crate) fn leave(&mut self) {
         self.write_back_all();
         self.machine.leave();
-        if let Some(connection) = &mut self.connection {
-            // If this message is lost, the leader notices the closed connection.
-            let _ = send(&mut self.machine, &mut **connection);
-        }
+        // If this message is lost, the leader notices the closed connection.
+        self.send_pending();
         self.connection = None;
     }
 
