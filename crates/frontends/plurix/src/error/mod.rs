@@ -313,6 +313,14 @@ impl Error {
         *self.0
     }
 
+    /// Returns the cause, if this is the error of a team.
+    pub(crate) fn team(&self) -> Option<&TeamError> {
+        match self.kind() {
+            ErrorKind::Team(cause) => Some(cause),
+            _ => None,
+        }
+    }
+
     /// Converts an invalid-pointer error, caused by following a link inside the structure `what`,
     /// into a corruption error.
     #[cold]

@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use super::process::Process;
-use crate::error::{Error, ErrorKind, Result};
+use crate::error::{Error, Result};
 use crate::team::{Phase, Program, Setup, TeamError, Worker};
 
 /// A read that `main` asks worker 0 to perform.
@@ -57,10 +57,8 @@ impl<P: Program + Debug + Send> Adapter<P> {
             }
         });
         let error = process.check(ended).expect_err("the team never ends");
-        match error.kind() {
-            ErrorKind::Team(reason) if matches!(**reason, TeamError::FingerprintMismatch(_)) => {
-                TeamError::InputMismatch.into()
-            }
+        match error.team() {
+            Some(TeamError::FingerprintMismatch(_)) => TeamError::InputMismatch.into(),
             _ => error,
         }
     }

@@ -248,10 +248,9 @@ impl Supervisor for Membership<'_> {
     fn on_wakeup(&mut self, station: &mut Station) -> Result<()> {
         while let Some(reason) = self.engine.suspension_cause() {
             let rejoined = self.rejoin(station, &reason);
-            match rejoined.as_ref().map_err(Error::kind) {
+            match rejoined.as_ref().err().and_then(Error::team) {
                 // Another station failed during recovery, so retry.
-                Err(ErrorKind::Team(reason))
-                    if matches!(**reason, TeamError::PeerFailed { .. }) => {}
+                Some(TeamError::PeerFailed { .. }) => {}
                 _ => rejoined?,
             }
         }
@@ -265,7 +264,7 @@ impl Supervisor for Membership<'_> {
 
 /// Returns whether the team can recover from `error` by starting a new epoch.
 pub(super) fn is_recoverable(error: &Error) -> bool {
-    matches!(error.kind(), ErrorKind::Team(reason) if reason.is_recoverable())
+    error.team().is_some_and(TeamError::is_recoverable)
 }
 
 /// Returns the number of the new epoch and the checkpoint to resume from. A checkpoint that the

@@ -149,8 +149,7 @@ pub(crate) fn enter(
             }
             Err(error) => error,
         };
-        let is_temporary = matches!(error.kind(), ErrorKind::Team(reason)
-            if matches!(**reason, TeamError::Full(_) | TeamError::InUse(_)));
+        let is_temporary = matches!(error.team(), Some(TeamError::Full(_) | TeamError::InUse(_)));
         if !is_temporary || Instant::now() > deadline {
             return Err(error);
         }

@@ -5,7 +5,7 @@
 pub(super) mod type_erasure;
 pub(super) mod worker_threads;
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -29,15 +29,13 @@ use super::recovery::message_logging::Recorder;
 use super::statistics::reporter::{Reporter, Totals};
 use super::statistics::wait_time::{WaitClock, WaitTimes, ns};
 use super::worker::{CurrentSection, Memory, PageBackend};
-use super::{
-    Phase, Program, Setup, TeamError, TeamOptions, Worker, record, statistics, transactional,
-};
+use super::{Program, Setup, TeamError, TeamOptions, Worker, record, statistics, transactional};
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result};
 use crate::session::Options;
 use crate::station::Station;
 use crate::transaction::Transaction;
 use type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
-use worker_threads::WorkerResult;
+use worker_threads::{WorkerResult, run_phases, values_or_root_cause};
 
 /// A team that fails within this time and without a checkpoint has made no progress.
 const QUICK_RESTART: Duration = Duration::from_secs(2);
@@ -180,12 +178,10 @@ impl Station {
         }
         loop {
             let result = self.run_incarnation(team, program, finish);
-            match result.as_ref().map_err(Error::kind) {
+            match result.as_ref().err().and_then(Error::team) {
                 // A task's claim ends with its incarnation. Outside a task, the new incarnation may
                 // take a free rank.
-                Err(ErrorKind::Team(reason))
-                    if matches!(**reason, TeamError::Fenced) && self.tasks.claim.is_none() =>
-                {
+                Some(reason @ TeamError::Fenced) if self.tasks.claim.is_none() => {
                     warn!(target: "plurix::team", team = team.name, "{reason}");
                     self.latest()?;
                     // The run may have finished meanwhile, and another one may have its name.
@@ -194,7 +190,7 @@ impl Station {
                     }
                 }
                 // Leaving the cluster signals the other stations to continue.
-                Err(ErrorKind::Team(reason)) if matches!(**reason, TeamError::Excluded { .. }) => {
+                Some(TeamError::Excluded { .. }) => {
                     self.leave_handle().leave();
                     return result;
                 }
@@ -286,12 +282,12 @@ fn run_member(
     let phases = AtomicU64::new(first);
     let results = run_workers(station, member, (first, &phases))?;
     let elapsed = start.elapsed();
-    let (succeeded, failed): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
-    if let Some(error) = root_cause(failed, engine) {
-        return Err(error);
+    // A team failure takes precedence over the errors that it caused.
+    let failure = engine.with(|core| core.failure().cloned());
+    if let Some(reason) = failure.filter(|reason| !matches!(reason, TeamError::WorkerFailed)) {
+        return Err(reason.into());
     }
-    let succeeded = succeeded.into_iter().flatten();
-    let (outputs, waited): (Vec<_>, Vec<_>) = succeeded.unzip();
+    let (outputs, waited) = values_or_root_cause(results)?.into_iter().unzip();
     let report = engine.with(|core| Report {
         outputs,
         rank: member.epoch.rank,
@@ -367,7 +363,7 @@ fn run_workers(
             waits,
             memory: Memory::Pages(pages),
         };
-        run_phases(program, worker, engine, (first_phase, phases))
+        run_worker(program, worker, engine, (first_phase, phases))
     };
     let member_rank = (station, member.epoch.rank);
     worker_threads::run(
@@ -378,20 +374,6 @@ fn run_workers(
         member,
         &work,
     )
-}
-
-/// Returns the root cause of the workers' errors, if any. A team failure takes precedence over the
-/// errors that it caused.
-fn root_cause<T>(failed: Vec<Result<T>>, engine: &Engine) -> Option<Error> {
-    let is_consequence = |error: &Error| matches!(error.kind(), ErrorKind::Team(reason) if matches!(**reason, TeamError::WorkerFailed));
-    let mut errors: Vec<_> = failed.into_iter().filter_map(Result::err).collect();
-    match engine.with(|core| core.failure().cloned()) {
-        Some(reason) if !matches!(reason, TeamError::WorkerFailed) => Some(reason.into()),
-        _ => {
-            errors.sort_by_key(is_consequence);
-            errors.into_iter().next()
-        }
-    }
 }
 
 /// Announces that this station has finished, and keeps serving its peers until they have too.
@@ -408,32 +390,18 @@ fn leave(engine: &Engine, size: u16) -> Result<()> {
     Ok(())
 }
 
-/// Runs the phases of one worker.
-fn run_phases(
+/// Runs one worker, and aborts the team if the worker fails.
+fn run_worker(
     program: &dyn ErasedProgram,
     mut worker: Worker<'_>,
     engine: &Engine,
     (first, phases): (u64, &AtomicU64),
 ) -> Result<WorkerResult> {
     let caught = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        with_fault_stack(|| {
-            for phase in worker.first_phase(first)?.. {
-                let outcome = program.phase(&mut worker, phase)?;
-                let is_done = matches!(outcome, Phase::Done(_));
-                if !worker.end_phase(phase, is_done)? {
-                    return Err(TeamError::CollectiveMismatch.into());
-                }
-                // After the barrier, all workers store the same value.
-                phases.store(phase + 1, Ordering::Relaxed);
-                if let Phase::Done(output) = outcome {
-                    return Ok((output, worker.waited()));
-                }
-            }
-            unreachable!("the phase counter cannot overflow")
-        })
+        with_fault_stack(|| run_phases(program, &mut worker, first, phases))
     }));
     let result = match caught {
-        Ok(Ok(result)) => result,
+        Ok(Ok(result)) => result.map(|output| (output, worker.waited())),
         Ok(Err(error)) => Err(ErrorKind::system(error).into()),
         // After a team failure the worker computes on invalid memory, so a panic is expected.
         Err(_) if engine.with(|core| core.failure().is_some()) => {

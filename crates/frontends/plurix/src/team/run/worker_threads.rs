@@ -1,16 +1,17 @@
 //! Spawns a station's worker threads, and supervises them from the station's own thread.
 
 use std::ops::Range;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, Sender};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use super::type_erasure::OutputHandle;
-use crate::error::Result;
+use super::type_erasure::{ErasedProgram, OutputHandle};
+use crate::error::{Error, ErrorKind, Result};
 use crate::station::Station;
-use crate::team::TeamOptions;
 use crate::team::statistics::reporter::Reporter;
 use crate::team::statistics::wait_time::WaitClock;
+use crate::team::{Phase, TeamError, TeamOptions, Worker};
 
 /// A worker's output and its total wait time.
 pub(crate) type WorkerResult = (OutputHandle, Duration);
@@ -28,6 +29,38 @@ pub(crate) trait Supervisor {
 
     /// Stops the workers after the station has failed.
     fn abort(&mut self);
+}
+
+/// Runs the phases of one worker from `first` on, and counts the completed ones in `phases`.
+pub(crate) fn run_phases(
+    program: &dyn ErasedProgram,
+    worker: &mut Worker<'_>,
+    first: u64,
+    phases: &AtomicU64,
+) -> Result<OutputHandle> {
+    for phase in worker.first_phase(first)?.. {
+        let outcome = program.phase(worker, phase)?;
+        if !worker.end_phase(phase, matches!(outcome, Phase::Done(_)))? {
+            return Err(TeamError::CollectiveMismatch.into());
+        }
+        // After the barrier, all workers store the same value.
+        phases.store(phase + 1, Ordering::Relaxed);
+        if let Phase::Done(output) = outcome {
+            return Ok(output);
+        }
+    }
+    unreachable!("the phase counter cannot overflow")
+}
+
+/// Returns the values of all workers, or the root cause of their errors. Workers that were stopped
+/// because another one failed report only a consequence.
+pub(crate) fn values_or_root_cause<T>(mut results: Vec<Result<T>>) -> Result<Vec<T>> {
+    let is_consequence = |error: &Error| {
+        matches!(error.kind(), ErrorKind::Interrupted)
+            || matches!(error.team(), Some(TeamError::WorkerFailed))
+    };
+    results.sort_by_key(|result| result.as_ref().err().is_none_or(is_consequence));
+    results.into_iter().collect()
 }
 
 /// Runs `work` in a separate thread for each local worker, and waits for all of them to exit.

@@ -4,14 +4,16 @@
 pub(super) mod trace;
 
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::atomic::AtomicU64;
 
 use plurix_memory::{Mechanism, View};
 
 use super::region::RegionRecord;
 use super::run::type_erasure::{ErasedProgram, OutputHandle, TypedProgram};
+use super::run::worker_threads::{run_phases, values_or_root_cause};
 use super::statistics::wait_time::{WaitClock, WaitTimes};
 use super::worker::{Memory, ThreadBackend, ThreadSync};
-use super::{Consistency, Phase, Program, Setup, TeamError, Worker};
+use super::{Consistency, Program, Setup, TeamError, Worker};
 use crate::error::{ErrorKind, Result};
 use trace::TraceSink;
 
@@ -50,9 +52,6 @@ use trace::TraceSink;
 /// The first error that a worker returns; [`TeamError::NoHeap`] if the program's setup uses the
 /// heap.
 pub fn run_on_threads<P: Program>(workers: u16, program: &P) -> Result<Vec<P::Output>> {
-    if workers == 0 {
-        return Err(TeamError::InvalidSize.into());
-    }
     run_with_sink(workers, program, None).map(|(_, outputs)| outputs)
 }
 
@@ -63,6 +62,9 @@ pub(super) fn run_with_sink<P: Program>(
     program: &P,
     sink: Option<TraceSink<'_>>,
 ) -> Result<(u64, Vec<P::Output>)> {
+    if workers == 0 {
+        return Err(TeamError::InvalidSize.into());
+    }
     let workers = usize::from(workers);
     let mut setup = Setup::without_heap(workers);
     let typed = TypedProgram::new(program);
@@ -81,6 +83,7 @@ fn run_erased(
     // An emulated view is fully accessible without a protocol.
     let handle = view.map_err(ErrorKind::system)?.handle();
     let (sync, waits) = (ThreadSync::new(workers), WaitTimes::new(workers));
+    let phases = AtomicU64::new(0);
     let mut models = setup.regions.iter().map(RegionRecord::consistency);
     let serialize_sections = models.any(|model| model == Consistency::Transactional);
     let run_worker = |worker, waits: WaitClock<'_>| {
@@ -98,7 +101,9 @@ fn run_erased(
             waits,
             memory: Memory::Threads(memory),
         };
-        let result = catch_unwind(AssertUnwindSafe(|| run_phases(program, &mut worker)));
+        let result = catch_unwind(AssertUnwindSafe(|| {
+            run_phases(program, &mut worker, 0, &phases)
+        }));
         if !matches!(result, Ok(Ok(_))) {
             sync.fail();
         }
@@ -115,25 +120,5 @@ fn run_erased(
             .map(|result| result.unwrap_or_else(|panic| resume_unwind(panic)))
             .collect()
     });
-    let is_consequence = |error: &crate::Error| matches!(error.kind(), ErrorKind::Team(why) if matches!(**why, TeamError::WorkerFailed));
-    let (succeeded, failed): (Vec<_>, Vec<_>) = results.into_iter().partition(Result::is_ok);
-    let mut errors: Vec<_> = failed.into_iter().filter_map(Result::err).collect();
-    errors.sort_by_key(is_consequence);
-    match errors.into_iter().next() {
-        Some(error) => Err(error),
-        None => Ok(succeeded.into_iter().flatten().collect()),
-    }
-}
-
-fn run_phases(program: &dyn ErasedProgram, worker: &mut Worker<'_>) -> Result<OutputHandle> {
-    for phase in 0.. {
-        let outcome = program.phase(worker, phase)?;
-        if !worker.end_phase(phase, matches!(outcome, Phase::Done(_)))? {
-            return Err(TeamError::CollectiveMismatch.into());
-        }
-        if let Phase::Done(output) = outcome {
-            return Ok(output);
-        }
-    }
-    unreachable!("the phase counter cannot overflow")
+    values_or_root_cause(results)
 }

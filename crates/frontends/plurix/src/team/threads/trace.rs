@@ -7,7 +7,7 @@ use rustix::time::{ClockId, clock_gettime};
 
 use super::run_with_sink;
 use crate::error::Result;
-use crate::team::{Program, TeamError};
+use crate::team::Program;
 
 /// A traced operation of a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -51,9 +51,6 @@ pub fn run_traced<P: Program>(
     program: &P,
     sink: TraceSink<'_>,
 ) -> Result<(u64, Vec<P::Output>)> {
-    if workers == 0 {
-        return Err(TeamError::InvalidSize.into());
-    }
     let timed_sink = |worker, event| {
         let is_nonblocking = matches!(
             event,

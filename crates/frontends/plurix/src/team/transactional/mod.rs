@@ -43,7 +43,7 @@ use super::statistics::reporter::{Reporter, Totals};
 use super::statistics::wait_time::{WaitClock, WaitTimes};
 use super::worker::Memory;
 use super::{Phase, Report, TeamError, TeamOptions, Worker, record};
-use crate::error::{Error, ErrorKind, OrCorrupt as _, Result, is_station_error};
+use crate::error::{ErrorKind, OrCorrupt as _, Result, is_station_error};
 use crate::station::Station;
 use crate::transaction::Transaction;
 use local::LocalWorkers;
@@ -130,15 +130,11 @@ fn run_rank(
         &work,
     )?;
     let elapsed = start.elapsed();
-    let (succeeded, failed): (Vec<_>, Vec<_>) = result.into_iter().partition(Result::is_ok);
-    if let Some(error) = root_cause(failed) {
-        if !is_station_error(error.kind()) {
-            let aborted_by = local.table.aborted_by;
-            station.transaction(|tx| tx.set(aborted_by, u64::from(rank) + 1))?;
-        }
-        return Err(error);
+    let result = worker_threads::values_or_root_cause(result);
+    if matches!(&result, Err(error) if !is_station_error(error.kind())) {
+        station.transaction(|tx| tx.set(local.table.aborted_by, u64::from(rank) + 1))?;
     }
-    let (outputs, waited) = succeeded.into_iter().flatten().unzip();
+    let (outputs, waited) = result?.into_iter().unzip();
     Ok(Report {
         outputs,
         rank,
@@ -305,11 +301,4 @@ fn run_phase(
         Ok(())
     })?;
     Ok(output.map_or(Phase::Continue, Phase::Done))
-}
-
-/// Returns the root cause of the workers' errors, if any. Interruptions are only a consequence.
-fn root_cause<T>(failed: Vec<Result<T>>) -> Option<Error> {
-    let mut errors: Vec<_> = failed.into_iter().filter_map(Result::err).collect();
-    errors.sort_by_key(|error| matches!(error.kind(), ErrorKind::Interrupted));
-    errors.into_iter().next()
 }

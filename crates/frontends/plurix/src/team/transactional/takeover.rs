@@ -11,10 +11,11 @@ use tracing::info;
 
 use super::run_rank;
 use super::worker_sessions::JoinConfig;
-use crate::error::{ErrorKind, Result};
+use crate::error::Result;
 use crate::station::Station;
+use crate::team::TeamError::{Fenced, Finished, Full};
 use crate::team::run::type_erasure::{ErasedProgram, OutputHandle};
-use crate::team::{Report, TeamError, TeamOptions, record};
+use crate::team::{Report, TeamOptions, record};
 
 /// Interval between two checks for failed stations.
 const POLL_PERIOD: Duration = Duration::from_millis(50);
@@ -75,15 +76,10 @@ fn take_over_failed(
         match result {
             Ok(result) => reports.extend(result),
             // Another station claimed the rank first, or has claimed it since.
-            Err(error) if is_taken(error.kind()) => {}
+            Err(error) if matches!(error.team(), Some(Full(_) | Finished | Fenced)) => {}
             Err(error) => return Err(error),
         }
         station = config.join()?;
     }
     Ok(reports)
-}
-
-fn is_taken(error: &ErrorKind) -> bool {
-    use TeamError::{Fenced, Finished, Full};
-    matches!(error, ErrorKind::Team(why) if matches!(**why, Full(_) | Finished | Fenced))
 }
