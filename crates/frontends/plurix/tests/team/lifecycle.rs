@@ -8,9 +8,7 @@ use plurix::team::{
     self, CheckpointPolicy, Consistency, Phase, Program, Region, RegionOptions, Setup, TeamError,
     TeamOptions, Worker,
 };
-use plurix::{
-    CheckpointStrategy, Cluster, ClusterOptions, Error, ErrorKind, Options, Result, Station,
-};
+use plurix::{CheckpointStrategy, Cluster, ClusterOptions, Options, Result, Station};
 
 use crate::{outputs, run_all, team_error};
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use plurix::team::{
     self, Phase, Program, Region, Report, Setup, TeamError, TeamOptions, TeamStatistics, Worker,
 };
-use plurix::{Cluster, ErrorKind, Options, Ptr, Result, Station, Transaction};
+use plurix::{Cluster, Options, Ptr, Result, Station, Transaction};
 
 use super::{FloatReduction, on_each_station};
 
