@@ -117,7 +117,7 @@ spec:
             - station
             - --join=plurix-page-server:7700
             - --keys=/keys
-            - --patience=10min
+            - --connect-timeout=10min
           volumeMounts:
             - { name: keys, mountPath: /keys }
       volumes:

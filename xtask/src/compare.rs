@@ -27,9 +27,9 @@ pub(crate) struct Options {
 /// Values for `--model`, with additional flags.
 const MODELS: [&str; 5] = [
     "weak",
-    "weak --logging",
+    "weak --message-logging",
     "sequential",
-    "sequential --logging",
+    "sequential --message-logging",
     "transactional",
 ];
 

@@ -91,8 +91,8 @@ impl<'p> TestCluster<'p> {
         let started = Instant::now();
         loop {
             let output = Command::new(self.plurix)
-                .args(arguments)
-                .args(["--join", &self.address])
+                .args([arguments[0], "--join", &self.address])
+                .args(&arguments[1..])
                 .stdin(Stdio::null())
                 .output()?;
             let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -110,14 +110,14 @@ impl<'p> TestCluster<'p> {
     /// Submits a job with the given checkpoint interval and returns its id.
     fn submit(&self, interval: &str, program: &Path, arguments: &[&str]) -> Result<String> {
         let program = program.to_string_lossy();
-        let submit = ["submit", "--workers=2", "--every", interval, &program];
+        let submit = ["submit", "--workers=2", "--checkpoint-interval", interval, &program];
         let job_id = self.wait_for("submission", &[&submit, arguments].concat(), |_| true)?;
         Ok(job_id.trim().to_owned())
     }
 
     /// Waits for a job to finish and returns its output.
     fn output(&self, job_id: &str) -> Result<String> {
-        let output = ["output", job_id, "--follow"];
+        let output = ["logs", job_id, "--follow"];
         self.wait_for("the job to finish", &output, |_| true)
     }
 }
@@ -130,7 +130,7 @@ pub(super) fn job_survives_restart(plurix: &Path, work_dir: &Path, coherence: &s
     let (server, stations) = (cluster.start_server()?, cluster.start_stations()?);
     let job_id = cluster.submit("50ms", &work_dir.join("grid.stations"), &arguments)?;
     let has_checkpoint = |stdout: &str| !stdout.contains("\"lines\": 0");
-    cluster.wait_for("a checkpoint", &["programs", "--json"], has_checkpoint)?;
+    cluster.wait_for("a checkpoint", &["jobs", "--json"], has_checkpoint)?;
     drop(stations);
     let _server = match coherence {
         "update" => {

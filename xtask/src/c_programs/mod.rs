@@ -39,7 +39,7 @@ const HOST_SHARED: &str = "together";
 fn model_flags(model: &str) -> Vec<String> {
     match model {
         HOST_SHARED => Vec::new(),
-        model => vec!["--apart".to_owned(), format!("--model={model}")],
+        model => vec!["--no-shared-memory".to_owned(), format!("--model={model}")],
     }
 }
 
@@ -167,7 +167,7 @@ pub(crate) struct Options {
     speed: bool,
     /// With --speed: disable host-shared memory, as if each station were on a separate machine.
     #[arg(long, requires = "speed")]
-    apart: bool,
+    no_shared_memory: bool,
     /// With --speed: number of repetitions.
     #[arg(long, value_name = "N", default_value_t = 5, requires = "speed")]
     rounds: u32,
@@ -301,7 +301,7 @@ impl Harness {
         };
         let run = Command::new(&self.plurix)
             .args(["run", "--timeout=60s", "--stations=3"])
-            .args(["--every=50ms", "--kill=2@150ms"])
+            .args(["--checkpoint-interval=50ms", "--kill=2@150ms"])
             .arg(&program)
             .stdin(Stdio::null())
             .output()?;
@@ -396,7 +396,7 @@ impl Harness {
     ) -> Result<Output> {
         let mut command = Command::new(&self.plurix);
         command
-            .args(["run", "--timeout=60s", "--every=100ms"])
+            .args(["run", "--timeout=60s", "--checkpoint-interval=100ms"])
             .args(model_flags(config.model))
             .arg(format!("--coherence={}", config.coherence))
             .arg(format!("--stations={}", config.stations));

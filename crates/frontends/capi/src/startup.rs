@@ -60,7 +60,7 @@ extern "C" fn __wrap_main(argc: c_int, argv: *const *const c_char) -> c_int {
         );
         eprintln!(
             "{name} is linked with Plurix and must run on a cluster. Start it with:\n  \
-             plurix run {name} --stations 2"
+             plurix run --stations 2 {name}"
         );
         return 2;
     };

@@ -11,7 +11,7 @@ use plurix::CheckpointStatus;
 use plurix_backup::{BackupAgent, BackupEvent, BackupOptions, Location};
 
 use crate::checkpoint::describe_checkpoint;
-use crate::member_events::{MemberEvent, Reporter};
+use crate::reporter::events::{MemberEvent, Reporter};
 use crate::units::parse_duration;
 
 /// State of the backups, for metrics and operator warnings.
@@ -80,35 +80,35 @@ pub(crate) struct BackupArgs {
     /// access is configured by AWS_ENDPOINT_URL, AWS_REGION, AWS_ACCESS_KEY_ID and
     /// AWS_SECRET_ACCESS_KEY.
     #[arg(long, global = true, value_name = "URL")]
-    images: Option<Location>,
+    backup_to: Option<Location>,
     /// Interval between checks for a new checkpoint to back up.
     #[arg(long, global = true, value_name = "TIME", default_value = "10s", value_parser = parse_duration)]
-    images_every: Duration,
+    backup_interval: Duration,
     /// Number of backups to retain.
     #[arg(long, global = true, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=1000))]
-    images_keep: u32,
+    backup_keep: u32,
     /// Fail a backup attempt if the location makes no progress for this long.
     #[arg(long, global = true, value_name = "TIME", default_value = DEFAULT_TIMEOUT, value_parser = parse_timeout)]
-    images_timeout: Duration,
+    backup_timeout: Duration,
 }
 
 impl BackupArgs {
     /// Returns these options as arguments for page server number `server` of a run. Each replica
     /// backs up to its own subdirectory.
     pub(crate) fn forwarded_args(&self, server: u32) -> Vec<OsString> {
-        let Some(location) = &self.images else {
+        let Some(location) = &self.backup_to else {
             return Vec::new();
         };
         let destination = match server {
             0 => location.to_string(),
             server => format!("{location}/server-{server}"),
         };
-        let (interval, keep) = (self.images_every.as_millis(), self.images_keep);
+        let (interval, keep) = (self.backup_interval.as_millis(), self.backup_keep);
         vec![
-            format!("--images={destination}").into(),
-            format!("--images-every={interval}ms").into(),
-            format!("--images-keep={keep}").into(),
-            format!("--images-timeout={}ms", self.images_timeout.as_millis()).into(),
+            format!("--backup-to={destination}").into(),
+            format!("--backup-interval={interval}ms").into(),
+            format!("--backup-keep={keep}").into(),
+            format!("--backup-timeout={}ms", self.backup_timeout.as_millis()).into(),
         ]
     }
 
@@ -120,15 +120,15 @@ impl BackupArgs {
         reporter: &Reporter,
         status: SharedBackupStatus,
     ) -> anyhow::Result<Option<BackupAgent>> {
-        let Some(location) = &self.images else {
+        let Some(location) = &self.backup_to else {
             return Ok(None);
         };
         let options = BackupOptions {
             dir: dir.to_owned(),
             location: location.clone(),
-            interval: self.images_every,
-            keep: self.images_keep as usize,
-            timeout: self.images_timeout,
+            interval: self.backup_interval,
+            keep: self.backup_keep as usize,
+            timeout: self.backup_timeout,
         };
         let (reporter, location) = (reporter.clone(), location.clone());
         let on_event = move |event| {

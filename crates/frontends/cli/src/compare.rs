@@ -27,7 +27,7 @@ Examples:
       Takes a few minutes; report/report.html shows the checkpoint overhead of each model
   plurix compare paper --out report
       Takes about 40 minutes; if interrupted, the same command resumes
-  plurix compare my.toml --out report --rounds 10
+  plurix compare my.toml --out report --repetitions 10
       Run a custom plan; 'plurix compare quick --show' prints a template";
 
 /// Browsers that can render the report as a PDF in headless mode.
@@ -53,7 +53,7 @@ pub(crate) struct Options {
     out: PathBuf,
     /// Number of repetitions of each run. Overrides the plan.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
-    rounds: Option<u32>,
+    repetitions: Option<u32>,
     /// Print the plan and exit.
     #[arg(long)]
     show: bool,
@@ -77,7 +77,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         return Ok(Exit::Done);
     }
     let mut plan: Plan = text.parse()?;
-    plan.rounds = options.rounds.unwrap_or(plan.rounds);
+    plan.rounds = options.repetitions.unwrap_or(plan.rounds);
     let out = &options.out;
     fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
     save_or_check_plan(out, &text)?;
@@ -340,18 +340,18 @@ impl Runner {
         let out = format!("--out={}", trace.display());
         let count = format!("--workers={}", case.stations);
         let program_args = std::iter::once(&*case.program).chain(arguments.split_whitespace());
-        let record = ["record", &out, "--json"].into_iter().chain(program_args);
-        if let Err(reason) = self.run(record.chain([&*count]))? {
+        let record = ["trace", "record", &out, "--json"];
+        if let Err(reason) = self.run(record.into_iter().chain(program_args).chain([&*count]))? {
             return Ok(Err(reason));
         }
         let checkpoints = format!("--checkpoints={CHECKPOINTS}");
-        let failures = format!("--deaths={FAILURES}");
+        let failures = format!("--failures={FAILURES}");
         let trace = trace.to_string_lossy();
         let network = LOCAL_NETWORK_ARGS
             .into_iter()
             .filter(|_| case.is_single_host);
-        let speeds = self.run(["simulate", &trace, "--json"].into_iter().chain(network))?;
-        let estimates = self.run(["estimate", &trace, &checkpoints, &failures, "--json"])?;
+        let speeds = self.run(["trace", "simulate", &trace, "--json"].into_iter().chain(network))?;
+        let estimates = self.run(["trace", "estimate", &trace, &checkpoints, &failures, "--json"])?;
         Ok(json_field(speeds, "speeds").and_then(|speeds| {
             Ok(Simulation {
                 speeds,

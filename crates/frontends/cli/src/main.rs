@@ -12,36 +12,26 @@
 mod arguments;
 mod backup;
 mod checkpoint;
+mod client;
 mod compare;
-mod conflicts;
-mod connect_args;
-mod estimate;
+mod inspect;
+mod reporter;
+mod trace;
 mod jobs;
-mod join;
 mod keys;
 mod logging;
-mod man_and_completions;
-mod member_events;
-mod member_timeline;
 mod members;
 mod metrics;
-mod observer;
 mod output;
 mod page_server;
-mod pages;
-mod ready;
-mod record;
 mod restore;
 mod restore_point;
-mod roots;
 mod run;
 mod server_settings;
 mod shutdown;
 mod signals;
-mod simulate;
 mod station;
 mod status;
-mod supervised;
 mod table;
 mod tasks;
 mod timeline;
@@ -52,7 +42,7 @@ mod witness;
 
 use std::process::ExitCode;
 
-use arguments::Command;
+use arguments::{Command, man_and_completions};
 
 /// Exit status of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -88,7 +78,7 @@ const EXIT_USAGE: u8 = 2;
 const EXIT_FATAL: u8 = 3;
 
 fn main() -> ExitCode {
-    let (command, logging) = match arguments::parse(std::env::args_os()) {
+    let (command, logging, matches) = match arguments::parse(std::env::args_os()) {
         Ok(parsed) => parsed,
         Err(code) => return code,
     };
@@ -103,16 +93,14 @@ fn main() -> ExitCode {
         return Exit::Failed.into();
     }
     let exit = match command {
-        Command::Run(options) => run::run(*options),
+        Command::Run { app, options } => run::run(app, *options, &matches),
         Command::Agent(options) => run::hosts::agent::run(&options),
         Command::PageServer(options) => page_server::run(&options),
         Command::Station(options) => station::run(&options),
         Command::Status(options) => status::run(&options),
         Command::Top(options) => top::run(&options),
-        Command::Conflicts(options) => conflicts::run(&options),
-        Command::Roots(options) => roots::run(&options),
-        Command::Pages(options) => pages::run(&options),
-        Command::Activities(options) => tasks::run(&options),
+        Command::Inspect(command) => inspect::run(&command),
+        Command::Tasks(options) => tasks::run(&options),
         Command::Checkpoint(options) => checkpoint::run(&options),
         Command::Restore(options) => restore::run(&options),
         Command::Completions(options) => man_and_completions::completions(&options),
@@ -120,14 +108,12 @@ fn main() -> ExitCode {
         Command::Keys(options) => keys::run(&options),
         Command::Members(options) => members::run(&options),
         Command::Witness(options) => witness::run(&options),
-        Command::Record(options) => record::run(options),
-        Command::Simulate(options) => simulate::run(&options),
-        Command::Estimate(options) => estimate::run(&options),
+        Command::Trace(command) => trace::run(command, &matches),
         Command::Compare(options) => compare::run(&options),
         Command::Shutdown(options) => shutdown::run(&options),
         Command::Submit(options) => jobs::submit(&options),
-        Command::Programs(options) => jobs::list_jobs(&options),
-        Command::Output(options) => jobs::logs(&options),
+        Command::Jobs(options) => jobs::list_jobs(&options),
+        Command::Logs(options) => jobs::logs(&options),
         Command::Cancel(options) => jobs::cancel(&options),
     };
     let code = match exit {

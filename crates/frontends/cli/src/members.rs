@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 use plurix::Status;
 use plurix::net::{Address, Credentials};
 
-use crate::connect_args::QueryArgs;
+use crate::client::args::QueryArgs;
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\
@@ -54,7 +54,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         Action::Add(change) => (&change.query, Some((&change.server, true))),
         Action::Remove(change) => (&change.query, Some((&change.server, false))),
     };
-    let (address, credentials) = (&query.contact.address, query.contact.credentials()?);
+    let (address, credentials) = (&query.server.address, query.server.credentials()?);
     let status = match change {
         None => plurix::status(address, credentials)?,
         Some((server, is_add)) => change_membership(address, &credentials, server, is_add)?,

@@ -15,12 +15,12 @@ use plurix_backup::BackupAgent;
 use rustix::process::Signal;
 
 use crate::backup::{BackupArgs, SharedBackupStatus};
-use crate::member_events::{MemberEvent, Reporter};
+use crate::reporter::events::{MemberEvent, Reporter};
 use crate::metrics::MetricsOptions;
-use crate::ready::{Ready, ServerReady};
+use crate::reporter::ready::{Ready, ServerReady};
 use crate::restore_point::RestoreArgs;
 use crate::server_settings::ServerSettings;
-use crate::supervised::SupervisorArgs;
+use crate::reporter::supervised::SupervisorArgs;
 use crate::timeline::{Details, Lane, TimelineFile, details};
 use crate::timestamp::Timestamp;
 use crate::{Exit, UsageError, signals};
@@ -62,12 +62,12 @@ pub(crate) struct Options {
     peers: Option<Address>,
     /// Advertised address of this page server, if it differs from --listen (NAT, port forwarding).
     /// Must be one of --peers.
-    #[arg(long = "address", value_name = "ADDR", requires = "peers")]
-    reached_at: Option<Address>,
+    #[arg(long, value_name = "ADDR", requires = "peers")]
+    address: Option<Address>,
     /// Run standalone after all other page servers are permanently lost. Acknowledged commits that
     /// only they stored are lost. They must never be restarted with their old data.
     #[arg(long, conflicts_with = "peers")]
-    alone: bool,
+    force_new_cluster: bool,
     #[command(flatten)]
     restore: RestoreArgs,
     /// On exit, write a timeline of events to this file: .html, .svg, or .json for ui.perfetto.dev.
@@ -77,7 +77,7 @@ pub(crate) struct Options {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    images: BackupArgs,
+    backup: BackupArgs,
     #[command(flatten)]
     metrics: MetricsOptions,
     #[command(flatten)]
@@ -102,13 +102,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     options.settings.check_servers(config.servers.len())?;
     if !config.servers.is_empty() && options.restore.point().is_some() {
         let text = "--restore is not supported with --peers; restore on one page server first, \
-                    with --alone instead of --peers";
+                    with --force-new-cluster instead of --peers";
         return Err(UsageError(text.to_owned()).into());
     }
     options.settings.apply(&mut config)?;
     config.restore = options.restore.point();
-    config.force_standalone = options.alone;
-    config.address.clone_from(&options.reached_at);
+    config.force_standalone = options.force_new_cluster;
+    config.address.clone_from(&options.address);
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(Lane::Server(0), timeline)?;
     let served = serve(config, &reporter, options);
@@ -156,7 +156,7 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
         )));
     }
     let backup_agent = options
-        .images
+        .backup
         .start(&options.dir, reporter, backup_status)?;
     let ran = server.run();
     // From here on, a second signal exits immediately instead of waiting for the final backup.
@@ -193,7 +193,7 @@ fn with_option_hint(error: ServerError) -> anyhow::Error {
         ServerError::InsecureSnooping => {
             UsageError(format!("--snoop: {error} (--insecure-plain)")).into()
         }
-        ServerError::ReplicatedHeap => anyhow::anyhow!("{error} (--peers, --alone)"),
+        ServerError::ReplicatedHeap => anyhow::anyhow!("{error} (--peers, --force-new-cluster)"),
         error => error.into(),
     }
 }

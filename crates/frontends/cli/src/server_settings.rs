@@ -13,7 +13,7 @@ use plurix::{
 };
 
 use crate::UsageError;
-use crate::connect_args::SecurityArgs;
+use crate::client::args::SecurityArgs;
 use crate::units::{one_of, parse_bytes, parse_duration};
 
 /// The failures that an acknowledged commit survives.
@@ -68,7 +68,7 @@ pub(crate) struct ServerSettings {
     )]
     pub(crate) station_checkpoints: StationCheckpoints,
     /// Snoop on the pages that a team's stations exchange, so that team checkpoints upload only the
-    /// remaining pages. `multicast[=DEFAULT_MULTICAST_GROUP:PORT]`: stations send pages to a multicast group.
+    /// remaining pages. `multicast[=GROUP:PORT]`: stations send pages to a multicast group.
     /// `capture[=INTERFACE]`: the page server captures unicast packets, which requires root or
     /// CAP_NET_RAW. Pages are sent unencrypted, so this is not for clusters with keys or a secret.
     #[arg(long, global = true, value_name = "MODE", default_value = "off", value_parser = parse_snoop)]
@@ -77,13 +77,13 @@ pub(crate) struct ServerSettings {
     #[arg(long, global = true, value_name = "SIZE", default_value = "256MiB", value_parser = parse_bytes)]
     snoop_bytes: u64,
     #[command(flatten)]
-    protection: SecurityArgs,
+    security: SecurityArgs,
     /// Address space to reserve for a new heap [default: 1TiB, or the system's limit].
     #[arg(long, global = true, value_name = "SIZE", value_parser = parse_bytes)]
     heap_bytes: Option<u64>,
     /// Memory limit for old page versions, which long-running transactions read.
     #[arg(long, global = true, value_name = "SIZE", default_value = "64MiB", value_parser = parse_bytes)]
-    history_bytes: u64,
+    version_store_bytes: u64,
     /// Maximum time that other commits are blocked to let a repeatedly aborted transaction finish.
     #[arg(long, global = true, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
     token_max: Duration,
@@ -102,10 +102,10 @@ pub(crate) struct ServerSettings {
     /// Interval between checkpoints: a time such as 1s or 5min, or an amount of changed pages such
     /// as 256MiB. No checkpoint is taken if nothing has changed.
     #[arg(long, global = true, value_name = "TIME|SIZE", default_value = "1s", value_parser = parse_interval)]
-    every: CheckpointInterval,
+    checkpoint_interval: CheckpointInterval,
     /// Number of checkpoints to retain, from 2 to 1000. The heap can be rolled back to any of them.
     #[arg(long, global = true, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(2..=1000))]
-    keep: u32,
+    keep_checkpoints: u32,
     /// Compression of the pages in checkpoint files.
     #[arg(long, global = true, default_value_t, value_parser = one_of(Compression::ALL, Compression::name))]
     compress: Compression,
@@ -214,7 +214,7 @@ pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
 impl ServerSettings {
     /// Loads the credentials with which the page server and its peers authenticate.
     pub(crate) fn credentials(&self) -> anyhow::Result<Credentials> {
-        self.protection.load_credentials()
+        self.security.load_credentials()
     }
 
     /// Copies these settings into `options`.
@@ -227,14 +227,14 @@ impl ServerSettings {
         options.snooped_interface.clone_from(&self.snoop.interface);
         options.snooped_bytes = usize::try_from(self.snoop_bytes)?;
         options.heap_bytes = self.heap_bytes;
-        options.version_store_bytes = usize::try_from(self.history_bytes)?;
+        options.version_store_bytes = usize::try_from(self.version_store_bytes)?;
         options.token_lease_max = self.token_max;
         options.backlog_bytes = usize::try_from(self.backlog_bytes)?;
         options.segment_bytes = self.segment_bytes;
         options.failure_timeout = self.failure_timeout;
         options.election_timeout = self.election_timeout;
         options.checkpoint = self.checkpoint_options();
-        options.keep_checkpoints = self.keep as usize;
+        options.keep_checkpoints = self.keep_checkpoints as usize;
         options.compression = self.compress;
         options.cache_bytes = self.cache_bytes.unwrap_or(u64::MAX);
         options.preload = self.preload;
@@ -243,7 +243,7 @@ impl ServerSettings {
 
     fn checkpoint_options(&self) -> Option<CheckpointOptions> {
         let mut options = CheckpointOptions::new(self.checkpoint.0?);
-        match self.every {
+        match self.checkpoint_interval {
             CheckpointInterval::Time(interval) => options.interval = interval,
             CheckpointInterval::ChangedBytes(bytes) => {
                 (options.interval, options.changed_bytes) = (SIZE_MODE_INTERVAL, bytes);
@@ -264,7 +264,7 @@ impl ServerSettings {
 
     /// Returns whether the checkpoint interval is shorter than the default.
     pub(crate) fn has_short_interval(&self) -> bool {
-        matches!(self.every, CheckpointInterval::Time(interval) if interval < DEFAULT_INTERVAL)
+        matches!(self.checkpoint_interval, CheckpointInterval::Time(interval) if interval < DEFAULT_INTERVAL)
     }
 
     /// Checks that the durability, coherence and checkpoint options are supported with `count` page
@@ -321,7 +321,7 @@ impl ServerSettings {
         let Some(options) = self.checkpoint_options() else {
             return Ok(None);
         };
-        match self.every {
+        match self.checkpoint_interval {
             CheckpointInterval::Time(interval) => Ok(Some(
                 CheckpointPolicy::every(interval).strategy(options.strategy),
             )),

@@ -3,7 +3,7 @@
 use clap::Args;
 
 use crate::Exit;
-use crate::connect_args::ConnectArgs;
+use crate::client::args::ConnectArgs;
 
 const EXAMPLES: &str = "\
 Example:
@@ -15,11 +15,11 @@ The heap remains in the page server's directory. Restart the page server to resu
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    contact: ConnectArgs,
+    server: ConnectArgs,
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let credentials = options.contact.credentials()?;
-    plurix::shutdown(&options.contact.address, credentials)?;
+    let credentials = options.server.credentials()?;
+    plurix::shutdown(&options.server.address, credentials)?;
     Ok(Exit::Done)
 }

@@ -10,11 +10,11 @@ use plurix::{ErrorKind, Interrupt, Station};
 use plurix_jobs::{Launcher, LauncherOptions};
 use rustix::process::Signal;
 
-use crate::connect_args::ConnectArgs;
-use crate::join::{is_lost_session, is_shutdown, join};
-use crate::member_events::{MemberEvent, Reporter};
-use crate::ready::{Ready, StationReady};
-use crate::supervised::SupervisorArgs;
+use crate::client::args::ConnectArgs;
+use crate::client::join::{is_lost_session, is_shutdown, join};
+use crate::reporter::events::{MemberEvent, Reporter};
+use crate::reporter::ready::{Ready, StationReady};
+use crate::reporter::supervised::SupervisorArgs;
 use crate::timeline::{Lane, TimelineFile};
 use crate::units::{parse_bytes, parse_duration};
 use crate::{Exit, signals};
@@ -33,13 +33,13 @@ safe: other stations redo its unfinished work.";
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    contact: ConnectArgs,
+    server: ConnectArgs,
     /// Station number to use, for example that of a failed station [default: the lowest free one].
     #[arg(long, value_name = "N")]
     station: Option<u32>,
     /// Maximum time to wait for an unavailable page server, at startup or when reconnecting.
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = parse_duration)]
-    patience: Duration,
+    connect_timeout: Duration,
     /// Memory limit for cached heap pages. The least recently used pages are evicted. A transaction
     /// may exceed the limit until it ends [default: no limit].
     #[arg(long, value_name = "SIZE", value_parser = parse_bytes)]
@@ -49,7 +49,7 @@ pub(crate) struct Options {
     timeline: Option<TimelineFile>,
     /// Do not run submitted jobs, which are executables that other users may have uploaded.
     #[arg(long)]
-    no_programs: bool,
+    no_jobs: bool,
     /// Print the ready message as JSON.
     #[arg(long)]
     json: bool,
@@ -96,12 +96,12 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     options.supervised.exit_with_supervisor(Signal::KILL)?;
     let mut config = plurix::Options::default();
     config.station = options.station;
-    config.connect_timeout = options.patience;
+    config.connect_timeout = options.connect_timeout;
     config.cache_bytes = options.cache_bytes.unwrap_or(u64::MAX);
     // Wait indefinitely for a full log. Exiting would free no space, and the page server reports
     // the problem.
     config.log_full_timeout = Duration::MAX;
-    config.credentials = options.contact.credentials()?;
+    config.credentials = options.server.credentials()?;
     let stop = Arc::new(StopSignal::default());
     let handler = Arc::clone(&stop);
     signals::on_stop(move || handler.request())?;
@@ -146,14 +146,14 @@ fn run_session(
     let on_wait = |error: &plurix::Error| {
         reporter.report(MemberEvent::notice(format_args!("waiting: {error}")));
     };
-    let mut station = join(&options.contact.address, config, on_wait)?;
+    let mut station = join(&options.server.address, config, on_wait)?;
     stop.attach(&station);
     plurix_apps::register_all(&mut station);
     reporter.ready(&Ready::Station(StationReady::new(&station)), options.json);
-    let mut launcher = (!options.no_programs).then(|| {
+    let mut launcher = (!options.no_jobs).then(|| {
         Launcher::new(LauncherOptions {
-            address: options.contact.address.clone(),
-            security_env: options.contact.protection.environment(),
+            address: options.server.address.clone(),
+            security_env: options.server.security.environment(),
             credentials: config.credentials.clone(),
         })
     });

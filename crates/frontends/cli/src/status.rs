@@ -7,7 +7,7 @@ use plurix::Status;
 use serde::Serialize;
 
 use crate::checkpoint::{age_ms, describe_checkpoint};
-use crate::connect_args::ConnectArgs;
+use crate::client::args::ConnectArgs;
 use crate::units::{format_bytes, format_duration};
 use crate::{Exit, members, output, table};
 
@@ -22,15 +22,15 @@ const PAGE_BYTES: u64 = 4096;
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Options {
     #[command(flatten)]
-    contact: ConnectArgs,
+    server: ConnectArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
-    let credentials = options.contact.credentials()?;
-    let status = plurix::status(&options.contact.address, credentials)?;
+    let credentials = options.server.credentials()?;
+    let status = plurix::status(&options.server.address, credentials)?;
     let output = Output {
         checkpoint_age_ms: status.checkpoint.as_ref().map(age_ms),
         status,

@@ -4,7 +4,7 @@ use clap::Args;
 use plurix::task::{TaskInfo, TaskState};
 use serde::Serialize;
 
-use crate::observer::InspectArgs;
+use crate::client::observer::InspectArgs;
 use crate::{Exit, output, table};
 
 const EXAMPLES: &str = "\

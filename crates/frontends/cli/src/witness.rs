@@ -10,9 +10,9 @@ use plurix::{Durability, ServerOptions, Witness};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::connect_args::SecurityArgs;
+use crate::client::args::SecurityArgs;
 use crate::server_settings::parse_timeout;
-use crate::supervised::SupervisorArgs;
+use crate::reporter::supervised::SupervisorArgs;
 use crate::{Exit, output, signals};
 
 const EXAMPLES: &str = "\
@@ -43,7 +43,7 @@ pub(crate) struct Options {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    protection: SecurityArgs,
+    security: SecurityArgs,
     #[command(flatten)]
     supervised: SupervisorArgs,
 }
@@ -55,7 +55,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     if !config.servers.contains(&options.listen) {
         config.servers.push(options.listen.clone());
     }
-    config.credentials = options.protection.load_credentials()?;
+    config.credentials = options.security.load_credentials()?;
     config.election_timeout = options.election_timeout;
     if options.durable {
         config.durability = Durability::Durable;

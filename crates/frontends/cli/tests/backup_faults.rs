@@ -30,7 +30,7 @@ impl Site {
     fn options(&self) -> String {
         let backup = self.path("backup");
         let backup = backup.display();
-        format!("--segment-bytes 17MiB --images {backup} --images-every 50ms")
+        format!("--segment-bytes 17MiB --backup-to {backup} --backup-interval 50ms")
     }
 
     /// Runs a page server on `heap` until the ledger has `changes`, and shuts it down.
@@ -211,7 +211,7 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
     let directory = site.path("backup").display().to_string();
     for (name, location) in [("s3", "s3://bucket/heap"), ("files", &directory)] {
         let heap = site.path(name);
-        let options = format!("--images {location} --images-every 50ms --images-timeout 200ms");
+        let options = format!("--backup-to {location} --backup-interval 50ms --backup-timeout 200ms");
         let mut command = with_metrics(&heap, &options);
         command.env("AWS_ENDPOINT_URL", &endpoint);
         let (server, ready) = Member::spawn_ready(command);
@@ -235,7 +235,7 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
 
 #[test]
 fn run_reports_failed_backup() {
-    let run = output("run bank --transfers 50 --images /dev/null/backup");
+    let run = output("run bank --transfers 50 --backup-to /dev/null/backup");
     let errors = crate::common::stderr_text(&run);
     assert!(errors.contains("backups are failing"), "{errors}");
 }

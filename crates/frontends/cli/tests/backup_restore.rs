@@ -34,7 +34,7 @@ fn heap_is_restored_after_its_directory_is_lost() {
         .map(|name| dir.path().join(name))
         .into();
     let location = location(dir.path());
-    let options = format!("--every 20ms --images {location} --images-every 20ms --images-keep 2");
+    let options = format!("--checkpoint-interval 20ms --backup-to {location} --backup-interval 20ms --backup-keep 2");
 
     let (server, address) = Member::server(&heap, &options);
     let mut ledger = Ledger::join(&address).unwrap();
@@ -85,12 +85,12 @@ fn run_backs_up_its_checkpoints() {
     let dir = tempfile::tempdir().unwrap();
     let backup_url = location(dir.path());
     json(&format!(
-        "run bank --transfers 500 --images {backup_url} --json"
+        "run bank --transfers 500 --backup-to {backup_url} --json"
     ));
     assert!(backup_commits(&backup_url).last() > Some(&500));
     // Replicated page servers checkpoint independently, and take no final checkpoint.
     json(&format!(
-        "run bank --seconds 3 --page-servers 3 --images {backup_url} --json"
+        "run bank --seconds 3 --page-servers 3 --backup-to {backup_url} --json"
     ));
     for server in 1..=3 {
         let backups = backup_commits(&format!("{backup_url}/server-{server}"));
@@ -111,7 +111,7 @@ fn failed_restore_reports_cause_and_creates_no_heap() {
     );
     assert_fails(&output(&restore), 1, &["found no backup"]);
 
-    let options = format!("--every 20ms --images {}", backups.display());
+    let options = format!("--checkpoint-interval 20ms --backup-to {}", backups.display());
     let (server, address) = Member::server(&heap, &options);
     Ledger::join(&address).unwrap().change_until(5);
     server.stop_with(Signal::TERM);
@@ -131,7 +131,7 @@ fn failed_restore_reports_cause_and_creates_no_heap() {
 
     // A different heap refuses to back up to the same location.
     let other = dir.path().join("other");
-    let (server, address) = Member::server(&other, &format!("{options} --images-every 20ms"));
+    let (server, address) = Member::server(&other, &format!("{options} --backup-interval 20ms"));
     Ledger::join(&address).unwrap().change_until(5);
     wait_for_checkpoint(&address);
     std::thread::sleep(std::time::Duration::from_millis(300));
@@ -161,7 +161,7 @@ fn latest_backup_reflects_rollback() {
     let dir = tempfile::tempdir().unwrap();
     let (heap, restored) = ["heap", "again"].map(|name| dir.path().join(name)).into();
     let location = location(dir.path());
-    let options = format!("--images {location} --images-every 20ms");
+    let options = format!("--backup-to {location} --backup-interval 20ms");
     let (server, address) = Member::server(&heap, &options);
     for changes in [10, 20] {
         Ledger::join(&address).unwrap().change_until(changes);

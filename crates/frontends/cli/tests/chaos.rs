@@ -47,7 +47,7 @@ fn bank_preserves_total_under_chaos() {
     let mut servers = 0;
     for seed in [3, 4] {
         let summary = json(&format!(
-            "run bank --stations 2 --chaos 2s --chaos-every 100ms --chaos-seed {seed} --json \
+            "run bank --stations 2 --chaos 2s --chaos-interval 100ms --chaos-seed {seed} --json \
              --timeout 60s"
         ));
         assert_eq!(summary["verified"], true, "{summary}");
@@ -85,7 +85,7 @@ fn stopped_process_is_resumed_or_replaced() {
     ];
     concurrently(cases, |(seed, kind, is_server)| {
         let summary = json(&format!(
-            "run bank --stations 2 --chaos 100ms --chaos-every 100ms --chaos-seed {seed} --json \
+            "run bank --stations 2 --chaos 100ms --chaos-interval 100ms --chaos-seed {seed} --json \
              --timeout 60s"
         ));
         assert_eq!(summary["verified"], true, "{summary}");
@@ -103,7 +103,7 @@ fn stopped_process_is_resumed_or_replaced() {
 #[test]
 fn planned_kills_combine_with_chaos() {
     let summary = json(
-        "run bank --stations 2 --chaos 400ms --chaos-every 200ms --kill 1@0s --kill server@1ms \
+        "run bank --stations 2 --chaos 400ms --chaos-interval 200ms --kill 1@0s --kill server@1ms \
          --json --timeout 60s",
     );
     assert_eq!(summary["verified"], true, "{summary}");
@@ -123,8 +123,8 @@ fn chaos_ends_early_when_job_finishes() {
 fn invalid_chaos_options_are_rejected() {
     for (options, parts) in [
         ("--chaos 0s", ["--chaos 0.0 ms", "too short"]),
-        ("--chaos 500ms", ["too short", "--chaos-every"]),
-        ("--chaos 5s --chaos-every 1ms", ["--chaos-every", "50.0 ms"]),
+        ("--chaos 500ms", ["too short", "--chaos-interval"]),
+        ("--chaos 5s --chaos-interval 1ms", ["--chaos-interval", "50.0 ms"]),
         ("--chaos-seed 3", ["--chaos-seed", "--chaos TIME"]),
         ("--chaos 5", ["--chaos", "no time"]),
     ] {

@@ -11,7 +11,7 @@ use crate::common::namespace::{Kind, Namespace};
 use crate::common::{Member, assert_fails, flip_bit, join, json, output, wait_for};
 
 /// Disables automatic checkpoints, and uses small WAL segments to save disk space.
-const SETTINGS: &str = "--checkpoint none --segment-bytes 20MiB --keep 4";
+const SETTINGS: &str = "--checkpoint none --segment-bytes 20MiB --keep-checkpoints 4";
 
 /// A temporary heap directory that holds one counter.
 struct Heap {

@@ -28,7 +28,7 @@ impl KilledHeap {
     fn new() -> Self {
         let dir = tempfile::tempdir().unwrap();
         let heap = dir.path().join("heap");
-        let (server, address) = Member::server(&heap, "--every 20ms");
+        let (server, address) = Member::server(&heap, "--checkpoint-interval 20ms");
         let mut ledger = Ledger::join(&address).unwrap();
         for number in (1..=CHANGES).step_by(10) {
             ledger.change_until(number);
@@ -48,7 +48,7 @@ impl KilledHeap {
     fn with_truncated_wal() -> Self {
         let killed = Self::new();
         let (server, address) =
-            Member::server(&killed.heap(), "--every 20ms --segment-bytes 20MiB");
+            Member::server(&killed.heap(), "--checkpoint-interval 20ms --segment-bytes 20MiB");
         let mut station = join(&address);
         let values = vec![0u8; 1 << 20];
         let bulk = station.transaction(|tx| tx.alloc_slice_from(&values));
@@ -104,7 +104,7 @@ impl KilledHeap {
     /// Starts the page server, verifies the whole heap, and returns the server's standard error.
     #[track_caller]
     fn assert_recovers(&self) -> String {
-        let (server, address) = Member::server(&self.heap(), "--every 20ms");
+        let (server, address) = Member::server(&self.heap(), "--checkpoint-interval 20ms");
         let mut ledger = Ledger::join(&address).unwrap();
         assert_eq!(ledger.check().unwrap(), CHANGES);
         // The server keeps working, and its next checkpoint is built from intact files only.
@@ -182,7 +182,7 @@ fn recovers_from_corrupt_or_missing_newest_checkpoint_file() {
 fn checkpoint_with_corrupt_page_is_skipped_after_restart() {
     let killed = KilledHeap::new();
     let file = killed.newest_checkpoint_file();
-    let (server, address) = Member::server(&killed.heap(), "--every 20ms --cache-bytes 64KiB");
+    let (server, address) = Member::server(&killed.heap(), "--checkpoint-interval 20ms --cache-bytes 64KiB");
     // While the server runs, corrupt all page data in the file that it reads on demand.
     modify_file(&file, |bytes| {
         let end = footer_field(bytes, INDEX_OFFSET);

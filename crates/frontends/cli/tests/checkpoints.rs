@@ -11,7 +11,7 @@ use crate::common::ledger::{Ledger, mix, status, wait_for_checkpoint};
 use crate::common::{self, Member, json, members_of, server_args, wait_for, wait_until};
 
 /// Close to the shortest supported checkpoint interval.
-const FREQUENT_CHECKPOINTS: &str = "--every 20ms";
+const FREQUENT_CHECKPOINTS: &str = "--checkpoint-interval 20ms";
 const STRATEGIES: [&str; 3] = ["nonblocking", "blocking", "log"];
 /// Base duration of the tests that inject faults in a loop.
 const MIN_DURATION: Duration = Duration::from_millis(2500);
@@ -72,7 +72,7 @@ fn results_are_correct_despite_kills_during_checkpoints() {
         ("nonblocking", "--cache-bytes 64KiB"),
     ] {
         let summary = json(&format!(
-            "run bank --stations 2 --chaos 1s --chaos-every 50ms --chaos-seed 5 --json \
+            "run bank --stations 2 --chaos 1s --chaos-interval 50ms --chaos-seed 5 --json \
              --timeout 60s {FREQUENT_CHECKPOINTS} --checkpoint {strategy} {extra_args}"
         ));
         assert_eq!(summary["verified"], true, "{strategy}: {summary}");
@@ -121,7 +121,7 @@ fn clean_shutdown_leaves_nothing_to_replay() {
         let dir = tempfile::tempdir().unwrap();
         let heap = dir.path().join("heap");
         // With this interval, only the shutdown takes a checkpoint.
-        let line = format!("--every 60min --checkpoint {strategy}");
+        let line = format!("--checkpoint-interval 60min --checkpoint {strategy}");
         let (server, address) = Member::server(&heap, &line);
         Ledger::join(&address).unwrap().change_until(200);
         assert_eq!(status(&address).checkpoint, None);
@@ -137,7 +137,7 @@ fn clean_shutdown_leaves_nothing_to_replay() {
 fn copy_of_live_directory_is_consistent_or_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
-    let (_server, address) = Member::server(&heap, "--every 20ms --segment-bytes 20MiB");
+    let (_server, address) = Member::server(&heap, "--checkpoint-interval 20ms --segment-bytes 20MiB");
     Ledger::join(&address).unwrap().change_until(10);
     wait_for_checkpoint(&address);
     let is_done = AtomicBool::new(false);

@@ -143,7 +143,7 @@ fn leader_with_full_disk_exits_and_fails_over() {
     let line = |index: usize, heap: &str| {
         let listen = &addresses[index];
         format!(
-            "page-server --dir {heap} --listen {listen} --peers {peers} {SEGMENT_SIZE} --every 60min"
+            "page-server --dir {heap} --listen {listen} --peers {peers} {SEGMENT_SIZE} --checkpoint-interval 60min"
         )
     };
     let leader = Member::spawn(disk.namespace.plurix(&line(0, &disk.heap())));
@@ -214,7 +214,7 @@ fn full_disk_stops_checkpoints_before_commits() {
     let Some(disk) = Disk::new(DISK_MIB + 8) else {
         return;
     };
-    let line = disk.server_line(&format!("{SEGMENT_SIZE} --every 20ms"));
+    let line = disk.server_line(&format!("{SEGMENT_SIZE} --checkpoint-interval 20ms"));
     let (server, _) = Member::spawn_ready(disk.namespace.plurix(&line));
     let mut station = disk.station();
     let counter = Counter::open(&mut station);
@@ -265,7 +265,7 @@ fn wal_leaves_space_for_checkpoints() {
     let Some(disk) = Disk::new(61) else {
         return;
     };
-    let line = disk.server_line(&format!("{SEGMENT_SIZE} --every 60min --compress none"));
+    let line = disk.server_line(&format!("{SEGMENT_SIZE} --checkpoint-interval 60min --compress none"));
     let (server, _) = Member::spawn_ready(disk.namespace.plurix(&line));
     let mut station = disk.station();
     let counter = Counter::open(&mut station);
@@ -286,7 +286,7 @@ fn team_checkpoints_leave_space_for_heap_checkpoints() {
     };
     let heap = disk.heap();
     let run = Member::spawn(disk.namespace.plurix(&format!(
-        "run jacobi --side 400 --iterations 5000 --stations 2 --every 10ms --compress none --keep 2 --dir {heap} {SEGMENT_SIZE} --json"
+        "run jacobi --side 400 --iterations 5000 --stations 2 --checkpoint-interval 10ms --compress none --keep-checkpoints 2 --dir {heap} {SEGMENT_SIZE} --json"
     )));
     let (summary, errors) = run.wait_with_output();
     let summary: serde_json::Value = serde_json::from_str(&summary).expect(&errors);

@@ -53,7 +53,7 @@ impl Fixture {
             log.display()
         );
         server.args(["-c", &line, "sh", "page-server", "--log=plurix=warn"]);
-        let line = format!("--keys {keys_dir} --listen 127.0.0.1:0 --history-bytes 1MiB --dir");
+        let line = format!("--keys {keys_dir} --listen 127.0.0.1:0 --version-store-bytes 1MiB --dir");
         server.args(line.split(' ')).arg(heap);
         let (server, ready) = Member::spawn_ready(server);
         let port = port(&ready);

@@ -30,7 +30,7 @@ fn inspect_lists_roots_and_pages() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = Member::server(&dir.path().join("heap"), "");
     assert_eq!(
-        json(&format!("roots {address} --json")),
+        json(&format!("inspect roots {address} --json")),
         serde_json::json!([])
     );
     let mut station = join(&address);
@@ -43,7 +43,7 @@ fn inspect_lists_roots_and_pages() {
             Ok(table)
         })
         .unwrap();
-    let roots = json(&format!("roots {address} --json"));
+    let roots = json(&format!("inspect roots {address} --json"));
     let [again, found] = roots.as_array().unwrap().as_slice() else {
         panic!("{roots}")
     };
@@ -51,11 +51,11 @@ fn inspect_lists_roots_and_pages() {
     assert_eq!(found["offset"], table.offset());
     assert_eq!(found["bytes"], 24_000);
     assert_eq!(found["fingerprint"], again["fingerprint"]);
-    assert!(text(&format!("roots {address}")).contains("table"));
+    assert!(text(&format!("inspect roots {address}")).contains("table"));
 
     let page = table.offset() / 4096;
     let pages = json(&format!(
-        "pages {address} --range {page}..{} --json",
+        "inspect pages {address} --range {page}..{} --json",
         page + 1
     ));
     let [extent] = pages.as_array().unwrap().as_slice() else {
@@ -68,7 +68,7 @@ fn inspect_lists_roots_and_pages() {
     assert_eq!(extent["held_pages"], 6, "{extent}");
     assert_eq!(extent["holders"][0], station.incarnation().0);
     assert!(extent["last_commit"].as_u64() > Some(0));
-    let all = text(&format!("pages {address} --limit 8"));
+    let all = text(&format!("inspect pages {address} --limit 8"));
     assert!(all.contains("name directory"), "{all}");
     assert_eq!(all.lines().count(), 9, "{all}");
 }
@@ -81,21 +81,21 @@ fn tasks_are_listed() {
     station
         .transaction(|tx| tx.spawn::<PendingTask>(5))
         .unwrap();
-    let reported = json(&format!("activities {address} --json"));
+    let reported = json(&format!("tasks {address} --json"));
     assert_eq!(
         (&reported["pending"], &reported["claimed"]),
         (&1.into(), &0.into())
     );
     assert_eq!(reported["list"][0]["name"], "waits");
     assert_eq!(reported["list"][0]["state"], "pending");
-    assert!(text(&format!("activities {address}")).contains("1 wait"));
+    assert!(text(&format!("tasks {address}")).contains("1 wait"));
 }
 
 #[test]
 fn false_sharing_is_reported_with_its_root() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = Member::server(&dir.path().join("heap"), "");
-    assert!(text(&format!("conflicts {address}")).starts_with("0 transactions"));
+    assert!(text(&format!("inspect conflicts {address}")).starts_with("0 transactions"));
     let (mut first, mut second) = (join(&address), join(&address));
     let cells = first
         .transaction(|tx| {
@@ -122,18 +122,18 @@ fn false_sharing_is_reported_with_its_root() {
             .unwrap();
         assert_eq!(attempts, 2, "round {round}");
     }
-    let table = text(&format!("conflicts {address}"));
+    let table = text(&format!("inspect conflicts {address}"));
     assert!(table.contains("false sharing"), "{table}");
     assert!(table.contains("root cells"), "{table}");
     assert!(table.contains("repr(align(64))"), "{table}");
-    let reported = json(&format!("conflicts {address} --json --reset"));
+    let reported = json(&format!("inspect conflicts {address} --json --reset"));
     let line = &reported["lines"][0];
     assert_eq!(line["kind"], "false_sharing");
     assert!(line["count"].as_u64() >= Some(10), "{reported}");
     assert_eq!(line["root"], "cells");
     assert_eq!(line["block"], cells.offset());
     assert_eq!(reported["refused"], line["count"], "{reported}");
-    let reported = json(&format!("conflicts {address} --json"));
+    let reported = json(&format!("inspect conflicts {address} --json"));
     assert_eq!(reported["lines"], serde_json::json!([]));
 }
 
@@ -211,7 +211,7 @@ fn starting_page_server_is_live_and_exits_on_sigterm() {
 #[test]
 fn run_forwards_member_logs_to_stderr() {
     let logged = output(
-        "run bank --stations 1 --tellers 2 --transfers 50 --json --log debug --log-format json",
+        "run bank --stations 1 --clients 2 --transfers 50 --json --log debug --log-format json",
     );
     assert!(logged.status.success(), "{logged:?}");
     let summary: Value = serde_json::from_slice(&logged.stdout).unwrap();

@@ -37,7 +37,7 @@ fn submit(address: &str, arguments: &str) -> u64 {
 }
 
 fn job(address: &str, number: u64) -> Value {
-    let jobs = json(&format!("programs --join {address} --json"));
+    let jobs = json(&format!("jobs --join {address} --json"));
     let mut jobs = jobs.as_array().unwrap().iter();
     jobs.find(|job| job["number"] == number).unwrap().clone()
 }
@@ -67,7 +67,7 @@ fn follow(dir: &Path, address: &str, number: u64) -> (Member, [PathBuf; 2]) {
     let setup = format!("exec >{out} 2>{err}");
     let command = after_shell_setup(
         &setup,
-        &format!("output {number} --follow --join {address}"),
+        &format!("logs {number} --follow --join {address}"),
     );
     (Member::spawn(command), files)
 }
@@ -136,12 +136,12 @@ fn job_reports_waiting_for_station_or_address_space() {
     let (_server, address) = Member::server(&dir.path().join("heap"), "--heap-bytes 16GiB");
     let stop = dir.path().join("stop");
     let line = format!(
-        "--memory 1MiB --every 20ms {program} count {}",
+        "--memory 1MiB --checkpoint-interval 20ms {program} count {}",
         stop.display()
     );
     let first = submit(&address, &line);
     let (follower, [out, err]) = follow(dir.path(), &address, first);
-    assert!(text(&format!("programs --join {address}")).contains("waiting for a station"));
+    assert!(text(&format!("jobs --join {address}")).contains("waiting for a station"));
     wait_until("a report", || {
         fs::read_to_string(&err).is_ok_and(|text| text.contains("waiting for a station"))
     });
@@ -150,7 +150,7 @@ fn job_reports_waiting_for_station_or_address_space() {
     let second = submit(&address, &format!("--memory 1MiB {program} fill 64 second"));
     wait_for_reason(&address, second, "address space");
     fs::write(stop, "").unwrap();
-    let printed = text(&format!("output {second} --follow --join {address}"));
+    let printed = text(&format!("logs {second} --follow --join {address}"));
     assert_eq!(printed, "filled\nsecond\n");
     assert_eq!(follower.wait().0, Some(0));
     assert_counted(&fs::read_to_string(out).unwrap());
@@ -164,7 +164,7 @@ fn stopped_worker_is_replaced_and_failed_station_taken_over() {
     let (survivor, victim) = (station(&address), station(&address));
     let stop = dir.path().join("stop");
     let line = format!(
-        "--workers 3 --apart --every 20ms {program} count {}",
+        "--workers 3 --no-shared-memory --checkpoint-interval 20ms {program} count {}",
         stop.display()
     );
     let number = submit(&address, &line);
@@ -178,7 +178,7 @@ fn stopped_worker_is_replaced_and_failed_station_taken_over() {
     drop(victim);
     wait_until("the takeover", || workers_of(&survivor).len() == 3);
     fs::write(stop, "").unwrap();
-    assert_counted(&text(&format!("output {number} --follow --join {address}")));
+    assert_counted(&text(&format!("logs {number} --follow --join {address}")));
 }
 
 #[test]
@@ -191,10 +191,10 @@ fn clients_continue_when_the_leader_fails() {
     let stop = dir.path().join("stop");
     let number = submit(
         &address,
-        &format!("--every 20ms {program} count {}", stop.display()),
+        &format!("--checkpoint-interval 20ms {program} count {}", stop.display()),
     );
     let (follower, [out, err]) = follow(dir.path(), &address, number);
-    let mut top = Member::start(&format!("top {address} --json --every 250ms"));
+    let mut top = Member::start(&format!("top {address} --json --interval 250ms"));
     top.next_json();
     for signal in [Signal::KILL, Signal::STOP, Signal::TERM] {
         let length = || fs::metadata(&out).map_or(0, |file| file.len());
@@ -204,7 +204,7 @@ fn clients_continue_when_the_leader_fails() {
         servers.members[leader].as_ref().unwrap().signal(signal);
         // This job is submitted during the election.
         let other = submit(&address, &format!("{program} fill 4 other"));
-        let printed = text(&format!("output {other} --follow --join {address}"));
+        let printed = text(&format!("logs {other} --follow --join {address}"));
         assert_eq!(printed, "filled\nother\n");
         servers.members[leader] = None;
         servers.launch(leader);
@@ -237,11 +237,11 @@ fn many_locks_survive_a_rollback_and_too_many_are_an_error() {
     let mark = write_file(dir.path(), "mark", b"");
     let run = |held: u32, extra_args: &str| {
         output(&format!(
-            "run {program} locks {held} {} --every 10ms {extra_args}",
+            "run {program} locks {held} {} --checkpoint-interval 10ms {extra_args}",
             mark.display()
         ))
     };
-    let held = run(200, "--apart");
+    let held = run(200, "--no-shared-memory");
     assert_eq!(held.stdout, b"released 1\n", "{}", stderr_text(&held));
     assert!(!mark.exists());
     let refused = run(5000, "");
@@ -269,7 +269,7 @@ fn any_directory_name_works_also_from_another_working_directory() {
             stop.display()
         );
         let run = |cwd: &Path, heap: &Path, extra_args: &str| {
-            let mut command = plurix(&format!("{line} --every 20ms {extra_args} --dir"));
+            let mut command = plurix(&format!("{line} --checkpoint-interval 20ms {extra_args} --dir"));
             command.arg(heap).current_dir(cwd);
             command
         };
@@ -409,9 +409,9 @@ fn run_jobs<const N: usize>(
     let usages = batches.map(|count| {
         for _ in 0..count {
             last += 1;
-            let line = format!("--workers 1 --every 1ms {program} fill {kib} {last}");
+            let line = format!("--workers 1 --checkpoint-interval 1ms {program} fill {kib} {last}");
             assert_eq!(submit(&address, &line), last);
-            let printed = text(&format!("output {last} --follow --join {address}"));
+            let printed = text(&format!("logs {last} --follow --join {address}"));
             assert_eq!(printed, format!("filled\n{last}\n"));
         }
         let allocated = wait_for("the collection of the last job", || {
@@ -430,7 +430,7 @@ fn run_jobs<const N: usize>(
             disk: disk_bytes(&heap),
         }
     });
-    let first = output(&format!("output 1 --join {address}"));
+    let first = output(&format!("logs 1 --join {address}"));
     if last > plurix_jobs::RETAINED_JOBS as u64 {
         assert_fails(&first, 1, &["expired"]);
     } else {

@@ -87,7 +87,7 @@ fn expected_word(at: u64, index: u64) -> u64 {
 fn write_and_verify(heap: u64, cache: u64) -> (u64, u64) {
     let dir = tempfile::tempdir().unwrap();
     let settings = format!(
-        "--cache-bytes {cache}B --every {}B --history-bytes 1MiB --segment-bytes 32MiB",
+        "--cache-bytes {cache}B --checkpoint-interval {}B --version-store-bytes 1MiB --segment-bytes 32MiB",
         cache / 4
     );
     let (server, address) = Member::server(&dir.path().join("heap"), &settings);

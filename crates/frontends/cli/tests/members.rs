@@ -44,7 +44,7 @@ fn missing_page_server_is_reported() {
     for line in [
         "status --join",
         "shutdown --join",
-        "station --patience 0s --join",
+        "station --connect-timeout 0s --join",
     ] {
         assert_fails(
             &output(&format!("{line} {unused_address}")),
@@ -157,7 +157,7 @@ fn duplicate_station_number_is_rejected() {
     let (_server, address) = Member::server(&dir.path().join("heap"), "");
     let (_station, _) = Member::start_ready(&format!("station --join {address} --station 1"));
     let second = output(&format!(
-        "station --join {address} --station 1 --patience 100ms"
+        "station --join {address} --station 1 --connect-timeout 100ms"
     ));
     assert_fails(&second, 1, &["s1", "alive"]);
 }

@@ -38,7 +38,7 @@ fn pages_served(metrics: &str) -> u64 {
 #[test]
 fn replicas_rotate_checkpoints_and_serve_follower_reads() {
     let dir = tempfile::tempdir().unwrap();
-    let options = "--checkpoint independent --every 50ms --cache-bytes 1MiB --metrics 127.0.0.1:0";
+    let options = "--checkpoint independent --checkpoint-interval 50ms --cache-bytes 1MiB --metrics 127.0.0.1:0";
     let (servers, ready) = Servers::start_with(dir.path(), options);
     let address: Address = servers.addresses().parse().unwrap();
     let mut writer = Station::join(&address, Options::default()).unwrap();

@@ -275,8 +275,8 @@ fn last_replica_can_be_forced_to_run_standalone() {
         servers.address(2)
     );
     // Standalone mode must be forced, because the other replicas might still be running.
-    assert_fails(&output(&line), 1, &["one of several", "--peers", "--alone"]);
-    let (standalone, _) = Member::start_ready(&format!("{line} --alone"));
+    assert_fails(&output(&line), 1, &["one of several", "--peers", "--force-new-cluster"]);
+    let (standalone, _) = Member::start_ready(&format!("{line} --force-new-cluster"));
     let now = json(&format!("status --join {} --json", servers.address(2)));
     // The generation increases, because commits that only the other replicas had may be lost.
     assert!(now["generation"].as_u64() > before["generation"].as_u64());
@@ -352,13 +352,13 @@ fn any_page_server_serves_read_only_snapshots() {
     let (_station, _) = Member::start_ready(&format!("station --join {address}"));
     let standalone = dir.path().join("alone");
     let (_without, no_checkpoint_address) = Member::server(&standalone, "--checkpoint none");
-    let none = output(&format!("roots --snapshot {no_checkpoint_address}"));
+    let none = output(&format!("inspect roots --snapshot {no_checkpoint_address}"));
     assert_fails(&none, 1, &["no checkpoint yet"]);
     let mut bank = Workload::bank(&address, None);
     bank.wait_for_commits(100);
     for index in 0..3 {
         wait_until("a checkpoint with the workload's data", || {
-            let line = format!("roots --json --snapshot {}", servers.address(index));
+            let line = format!("inspect roots --json --snapshot {}", servers.address(index));
             let roots = output(&line).stdout;
             let roots = serde_json::from_slice::<Vec<Value>>(&roots).unwrap_or_default();
             !roots.is_empty()
@@ -380,7 +380,7 @@ fn any_page_server_serves_read_only_snapshots() {
     assert!(!roots.is_empty());
     let error = reader.transaction(|tx| tx.alloc(1u64)).unwrap_err();
     assert!(error.to_string().contains("only be read"), "{error}");
-    text(&format!("activities --snapshot {}", servers.address(0)));
+    text(&format!("tasks --snapshot {}", servers.address(0)));
     bank.finish();
 }
 

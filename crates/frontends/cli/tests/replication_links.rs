@@ -123,7 +123,7 @@ fn command_fails_when_page_server_host_crashes() {
     let (host, dir) = (network.host(0), network.dir().display());
     let address = format!("{}:7700", host.ip);
     let line = format!(
-        "page-server --dir {dir}/heap --listen {address} --listen unix:{dir}/socket --every 60min"
+        "page-server --dir {dir}/heap --listen {address} --listen unix:{dir}/socket --checkpoint-interval 60min"
     );
     let (server, _) = Member::spawn_ready(host.plurix_with_keys(&line));
     let mut options = plurix::Options::default();

@@ -39,7 +39,7 @@ fn bank_preserves_total_despite_kills() {
 fn message_logging_spares_survivors_from_recomputing() {
     for model in ["weak", "sequential"] {
         let summary = json(&format!(
-            "run jacobi --side 300 --iterations 4000 --stations 3 --model {model} --logging --every 300ms --json --timeout 60s \
+            "run jacobi --side 300 --iterations 4000 --stations 3 --model {model} --message-logging --checkpoint-interval 300ms --json --timeout 60s \
              --kill 2@600ms"
         ));
         assert_eq!(summary["verified"], true, "{summary}");
@@ -54,7 +54,7 @@ fn invalidate_mode_rolls_back_and_finishes_correctly() {
     let heap = dir.path().join("heap");
     let run = |extra_args: &str| {
         json(&format!(
-            "run bank --stations 2 --transfers 1000 --coherence invalidate --every 50ms --json --timeout 60s {extra_args}"
+            "run bank --stations 2 --transfers 1000 --coherence invalidate --checkpoint-interval 50ms --json --timeout 60s {extra_args}"
         ))
     };
     let independent = run("--station-checkpoints independent --kill 1@100ms");

@@ -193,10 +193,10 @@ fn assert_complete(mut run: Run, phases: u64) {
 fn output_is_forwarded_once_whenever_a_process_or_its_host_fails() {
     let faults = "kill@start kill@phase3-worker1 host@phase5-worker2 kill@read host@end";
     for options in [
-        "--every 10ms",
-        "--every 10ms --apart",
-        "--model sequential --spread",
-        "--model tso --apart",
+        "--checkpoint-interval 10ms",
+        "--checkpoint-interval 10ms --no-shared-memory",
+        "--model sequential --on-failure shrink",
+        "--model tso --no-shared-memory",
         "--model transactional",
     ] {
         println!("{options}");
@@ -206,7 +206,7 @@ fn output_is_forwarded_once_whenever_a_process_or_its_host_fails() {
 
 #[test]
 fn stopped_process_is_replaced() {
-    assert_complete(run("--apart", "3", "stop@phase2-worker1 stop@end"), 3);
+    assert_complete(run("--no-shared-memory", "3", "stop@phase2-worker1 stop@end"), 3);
 }
 
 #[test]

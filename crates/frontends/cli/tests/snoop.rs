@@ -25,7 +25,7 @@ fn snooped_pages_are_not_uploaded_for_checkpoints() {
     let expected = json(&format!("{line} --checkpoint none"));
     for extra_args in ["", "--kill 2@200ms", "--kill 1@250ms --kill server@150ms"] {
         let run = json(&format!(
-            "{line} --every 20ms --snoop multicast {extra_args}"
+            "{line} --checkpoint-interval 20ms --snoop multicast {extra_args}"
         ));
         assert_eq!(run["verified"], true, "{extra_args}: {run}");
         let facts = &run["facts"];
@@ -82,7 +82,7 @@ fn capture_snoops_pages_between_hosts() {
     let dir = dir.path().display();
     let address = format!("unix:{dir}/socket");
     let (_server, _) = Member::spawn_ready(server.plurix(&format!(
-        "page-server --dir {dir}/heap --listen 10.78.0.1:7700 --listen {address} {credentials} --every 20ms --keep 1000 \
+        "page-server --dir {dir}/heap --listen 10.78.0.1:7700 --listen {address} {credentials} --checkpoint-interval 20ms --keep-checkpoints 1000 \
          --snoop capture=br0"
     )));
     let join = format!("station --join 10.78.0.1:7700 {credentials}");

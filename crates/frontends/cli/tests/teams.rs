@@ -34,18 +34,18 @@ fn jacobi_resumes_from_last_checkpoint() {
     assert_eq!(expected["facts"]["recovery lines"], 0);
     let mut resumed = 0;
     for extra_args in [
-        "--stations 2 --every 20ms --kill 1@200ms",
-        "--stations 2 --every 20ms --kill 2@150ms --checkpoint blocking",
-        "--stations 2 --every 20ms --kill 2@200ms --kill server@100ms --checkpoint log",
-        "--stations 3 --every 20ms --kill 1@150ms --kill 3@250ms --spread",
-        "--stations 2 --workers 2 --every 20ms --kill 2@200ms --spread",
+        "--stations 2 --checkpoint-interval 20ms --kill 1@200ms",
+        "--stations 2 --checkpoint-interval 20ms --kill 2@150ms --checkpoint blocking",
+        "--stations 2 --checkpoint-interval 20ms --kill 2@200ms --kill server@100ms --checkpoint log",
+        "--stations 3 --checkpoint-interval 20ms --kill 1@150ms --kill 3@250ms --on-failure shrink",
+        "--stations 2 --workers 2 --checkpoint-interval 20ms --kill 2@200ms --on-failure shrink",
     ] {
         let run = json(&format!("{line} {extra_args}"));
         assert_eq!(run["verified"], true, "{extra_args}: {run}");
         let found = &run["facts"]["checksum"];
         assert_eq!(found, &expected["facts"]["checksum"], "{extra_args}: {run}");
         let failures = run["deaths"].as_array().unwrap();
-        let shrinks = extra_args.ends_with("--spread");
+        let shrinks = extra_args.ends_with("--on-failure shrink");
         let is_not_restarted = |failure: &serde_json::Value| failure["back_after_ms"].is_null();
         assert!(
             !shrinks || failures.iter().all(is_not_restarted),
@@ -63,7 +63,7 @@ fn timed_out_run_resumes_from_last_checkpoint() {
     for (iterations, ms) in [(8_000, 700), (16_000, 1_500), (48_000, 4_000)] {
         let line = format!("run jacobi --side 400 --iterations {iterations} --no-verify --json");
         let heap = dir.path().join(iterations.to_string());
-        let persistent = format!("{line} --every 20ms --dir {}", heap.display());
+        let persistent = format!("{line} --checkpoint-interval 20ms --dir {}", heap.display());
         if output(&format!("{persistent} --timeout {ms}ms"))
             .status
             .success()
@@ -126,6 +126,6 @@ fn invalid_team_options_are_rejected_up_front() {
     assert_fails(&output("run jacobi --stations 65"), 1, &["64", "65"]);
     assert_fails(&output("run jacobi --side 2"), 1, &["--side 2", "3 to"]);
     assert_fails(&output("run jacobi --workers 0"), 2, &["workers"]);
-    let by_size = output("run jacobi --every 64KiB");
-    assert_fails(&by_size, 2, &["65536B", "by time", "--every 1s"]);
+    let by_size = output("run jacobi --checkpoint-interval 64KiB");
+    assert_fails(&by_size, 2, &["65536B", "by time", "--checkpoint-interval 1s"]);
 }

@@ -90,7 +90,7 @@ fn failed_or_interrupted_run_writes_timeline() {
 
     let file = dir.path().join("interrupted.json");
     let run = Member::start(&format!(
-        "run bank --chaos 59min --chaos-every 100ms --timeline {}",
+        "run bank --chaos 59min --chaos-interval 100ms --timeline {}",
         file.display()
     ));
     wait_for_members(run.pid(), 3);

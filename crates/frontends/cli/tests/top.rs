@@ -125,7 +125,7 @@ fn top_without_teams_runs_until_page_server_exits() {
     let printed = text(&format!("top --join {address} --once"));
     assert!(printed.contains("no team"), "{printed}");
 
-    let watch = format!("top {address} --every 250ms");
+    let watch = format!("top {address} --interval 250ms");
     let (interrupted, first) = Member::start_ready(&watch);
     assert_eq!(first["teams"].as_array().map(Vec::len), Some(0), "{first}");
     assert_eq!(interrupted.stop_with(Signal::INT).0, Some(130));
@@ -149,7 +149,7 @@ fn top_without_teams_runs_until_page_server_exits() {
 fn top_exits_when_stdout_is_closed() {
     let dir = tempfile::tempdir().unwrap();
     let (_server, address) = Member::server(&dir.path().join("heap"), "");
-    let mut command = plurix(&format!("top {address} --every 250ms"));
+    let mut command = plurix(&format!("top {address} --interval 250ms"));
     let mut child = command
         .stdout(std::process::Stdio::piped())
         .spawn()

@@ -20,7 +20,7 @@ fn trace_replays_on_every_model_and_survives_kill() {
         "sor --side 100 --iterations 50",
     ] {
         let recorded = json(&format!(
-            "record {program} --workers 4 --out {trace} --json"
+            "trace record {program} --workers 4 --out {trace} --json"
         ));
         assert_eq!(recorded["workers"], 4, "{recorded}");
         assert!(recorded["events"].as_u64() > Some(20), "{recorded}");
@@ -30,9 +30,9 @@ fn trace_replays_on_every_model_and_survives_kill() {
             "--stations 2 --workers 2 --model transactional --kill 1@20ms",
             "--stations 3 --model transactional",
             "--stations 5 --model sequential",
-            "--stations 4 --model weak --every 20ms --kill 2@60ms",
+            "--stations 4 --model weak --checkpoint-interval 20ms --kill 2@60ms",
         ] {
-            let result = json(&format!("replay {trace} {team} --json"));
+            let result = json(&format!("trace replay {trace} {team} --json"));
             assert_eq!(result["verified"], true, "{program} {team}: {result}");
             if result["facts"]["workers"] == recorded["workers"] {
                 assert_eq!(result["facts"]["events"], recorded["events"]);
@@ -42,7 +42,7 @@ fn trace_replays_on_every_model_and_survives_kill() {
     fs::write(dir.path().join("none"), "something else\n").unwrap();
     let invalid = output(&format!("run replay {}/none", dir.path().display()));
     assert_fails(&invalid, 1, &["it is no trace of this version"]);
-    assert!(text("record --help").contains("jacobi"));
+    assert!(text("trace record --help").contains("jacobi"));
 }
 
 #[test]
@@ -63,7 +63,7 @@ fn native_threaded_program_is_recorded_via_page_faults() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/data/edges.c");
     compile(&source, &program);
     let (program, trace) = (program.display(), trace.display());
-    let record = format!("record --json --out {trace} --native {program}");
+    let record = format!("trace record --json --out {trace} --native {program}");
     let result = output(&format!("{record} --threads 4"));
     // The program's own output precedes the JSON summary.
     let (printed, recorded) = result
@@ -73,7 +73,7 @@ fn native_threaded_program_is_recorded_via_page_faults() {
     let recorded: Value = serde_json::from_slice(recorded).unwrap();
     assert_eq!(recorded["workers"], 4, "{recorded}");
 
-    let found = json(&format!("simulate {trace} --json"));
+    let found = json(&format!("trace simulate {trace} --json"));
     // In each of six iterations, each of the four threads reads a page of its neighbor.
     let weak = &found["speeds"][0];
     assert!(weak["pages"].as_u64() >= Some(24), "{found}");
@@ -85,13 +85,13 @@ fn native_threaded_program_is_recorded_via_page_faults() {
     let single_threaded = path("alone.c");
     fs::write(&single_threaded, "int main() { return 0; }").unwrap();
     compile(&single_threaded, &path("alone"));
-    let single_threaded = output(&format!("record --native {}", path("alone").display()));
+    let single_threaded = output(&format!("trace record --native {}", path("alone").display()));
     assert_fails(
         &single_threaded,
         1,
         &["no threads that share mapped memory"],
     );
-    assert_fails(&output("record"), 2, &["what is to be recorded?"]);
+    assert_fails(&output("trace record"), 2, &["what is to be recorded?"]);
 }
 
 #[test]
@@ -100,9 +100,9 @@ fn trace_is_simulated_on_1000_stations() {
     let trace = dir.path().join("trace");
     let trace = trace.display();
     json(&format!(
-        "record jacobi --side 1002 --iterations 4 --workers 4 --out {trace} --json"
+        "trace record jacobi --side 1002 --iterations 4 --workers 4 --out {trace} --json"
     ));
-    let all = json(&format!("simulate {trace} --json"));
+    let all = json(&format!("trace simulate {trace} --json"));
     let models = all["speeds"]
         .as_array()
         .unwrap()
@@ -114,16 +114,16 @@ fn trace_is_simulated_on_1000_stations() {
     );
 
     let many = json(&format!(
-        "replay {trace} --simulate --stations 1000 --model sequential --checkpoint blocking --every 1ms --json"
+        "trace simulate {trace} --stations 1000 --model sequential --checkpoint blocking --checkpoint-interval 1ms --json"
     ));
     assert_eq!([&many["stations"], &many["recorded_workers"]], [1000, 4]);
     let speed = &many["speeds"][0];
     assert!(speed["messages"].as_u64() > Some(2 * 999 * 4), "{many}");
     assert!(speed["lines"].as_u64() > Some(0), "{many}");
 
-    assert!(text(&format!("simulate {trace} --stations 8")).contains("record as many"));
+    assert!(text(&format!("trace simulate {trace} --stations 8")).contains("trace record as many"));
     let unknown = output(&format!(
-        "simulate {trace} --model transactional --checkpoint blocking"
+        "trace simulate {trace} --model transactional --checkpoint blocking"
     ));
     assert_fails(&unknown, 2, &["are not simulated"]);
     for (wrong, expected) in [
@@ -132,13 +132,13 @@ fn trace_is_simulated_on_1000_stations() {
         ("--model weak --coherence update", "is for --model"),
     ] {
         assert_fails(
-            &output(&format!("simulate {trace} {wrong}")),
+            &output(&format!("trace simulate {trace} {wrong}")),
             2,
             &[expected],
         );
     }
     assert_fails(
-        &output(&format!("simulate {trace} --stations 30000")),
+        &output(&format!("trace simulate {trace} --stations 30000")),
         1,
         &["choose fewer"],
     );
@@ -150,9 +150,9 @@ fn rollback_cost_is_estimated_for_100_stations() {
     let trace = dir.path().join("trace");
     let trace = trace.display();
     json(&format!(
-        "record sor --side 302 --iterations 100 --workers 100 --out {trace} --json"
+        "trace record sor --side 302 --iterations 100 --workers 100 --out {trace} --json"
     ));
-    let found = json(&format!("estimate {trace} --json"));
+    let found = json(&format!("trace estimate {trace} --json"));
     assert_eq!(found["stations"], 100);
     let estimate = |at: usize, field: &str| found["estimates"][at][field].as_f64().unwrap();
     let [coordinated, independent, induced, logged] = [0, 1, 2, 3];
@@ -161,11 +161,11 @@ fn rollback_cost_is_estimated_for_100_stations() {
     assert!(estimate(independent, "lost") > 1.0, "{found}");
     assert_eq!(estimate(induced, "to_the_beginning"), 0.0, "{found}");
     assert_eq!(estimate(logged, "stations_back"), 1.0, "{found}");
-    assert!(text(&format!("estimate {trace}")).contains("100 stations"));
+    assert!(text(&format!("trace estimate {trace}")).contains("100 stations"));
 
-    let missing = output("estimate /nowhere/trace");
+    let missing = output("trace estimate /nowhere/trace");
     assert_fails(&missing, 1, &["cannot read /nowhere/trace", "No such file"]);
     fs::write(dir.path().join("none"), "something else\n").unwrap();
-    let invalid = output(&format!("estimate {}/none", dir.path().display()));
+    let invalid = output(&format!("trace estimate {}/none", dir.path().display()));
     assert_fails(&invalid, 1, &["it is no trace of this version"]);
 }

@@ -28,7 +28,7 @@ Examples:
   plurix run --stations 3 target/release/life 1024 2000
       (a Rust program that calls plurix::team::launch)
 
-Unrecognized options, and all arguments after --, are passed to the program.";
+Plurix's options come before the program. All arguments after the program are passed to it.";
 
 /// Options for running an executable.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
@@ -41,7 +41,6 @@ pub struct Options {
     #[arg(
         required = true,
         trailing_var_arg = true,
-        allow_hyphen_values = true,
         value_name = "PROGRAM"
     )]
     pub command: Vec<OsString>,
@@ -65,7 +64,7 @@ pub struct StartOptions {
     /// Disable host-shared memory: workers on the same host exchange pages as if each ran on a
     /// separate host
     #[arg(long)]
-    pub apart: bool,
+    pub no_shared_memory: bool,
     /// Number of worker processes [default: one per station, or more if the program creates more]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
     pub workers: Option<u16>,
@@ -136,7 +135,7 @@ impl StartOptions {
                 self.model.unwrap_or(DEFAULT_MODELS[1]),
             ],
             rust_model: self.model.filter(|_| language == Language::Rust),
-            no_shared_memory: self.apart,
+            no_shared_memory: self.no_shared_memory,
             checkpoints,
         })
     }

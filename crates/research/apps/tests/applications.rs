@@ -118,7 +118,7 @@ fn image_is_independent_of_stations_and_failures() {
 fn bank_preserves_total_balance() {
     let options = bank::Options {
         accounts: 20,
-        tellers: 5,
+        clients: 5,
         transfers: Some(1500),
         seconds: None,
         amount_max: 600,

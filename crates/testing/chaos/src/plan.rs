@@ -275,7 +275,7 @@ fn checkpoint_options(random: &mut Random, servers: usize) -> Vec<String> {
     let compress = random.pick(&["none", "lz4", "zstd"]);
     let mut options = vec![
         format!("--checkpoint={strategy}"),
-        format!("--every={interval}"),
+        format!("--checkpoint-interval={interval}"),
         format!("--compress={compress}"),
     ];
     let cache = random.pick(&[None, Some("128KiB"), Some("1MiB")]);

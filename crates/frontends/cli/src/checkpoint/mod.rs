@@ -21,7 +21,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use plurix::CheckpointId;
 
-use crate::connect_args::{ConnectArgs, QueryArgs};
+use crate::client::args::{ConnectArgs, QueryArgs};
 use crate::units::parse_duration;
 use crate::{Exit, output};
 pub(crate) use export_import::Imported;
@@ -85,7 +85,7 @@ newest checkpoint, that checkpoint is reported instead.";
 #[command(after_help = NOW_EXAMPLES)]
 struct NowOptions {
     #[command(flatten)]
-    contact: ConnectArgs,
+    server: ConnectArgs,
     /// Maximum time to wait for the checkpoint.
     #[arg(long, value_name = "TIME", default_value = "10min", value_parser = parse_duration)]
     timeout: Duration,
@@ -147,9 +147,9 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
 }
 
 fn take_now(options: &NowOptions) -> anyhow::Result<Exit> {
-    let credentials = options.contact.credentials()?;
+    let credentials = options.server.credentials()?;
     let spinner = Spinner::start("taking a checkpoint");
-    let taken = plurix::checkpoint(&options.contact.address, credentials, options.timeout);
+    let taken = plurix::checkpoint(&options.server.address, credentials, options.timeout);
     spinner.finish();
     output::print_result(options.json, &CheckpointRow::new(taken?), |row| {
         print_table([row]);

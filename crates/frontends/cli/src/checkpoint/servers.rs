@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::calendar;
 use super::listing::{CheckpointRow, age_ms, format_position};
-use crate::connect_args::QueryArgs;
+use crate::client::args::QueryArgs;
 use crate::units::format_bytes;
 use crate::{Exit, output, table};
 
@@ -60,7 +60,7 @@ impl ServersOutput {
 }
 
 pub(super) fn show(query: &QueryArgs) -> anyhow::Result<Exit> {
-    let status = plurix::status(&query.contact.address, query.contact.credentials()?)?;
+    let status = plurix::status(&query.server.address, query.server.credentials()?)?;
     anyhow::ensure!(
         !status.servers.is_empty(),
         "the page server is standalone; use 'plurix checkpoint list --dir DIR' instead"

@@ -6,7 +6,7 @@ use plurix_jobs::find;
 
 use super::join_observer;
 use crate::Exit;
-use crate::connect_args::ConnectArgs;
+use crate::client::args::ConnectArgs;
 
 const EXAMPLES: &str = "\
 Example:
@@ -18,11 +18,11 @@ pub(crate) struct CancelOptions {
     /// Job number.
     number: u64,
     #[command(flatten)]
-    contact: ConnectArgs,
+    server: ConnectArgs,
 }
 
 pub(crate) fn cancel(options: &CancelOptions) -> anyhow::Result<Exit> {
-    let mut station = join_observer(&options.contact)?;
+    let mut station = join_observer(&options.server)?;
     let job = find(&mut station, options.number)?;
     if !plurix_jobs::cancel(&mut station, options.number)? {
         bail!(

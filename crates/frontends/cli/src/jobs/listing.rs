@@ -5,7 +5,7 @@ use plurix_jobs::{Job, State, list};
 use serde_json::{Value, json};
 
 use super::join_observer;
-use crate::connect_args::ConnectArgs;
+use crate::client::args::ConnectArgs;
 use crate::table;
 use crate::units::format_duration;
 use crate::{Exit, output};
@@ -18,14 +18,14 @@ Example:
 #[command(after_help = EXAMPLES)]
 pub(crate) struct JobsOptions {
     #[command(flatten)]
-    contact: ConnectArgs,
+    server: ConnectArgs,
     /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
 pub(crate) fn list_jobs(options: &JobsOptions) -> anyhow::Result<Exit> {
-    let jobs = list(&mut join_observer(&options.contact)?)?;
+    let jobs = list(&mut join_observer(&options.server)?)?;
     if options.json {
         let all: Vec<Value> = jobs.iter().map(as_json).collect();
         output::print_line(serde_json::to_string_pretty(&all)?);

@@ -9,8 +9,8 @@ use plurix_apps::job::print;
 use plurix_jobs::{Job, JobError, OutputReader, State, WaitReporter, find};
 
 use super::observer_options;
-use crate::connect_args::ConnectArgs;
-use crate::join::{is_lost_session, is_shutdown, join, join_running, report_wait};
+use crate::client::args::ConnectArgs;
+use crate::client::join::{is_lost_session, is_shutdown, join, join_running, report_wait};
 use crate::{Exit, output};
 
 /// Maximum interval between two checks for new output.
@@ -30,7 +30,7 @@ pub(crate) struct LogsOptions {
     /// Job number.
     number: u64,
     #[command(flatten)]
-    contact: ConnectArgs,
+    server: ConnectArgs,
     /// Stream the output until the job finishes, and exit with its exit code.
     #[arg(long, short)]
     follow: bool,
@@ -41,8 +41,8 @@ pub(crate) struct LogsOptions {
 
 pub(crate) fn logs(options: &LogsOptions) -> anyhow::Result<Exit> {
     let (address, session) = (
-        &options.contact.address,
-        observer_options(&options.contact)?,
+        &options.server.address,
+        observer_options(&options.server)?,
     );
     let mut station = join_running(address, &session)?;
     let mut reader = Reader {

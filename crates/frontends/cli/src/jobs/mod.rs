@@ -1,12 +1,10 @@
 //! Client commands for jobs: `submit`, `jobs`, `logs` and `cancel`.
 
-mod arguments;
 mod cancel;
 mod listing;
 mod logs;
 mod submit;
 
-pub(crate) use arguments::separate_program_args;
 pub(crate) use cancel::{CancelOptions, cancel};
 pub(crate) use listing::{JobsOptions, list_jobs};
 pub(crate) use logs::{LogsOptions, logs};
@@ -14,8 +12,8 @@ pub(crate) use submit::{SubmitOptions, submit};
 
 use plurix::Station;
 
-use crate::connect_args::ConnectArgs;
-use crate::join::join_running;
+use crate::client::args::ConnectArgs;
+use crate::client::join::join_running;
 
 /// Joins the cluster as an observer, which can read and submit jobs but runs none.
 fn join_observer(args: &ConnectArgs) -> anyhow::Result<Station> {

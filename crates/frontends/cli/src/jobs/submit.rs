@@ -7,7 +7,7 @@ use plurix::team::CheckpointPolicy;
 use plurix_apps::job::StartOptions;
 
 use super::join_observer;
-use crate::connect_args::ConnectArgs;
+use crate::client::args::ConnectArgs;
 use crate::units::parse_duration;
 use crate::{Exit, output};
 
@@ -22,12 +22,12 @@ Examples:
 #[command(after_help = EXAMPLES)]
 pub(crate) struct SubmitOptions {
     #[command(flatten)]
-    contact: ConnectArgs,
+    server: ConnectArgs,
     #[command(flatten)]
     start: StartOptions,
     /// Interval between the job's checkpoints.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
-    every: std::time::Duration,
+    checkpoint_interval: std::time::Duration,
     /// Print the job number as JSON.
     #[arg(long)]
     json: bool,
@@ -35,15 +35,14 @@ pub(crate) struct SubmitOptions {
     #[arg(
         required = true,
         trailing_var_arg = true,
-        allow_hyphen_values = true,
         value_name = "PROGRAM"
     )]
     command: Vec<OsString>,
 }
 
 pub(crate) fn submit(options: &SubmitOptions) -> anyhow::Result<Exit> {
-    let checkpoints = Some(CheckpointPolicy::every(options.every));
-    let mut station = join_observer(&options.contact)?;
+    let checkpoints = Some(CheckpointPolicy::every(options.checkpoint_interval));
+    let mut station = join_observer(&options.server)?;
     let stations = station.members().clamp(1, 64) as u16;
     let submission = options
         .start

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde::Serialize;
 
-use crate::member_events::MemberEvent;
+use crate::reporter::events::MemberEvent;
 use crate::units::{format_bytes, format_duration};
 
 /// Number, size and duration of the checkpoints in a run.

@@ -9,7 +9,7 @@ use plurix::net::Address;
 use plurix_apps::{App, AppError, Report};
 
 use super::event::{CoordinatorEvent, Event};
-use crate::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
+use crate::client::join::{is_leader_unreachable, is_lost_session, is_shutdown, join};
 use crate::output;
 
 /// Interval between two polls of the program's progress.

@@ -13,8 +13,8 @@ use super::process::Process;
 use super::slot::Exited;
 use super::stats::Failure;
 use super::supervisor::Supervisor;
-use crate::member_events::{MemberEvent, MemberLine};
-use crate::ready::Ready;
+use crate::reporter::events::{MemberEvent, MemberLine};
+use crate::reporter::ready::Ready;
 use crate::units::format_duration;
 
 impl Supervisor {
@@ -43,7 +43,7 @@ impl Supervisor {
 
     fn arguments(&self, member: MemberId) -> anyhow::Result<Vec<OsString>> {
         let mut arguments: Vec<OsString> = Vec::new();
-        let forwarded = &self.options.passed_on;
+        let forwarded = &self.options.forwarded;
         match member {
             MemberId::Server(number) => {
                 arguments.extend(["page-server".into(), "--json".into(), "--dir".into()]);
@@ -57,7 +57,7 @@ impl Supervisor {
                 arguments.extend(peers.map(|peers| format!("--peers={peers}").into()));
                 arguments.push(format!("--listen={listen}").into());
                 arguments.extend_from_slice(&forwarded.settings);
-                arguments.extend(self.options.images.forwarded_args(number));
+                arguments.extend(self.options.backup.forwarded_args(number));
                 // Only the first start applies `--restore`. A restart must not roll back again.
                 if self.server.is_none() {
                     arguments.extend_from_slice(&forwarded.restore);
@@ -151,7 +151,7 @@ impl Supervisor {
             .failed(member, pid, &cause, slot.is_killed, at);
         self.record_failure(member, at, &cause);
         self.inject_disk_loss(member);
-        if self.options.spread && !member.is_server() && self.has_station() {
+        if self.options.shrinks_on_failure() && !member.is_server() && self.has_station() {
             self.slots.entry(member).or_default().restart_at = None;
         }
         self.restart_due()

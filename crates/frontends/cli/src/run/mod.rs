@@ -46,9 +46,8 @@ use plurix::net::Address;
 use plurix_apps::AppCommand;
 use plurix_apps::team::Placement;
 
-use crate::arguments::explicit_args;
 use crate::backup::BackupArgs;
-use crate::connect_args::SecurityArgs;
+use crate::client::args::SecurityArgs;
 use crate::logging::LogArgs;
 use crate::restore_point::RestoreArgs;
 use crate::server_settings::ServerSettings;
@@ -60,7 +59,7 @@ use hosts::{HostOptions, Hosts};
 use kill_spec::{KillSpec, MemberId, Victim};
 use supervisor::{Outcome, Supervisor};
 
-const EXAMPLES: &str = "\
+pub(crate) const EXAMPLES: &str = "\
 Examples:
   plurix run raytrace --stations 3 --kill 2@1s --out balls.png
       Render on three stations; station 2 is killed after one second and restarted
@@ -84,17 +83,13 @@ Examples:
 Exit codes: 0 success, 1 failure or wrong result, 2 usage error, 130 interrupted.";
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = EXAMPLES,
-    next_help_heading = "Run",
-    subcommand_value_name = "APP",
-    subcommand_help_heading = "Apps"
-)]
+#[command(next_help_heading = "Run")]
 pub(crate) struct Options {
-    #[command(subcommand)]
-    pub(crate) app: AppCommand,
+    /// Name of the app.
     #[arg(skip)]
-    pub(crate) passed_on: ForwardedArgs,
+    app_name: &'static str,
+    #[arg(skip)]
+    pub(crate) forwarded: ForwardedArgs,
     /// Number of stations. With several hosts, the default is one per host.
     #[arg(
         long, global = true, value_name = "N", default_value_t = 2,
@@ -112,10 +107,9 @@ pub(crate) struct Options {
     /// or with several page servers `leader` or `server2`. May be repeated.
     #[arg(long, global = true, value_name = "STATION@TIME")]
     pub(crate) kill: Vec<KillSpec>,
-    /// Do not restart failed stations: the surviving stations take over their work. The last
-    /// station is always restarted.
-    #[arg(long, global = true)]
-    pub(crate) spread: bool,
+    /// How to recover from the failure of a station.
+    #[arg(long, global = true, value_name = "POLICY", value_enum, default_value_t)]
+    pub(crate) on_failure: OnFailure,
     /// Data directory for the heap. An existing heap is resumed [default: a temporary directory].
     #[arg(long, global = true)]
     dir: Option<PathBuf>,
@@ -135,7 +129,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     chaos: ChaosOptions,
     #[command(flatten)]
-    pub(crate) images: BackupArgs,
+    pub(crate) backup: BackupArgs,
     /// Write a timeline of events to this file, even if the run fails or is interrupted: .html,
     /// .svg, or .json for ui.perfetto.dev and chrome://tracing.
     #[arg(long, global = true, value_name = "FILE")]
@@ -150,6 +144,21 @@ pub(crate) struct Options {
     hosts: HostOptions,
     #[command(flatten)]
     settings: ServerSettings,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum OnFailure {
+    /// Restart the station.
+    #[default]
+    Respawn,
+    /// The surviving stations take over its work. The last station is always restarted.
+    Shrink,
+}
+
+impl Options {
+    fn shrinks_on_failure(&self) -> bool {
+        self.on_failure == OnFailure::Shrink
+    }
 }
 
 /// Options of `plurix run` that are forwarded to its member processes.
@@ -182,13 +191,39 @@ impl ForwardedArgs {
     /// servers use the default.
     fn drop_short_checkpoint_interval(&mut self, settings: &ServerSettings) {
         if settings.has_short_interval() {
-            let is_interval = |option: &OsString| option.to_string_lossy().starts_with("--every=");
+            let is_interval = |option: &OsString| option.to_string_lossy().starts_with("--checkpoint-interval=");
             self.settings.retain(|option| !is_interval(option));
         }
     }
 }
 
-pub(crate) fn run(mut options: Options) -> anyhow::Result<Exit> {
+/// Returns the options of `A` that the user set, as arguments to forward to a child process.
+fn explicit_args<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
+    let mut args = Vec::new();
+    for option in A::augment_args(clap::Command::new("")).get_arguments() {
+        let (id, name) = (
+            option.get_id().as_str(),
+            option.get_long().unwrap_or_default(),
+        );
+        if matches.value_source(id) == Some(ValueSource::DefaultValue) {
+            continue;
+        }
+        for value in matches.get_raw(id).into_iter().flatten() {
+            let mut argument = OsString::from(format!("--{name}"));
+            if option.get_action().takes_values() {
+                argument.push("=");
+                argument.push(value);
+            }
+            args.push(argument);
+        }
+    }
+    args
+}
+
+/// Runs `app` on a new cluster. `matches` are those that `options` were parsed from.
+pub(crate) fn run(mut app: AppCommand, mut options: Options, matches: &ArgMatches) -> anyhow::Result<Exit> {
+    options.forwarded = ForwardedArgs::from_matches(matches);
+    options.app_name = app.name();
     let hosts = Hosts::resolve(&mut options)?;
     check_servers(&options)?;
     options.restore.check(options.dir.as_deref())?;
@@ -196,26 +231,26 @@ pub(crate) fn run(mut options: Options) -> anyhow::Result<Exit> {
         .chaos
         .schedule(options.stations, options.page_servers)?;
     if let Some(time) = options.chaos.duration() {
-        options.app.set_default_duration(time + RECOVERY_TAIL);
+        app.set_default_duration(time + RECOVERY_TAIL);
     }
     let placement = Placement {
         stations: options.stations,
-        checkpoints: match options.app.uses_team() {
+        checkpoints: match app.uses_team() {
             true => options.settings.team_checkpoint_policy()?,
             false => None,
         },
-        shrink_on_failure: options.spread,
+        shrink_on_failure: options.shrinks_on_failure(),
     };
     let json = options.json;
-    if let AppCommand::Program(program) = &mut options.app {
+    if let AppCommand::Program(program) = &mut app {
         program.keeps_output = json;
         // A job changes the heap through team checkpoints, which go straight to the write-ahead
         // log, so frequent heap checkpoints gain nothing.
         options
-            .passed_on
+            .forwarded
             .drop_short_checkpoint_interval(&options.settings);
     }
-    let app = options.app.clone().into_app(placement)?;
+    let app = app.clone().into_app(placement)?;
     let outcome = Supervisor::start(options, chaos, hosts)?.supervise(app)?;
     match outcome {
         Outcome::Interrupted => Ok(Exit::Interrupted),

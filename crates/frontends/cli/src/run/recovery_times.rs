@@ -16,7 +16,7 @@ use serde::Serialize;
 
 use super::chaos::FaultKind;
 use super::kill_spec::MemberId;
-use crate::ready::Ready;
+use crate::reporter::ready::Ready;
 
 /// A replacement station that has not committed within this time of becoming ready is assumed to
 /// have no work.
@@ -259,7 +259,7 @@ mod tests {
     use plurix::StationStatus;
 
     use super::*;
-    use crate::ready::StationReady;
+    use crate::reporter::ready::StationReady;
 
     fn status(term: u64, commit: u64, commits: u64, replacement_commits: u64) -> Status {
         let mut status = Status::default();

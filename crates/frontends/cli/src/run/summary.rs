@@ -108,7 +108,7 @@ impl Summary {
         let stations = (1..=run.options.stations).map(MemberId::Station);
         let servers = (0..=run.options.page_servers).map(MemberId::Server);
         Self {
-            app: run.options.app.name(),
+            app: run.options.app_name,
             order: report.facts.iter().map(|(name, _)| name.clone()).collect(),
             facts: report.facts.into_iter().collect(),
             verified: report.verified,

@@ -33,7 +33,7 @@ use super::stats::RunStats;
 use super::status_probe::{LOCAL_PERIOD, Probe};
 use super::summary::{PeakMemory, Summary};
 use super::timeline_recorder::TimelineRecorder;
-use crate::ready::ServerReady;
+use crate::reporter::ready::ServerReady;
 use crate::units::format_duration;
 use crate::{output, signals};
 
@@ -129,7 +129,7 @@ impl Supervisor {
             stopped: None,
             probe: None,
             // With `--on-failure shrink`, failed stations are not expected to rejoin.
-            stall: StallDetector::new(if options.spread { 0 } else { options.stations }),
+            stall: StallDetector::new(if options.shrinks_on_failure() { 0 } else { options.stations }),
             active_clock: ActiveClock::new(),
             next_health_check: Duration::ZERO,
             recorder: TimelineRecorder::new(timeline),
@@ -198,7 +198,7 @@ impl Supervisor {
     fn report_aborted(&mut self) {
         let report = self.chaos_report().map(|report| report.to_string());
         report.iter().for_each(output::eprint_line);
-        let app = self.options.app.name();
+        let app = self.options.app_name;
         let stations = self.options.stations;
         let title = format!("plurix run {app}, {stations} stations: aborted");
         self.recorder.write(title, report);

@@ -9,7 +9,7 @@ use super::event::{CoordinatorEvent, Event, ProcessEvent};
 use super::kill_spec::MemberId;
 use super::status_probe::Probe;
 use super::supervisor::Supervisor;
-use crate::member_events::{MemberEvent, MemberLine};
+use crate::reporter::events::{MemberEvent, MemberLine};
 
 /// Grace period for the coordinator, which may be in the middle of a computation.
 const COORDINATOR_GRACE: Duration = Duration::from_millis(500);

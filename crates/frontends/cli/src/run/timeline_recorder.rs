@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use super::kill_spec::MemberId;
 use super::recovery_times::FaultRecord;
-use crate::member_events::MemberEvent;
-use crate::member_timeline::record_ready;
+use crate::reporter::events::MemberEvent;
+use crate::reporter::timeline::record_ready;
 use crate::output;
-use crate::ready::Ready;
+use crate::reporter::ready::Ready;
 use crate::timeline::{Details, Lane, MarkKind, SpanKind, Timeline, TimelineFile, details};
 use crate::timestamp::Timestamp;
 

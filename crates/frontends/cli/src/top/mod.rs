@@ -21,7 +21,7 @@ use anyhow::Context;
 use clap::{Args, ValueEnum};
 use serde::Serialize;
 
-use crate::observer::ObserverArgs;
+use crate::client::observer::ObserverArgs;
 use crate::units::{format_duration, parse_duration};
 use crate::{Exit, output, signals};
 use heap_stats::HeapView;
@@ -33,7 +33,7 @@ use team_table::{Line, LineKind};
 const EXAMPLES: &str = "\
 Examples:
   plurix top 127.0.0.1:7700
-  plurix top node-1:7700 --keys keys --every 5s
+  plurix top node-1:7700 --keys keys --interval 5s
   plurix top unix:heap/socket --once
   plurix top node-1:7700 --json | jq '.teams[] | [.name, .phases, .imbalance]'
   plurix top node-1:7700 --json | jq '.stations[] | [.station, .recent.commits_per_s]'
@@ -56,7 +56,7 @@ pub(crate) struct Options {
     target: ObserverArgs,
     /// Interval between samples.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_interval)]
-    every: Duration,
+    interval: Duration,
     /// Tables to show.
     #[arg(long, value_enum, default_value_t)]
     view: View,
@@ -152,7 +152,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         let _ = stop.send(Event::Stop);
     })?;
     let _sampler =
-        Sampler::spawn(observer, options.every, events).context("cannot start a thread")?;
+        Sampler::spawn(observer, options.interval, events).context("cannot start a thread")?;
     let reason = if options.json || !std::io::stdout().is_terminal() {
         print_all(Printer::new(options), &receiver)
     } else {

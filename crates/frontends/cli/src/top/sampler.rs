@@ -8,7 +8,7 @@ use plurix::net::Address;
 use plurix::team::{self, TeamStatistics};
 use plurix::{Error, Station, Status};
 
-use crate::join::{is_lost_session, is_shutdown, is_unavailable, join, join_running};
+use crate::client::join::{is_lost_session, is_shutdown, is_unavailable, join, join_running};
 
 /// Maximum time to wait for the thread to leave the cluster. It may be blocked on an unavailable
 /// page server.

@@ -83,7 +83,7 @@ pub(super) fn show(
     let _guard = TerminalGuard;
     enable_raw_mode()?;
     execute!(io::stdout(), EnterAlternateScreen, Hide)?;
-    Screen::new(address, options.every, options.view).run(events)
+    Screen::new(address, options.interval, options.view).run(events)
 }
 
 impl Screen {

@@ -19,7 +19,7 @@ vax) echo "plurix-copy-executable Linux vax"; exec cat >/dev/null ;;
 esac
 exec "$@""#;
 /// A job that runs until it is stopped.
-const ENDLESS: &str = "bank --tellers 1 --seconds 600";
+const ENDLESS: &str = "bank --clients 1 --seconds 600";
 
 struct Hosts {
     dir: TempDir,
@@ -56,7 +56,7 @@ fn options_that_cannot_work_on_several_hosts_are_refused() {
     for (options, named) in [
         ("--hosts a,b --kill 1@1s", "--kill"),
         ("--hosts a,b --chaos 1s", "--chaos"),
-        ("--hosts a,b --spread", "--spread"),
+        ("--hosts a,b --on-failure shrink", "--on-failure shrink"),
         ("--hosts a,b --keys k", "--keys"),
         ("--hosts a,b --page-servers 3", "--page-servers"),
         ("--hosts a,b,c --checkpoint none", "--checkpoint"),

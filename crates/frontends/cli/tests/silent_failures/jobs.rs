@@ -45,8 +45,8 @@ impl Job {
             dir.display()
         );
         json_of(cluster.client("submit", &arguments));
-        let number = &cluster.query("programs")[0]["number"];
-        let follower = Member::spawn(cluster.client("output", &format!("{number} --follow")));
+        let number = &cluster.query("jobs")[0]["number"];
+        let follower = Member::spawn(cluster.client("logs", &format!("{number} --follow")));
         let job = Self {
             cluster,
             expected,
@@ -65,7 +65,7 @@ impl Job {
     #[track_caller]
     fn wait_for_checkpoints(&self) {
         let count = || {
-            let job = &self.cluster.query("programs")[0];
+            let job = &self.cluster.query("jobs")[0];
             assert_eq!(job["state"], "running", "{job}");
             job["lines"].as_u64().unwrap()
         };
@@ -81,7 +81,7 @@ impl Job {
         let mut checkpoints = None;
         // The time limit applies to each checkpoint, not to the whole job.
         while cluster.wait_for("progress of the job", || {
-            let job = &cluster.query("programs")[0];
+            let job = &cluster.query("jobs")[0];
             let is_running = job["state"] == "running";
             assert!(is_running || job["exit_code"] == 0, "{job}");
             let before = std::mem::replace(&mut checkpoints, job["lines"].as_u64());

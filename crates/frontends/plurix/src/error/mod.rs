@@ -186,7 +186,7 @@ pub enum ErrorKind {
     /// the transaction had finished reading.
     #[error(
         "the transaction ran so long that its snapshot expired {tries} times; raise the page \
-         server's --history-bytes or shorten the transaction"
+         server's --version-store-bytes or shorten the transaction"
     )]
     SnapshotTooOld {
         /// Number of attempts whose snapshot expired.

@@ -30,7 +30,7 @@ const AUDIT_INTERVAL: u64 = 1000;
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 #[command(after_help = "Examples:
   plurix run bank --stations 3 --kill 2@1s
-  plurix run bank --stations 4 --accounts 10 --tellers 16       (nearly every transfer conflicts)
+  plurix run bank --stations 4 --accounts 10 --clients 16       (nearly every transfer conflicts)
   plurix run bank --stations 2 --accounts 100000 --transfers 10000
   plurix run bank --stations 3 --seconds 30")]
 pub struct Options {
@@ -41,7 +41,7 @@ pub struct Options {
     /// Number of concurrent clients, each of which runs as one task
     #[arg(long, value_name = "N", default_value_t = 8,
           value_parser = clap::value_parser!(u64).range(1..=10_000))]
-    pub tellers: u64,
+    pub clients: u64,
     /// Number of transfers per client [default: 50000, unless --seconds is given]
     #[arg(long, value_name = "N", conflicts_with = "seconds")]
     pub transfers: Option<u64>,
@@ -58,7 +58,7 @@ impl Default for Options {
     fn default() -> Self {
         Self {
             accounts: 1000,
-            tellers: 8,
+            clients: 8,
             transfers: None,
             seconds: None,
             amount_max: 100,
@@ -277,7 +277,7 @@ impl BankApp {
     pub fn new(options: Options) -> Result<Self, AppError> {
         let Options {
             accounts,
-            tellers: clients,
+            clients,
             transfers,
             seconds,
             amount_max,

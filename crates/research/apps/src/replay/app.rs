@@ -17,11 +17,9 @@ use crate::team::{Placement, TeamArguments};
 
 Examples:
   plurix trace record jacobi --workers 4 --out trace
-  plurix run replay trace --stations 4 --model sequential
-  plurix run replay trace --stations 2 --workers 2 --checkpoint log \\
-      --checkpoint-interval 100ms --kill 1@300ms
-  plurix trace replay trace --simulate --stations 1000
-      (runs in the simulator; see 'plurix trace simulate --help')"
+  plurix trace replay trace --stations 4 --model sequential
+  plurix trace replay trace --stations 2 --workers 2 --checkpoint log \\
+      --checkpoint-interval 100ms --kill 1@300ms"
 )]
 pub struct Options {
     /// Trace file to replay

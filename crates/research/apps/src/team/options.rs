@@ -14,14 +14,14 @@ pub struct TeamArguments {
     /// other stations)
     #[arg(long, value_name = "MODEL", default_value_t)]
     pub model: Consistency,
-    /// Amount of memory fetched per page fault, in KiB: 4, 8, 16, 32 or 64. Applies to weak and
-    /// sequential regions [default: chosen by the program]
-    #[arg(long, value_name = "KIB", value_parser = parse_block_size)]
-    pub unit: Option<u8>,
+    /// Amount of memory fetched per page fault: a power of two from 4KiB to 64KiB. Applies to weak
+    /// and sequential regions [default: chosen by the program]
+    #[arg(long = "block-size", value_name = "SIZE", value_parser = parse_block_size)]
+    pub block_size_kib: Option<u8>,
     /// Enable sender-based message logging: after a station fails, only its replacement rolls back
     /// while the others wait. Applies to weak and sequential regions
     #[arg(long)]
-    pub logging: bool,
+    pub message_logging: bool,
     /// Skip verification steps that may take longer than the run itself
     #[arg(long)]
     pub no_verify: bool,
@@ -29,10 +29,10 @@ pub struct TeamArguments {
 
 fn parse_block_size(text: &str) -> Result<u8, &'static str> {
     let is_valid = |kib: &u8| kib.is_power_of_two() && (4..=64).contains(kib);
-    text.parse()
-        .ok()
+    text.strip_suffix("KiB")
+        .and_then(|kib| kib.parse().ok())
         .filter(is_valid)
-        .ok_or("expected a block size of 4, 8, 16, 32 or 64 KiB")
+        .ok_or("expected 4KiB, 8KiB, 16KiB, 32KiB or 64KiB")
 }
 
 impl Default for TeamArguments {
@@ -40,8 +40,8 @@ impl Default for TeamArguments {
         Self {
             workers: 1,
             model: Consistency::default(),
-            unit: None,
-            logging: false,
+            block_size_kib: None,
+            message_logging: false,
             no_verify: false,
         }
     }

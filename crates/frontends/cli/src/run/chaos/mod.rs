@@ -46,7 +46,7 @@ pub(crate) struct ChaosOptions {
         long, global = true, value_name = "TIME", help_heading = "Chaos",
         value_parser = parse_duration
     )]
-    chaos_every: Option<Duration>,
+    chaos_interval: Option<Duration>,
     /// Seed for the fault schedule [default: a random seed, which is printed].
     #[arg(long, global = true, value_name = "N", help_heading = "Chaos")]
     chaos_seed: Option<u64>,
@@ -65,25 +65,25 @@ impl ChaosOptions {
         stations: u32,
         servers: u32,
     ) -> Result<Option<ChaosSchedule>, UsageError> {
-        let interval = self.chaos_every.unwrap_or(DEFAULT_INTERVAL);
+        let interval = self.chaos_interval.unwrap_or(DEFAULT_INTERVAL);
         let Some(duration) = self.chaos else {
-            return match (self.chaos_every, self.chaos_seed) {
+            return match (self.chaos_interval, self.chaos_seed) {
                 (None, None) => Ok(None),
                 _ => Err(UsageError(
-                    "--chaos-every and --chaos-seed require --chaos TIME".to_owned(),
+                    "--chaos-interval and --chaos-seed require --chaos TIME".to_owned(),
                 )),
             };
         };
         if interval < MIN_INTERVAL {
             return Err(UsageError(format!(
-                "--chaos-every {}: expected at least {}, because processes cannot recover faster",
+                "--chaos-interval {}: expected at least {}, because processes cannot recover faster",
                 format_duration(interval),
                 format_duration(MIN_INTERVAL)
             )));
         }
         if duration < interval {
             return Err(UsageError(format!(
-                "--chaos {}: too short for one fault every {}; increase it or reduce --chaos-every",
+                "--chaos {}: too short for one fault every {}; increase it or reduce --chaos-interval",
                 format_duration(duration),
                 format_duration(interval)
             )));
@@ -155,7 +155,7 @@ mod tests {
     fn options(chaos: Option<u64>, interval: Option<u64>, seed: Option<u64>) -> ChaosOptions {
         ChaosOptions {
             chaos: chaos.map(Duration::from_millis),
-            chaos_every: interval.map(Duration::from_millis),
+            chaos_interval: interval.map(Duration::from_millis),
             chaos_seed: seed,
         }
     }

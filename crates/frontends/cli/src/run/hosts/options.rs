@@ -59,11 +59,11 @@ impl Hosts {
         };
         reject_local_options(options, &shell)?;
         let (names, slots) = distinct(listed)?;
-        if !options.passed_on.has_stations {
+        if !options.forwarded.has_stations {
             options.stations = slots.len() as u32;
         }
         let (servers, count) = (options.page_servers, names.len());
-        if !options.passed_on.has_page_servers {
+        if !options.forwarded.has_page_servers {
             options.page_servers = default_page_servers(count);
         } else if servers as usize > count {
             let text = format!("--page-servers {servers} needs {servers} hosts, not {count}");
@@ -90,7 +90,7 @@ fn reject_local_options(options: &Options, shell: &Shell) -> Result<(), UsageErr
     let local = [
         ("--kill", !options.kill.is_empty()),
         ("--chaos", options.chaos.duration().is_some()),
-        ("--on-failure shrink", options.spread),
+        ("--on-failure shrink", options.shrinks_on_failure()),
         ("--listen", options.listen.is_some()),
         ("--restore", options.restore.point().is_some()),
         ("--timeline", options.timeline.is_some()),
@@ -104,7 +104,7 @@ fn reject_local_options(options: &Options, shell: &Shell) -> Result<(), UsageErr
         let text = format!("{name} is not supported on several hosts; {remedy}");
         return Err(UsageError(text));
     }
-    match options.passed_on.security.first() {
+    match options.forwarded.security.first() {
         Some(option) => Err(UsageError(format!(
             "{} (or PLURIX_KEYS) is not supported on several hosts, where each run creates its \
              own keys; {remedy}",

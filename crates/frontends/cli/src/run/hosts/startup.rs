@@ -273,7 +273,7 @@ impl Startup<'_> {
                 .warning(format_args!("continuing without {text}"));
         }
         let options = &mut self.run.options;
-        if !options.passed_on.has_page_servers {
+        if !options.forwarded.has_page_servers {
             options.page_servers = default_page_servers(up);
         }
         let servers = options.page_servers as usize;
@@ -381,9 +381,9 @@ impl Startup<'_> {
     fn server_arguments(&self, member: MemberId) -> Vec<OsString> {
         let (MemberId::Server(number) | MemberId::Station(number)) = member;
         let options = &self.run.options;
-        let mut arguments = options.passed_on.settings.clone();
-        arguments.extend(options.images.forwarded_args(number));
-        arguments.extend_from_slice(&options.passed_on.logging);
+        let mut arguments = options.forwarded.settings.clone();
+        arguments.extend(options.backup.forwarded_args(number));
+        arguments.extend_from_slice(&options.forwarded.logging);
         arguments
     }
 
@@ -426,7 +426,7 @@ impl Startup<'_> {
         let slots = self.remote.config.slots.iter().filter_map(position);
         let cache = options.station_cache_bytes;
         let cache = cache.map(|bytes| format!("--cache-bytes={bytes}").into());
-        let logging = options.passed_on.logging.iter().cloned();
+        let logging = options.forwarded.logging.iter().cloned();
         let addresses = infos.iter().flat_map(|(_, it)| &it.endpoint.addresses);
         let addresses: BTreeSet<_> = addresses.map(ToString::to_string).collect();
         Ok(Job {

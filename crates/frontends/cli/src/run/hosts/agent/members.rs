@@ -16,7 +16,7 @@ use rustix::process::Signal;
 use super::placement::place;
 use super::presence::Presence;
 use super::replicas;
-use crate::member_events::{MemberEvent, MemberLine};
+use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::run::event::{Event, ProcessEvent};
 use crate::run::hosts::keys::temporary_dir;
 use crate::run::hosts::protocol::{Job, Reply, Server, agent_number};
@@ -136,12 +136,12 @@ impl Members {
             arguments.extend(["page-server".into(), "--dir".into(), dir.into()]);
             if self.is_seeding {
                 let listen = format!("--listen=unix:@plurix-seed-{:x}", self.job.id);
-                arguments.extend(["--alone".into(), listen.into()]);
+                arguments.extend(["--force-new-cluster".into(), listen.into()]);
             } else {
                 arguments.push(format!("--listen={}", server.address).into());
                 arguments.push(match self.job.address() {
                     peers @ Address::Any(_) => format!("--peers={peers}").into(),
-                    _ => "--alone".into(),
+                    _ => "--force-new-cluster".into(),
                 });
             }
             // A standalone page server refuses the replicated durability levels.

@@ -7,7 +7,7 @@ use clap::Args;
 use plurix::{PageRangeInfo, PageSpan, PageUse};
 use serde::Serialize;
 
-use crate::observer::ObserverArgs;
+use crate::client::observer::ObserverArgs;
 use crate::units::format_bytes;
 use crate::{Exit, output, table};
 

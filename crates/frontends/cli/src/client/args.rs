@@ -14,14 +14,14 @@ pub(crate) struct ConnectArgs {
     #[arg(long = "join", value_name = "ADDR")]
     pub(crate) address: Address,
     #[command(flatten)]
-    pub(crate) protection: SecurityArgs,
+    pub(crate) security: SecurityArgs,
 }
 
 /// Options of a command that queries a page server and prints the result.
 #[derive(Debug, Args)]
 pub(crate) struct QueryArgs {
     #[command(flatten)]
-    pub(crate) contact: ConnectArgs,
+    pub(crate) server: ConnectArgs,
     /// Print JSON.
     #[arg(long)]
     pub(crate) json: bool,
@@ -47,7 +47,7 @@ pub(crate) struct SecurityArgs {
 impl ConnectArgs {
     /// Loads the credentials for authenticating to the page server.
     pub(crate) fn credentials(&self) -> anyhow::Result<Credentials> {
-        self.protection.load_credentials()
+        self.security.load_credentials()
     }
 }
 

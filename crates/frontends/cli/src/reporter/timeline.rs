@@ -4,8 +4,8 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 
-use crate::member_events::MemberEvent;
-use crate::ready::Ready;
+use crate::reporter::events::MemberEvent;
+use crate::reporter::ready::Ready;
 use crate::timeline::{Lane, MarkKind, SpanKind, Timeline, TimelineFile, details};
 use crate::timestamp::Timestamp;
 

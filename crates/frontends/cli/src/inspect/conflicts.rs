@@ -12,7 +12,7 @@ use clap::Args;
 use plurix::{AddressInfo, CacheLineConflicts, Conflicts, StationConflicts};
 use serde::Serialize;
 
-use crate::observer::ObserverArgs;
+use crate::client::observer::ObserverArgs;
 use crate::units::format_duration;
 use crate::{Exit, output, table};
 

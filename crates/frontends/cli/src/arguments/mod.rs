@@ -1,21 +1,21 @@
 //! Top-level command-line definition and parsing.
 
+mod executable;
+pub(crate) mod man_and_completions;
+
 use std::any::TypeId;
 use std::ffi::OsString;
 use std::process::ExitCode;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
-use clap::parser::ValueSource;
-use clap::{ArgMatches, Args, CommandFactory, FromArgMatches, Parser, Subcommand};
+use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use plurix::net::Address;
 use plurix_apps::AppCommand;
 
 use crate::logging::LogArgs;
 use crate::{
-    EXIT_USAGE, checkpoint, compare, conflicts, estimate, jobs, keys, man_and_completions, members,
-    output, page_server, pages, record, restore, roots, run, shutdown, simulate, station, status,
-    tasks, top, witness,
+    EXIT_USAGE, checkpoint, compare, inspect, jobs, keys, members, output, page_server, restore, run, shutdown, station, status, tasks, top, trace, witness,
 };
 
 const EXAMPLES: &str = "\
@@ -55,7 +55,17 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Start a cluster on this machine or on several hosts, and run a program on it.
-    Run(Box<run::Options>),
+    #[command(
+        after_help = run::EXAMPLES,
+        subcommand_value_name = "APP",
+        subcommand_help_heading = "Apps"
+    )]
+    Run {
+        #[command(subcommand)]
+        app: AppCommand,
+        #[command(flatten)]
+        options: Box<run::Options>,
+    },
     /// Run a page server, which orders commits, serves pages and stores the heap.
     PageServer(Box<page_server::Options>),
     /// Run a station, a compute process that executes tasks and jobs.
@@ -64,16 +74,12 @@ pub(crate) enum Command {
     Status(status::Options),
     /// Show live statistics of stations and teams.
     Top(top::Options),
-    /// Show the cache lines that cause the most transaction conflicts, and suggest fixes.
-    Conflicts(conflicts::Options),
-    /// List the named roots of a heap.
-    Roots(roots::Options),
-    /// Show how the pages of a heap are allocated, and which stations cache them.
-    Pages(pages::Options),
+    /// Show the roots, pages and transaction conflicts of a heap.
+    #[command(subcommand)]
+    Inspect(inspect::Command),
     /// List pending, running and failed tasks.
-    Activities(tasks::Options),
+    Tasks(tasks::Options),
     /// Take, inspect, export and remove checkpoints of a heap.
-    #[command(alias = "checkpoints")]
     Checkpoint(checkpoint::Options),
     /// Restore a page server's data directory from a backup.
     Restore(restore::Options),
@@ -85,20 +91,17 @@ pub(crate) enum Command {
     Witness(witness::Options),
     /// Benchmark consistency models and checkpoint strategies, and write a report.
     Compare(compare::Options),
-    /// Record a program's shared-memory accesses in a trace file.
-    Record(record::Options),
-    /// Replay a trace on a simulated cluster and report the speedup.
-    Simulate(simulate::Options),
-    /// Estimate from a trace how much work each checkpoint strategy loses in a failure.
-    Estimate(estimate::Options),
+    /// Record memory accesses, and replay them on a real or simulated cluster.
+    #[command(subcommand)]
+    Trace(trace::Command),
     /// Shut down a page server and its stations gracefully.
     Shutdown(shutdown::Options),
     /// Submit an executable as a job and print the job number.
     Submit(jobs::SubmitOptions),
     /// List jobs and their states.
-    Programs(jobs::JobsOptions),
+    Jobs(jobs::JobsOptions),
     /// Print the output of a job.
-    Output(jobs::LogsOptions),
+    Logs(jobs::LogsOptions),
     /// Cancel a running job.
     Cancel(jobs::CancelOptions),
     /// Print a shell completion script.
@@ -134,31 +137,20 @@ fn accept_any_socket_path(command: clap::Command) -> clap::Command {
     command.mut_subcommands(accept_any_socket_path)
 }
 
-/// Parses the command line. On `Err`, the help text or error has already been printed.
+/// Parses the command line. Also returns the matches of the innermost subcommand. On `Err`, the
+/// help text or error has already been printed.
 pub(crate) fn parse(
     arguments: impl IntoIterator<Item = OsString>,
-) -> Result<(Command, LogArgs), ExitCode> {
+) -> Result<(Command, LogArgs, ArgMatches), ExitCode> {
     let cli = definition();
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
-    if arguments.get(1).is_some_and(|word| word == "replay") {
-        match arguments.iter().position(|word| word == "--simulate") {
-            Some(at) => {
-                arguments.remove(at);
-                arguments[1] = "simulate".into();
-            }
-            None => arguments.insert(1, "run".into()),
+    executable::insert_program_subcommand(&cli, &mut arguments);
+    let parsed = cli.try_get_matches_from(arguments).and_then(|mut matches| {
+        let parsed = Arguments::from_arg_matches(&matches)?;
+        while let Some((_, inner)) = matches.remove_subcommand() {
+            matches = inner;
         }
-    }
-    let arguments = jobs::separate_program_args(&cli, arguments);
-    let parsed = cli.try_get_matches_from(arguments);
-    let parsed = parsed.and_then(|matches| {
-        let mut parsed = Arguments::from_arg_matches(&matches)?;
-        if let (Command::Run(options), Some((_, run_matches))) =
-            (&mut parsed.command, matches.subcommand())
-        {
-            options.passed_on = run::ForwardedArgs::from_matches(run_matches);
-        }
-        Ok((parsed.command, parsed.logging))
+        Ok((parsed.command, parsed.logging, matches))
     });
     parsed.map_err(|error| {
         if let Some(app) = unknown_app(&error) {
@@ -172,29 +164,6 @@ pub(crate) fn parse(
         let _ = error.print();
         ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(EXIT_USAGE))
     })
-}
-
-/// Returns the options of `A` that the user set, as arguments to forward to a child process.
-pub(crate) fn explicit_args<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
-    let mut args = Vec::new();
-    for option in A::augment_args(clap::Command::new("")).get_arguments() {
-        let (id, name) = (
-            option.get_id().as_str(),
-            option.get_long().unwrap_or_default(),
-        );
-        if matches.value_source(id) == Some(ValueSource::DefaultValue) {
-            continue;
-        }
-        for value in matches.get_raw(id).into_iter().flatten() {
-            let mut argument = OsString::from(format!("--{name}"));
-            if option.get_action().takes_values() {
-                argument.push("=");
-                argument.push(value);
-            }
-            args.push(argument);
-        }
-    }
-    args
 }
 
 /// Returns the app name if `error` was caused by an unknown app.
@@ -211,6 +180,29 @@ fn unknown_app(error: &clap::Error) -> Option<&str> {
 mod tests {
     use super::*;
 
+    fn parse_line(line: &str) -> (Command, LogArgs, ArgMatches) {
+        parse(line.split(' ').map(OsString::from)).expect(line)
+    }
+
+    #[test]
+    fn everything_after_an_executable_belongs_to_it() {
+        for start in [
+            "run",
+            "run program",
+            "run --",
+            "--log info run --dir a/b --model=weak -q --workers 2",
+            "run --restore",
+            "run --restore 3",
+            "run --restore --dir a/b",
+            "submit --join a:1",
+        ] {
+            let program = ["./a", "--json", "-q", "--", "--stations", "x", "--help"];
+            let (.., matches) = parse_line(&format!("plurix {start} {}", program.join(" ")));
+            assert!(matches.get_raw("command").unwrap().eq(program), "{start}");
+            assert!(!matches.get_flag("json"), "{start}");
+        }
+    }
+
     #[test]
     fn clap_definition_is_valid() {
         Arguments::command().debug_assert();
@@ -222,11 +214,10 @@ mod tests {
             "plurix run --stations 3 --kill 2@1s bank",
             "plurix run bank --stations 3 --kill 2@1s",
         ] {
-            let (command, _) = parse(line.split(' ').map(OsString::from)).unwrap();
-            let Command::Run(options) = command else {
+            let (Command::Run { app, options }, ..) = parse_line(line) else {
                 panic!("{line}")
             };
-            let found = (options.app.name(), options.stations, options.kill.len());
+            let found = (app.name(), options.stations, options.kill.len());
             assert_eq!(found, ("bank", 3, 1));
         }
     }
@@ -234,15 +225,11 @@ mod tests {
     #[test]
     fn run_forwards_member_options() {
         let line =
-            "plurix run --log info --every 64MiB bank --preload --keys k --restore --stations 3";
-        let (command, _) = parse(line.split(' ').map(OsString::from)).unwrap();
-        let Command::Run(options) = command else {
-            panic!("{line}")
-        };
-        let forwarded = options.passed_on;
+            "plurix run --log info --checkpoint-interval 64MiB bank --preload --keys k --restore --stations 3";
+        let forwarded = run::ForwardedArgs::from_matches(&parse_line(line).2);
         assert_eq!(
             forwarded.settings,
-            ["--keys=k", "--every=64MiB", "--preload"]
+            ["--keys=k", "--checkpoint-interval=64MiB", "--preload"]
         );
         assert_eq!(forwarded.security, ["--keys=k"]);
         assert_eq!(forwarded.restore, ["--restore=newest"]);
@@ -256,10 +243,11 @@ mod tests {
             "plurix fly",
             "plurix run",
             "plurix run fly",
+            "plurix run --fly ./program",
             "plurix status",
             "plurix top",
             "plurix top node-1:7700 --join node-1:7700",
-            "plurix top node-1:7700 --every 1ms",
+            "plurix top node-1:7700 --interval 1ms",
             "plurix checkpoint",
             "plurix checkpoint list",
             "plurix checkpoint show --dir heap 0",

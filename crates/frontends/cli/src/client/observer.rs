@@ -4,8 +4,8 @@ use clap::Args;
 use plurix::net::{Address, Credentials};
 use plurix::{Options, Station};
 
-use crate::connect_args::SecurityArgs;
-use crate::join::join_running;
+use crate::client::args::SecurityArgs;
+use crate::client::join::join_running;
 
 #[derive(Debug, Args)]
 pub(crate) struct ObserverArgs {
@@ -16,7 +16,7 @@ pub(crate) struct ObserverArgs {
     #[arg(long, value_name = "ADDR", conflicts_with = "address")]
     join: Option<Address>,
     #[command(flatten)]
-    protection: SecurityArgs,
+    security: SecurityArgs,
 }
 
 impl ObserverArgs {
@@ -27,7 +27,7 @@ impl ObserverArgs {
 
     /// Loads the credentials for authenticating to the page server.
     pub(crate) fn credentials(&self) -> anyhow::Result<Credentials> {
-        self.protection.load_credentials()
+        self.security.load_credentials()
     }
 
     /// Joins as an observer whose snapshot includes all earlier commits.

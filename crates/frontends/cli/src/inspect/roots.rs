@@ -2,7 +2,7 @@
 
 use clap::Args;
 
-use crate::observer::InspectArgs;
+use crate::client::observer::InspectArgs;
 use crate::units::format_bytes;
 use crate::{Exit, output, table};
 

@@ -3,8 +3,8 @@
 use clap::Args;
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
-use crate::member_events::Reporter;
-use crate::member_timeline::MemberTimeline;
+use crate::reporter::events::Reporter;
+use crate::reporter::timeline::MemberTimeline;
 use crate::timeline::{Lane, TimelineFile};
 
 /// Set by `plurix run` for the processes it starts.

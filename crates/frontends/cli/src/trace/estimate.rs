@@ -43,7 +43,7 @@ pub(crate) struct Options {
     checkpoints: u32,
     /// Number of failures to sample in the second half of the run. Each is evaluated in isolation.
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(1..=100_000))]
-    deaths: u32,
+    failures: u32,
     /// Print JSON.
     #[arg(long)]
     json: bool,
@@ -99,7 +99,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let (trace, recorded_workers) = options.recording.load()?;
     let settings = Settings {
         checkpoints: options.checkpoints,
-        failures: options.deaths,
+        failures: options.failures,
     };
     let run_case = |strategy, on_step: &dyn Fn()| {
         estimate(&trace.workers, strategy, settings).inspect(|_| on_step())
@@ -110,7 +110,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         recorded_workers,
         events: trace.events(),
         shared_bytes: trace.bytes,
-        failures: options.deaths,
+        failures: options.failures,
         estimates: estimates.into_iter().collect::<Result<_, _>>()?,
     };
     print_result(options.json, &result, print_text)

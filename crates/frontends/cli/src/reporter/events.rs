@@ -16,9 +16,9 @@ use plurix::ServerEvent;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::member_timeline::MemberTimeline;
+use crate::reporter::timeline::MemberTimeline;
 use crate::output;
-use crate::ready::Ready;
+use crate::reporter::ready::Ready;
 use crate::timeline::{Details, Lane, MarkKind, SpanKind, Timeline, details};
 use crate::timestamp::Timestamp;
 
@@ -230,7 +230,7 @@ impl Reporter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::ready::StationReady;
+    use crate::reporter::ready::StationReady;
 
     #[test]
     fn member_lines_round_trip_through_json() {

@@ -9,7 +9,7 @@ use clap::{Args, Command};
 use clap_complete::Shell;
 use serde::Serialize;
 
-use crate::{Exit, arguments, output};
+use crate::{Exit, output};
 
 const COMPLETIONS_EXAMPLES: &str = "\
 Examples:
@@ -47,7 +47,7 @@ struct ManOutput {
 /// Prints a shell completion script.
 pub(crate) fn completions(options: &CompletionsOptions) -> anyhow::Result<Exit> {
     let mut script = Vec::new();
-    let mut cli = arguments::definition();
+    let mut cli = super::definition();
     clap_complete::generate(options.shell, &mut cli, "plurix", &mut script);
     // Ignore write errors: the reader may have closed the pipe.
     let _ = std::io::stdout().write_all(&script);
@@ -59,7 +59,7 @@ pub(crate) fn man(options: &ManOptions) -> anyhow::Result<Exit> {
     let dir = &options.dir;
     std::fs::create_dir_all(dir).with_context(|| format!("cannot create {}", dir.display()))?;
     let mut pages = Vec::new();
-    write_man_pages(arguments::definition(), "plurix", dir, &mut pages)?;
+    write_man_pages(super::definition(), "plurix", dir, &mut pages)?;
     let pages = pages
         .iter()
         .map(|page| page.display().to_string())

@@ -10,7 +10,7 @@ use plurix_estimate::{
 };
 use serde::Serialize;
 
-use crate::estimate::{TraceArgs, run_in_parallel};
+use super::estimate::{TraceArgs, run_in_parallel};
 use crate::output::{print_line, print_result};
 use crate::units::{format_bytes, format_duration, one_of, parse_bytes, parse_duration};
 use crate::{Exit, UsageError, table};
@@ -43,7 +43,7 @@ pub(crate) struct Options {
     checkpoint: CheckpointArg,
     /// Interval between checkpoints.
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
-    every: Duration,
+    checkpoint_interval: Duration,
     /// Network round-trip time of a small message.
     #[arg(long, value_name = "TIME", default_value = "30us", value_parser = parse_round_trip)]
     round_trip: Duration,
@@ -117,7 +117,7 @@ impl Options {
 
     fn cluster(&self) -> Cluster {
         let checkpoints = CheckpointPolicy {
-            interval: self.every.as_secs_f64(),
+            interval: self.checkpoint_interval.as_secs_f64(),
             is_blocking: self.checkpoint == CheckpointArg::Blocking,
         };
         Cluster {
