@@ -360,7 +360,7 @@ impl Harness {
                         );
                     }
                     let failures = String::from_utf8_lossy(&found.stderr)
-                        .matches(" died (")
+                        .matches(" failed (")
                         .count();
                     println!(
                         "{:9} {stations} stations, {model:10} {coherence:10} {failures} failures {:5.2} s",

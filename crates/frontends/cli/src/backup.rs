@@ -11,7 +11,8 @@ use plurix::CheckpointStatus;
 use plurix_backup::{BackupAgent, BackupEvent, BackupOptions, Location};
 
 use crate::checkpoint::describe_checkpoint;
-use crate::reporter::events::{MemberEvent, Reporter};
+use crate::reporter::Reporter;
+use crate::reporter::events::MemberEvent;
 use crate::units::parse_duration;
 
 /// State of the backups, for metrics and operator warnings.

@@ -15,7 +15,8 @@ use plurix_backup::BackupAgent;
 use rustix::process::Signal;
 
 use crate::backup::{BackupArgs, SharedBackupStatus};
-use crate::reporter::events::{MemberEvent, Reporter};
+use crate::reporter::Reporter;
+use crate::reporter::events::MemberEvent;
 use crate::metrics::MetricsOptions;
 use crate::reporter::ready::{Ready, ServerReady};
 use crate::restore_point::RestoreArgs;

@@ -12,7 +12,8 @@ use rustix::process::Signal;
 
 use crate::client::args::ConnectArgs;
 use crate::client::join::{is_lost_session, is_shutdown, join};
-use crate::reporter::events::{MemberEvent, Reporter};
+use crate::reporter::Reporter;
+use crate::reporter::events::MemberEvent;
 use crate::reporter::ready::{Ready, StationReady};
 use crate::reporter::supervised::SupervisorArgs;
 use crate::timeline::{Lane, TimelineFile};

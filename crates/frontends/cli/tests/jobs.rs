@@ -109,7 +109,7 @@ fn workers_of(station: &Member) -> Vec<Pid> {
 fn worker_startup_failure_fails_job_with_cause() {
     let Some(program) = program() else { return };
     // The station can map this heap once, but a worker cannot map it three times more.
-    let line = format!("run {program} fill 4 x --stations 1 --heap-bytes 16GiB --memory 1MiB");
+    let line = format!("run --stations 1 --heap-bytes 16GiB --memory 1MiB {program} fill 4 x");
     let run = after_shell_setup("ulimit -v 20000000", &line)
         .output()
         .unwrap();
@@ -119,7 +119,7 @@ fn worker_startup_failure_fails_job_with_cause() {
         "{}",
         stderr_text(&run)
     );
-    let run = output(&format!("run {program} fill 4 x --heap-bytes 1GiB"));
+    let run = output(&format!("run --heap-bytes 1GiB {program} fill 4 x"));
     assert_eq!(run.status.code(), Some(1));
     assert!(
         stderr_text(&run).contains("--heap-bytes"),
@@ -217,9 +217,20 @@ fn clients_continue_when_the_leader_fails() {
 }
 
 #[test]
+fn only_the_programs_output_is_printed_unless_verbose() {
+    let Some(program) = program() else { return };
+    for (option, has_summary) in [("", false), ("--verbose", true)] {
+        let run = output(&format!("run {option} {program} fill 4 --json"));
+        let errors = stderr_text(&run);
+        assert_eq!(run.stdout, b"filled\n--json\n", "{errors}");
+        assert_eq!(!errors.is_empty(), has_summary, "{errors}");
+    }
+}
+
+#[test]
 fn crashed_job_is_not_reported_as_verified() {
     let Some(program) = program() else { return };
-    let run = output(&format!("run {program} crash --stations 1"));
+    let run = output(&format!("run --verbose --stations 1 {program} crash"));
     assert_eq!(run.status.code(), Some(139));
     assert!(
         !stderr_text(&run).contains("verified"),
@@ -237,7 +248,7 @@ fn many_locks_survive_a_rollback_and_too_many_are_an_error() {
     let mark = write_file(dir.path(), "mark", b"");
     let run = |held: u32, extra_args: &str| {
         output(&format!(
-            "run {program} locks {held} {} --checkpoint-interval 10ms {extra_args}",
+            "run --checkpoint-interval 10ms {extra_args} {program} locks {held} {}",
             mark.display()
         ))
     };
@@ -264,13 +275,11 @@ fn any_directory_name_works_also_from_another_working_directory() {
     ] {
         let dir = tempfile::tempdir().unwrap();
         let (heap, stop) = (Path::new(OsStr::from_bytes(name)), dir.path().join("stop"));
-        let line = format!(
-            "run {program} count {} --page-servers {servers}",
-            stop.display()
-        );
+        let line = format!("run --page-servers {servers} --checkpoint-interval 20ms");
         let run = |cwd: &Path, heap: &Path, extra_args: &str| {
-            let mut command = plurix(&format!("{line} --checkpoint-interval 20ms {extra_args} --dir"));
-            command.arg(heap).current_dir(cwd);
+            let mut command = plurix(&format!("{line} {extra_args} --dir"));
+            command.arg(heap).args([program, "count"]).arg(&stop);
+            command.current_dir(cwd);
             command
         };
         let mut first = Member::spawn(run(dir.path(), heap, ""));
@@ -347,9 +356,9 @@ fn run_over_memory_limit_stops_and_reports_limit() {
         return;
     };
     let enter = format!("echo $$ >{}/cgroup.procs", cgroup.0.display());
-    let job = program().map(|program| format!("{program} fill 400000 x --stations 1"));
+    let job = program().map(|program| format!("--stations 1 {program} fill 400000 x"));
     for line in std::iter::once("jacobi --side 4000".to_owned()).chain(job) {
-        let run = after_shell_setup(&enter, &format!("run {line} --quiet --timeout 120s"));
+        let run = after_shell_setup(&enter, &format!("run --quiet --timeout 120s {line}"));
         let run = { run }.output().unwrap();
         assert!(!run.status.success());
         assert!(

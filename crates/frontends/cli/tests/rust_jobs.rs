@@ -128,7 +128,6 @@ fn run_in(dir: &Path, options: &str, phases: &str, faults: &str) -> Run {
         .args(options.split_whitespace())
         .arg(std::env::current_exe().unwrap())
         .args([
-            "--",
             "--ignored",
             "--nocapture",
             "-q",

@@ -4,13 +4,14 @@ use std::fs;
 use crate::common::{json, output, text};
 
 /// Commands that have no output of their own, or whose output is input for another program.
-const WITHOUT_JSON: [&str; 5] = ["completions", "shutdown", "checkpoint", "members", "cancel"];
+const WITHOUT_JSON: [&str; 3] = ["completions", "shutdown", "cancel"];
+/// Commands that only group their subcommands.
+const GROUPS: [&str; 4] = ["checkpoint", "members", "inspect", "trace"];
 
 /// Returns the subcommands listed in the help of `command`.
 fn subcommands(command: &str) -> Vec<String> {
     let help = text(&format!("{command} --help"));
-    let listed = help.lines().skip_while(|line| *line != "Commands:").skip(1);
-    let listed = listed.take_while(|line| !line.is_empty());
+    let listed = help.lines().take_while(|line| *line != "Options:");
     let names = listed.filter(|line| line.starts_with("  ") && !line.starts_with("   "));
     let names = names.filter_map(|line| line.split_whitespace().next());
     let names = names.filter(|name| *name != "help");
@@ -18,28 +19,30 @@ fn subcommands(command: &str) -> Vec<String> {
 }
 
 #[test]
-fn every_command_with_output_supports_json() {
+fn every_command_has_examples_and_supports_json() {
     let commands = subcommands("");
     assert!(commands.len() > 12, "{commands:?}");
-    let nested = ["checkpoint", "members"].into_iter().flat_map(|command| {
-        let nested = subcommands(command).into_iter();
-        nested.map(move |name| format!("{command} {name}"))
-    });
-    for command in commands.iter().cloned().chain(nested) {
-        if WITHOUT_JSON.contains(&command.as_str()) {
-            continue;
+    for command in commands {
+        let mut helps = vec![text(&format!("{command} --help"))];
+        let is_group = GROUPS.contains(&command.as_str());
+        if is_group {
+            let nested = subcommands(&command).into_iter();
+            helps.extend(nested.map(|name| text(&format!("{command} {name} --help"))));
         }
-        let help = text(&format!("{command} --help"));
-        assert!(help.contains("--json"), "{command}");
+        assert!(helps.iter().any(|it| it.contains("Example")), "{command}");
+        for help in &helps[usize::from(is_group)..] {
+            let is_exempt = WITHOUT_JSON.contains(&command.as_str());
+            assert!(is_exempt || help.contains("--json"), "{help}");
+        }
     }
 }
 
 #[test]
-fn every_command_has_examples() {
-    for command in subcommands("") {
-        let help = text(&format!("{command} --help"));
-        assert!(help.contains("Example"), "{command}");
-    }
+fn short_help_of_run_fits_on_one_screen() {
+    let (short, long) = (text("run -h"), text("run --help"));
+    assert!(short.lines().count() <= 40, "{short}");
+    assert!(short.contains("--hosts") && !short.contains("--snoop"));
+    assert!(long.contains("--snoop"));
 }
 
 #[test]

@@ -1,7 +1,10 @@
 //! Top-level command-line definition and parsing.
 
 mod executable;
+mod help;
 pub(crate) mod man_and_completions;
+#[cfg(test)]
+mod reference;
 
 use std::any::TypeId;
 use std::ffi::OsString;
@@ -27,17 +30,6 @@ Examples:
   plurix page-server --dir heap --listen 0.0.0.0:7700 --keys keys
   plurix station --join node-1:7700 --keys keys
       Start a cluster manually, with one command on each machine
-  plurix status --join 127.0.0.1:7700
-  plurix top 127.0.0.1:7700
-      Monitor stations and teams
-  plurix trace record jacobi --out trace
-  plurix trace replay trace --model sequential
-      Record a program's memory accesses and replay them under another consistency model
-  plurix trace simulate trace --stations 1000
-      Replay a trace on a simulated cluster
-  plurix checkpoint list --dir heap
-  plurix page-server --dir heap --restore 17
-      Roll the heap back to checkpoint 17
 
 Exit codes: 0 success, 1 failure, 2 usage error, 3 fatal station error, 130 interrupted.";
 
@@ -57,6 +49,7 @@ pub(crate) enum Command {
     /// Start a cluster on this machine or on several hosts, and run a program on it.
     #[command(
         after_help = run::EXAMPLES,
+        override_usage = "plurix run [OPTIONS] <PATH> [ARGUMENTS]...\n       plurix run [OPTIONS] <APP> [APP OPTIONS]",
         subcommand_value_name = "APP",
         subcommand_help_heading = "Apps"
     )]
@@ -115,7 +108,7 @@ pub(crate) enum Command {
 
 /// Returns the clap definition of the `plurix` command.
 pub(crate) fn definition() -> clap::Command {
-    accept_any_socket_path(Arguments::command())
+    help::group_commands(accept_any_socket_path(Arguments::command()))
 }
 
 /// Lets all address options take a socket path that is not UTF-8, in its percent-encoded form.
@@ -142,9 +135,12 @@ fn accept_any_socket_path(command: clap::Command) -> clap::Command {
 pub(crate) fn parse(
     arguments: impl IntoIterator<Item = OsString>,
 ) -> Result<(Command, LogArgs, ArgMatches), ExitCode> {
-    let cli = definition();
+    let mut cli = definition();
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     executable::insert_program_subcommand(&cli, &mut arguments);
+    if arguments.iter().any(|word| word == "-h") {
+        cli = cli.mut_subcommand("run", help::shorten_run);
+    }
     let parsed = cli.try_get_matches_from(arguments).and_then(|mut matches| {
         let parsed = Arguments::from_arg_matches(&matches)?;
         while let Some((_, inner)) = matches.remove_subcommand() {
@@ -205,7 +201,13 @@ mod tests {
 
     #[test]
     fn clap_definition_is_valid() {
-        Arguments::command().debug_assert();
+        let cli = definition();
+        let grouped = help::GROUPS.map(|(_, names)| names).join(" ");
+        for command in cli.get_subcommands().filter(|it| !it.is_hide_set()) {
+            let name = command.get_name();
+            assert!(grouped.split(' ').any(|it| it == name), "{name}");
+        }
+        cli.debug_assert();
     }
 
     #[test]

@@ -16,8 +16,6 @@ use plurix::ServerEvent;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::reporter::timeline::MemberTimeline;
-use crate::output;
 use crate::reporter::ready::Ready;
 use crate::timeline::{Details, Lane, MarkKind, SpanKind, Timeline, details};
 use crate::timestamp::Timestamp;
@@ -70,7 +68,7 @@ pub(crate) struct CheckpointStats {
 }
 
 /// Event name for the period in which a page server is the leader.
-const LEADERSHIP: &str = "leads";
+const LEADERSHIP: &str = "leader";
 /// Event name for a checkpoint.
 const CHECKPOINT: &str = "checkpoint";
 
@@ -88,7 +86,7 @@ impl MemberEvent {
     }
 
     /// Converts a page server event that starts or ends a leadership or a checkpoint.
-    fn from_server_event(event: &ServerEvent) -> Option<Self> {
+    pub(super) fn from_server_event(event: &ServerEvent) -> Option<Self> {
         let (name, at) = (CHECKPOINT.to_owned(), Timestamp::now());
         Some(match event {
             ServerEvent::BecameLeader { term } => Self::Begin {
@@ -116,13 +114,13 @@ impl MemberEvent {
                         (checkpoint.changed + checkpoint.compacted).into(),
                     ),
                     ("bytes", checkpoint.bytes.into()),
-                    ("took_ms", (checkpoint.duration_us as f64 / 1e3).into()),
+                    ("duration_ms", (checkpoint.duration_us as f64 / 1e3).into()),
                 ]),
             },
-            ServerEvent::CheckpointFailed { error: why, .. } => Self::End {
+            ServerEvent::CheckpointFailed { error, .. } => Self::End {
                 name,
                 at,
-                details: details([("failed", why.to_string().into())]),
+                details: details([("failed", error.to_string().into())]),
             },
             _ => return None,
         })
@@ -139,7 +137,7 @@ impl MemberEvent {
             Some(CheckpointStats {
                 pages_written: count("pages_written")?,
                 bytes: count("bytes")?,
-                took_ms: details.get("took_ms")?.as_f64()?,
+                took_ms: details.get("duration_ms")?.as_f64()?,
             })
         };
         (name == CHECKPOINT).then(stats)
@@ -156,74 +154,6 @@ impl MemberEvent {
             }
             Self::End { name, at, details } => timeline.close_reported(lane, &name, at, details),
         }
-    }
-}
-
-/// Reports a member's events to its supervisor or the user, and to its timeline.
-#[derive(Debug, Clone)]
-pub(crate) struct Reporter {
-    /// Set if a supervisor reads the output, in which case events are printed as JSON.
-    is_supervised: bool,
-    timeline: Option<MemberTimeline>,
-}
-
-impl Reporter {
-    pub(crate) fn new(is_supervised: bool, timeline: Option<MemberTimeline>) -> Self {
-        Self {
-            is_supervised,
-            timeline,
-        }
-    }
-
-    /// Prints the ready line, which is the first line on the member's standard output.
-    pub(crate) fn ready(&self, ready: &Ready, json: bool) {
-        self.timeline
-            .iter()
-            .for_each(|timeline| timeline.ready(ready));
-        if json {
-            let json = serde_json::to_string(ready);
-            output::print_line(json.expect("strings and numbers always serialize"));
-        } else {
-            output::print_line(ready);
-        }
-    }
-
-    /// Reports an event. Without a supervisor, only notices are printed.
-    pub(crate) fn report(&self, event: MemberEvent) {
-        self.timeline
-            .iter()
-            .for_each(|timeline| timeline.event(&event));
-        match event {
-            event if self.is_supervised => {
-                let json = serde_json::to_string(&MemberLine::Event(event));
-                output::print_line(json.expect("strings and numbers always serialize"));
-            }
-            MemberEvent::Notice { text, .. } => output::eprint_line(text),
-            MemberEvent::Begin { .. } | MemberEvent::End { .. } => {}
-        }
-    }
-
-    /// Reports a page server event that has just occurred.
-    pub(crate) fn server_event(&self, server_event: &ServerEvent) {
-        if let Some(span) = MemberEvent::from_server_event(server_event) {
-            self.report(span);
-        }
-        if server_event.is_notable() {
-            self.report(MemberEvent::notice(server_event));
-        }
-    }
-
-    /// Reports that the session was lost and that the member is rejoining.
-    pub(crate) fn session_lost(&self, error: impl Display) {
-        self.timeline.iter().for_each(MemberTimeline::session_lost);
-        self.report(MemberEvent::notice(format_args!("rejoining: {error}")));
-    }
-
-    /// Writes the timeline, if there is one.
-    pub(crate) fn finish(&self) -> anyhow::Result<()> {
-        self.timeline
-            .as_ref()
-            .map_or(Ok(()), MemberTimeline::finish)
     }
 }
 

@@ -3,7 +3,7 @@
 use clap::Args;
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 
-use crate::reporter::events::Reporter;
+use crate::reporter::Reporter;
 use crate::reporter::timeline::MemberTimeline;
 use crate::timeline::{Lane, TimelineFile};
 

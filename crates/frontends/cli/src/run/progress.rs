@@ -19,16 +19,20 @@ const LINE_PERIOD: Duration = Duration::from_secs(1);
 /// Window over which the commit rate is averaged.
 const RATE_PERIOD: Duration = Duration::from_millis(500);
 
-#[derive(Debug)]
-enum Mode {
-    Quiet,
-    Lines,
-    Bar(ProgressBar),
+/// What a run prints. Each level includes the previous ones.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Verbosity {
+    Warnings,
+    /// Failures and recoveries.
+    Failures,
+    Progress,
 }
 
 #[derive(Debug)]
 pub(super) struct ProgressView {
-    mode: Mode,
+    verbosity: Verbosity,
+    /// `None` unless progress is shown on a terminal.
+    bar: Option<ProgressBar>,
     /// Time of the next redraw. `None` before the first update.
     next_update: Option<Instant>,
     /// Start time of the current rate window, and the commit number at that time.
@@ -37,19 +41,16 @@ pub(super) struct ProgressView {
 }
 
 impl ProgressView {
-    pub(super) fn new(quiet: bool) -> Self {
-        let mode = if quiet {
-            Mode::Quiet
-        } else if std::io::stderr().is_terminal() {
-            let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
+    pub(super) fn new(verbosity: Verbosity) -> Self {
+        let has_bar = verbosity == Verbosity::Progress && std::io::stderr().is_terminal();
+        let bar = has_bar.then(|| {
             let style = ProgressStyle::with_template(BAR_TEMPLATE)
                 .expect("the template is a valid constant");
-            Mode::Bar(bar.with_style(style))
-        } else {
-            Mode::Lines
-        };
+            ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr()).with_style(style)
+        });
         Self {
-            mode,
+            verbosity,
+            bar,
             next_update: None,
             rate_window: None,
             commits_per_second: 0.0,
@@ -59,27 +60,28 @@ impl ProgressView {
     /// Prints a member's JSON log record with the member's name added, even with `--quiet`.
     pub(super) fn forward_log(&self, member: MemberId, mut line: Map<String, Value>) {
         line.insert("member".to_owned(), member.to_string().into());
-        let line = Value::Object(line);
-        match &self.mode {
-            Mode::Quiet | Mode::Lines => output::eprint_line(line),
-            Mode::Bar(bar) => bar.suspend(|| output::eprint_line(line)),
+        self.announce(Value::Object(line));
+    }
+
+    /// Prints a line about normal operation, if progress is shown.
+    pub(super) fn detail(&self, text: impl Display) {
+        if self.verbosity == Verbosity::Progress {
+            self.announce(text);
         }
     }
 
-    /// Prints a line, unless `--quiet` is set.
+    /// Prints a line about a failure or a recovery, unless `--quiet` is set.
     pub(super) fn info(&self, text: impl Display) {
-        match &self.mode {
-            Mode::Quiet => {}
-            Mode::Lines => output::eprint_line(text),
-            Mode::Bar(bar) => bar.suspend(|| output::eprint_line(text)),
+        if self.verbosity >= Verbosity::Failures {
+            self.announce(text);
         }
     }
 
     /// Prints a line, even with `--quiet`.
     pub(super) fn announce(&self, text: impl Display) {
-        match &self.mode {
-            Mode::Quiet => output::eprint_line(text),
-            _ => self.info(text),
+        match &self.bar {
+            Some(bar) => bar.suspend(|| output::eprint_line(text)),
+            None => output::eprint_line(text),
         }
     }
 
@@ -103,10 +105,10 @@ impl ProgressView {
             self.commits_per_second = commit.saturating_sub(first) as f64 / elapsed.as_secs_f64();
             self.rate_window = Some((now, commit));
         }
-        let period = match self.mode {
-            Mode::Quiet => return,
-            Mode::Lines => LINE_PERIOD,
-            Mode::Bar(_) => BAR_PERIOD,
+        let period = match self.bar {
+            _ if self.verbosity < Verbosity::Progress => return,
+            None => LINE_PERIOD,
+            Some(_) => BAR_PERIOD,
         };
         if now < *self.next_update.get_or_insert(now + period) {
             return;
@@ -119,15 +121,14 @@ impl ProgressView {
             _ => format!(", {restarts} restarts"),
         };
         let Progress { done, total, unit } = progress;
-        match &self.mode {
-            Mode::Quiet => {}
-            Mode::Lines => {
+        match &self.bar {
+            None => {
                 let since = format_duration(since);
                 self.info(format_args!(
                     "{since}: {done}/{total} {unit}, {rate} commits/s{restarts}"
                 ));
             }
-            Mode::Bar(bar) => {
+            Some(bar) => {
                 bar.set_length(*total);
                 bar.set_prefix(*unit);
                 bar.set_message(format!("{rate} commits/s{restarts}"));
@@ -138,7 +139,7 @@ impl ProgressView {
 
     /// Removes the bar.
     pub(super) fn clear(&self) {
-        if let Mode::Bar(bar) = &self.mode {
+        if let Some(bar) = &self.bar {
             bar.finish_and_clear();
         }
     }

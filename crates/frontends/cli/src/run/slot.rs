@@ -26,6 +26,10 @@ use super::process::{Process, describe_exit};
 use super::recovery_times::MemberState;
 use crate::units::format_duration;
 
+/// Grace period for a station, which may be in the middle of a task.
+pub(super) const STATION_GRACE: Duration = Duration::from_secs(1);
+/// Grace period for a page server, which may have to wait for its disk.
+pub(super) const SERVER_GRACE: Duration = Duration::from_secs(10);
 /// A process that exits within this time of its start counts toward a crash loop.
 const QUICK_EXIT_WINDOW: Duration = Duration::from_secs(2);
 /// Maximum number of consecutive quick exits of a process that reports an error or is never ready.

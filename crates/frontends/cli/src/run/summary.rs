@@ -4,15 +4,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-use plurix_apps::Report;
 use serde::Serialize;
 use serde_json::Value;
 
 use super::chaos_report::ChaosReport;
 use super::checkpoint_stats::CheckpointTotals;
-use super::kill_spec::MemberId;
 use super::stats::{Failure, TimePercentiles};
-use super::supervisor::{StageTimes, Supervisor};
 use crate::units::{format_count, format_duration};
 
 /// The result of a run. Field names end in their unit: `_s` for seconds, `_ms` for milliseconds.
@@ -50,8 +47,6 @@ pub(crate) struct Summary {
     pub(super) restarts: Restarts,
     /// Percentiles of the time from a failure until the replacement process was ready.
     pub(super) recovery: Option<TimePercentiles>,
-    // `plurix compare` and `cargo xtask compare` read this key.
-    #[serde(rename = "deaths")]
     pub(super) failures: Vec<Failure>,
     /// The `--kill` options that were not yet due when the run ended.
     pub(super) kills_skipped: Vec<String>,
@@ -63,21 +58,8 @@ pub(crate) struct Summary {
 /// the end. Excludes the worker processes of a user's executable.
 #[derive(Debug, Serialize)]
 pub(super) struct PeakMemory {
-    station_bytes: u64,
-    server_bytes: u64,
-}
-
-impl PeakMemory {
-    /// Reads the peak memory. Must be called before the processes are shut down.
-    pub(super) fn measure(run: &Supervisor) -> Self {
-        let local = |of_servers| super::slot::peak_bytes(&run.slots, of_servers);
-        let remote = run.remote.as_ref().map(|remote| remote.peak_bytes);
-        let (station_bytes, server_bytes) = remote.unwrap_or_else(|| (local(false), local(true)));
-        Self {
-            station_bytes,
-            server_bytes,
-        }
-    }
+    pub(super) station_bytes: u64,
+    pub(super) server_bytes: u64,
 }
 
 /// Number of process restarts.
@@ -89,56 +71,6 @@ pub(super) struct Restarts {
 }
 
 impl Summary {
-    /// Summarizes `run`, which took `wall` in total.
-    pub(super) fn new(
-        run: &Supervisor,
-        report: Report,
-        wall: Duration,
-        memory: PeakMemory,
-    ) -> Self {
-        let StageTimes {
-            started_at,
-            set_up,
-            work_done,
-        } = run.stages;
-        let end = started_at + wall;
-        let (set_up, work_done) = (set_up.unwrap_or(end), work_done.unwrap_or(end));
-        let work_s = work_done.duration_since(set_up).as_secs_f64();
-        let commits = run.commit.saturating_sub(run.first_commit);
-        let stations = (1..=run.options.stations).map(MemberId::Station);
-        let servers = (0..=run.options.page_servers).map(MemberId::Server);
-        Self {
-            app: run.options.app_name,
-            order: report.facts.iter().map(|(name, _)| name.clone()).collect(),
-            facts: report.facts.into_iter().collect(),
-            verified: report.verified,
-            exit_code: report.exit_code,
-            stations: run.options.stations,
-            cluster: run.stats.cluster.clone(),
-            wall_s: wall.as_secs_f64(),
-            setup_s: set_up.duration_since(started_at).as_secs_f64(),
-            work_s,
-            finish_s: end.duration_since(work_done).as_secs_f64(),
-            commits,
-            commits_per_s: if work_s > 0.0 {
-                commits as f64 / work_s
-            } else {
-                0.0
-            },
-            conflicts: run.stats.conflicts(),
-            checkpoints: run.stats.checkpoints.clone(),
-            memory,
-            restarts: Restarts {
-                server: servers.map(|member| run.stats.restarts(member)).sum(),
-                stations: stations.map(|member| run.stats.restarts(member)).collect(),
-            },
-            recovery: run.stats.recovery(),
-            failures: run.stats.failures.clone(),
-            kills_skipped: run.kill_schedule.remaining(),
-            chaos: run.chaos_report(),
-        }
-    }
-
     /// Returns a one-line summary, used as the timeline's title.
     pub(super) fn title(&self) -> String {
         let (app, stations, commits) = (self.app, self.stations, self.commits);

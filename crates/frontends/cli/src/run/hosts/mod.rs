@@ -20,9 +20,9 @@ mod protocol;
 mod remote;
 mod startup;
 
-pub(crate) use options::{HostOptions, Hosts};
-pub(super) use remote::Remote;
-pub(super) use startup::{Interrupted, start};
+pub(super) use options::Hosts;
+pub(super) use remote::{HostEvent, Remote};
+pub(super) use startup::{Interrupted, Launcher, start};
 
 /// Starts a named thread that nothing joins.
 fn spawn(name: &str, run: impl FnOnce() + Send + 'static) -> std::io::Result<()> {

@@ -4,29 +4,13 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, ensure};
-use clap::Args;
 
 use super::link::Shell;
 use crate::UsageError;
-use crate::run::Options;
+use crate::run::options::Options;
 
 /// Maximum number of stations, as for `--stations`.
 const STATIONS_MAX: usize = 1000;
-
-#[derive(Debug, Args)]
-#[command(next_help_heading = "Several hosts")]
-pub(crate) struct HostOptions {
-    /// Run on these hosts, over SSH. A host that is listed twice gets two stations [default: the
-    /// nodes of the Slurm allocation, or else only this machine].
-    #[arg(long, global = true, value_name = "HOST,...", value_delimiter = ',')]
-    hosts: Vec<String>,
-    /// Read the hosts from this file: one `HOST` or `HOST slots=N` per line.
-    #[arg(long, global = true, value_name = "FILE", conflicts_with = "hosts")]
-    hostfile: Option<PathBuf>,
-    /// Remote shell, called as `COMMAND HOST ARGS...` [default: ssh in batch mode].
-    #[arg(long, global = true, value_name = "COMMAND")]
-    ssh: Option<String>,
-}
 
 /// The validated hosts of a run.
 #[derive(Debug)]

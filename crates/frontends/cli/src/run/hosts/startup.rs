@@ -32,7 +32,8 @@ use crate::run::event::Event;
 use crate::run::kill_spec::MemberId;
 use crate::run::stall::StallDetector;
 use crate::run::status_probe::{Probe, leader_first};
-use crate::run::supervisor::Supervisor;
+use crate::run::options::Options;
+use crate::run::progress::ProgressView;
 use crate::units::format_duration;
 
 /// Once most hosts have answered, a remote shell that is silent for this long is left out.
@@ -53,9 +54,21 @@ const SPARE_CANDIDATES: usize = 2;
 #[error("interrupted")]
 pub(in crate::run) struct Interrupted;
 
+/// What the start-up needs from the supervisor.
+pub(in crate::run) trait Launcher {
+    fn options(&self) -> &Options;
+    fn view(&self) -> &ProgressView;
+    /// Changes the number of page servers to that of the actual cluster.
+    fn set_page_servers(&mut self, count: u32);
+    /// Shows and counts what the hosts have reported.
+    fn handle_host_events(&mut self, events: Vec<HostEvent>);
+    /// Fails if the run has timed out or was [`Interrupted`].
+    fn check_continue(&self) -> anyhow::Result<()>;
+}
+
 /// Starts or attaches to the job. Returns the page servers, leader first, and the credentials.
 pub(in crate::run) fn start(
-    run: &mut Supervisor,
+    run: &mut dyn Launcher,
     remote: &mut Remote,
 ) -> anyhow::Result<(Address, Credentials)> {
     let mut startup = Startup { run, remote };
@@ -71,24 +84,8 @@ pub(in crate::run) fn start(
     }
 }
 
-impl Supervisor {
-    /// Shows and counts what the hosts have reported.
-    pub(in crate::run) fn handle_host_events(&mut self, events: Vec<HostEvent>) {
-        for item in events {
-            match item {
-                HostEvent::Line(member, line) => self.handle_line(member, Instant::now(), line),
-                HostEvent::Exited(member, cause) => {
-                    self.record_failure(member, Instant::now(), &cause)
-                }
-                HostEvent::Notice(text) => self.view.info(text),
-                HostEvent::Warning(text) => self.view.warning(text),
-            }
-        }
-    }
-}
-
 struct Startup<'a> {
-    run: &'a mut Supervisor,
+    run: &'a mut dyn Launcher,
     remote: &'a mut Remote,
 }
 
@@ -97,15 +94,7 @@ impl Startup<'_> {
     fn poll(&mut self) -> anyhow::Result<Duration> {
         let events = self.remote.poll(POLL_PERIOD)?;
         self.run.handle_host_events(events);
-        if self
-            .run
-            .inbox
-            .try_iter()
-            .any(|it| matches!(it, Event::Stop))
-        {
-            return Err(Interrupted.into());
-        }
-        self.run.check_timeout()?;
+        self.run.check_continue()?;
         Ok(self.remote.clock.now())
     }
 
@@ -144,7 +133,7 @@ impl Startup<'_> {
             if now > REPORT_AFTER && !std::mem::replace(&mut is_reported, true) {
                 let awaited = awaited.join(", ");
                 let text = format_args!("waiting for plurix to start on {awaited}");
-                self.run.view.info(text);
+                self.run.view().info(text);
             }
         }
     }
@@ -172,12 +161,12 @@ impl Startup<'_> {
             "a job with this --dir is running on {hosts}; list all these hosts to attach to it"
         );
         let text = format_args!("attaching to the job that is running on {hosts}");
-        self.run.view.announce(text);
+        self.run.view().announce(text);
         let is_same = |server: &Server| server.arguments == self.server_arguments(server.member);
-        if job.homes.len() != self.run.options.stations as usize || !job.servers.iter().all(is_same)
+        if job.homes.len() != self.run.options().stations as usize || !job.servers.iter().all(is_same)
         {
             let text = "the running job keeps the options that it was started with";
-            self.run.view.warning(text);
+            self.run.view().warning(text);
         }
         for host in self
             .remote
@@ -186,9 +175,9 @@ impl Startup<'_> {
             .filter(|it| it.state == State::Closed)
         {
             let text = format_args!("cannot reach host {}: {}", host.name, host.problem);
-            self.run.view.warning(text);
+            self.run.view().warning(text);
         }
-        self.run.options.page_servers = job.servers.len() as u32;
+        self.run.set_page_servers(job.servers.len() as u32);
         self.remote.job = Some(job.clone());
         self.up()
             .into_iter()
@@ -246,7 +235,7 @@ impl Startup<'_> {
         self.await_answers()?;
         let text =
             format_args!("started {stations} stations on {hosts}; page servers on {servers}");
-        self.run.view.info(text);
+        self.run.view().detail(text);
         Ok(connection)
     }
 
@@ -268,14 +257,13 @@ impl Startup<'_> {
             }
         }
         for text in lost {
-            self.run
-                .view
+            self.run.view()
                 .warning(format_args!("continuing without {text}"));
         }
-        let options = &mut self.run.options;
-        if !options.forwarded.has_page_servers {
-            options.page_servers = default_page_servers(up);
+        if !self.run.options().forwarded.has_page_servers {
+            self.run.set_page_servers(default_page_servers(up));
         }
+        let options = self.run.options();
         let servers = options.page_servers as usize;
         ensure!(
             servers <= up,
@@ -331,7 +319,7 @@ impl Startup<'_> {
         &mut self,
         infos: &[(usize, HostInfo)],
     ) -> anyhow::Result<Option<Vec<(usize, IpAddr)>>> {
-        let count = self.run.options.page_servers as usize;
+        let count = self.run.options().page_servers as usize;
         let candidates = &infos[..infos.len().min(count + SPARE_CANDIDATES)];
         let endpoints = candidates.iter().map(|(_, it)| it.endpoint.clone());
         let endpoints: Vec<Endpoint> = endpoints.collect();
@@ -380,7 +368,7 @@ impl Startup<'_> {
 
     fn server_arguments(&self, member: MemberId) -> Vec<OsString> {
         let (MemberId::Server(number) | MemberId::Station(number)) = member;
-        let options = &self.run.options;
+        let options = self.run.options();
         let mut arguments = options.forwarded.settings.clone();
         arguments.extend(options.backup.forwarded_args(number));
         arguments.extend_from_slice(&options.forwarded.logging);
@@ -402,7 +390,7 @@ impl Startup<'_> {
         if let Some((at, replica)) = seed {
             let (host, name) = (&self.remote.hosts[infos[at].0].name, &replica.name);
             let text = format_args!("resuming from the heap {name} in --dir on host {host}");
-            self.run.view.announce(text);
+            self.run.view().announce(text);
         } else if replica(0).is_some() {
             let host = self.names(&[infos[0].0]).concat();
             bail!("cannot resume: host {host} has the heap, but not all hosts can connect to it");
@@ -422,7 +410,7 @@ impl Startup<'_> {
                 arguments: self.server_arguments(member),
             });
         }
-        let options = &self.run.options;
+        let options = self.run.options();
         let slots = self.remote.config.slots.iter().filter_map(position);
         let cache = options.station_cache_bytes;
         let cache = cache.map(|bytes| format!("--cache-bytes={bytes}").into());
@@ -479,8 +467,7 @@ impl Startup<'_> {
                 .as_deref()
                 .unwrap_or("waiting for all page servers and agents");
             if stall.check(waited, 0).is_some() {
-                self.run
-                    .view
+                self.run.view()
                     .warning(format_args!("the cluster is not ready: {reason}"));
             }
             if waited > FORM_TIMEOUT && !is_copying {

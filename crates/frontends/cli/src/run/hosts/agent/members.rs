@@ -22,9 +22,8 @@ use crate::run::hosts::keys::temporary_dir;
 use crate::run::hosts::protocol::{Job, Reply, Server, agent_number};
 use crate::run::kill_spec::MemberId;
 use crate::run::process::Process;
-use crate::run::slot::{self, Slot};
+use crate::run::slot::{self, SERVER_GRACE, STATION_GRACE, Slot};
 use crate::run::status_probe::{Probe, leader_first};
-use crate::run::teardown::{SERVER_GRACE, STATION_GRACE};
 
 /// Interval between status requests while all stations are connected.
 const STATUS_PERIOD: Duration = Duration::from_secs(1);

@@ -7,12 +7,12 @@ use anyhow::{anyhow, bail};
 use plurix::net::Address;
 use serde_json::{Map, Value};
 
-use super::event::ProcessEvent;
-use super::kill_spec::MemberId;
-use super::process::Process;
-use super::slot::Exited;
-use super::stats::Failure;
-use super::supervisor::Supervisor;
+use crate::run::event::ProcessEvent;
+use crate::run::kill_spec::MemberId;
+use crate::run::process::Process;
+use crate::run::slot::Exited;
+use crate::run::stats::Failure;
+use super::Supervisor;
 use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::reporter::ready::Ready;
 use crate::units::format_duration;
@@ -213,8 +213,8 @@ impl Supervisor {
     }
 
     /// Handles the ready message of a member.
-    fn handle_ready(&mut self, member: MemberId, at: Instant, handle_ready: Ready) {
-        let (incarnation, detail) = match &handle_ready {
+    fn handle_ready(&mut self, member: MemberId, at: Instant, ready: Ready) {
+        let (incarnation, detail) = match &ready {
             Ready::PageServer(server) => {
                 let (term, records) = (server.term, server.records);
                 let replay = format_duration(server.replay_time());
@@ -238,7 +238,7 @@ impl Supervisor {
         slot.ready_at = Some(at);
         let failure = slot.failure.take();
         let pid = slot.process.as_ref().map(Process::pid);
-        self.recorder.ready(member, pid, &handle_ready, at);
+        self.recorder.ready(member, pid, &ready, at);
         if let Some((failed_at, index)) = failure {
             let after = at.duration_since(failed_at);
             let failure = &mut self.stats.failures[index];
@@ -248,12 +248,12 @@ impl Supervisor {
             self.view
                 .info(format_args!("{member} recovered after {after} {detail}"));
         }
-        let term = match &handle_ready {
+        let term = match &ready {
             Ready::PageServer(server) => server.term,
             Ready::Station(_) => self.server.as_ref().map_or(0, |server| server.term),
         };
-        self.faults.on_ready(member, at, &handle_ready, term);
-        if let Ready::PageServer(server) = handle_ready {
+        self.faults.on_ready(member, at, &ready, term);
+        if let Ready::PageServer(server) = ready {
             self.stats.cluster.clone_from(&server.cluster);
             if server.is_leader {
                 self.leader = Some(member);
@@ -261,7 +261,7 @@ impl Supervisor {
             let slots = self.slots.iter();
             let servers = slots.filter(|(member, slot)| member.is_server() && slot.is_ready());
             if self.server.is_none() {
-                self.view.info(&server);
+                self.view.detail(&server);
                 if servers.count() < self.options.page_servers as usize {
                     return;
                 }

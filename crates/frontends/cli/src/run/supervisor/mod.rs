@@ -6,6 +6,12 @@
 //!                              same station number or data directory
 //! ```
 
+mod fault_injection;
+mod hosts;
+mod members;
+mod summarize;
+mod teardown;
+
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::mpsc::{Receiver, Sender, channel};
@@ -16,23 +22,23 @@ use plurix::net::{Address, Credentials};
 use plurix::{ErrorKind, Interrupt};
 use plurix_apps::{App, AppError, Progress, Report};
 
-use super::Options;
-use super::chaos::ChaosSchedule;
-use super::clock::ActiveClock;
-use super::coordinator::Coordinator;
-use super::event::{CoordinatorEvent, Event};
-use super::fault_injection::StoppedProcess;
-use super::hosts::{self, Hosts, Interrupted, Remote};
-use super::kill_spec::{KillSchedule, MemberId};
-use super::progress::ProgressView;
-use super::recovery_times::FaultLog;
-use super::run_dir::RunDir;
-use super::slot::{self, Slot};
-use super::stall::StallDetector;
-use super::stats::RunStats;
-use super::status_probe::{LOCAL_PERIOD, Probe};
-use super::summary::{PeakMemory, Summary};
-use super::timeline_recorder::TimelineRecorder;
+use crate::run::options::Options;
+use crate::run::chaos::ChaosSchedule;
+use crate::run::clock::ActiveClock;
+use crate::run::coordinator::Coordinator;
+use crate::run::event::{CoordinatorEvent, Event};
+use fault_injection::StoppedProcess;
+use crate::run::hosts::{Hosts, Interrupted, Launcher, Remote, start};
+use crate::run::kill_spec::{KillSchedule, MemberId};
+use crate::run::progress::ProgressView;
+use crate::run::recovery_times::FaultLog;
+use crate::run::run_dir::RunDir;
+use crate::run::slot::{self, Slot};
+use crate::run::stall::StallDetector;
+use crate::run::stats::RunStats;
+use crate::run::status_probe::{LOCAL_PERIOD, Probe};
+use crate::run::summary::Summary;
+use crate::run::timeline_recorder::TimelineRecorder;
 use crate::reporter::ready::ServerReady;
 use crate::units::format_duration;
 use crate::{output, signals};
@@ -49,51 +55,51 @@ pub(super) enum Outcome {
 }
 
 pub(super) struct Supervisor {
-    pub(super) options: Options,
-    pub(super) program: PathBuf,
+    options: Options,
+    program: PathBuf,
     credentials: Credentials,
-    pub(super) run_dir: RunDir,
+    run_dir: RunDir,
     /// The hosts that run the members, unless they run on this machine.
-    pub(super) remote: Option<Remote>,
-    pub(super) events: Sender<Event>,
-    pub(super) inbox: Receiver<Event>,
-    pub(super) slots: BTreeMap<MemberId, Slot>,
-    pub(super) kill_schedule: KillSchedule,
-    pub(super) chaos: Option<ChaosSchedule>,
-    pub(super) faults: FaultLog,
+    remote: Option<Remote>,
+    events: Sender<Event>,
+    inbox: Receiver<Event>,
+    slots: BTreeMap<MemberId, Slot>,
+    kill_schedule: KillSchedule,
+    chaos: Option<ChaosSchedule>,
+    faults: FaultLog,
     /// Restarted processes that chaos will kill again, each with the time of that kill.
-    pub(super) repeat_kills: Vec<(Instant, MemberId)>,
+    repeat_kills: Vec<(Instant, MemberId)>,
     /// The process that chaos has stopped with SIGSTOP.
-    pub(super) stopped: Option<StoppedProcess>,
+    stopped: Option<StoppedProcess>,
     /// Polls the cluster's status once the page servers are ready.
-    pub(super) probe: Option<Probe>,
+    probe: Option<Probe>,
     stall: StallDetector,
-    pub(super) active_clock: ActiveClock,
+    active_clock: ActiveClock,
     /// When [`check_health`](Self::check_health) is next due, on `active_clock`.
     next_health_check: Duration,
-    pub(super) recorder: TimelineRecorder,
-    pub(super) view: ProgressView,
-    pub(super) stats: RunStats,
+    recorder: TimelineRecorder,
+    view: ProgressView,
+    stats: RunStats,
     /// Interrupt handle of the coordinator's station.
-    pub(super) interrupt: Option<Interrupt>,
-    pub(super) is_coordinator_running: bool,
+    interrupt: Option<Interrupt>,
+    is_coordinator_running: bool,
     /// The latest ready message of a page server. `None` until all page servers have been ready.
-    pub(super) server: Option<ServerReady>,
+    server: Option<ServerReady>,
     /// The last known leader among the page servers.
-    pub(super) leader: Option<MemberId>,
+    leader: Option<MemberId>,
     /// Set after chaos has deleted a page server's data directory.
-    pub(super) has_lost_disk: bool,
-    pub(super) stages: StageTimes,
+    has_lost_disk: bool,
+    stages: StageTimes,
     progress: Option<Progress>,
-    pub(super) first_commit: u64,
-    pub(super) commit: u64,
+    first_commit: u64,
+    commit: u64,
 }
 
 /// Times at which the run reached each stage.
-pub(super) struct StageTimes {
-    pub(super) started_at: Instant,
-    pub(super) set_up: Option<Instant>,
-    pub(super) work_done: Option<Instant>,
+struct StageTimes {
+    started_at: Instant,
+    set_up: Option<Instant>,
+    work_done: Option<Instant>,
 }
 
 impl Supervisor {
@@ -133,7 +139,7 @@ impl Supervisor {
             active_clock: ActiveClock::new(),
             next_health_check: Duration::ZERO,
             recorder: TimelineRecorder::new(timeline),
-            view: ProgressView::new(options.quiet),
+            view: ProgressView::new(options.verbosity()),
             credentials: options.settings.credentials()?,
             options,
             program,
@@ -163,7 +169,7 @@ impl Supervisor {
         let result = self.drive(app);
         self.view.clear();
         let wall = self.stages.started_at.elapsed();
-        let memory = PeakMemory::measure(&self);
+        let memory = self.peak_memory();
         if let (Some(remote), Ok(None)) = (&mut self.remote, &result) {
             remote.is_owner = true;
         }
@@ -173,7 +179,7 @@ impl Supervisor {
         }
         match result? {
             Some(report) => {
-                let summary = Summary::new(&self, report, wall, memory);
+                let summary = self.summary(report, wall, memory);
                 self.recorder
                     .write(summary.title(), Some(summary.to_string()));
                 Ok(Outcome::Finished(Box::new(summary)))
@@ -209,7 +215,7 @@ impl Supervisor {
     fn drive(&mut self, app: Box<dyn App>) -> anyhow::Result<Option<Report>> {
         let mut app = Some(app);
         if let Some(mut remote) = self.remote.take() {
-            let started = hosts::start(self, &mut remote);
+            let started = start(self, &mut remote);
             self.remote = Some(remote);
             let (address, credentials) = match started {
                 Err(error) if error.is::<Interrupted>() => return Ok(None),
@@ -330,7 +336,7 @@ impl Supervisor {
         let done = self.progress.map_or(0, |progress| progress.done);
         match self.stall.check(now, done) {
             Some(report) if report.is_fault => self.view.warning(report.text),
-            Some(report) => self.view.info(report.text),
+            Some(report) => self.view.detail(report.text),
             None => {}
         }
     }
@@ -380,7 +386,7 @@ impl Supervisor {
         }
     }
 
-    pub(super) fn check_timeout(&self) -> anyhow::Result<()> {
+    fn check_timeout(&self) -> anyhow::Result<()> {
         if let Some(limit) = self.options.timeout
             && self.stages.started_at.elapsed() >= limit
         {
@@ -404,7 +410,7 @@ impl Supervisor {
             .fold(TICK, Duration::min)
     }
 
-    pub(super) fn since_set_up(&self, at: Instant) -> Option<Duration> {
+    fn since_set_up(&self, at: Instant) -> Option<Duration> {
         self.stages
             .set_up
             .map(|set_up| at.saturating_duration_since(set_up))

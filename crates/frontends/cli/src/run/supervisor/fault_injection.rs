@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use rustix::process::Signal;
 
-use super::chaos::FaultKind;
-use super::chaos_report::ChaosReport;
-use super::kill_spec::{MemberId, Victim};
-use super::recovery_times::FaultRecord;
-use super::supervisor::Supervisor;
+use crate::run::chaos::FaultKind;
+use crate::run::chaos_report::ChaosReport;
+use crate::run::kill_spec::{MemberId, Victim};
+use crate::run::recovery_times::FaultRecord;
+use super::Supervisor;
 
 /// A process that was stopped with SIGSTOP, and has been neither resumed nor replaced.
 #[derive(Debug, Clone, Copy)]
@@ -121,7 +121,7 @@ impl Supervisor {
         let chaos = self
             .chaos
             .as_ref()
-            .and_then(super::chaos::ChaosSchedule::next_due);
+            .and_then(crate::run::chaos::ChaosSchedule::next_due);
         let planned = [self.kill_schedule.next_due(), chaos].into_iter().flatten();
         let planned = planned.map(|at| at.saturating_sub(since));
         let repeats = self.repeat_kills.iter();

@@ -5,18 +5,15 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
-use super::event::{CoordinatorEvent, Event, ProcessEvent};
-use super::kill_spec::MemberId;
-use super::status_probe::Probe;
-use super::supervisor::Supervisor;
+use crate::run::event::{CoordinatorEvent, Event, ProcessEvent};
+use crate::run::kill_spec::MemberId;
+use crate::run::slot::{SERVER_GRACE, STATION_GRACE};
+use crate::run::status_probe::Probe;
+use super::Supervisor;
 use crate::reporter::events::{MemberEvent, MemberLine};
 
 /// Grace period for the coordinator, which may be in the middle of a computation.
 const COORDINATOR_GRACE: Duration = Duration::from_millis(500);
-/// Grace period for a station, which may be in the middle of a task.
-pub(super) const STATION_GRACE: Duration = Duration::from_secs(1);
-/// Grace period for a page server, which may have to wait for its disk.
-pub(super) const SERVER_GRACE: Duration = Duration::from_secs(10);
 
 impl Supervisor {
     pub(super) fn shut_down(&mut self) {

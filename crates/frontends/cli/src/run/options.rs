@@ -1,0 +1,189 @@
+//! The options of `plurix run` that configure the cluster, whichever program runs on it.
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args};
+use plurix::net::Address;
+
+use super::chaos::ChaosOptions;
+use super::kill_spec::KillSpec;
+use super::progress::Verbosity;
+use crate::backup::BackupArgs;
+use crate::client::args::SecurityArgs;
+use crate::logging::LogArgs;
+use crate::restore_point::RestoreArgs;
+use crate::server_settings::ServerSettings;
+use crate::timeline::TimelineFile;
+use crate::units::{parse_bytes, parse_duration};
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Run")]
+#[group(skip)]
+pub(crate) struct Options {
+    /// Name of the app.
+    #[arg(skip)]
+    pub(super) app_name: &'static str,
+    #[arg(skip)]
+    pub(super) forwarded: ForwardedArgs,
+    /// Number of stations. With several hosts, the default is one per host.
+    #[arg(
+        long, global = true, value_name = "N", default_value_t = 2,
+        value_parser = clap::value_parser!(u32).range(1..=1000)
+    )]
+    pub(super) stations: u32,
+    /// Number of page servers that replicate the heap. With 3 or 5, a minority may fail and lose
+    /// their disks. With three or more hosts, the default is 3.
+    #[arg(
+        long, global = true, value_name = "N", default_value_t = 1,
+        value_parser = clap::value_parser!(u32).range(1..=9)
+    )]
+    pub(super) page_servers: u32,
+    /// Kill a process at TIME after the program's setup. The target is a station number, `server`,
+    /// or with several page servers `leader` or `server2`. May be repeated.
+    #[arg(long, global = true, value_name = "STATION@TIME")]
+    pub(super) kill: Vec<KillSpec>,
+    /// How to recover from the failure of a station.
+    #[arg(long, global = true, value_name = "POLICY", value_enum, default_value_t)]
+    pub(super) on_failure: OnFailure,
+    /// Data directory for the heap. An existing heap is resumed [default: a temporary directory].
+    #[arg(long, global = true)]
+    pub(super) dir: Option<PathBuf>,
+    /// Address for the page server to listen on, so that stations on other machines can join
+    /// [default: a Unix socket in the data directory].
+    #[arg(long, global = true, value_name = "ADDR")]
+    pub(super) listen: Option<Address>,
+    /// Memory limit for each station's page cache. The least recently used pages are evicted
+    /// [default: no limit].
+    #[arg(long, global = true, value_name = "SIZE", value_parser = parse_bytes)]
+    pub(super) station_cache_bytes: Option<u64>,
+    /// Abort the run after this time.
+    #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
+    pub(super) timeout: Option<Duration>,
+    #[command(flatten)]
+    pub(super) restore: RestoreArgs,
+    #[command(flatten)]
+    pub(super) chaos: ChaosOptions,
+    #[command(flatten)]
+    pub(super) backup: BackupArgs,
+    /// Write a timeline of events to this file, even if the run fails or is interrupted: .html,
+    /// .svg, or .json for ui.perfetto.dev and chrome://tracing.
+    #[arg(long, global = true, value_name = "FILE")]
+    pub(super) timeline: Option<TimelineFile>,
+    /// Print the summary as JSON on standard output.
+    #[arg(long, global = true)]
+    pub(super) json: bool,
+    /// Print neither progress nor recoveries, only warnings and the result.
+    #[arg(long, short, global = true)]
+    quiet: bool,
+    /// Print progress and a summary also for an executable. Without this option, Plurix adds to an
+    /// executable's output only when something fails.
+    #[arg(long, short, global = true, conflicts_with = "quiet")]
+    pub(super) verbose: bool,
+    #[command(flatten)]
+    pub(super) hosts: HostOptions,
+    #[command(flatten)]
+    pub(super) settings: ServerSettings,
+}
+
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Several hosts")]
+pub(super) struct HostOptions {
+    /// Run on these hosts, over SSH. A host that is listed twice gets two stations [default: the
+    /// nodes of the Slurm allocation, or else only this machine].
+    #[arg(long, global = true, value_name = "HOST,...", value_delimiter = ',')]
+    pub(super) hosts: Vec<String>,
+    /// Read the hosts from this file: one `HOST` or `HOST slots=N` per line.
+    #[arg(long, global = true, value_name = "FILE", conflicts_with = "hosts")]
+    pub(super) hostfile: Option<PathBuf>,
+    /// Remote shell, called as `COMMAND HOST ARGS...` [default: ssh in batch mode].
+    #[arg(long, global = true, value_name = "COMMAND")]
+    pub(super) ssh: Option<String>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, clap::ValueEnum)]
+pub(crate) enum OnFailure {
+    /// Restart the station.
+    #[default]
+    Respawn,
+    /// The surviving stations take over its work. The last station is always restarted.
+    Shrink,
+}
+
+impl Options {
+    pub(super) fn verbosity(&self) -> Verbosity {
+        if self.quiet {
+            Verbosity::Warnings
+        } else if self.verbose {
+            Verbosity::Progress
+        } else {
+            Verbosity::Failures
+        }
+    }
+
+    pub(super) fn shrinks_on_failure(&self) -> bool {
+        self.on_failure == OnFailure::Shrink
+    }
+}
+
+/// Options of `plurix run` that are forwarded to its member processes.
+#[derive(Debug, Default)]
+pub(crate) struct ForwardedArgs {
+    pub(crate) settings: Vec<OsString>,
+    pub(crate) security: Vec<OsString>,
+    pub(crate) restore: Vec<OsString>,
+    pub(crate) logging: Vec<OsString>,
+    /// Whether `--stations` was given. Its default depends on the hosts.
+    pub(super) has_stations: bool,
+    /// Whether `--page-servers` was given. Its default depends on the hosts.
+    pub(super) has_page_servers: bool,
+}
+
+impl ForwardedArgs {
+    pub(crate) fn from_matches(matches: &ArgMatches) -> Self {
+        let is_given = |id| matches.value_source(id) != Some(ValueSource::DefaultValue);
+        Self {
+            has_stations: is_given("stations"),
+            has_page_servers: is_given("page_servers"),
+            settings: explicit_args::<ServerSettings>(matches),
+            security: explicit_args::<SecurityArgs>(matches),
+            restore: explicit_args::<RestoreArgs>(matches),
+            logging: explicit_args::<LogArgs>(matches),
+        }
+    }
+
+    /// Stops forwarding a checkpoint interval that is shorter than the default, so that the page
+    /// servers use the default.
+    pub(super) fn drop_short_checkpoint_interval(&mut self, settings: &ServerSettings) {
+        if settings.has_short_interval() {
+            let is_interval = |option: &OsString| option.to_string_lossy().starts_with("--checkpoint-interval=");
+            self.settings.retain(|option| !is_interval(option));
+        }
+    }
+}
+
+/// Returns the options of `A` that the user set, as arguments to forward to a child process.
+fn explicit_args<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
+    let mut args = Vec::new();
+    for option in A::augment_args(clap::Command::new("")).get_arguments() {
+        let (id, name) = (
+            option.get_id().as_str(),
+            option.get_long().unwrap_or_default(),
+        );
+        if matches.value_source(id) == Some(ValueSource::DefaultValue) {
+            continue;
+        }
+        for value in matches.get_raw(id).into_iter().flatten() {
+            let mut argument = OsString::from(format!("--{name}"));
+            if option.get_action().takes_values() {
+                argument.push("=");
+                argument.push(value);
+            }
+            args.push(argument);
+        }
+    }
+    args
+}
+
