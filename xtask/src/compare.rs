@@ -168,8 +168,8 @@ fn run(plurix: &Path, command_line: &str) -> Result<Run> {
         checksum: checksums.into_iter().flatten().collect(),
         bytes: fact("bytes"),
         rollbacks: fact("team restarts"),
-        restarts: fact("run again"),
-        failures: run["deaths"].as_array().map_or(0, Vec::len),
+        restarts: fact("retries"),
+        failures: run["failures"].as_array().map_or(0, Vec::len),
     })
 }
 

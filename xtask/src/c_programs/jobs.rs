@@ -129,7 +129,10 @@ pub(super) fn job_survives_restart(plurix: &Path, work_dir: &Path, coherence: &s
     let arguments = ["-p2", "-n200", "-s6000"];
     let (server, stations) = (cluster.start_server()?, cluster.start_stations()?);
     let job_id = cluster.submit("50ms", &work_dir.join("grid.stations"), &arguments)?;
-    let has_checkpoint = |stdout: &str| !stdout.contains("\"lines\": 0");
+    let has_checkpoint = |stdout: &str| {
+        let jobs = serde_json::from_str::<serde_json::Value>(stdout).unwrap_or_default();
+        jobs[0]["checkpoints"].as_u64() > Some(0)
+    };
     cluster.wait_for("a checkpoint", &["jobs", "--json"], has_checkpoint)?;
     drop(stations);
     let _server = match coherence {

@@ -77,7 +77,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         return Ok(Exit::Done);
     }
     let mut plan: Plan = text.parse()?;
-    plan.rounds = options.repetitions.unwrap_or(plan.rounds);
+    plan.repetitions = options.repetitions.unwrap_or(plan.repetitions);
     let out = &options.out;
     fs::create_dir_all(out).with_context(|| format!("cannot create {}", out.display()))?;
     save_or_check_plan(out, &text)?;
@@ -103,10 +103,10 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     let failed = journal.outcomes().iter().filter(|it| it.error.is_some());
     let summary = json!({
         "report": page,
-        "paper": pdf,
+        "pdf": pdf,
         "runs": journal.outcomes().len(),
         "failed": failed.count(),
-        "is_whole": is_complete,
+        "is_complete": is_complete,
     });
     output::print_result(options.json, &summary, |summary| {
         output::print_line(format_args!(
@@ -238,9 +238,9 @@ impl Runner {
         journal: &mut Journal,
         progress: &mut dyn FnMut(u64, u64),
     ) -> anyhow::Result<bool> {
-        let total = u64::from(plan.rounds) * plan.round(0).len() as u64;
+        let total = u64::from(plan.repetitions) * plan.round(0).len() as u64;
         let mut done = 0;
-        for round in 0..plan.rounds {
+        for round in 0..plan.repetitions {
             for cell in &plan.round(round) {
                 if journal.find(round, cell).is_none() {
                     let outcome = self.run_cell(plan, journal, round, cell)?;

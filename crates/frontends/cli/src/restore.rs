@@ -149,7 +149,7 @@ impl<'a> Row<'a> {
             status,
             checkpoint: backup.checkpoint(),
             state: match (backup.problems.is_empty(), was_read) {
-                (false, _) => "broken",
+                (false, _) => "damaged",
                 (true, false) => "complete",
                 (true, true) => "verified",
             },

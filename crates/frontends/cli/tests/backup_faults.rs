@@ -153,7 +153,7 @@ fn deleted_and_truncated_objects_are_uploaded_again() {
     let site = Site::new();
     site.run_until("heap", 4);
     let (server, ready) = Member::spawn_ready(with_metrics(&site.path("heap"), &site.options()));
-    let newest = || metric(&ready, "plurix_copied_checkpoint_commit_number");
+    let newest = || metric(&ready, "plurix_backup_checkpoint_commit_number");
     wait_until("the first round", || newest().is_some());
     let faults: [&dyn Fn(); 4] = [
         &|| fs::remove_file(site.objects("images").last().unwrap()).unwrap(),
@@ -187,10 +187,10 @@ fn list_and_verify_report_broken_backups() {
     let damaged = output(&verify);
     assert_eq!(damaged.status.code(), Some(1));
     let rows: Vec<Value> = serde_json::from_slice(&damaged.stdout).unwrap();
-    assert_eq!(rows.last().unwrap()["state"], "broken");
+    assert_eq!(rows.last().unwrap()["state"], "damaged");
 
     fs::remove_file(&image).unwrap();
-    assert_eq!(site.list().last().unwrap()["state"], "broken");
+    assert_eq!(site.list().last().unwrap()["state"], "damaged");
     assert_eq!(output(&verify).status.code(), Some(1));
     let refused = output(&site.restore_command("restored", ""));
     assert_fails(&refused, 1, &["is missing"]);
@@ -220,7 +220,7 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
             Ledger::join(&address).unwrap().change_until(changes);
             text(&format!("checkpoint now --join {address}"));
             wait_until("the failure", || {
-                metric(&ready, "plurix_copies_failing") == Some(1.0)
+                metric(&ready, "plurix_backups_failing") == Some(1.0)
             });
         }
         let (code, errors) = server.stop_with(Signal::TERM);

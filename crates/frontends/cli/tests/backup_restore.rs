@@ -60,7 +60,7 @@ fn heap_is_restored_after_its_directory_is_lost() {
         restored.display()
     ));
     assert!(
-        printed.contains("go on with: plurix page-server"),
+        printed.contains("start it with: plurix page-server"),
         "{printed}"
     );
     let (server, address) = Member::server(&restored, &options);
@@ -136,7 +136,7 @@ fn failed_restore_reports_cause_and_creates_no_heap() {
     wait_for_checkpoint(&address);
     std::thread::sleep(std::time::Duration::from_millis(300));
     let (_, printed) = server.stop_with(Signal::TERM);
-    assert!(printed.contains("choose another place"), "{printed}");
+    assert!(printed.contains("choose another location"), "{printed}");
 
     let entries = fs::read_dir(backups.join("images")).unwrap();
     let checkpoint_file = entries.map(|entry| entry.unwrap().path()).max().unwrap();

@@ -5,7 +5,7 @@ use serde_json::Value;
 use crate::common::{assert_fails, concurrently, json, output};
 
 fn kills(summary: &Value) -> &Vec<Value> {
-    summary["chaos"]["kills"].as_array().unwrap()
+    summary["chaos"]["faults"].as_array().unwrap()
 }
 
 /// Asserts the properties of a reported kill that do not depend on timing.
@@ -14,17 +14,17 @@ fn assert_valid_kill(kill: &Value, stations: u64) {
         let number = name.strip_prefix("station ")?.parse().ok()?;
         (1..=stations).contains(&number).then_some(number)
     };
-    let victim = kill["who"].as_str().unwrap();
+    let victim = kill["member"].as_str().unwrap();
     let is_server = victim == "page server";
     assert!(is_server || station(victim).is_some(), "{kill}");
     assert!(kill["pid"].as_u64().unwrap() > 1 && kill["at_s"].as_f64().unwrap() >= 0.0);
-    let state = kill["doing"].as_str().unwrap();
+    let state = kill["state"].as_str().unwrap();
     let active = if is_server { "leading" } else { "working" };
     assert!(
         ["starting", "recovering", active].contains(&state),
         "{kill}"
     );
-    let Some(recovery_ms) = kill["back_after_ms"].as_f64() else {
+    let Some(recovery_ms) = kill["ready_after_ms"].as_f64() else {
         return; // The run ended before the recovery.
     };
     assert!(recovery_ms > 0.0);
@@ -63,10 +63,10 @@ fn bank_preserves_total_under_chaos() {
         for kill in kills(&summary) {
             assert_valid_kill(kill, 2);
             kinds.insert(kill["kind"].to_string());
-            servers += u32::from(kill["who"] == "page server");
+            servers += u32::from(kill["member"] == "page server");
         }
         let by_kind = chaos["by_kind"].as_array().unwrap().iter();
-        let counted: u64 = by_kind.map(|kind| kind["kills"].as_u64().unwrap()).sum();
+        let counted: u64 = by_kind.map(|kind| kind["count"].as_u64().unwrap()).sum();
         assert_eq!(counted, kills(&summary).len() as u64);
     }
     assert!(kinds.len() >= 3 && servers > 0, "{kinds:?}, {servers}");
@@ -91,9 +91,9 @@ fn stopped_process_is_resumed_or_replaced() {
         assert_eq!(summary["verified"], true, "{summary}");
         let stop = &kills(&summary)[0];
         assert_eq!(stop["kind"], kind, "{stop}");
-        assert_eq!(stop["who"] == "page server", is_server, "{stop}");
+        assert_eq!(stop["member"] == "page server", is_server, "{stop}");
         let is_resumed = stop["resumed_after_ms"].is_f64();
-        let is_replaced = summary["deaths"][0]["who"] == stop["who"];
+        let is_replaced = summary["failures"][0]["member"] == stop["member"];
         // The run may end first if the victim is a station that has no task.
         assert!(is_resumed || is_replaced || !is_server, "{summary}");
         assert!(!is_resumed || kind != "hang", "{summary}");
@@ -126,7 +126,7 @@ fn invalid_chaos_options_are_rejected() {
         ("--chaos 500ms", ["too short", "--chaos-interval"]),
         ("--chaos 5s --chaos-interval 1ms", ["--chaos-interval", "50.0 ms"]),
         ("--chaos-seed 3", ["--chaos-seed", "--chaos TIME"]),
-        ("--chaos 5", ["--chaos", "no time"]),
+        ("--chaos 5", ["--chaos", "invalid"]),
     ] {
         assert_fails(&output(&format!("run bank {options}")), 2, &parts);
     }

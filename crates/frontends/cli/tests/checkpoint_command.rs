@@ -131,7 +131,7 @@ fn manual_checkpoint_can_be_inspected_while_server_runs() {
     assert_eq!(shown["commit"], taken["commit"]);
     assert_eq!(shown["files"].as_array().unwrap().len(), 1);
     let verified = json(&format!("checkpoint verify --json --dir {dir}"));
-    assert_eq!(verified["is_whole"], true);
+    assert_eq!(verified["is_intact"], true);
     let diff = json(&format!("checkpoint diff 1 2 --json --dir {dir}"));
     assert!(diff["pages_changed"].as_u64().unwrap() > 0, "{diff}");
     // Human-readable output fits an 80-column terminal.
@@ -198,9 +198,9 @@ fn run_with_invalid_restore_starts_nothing() {
         (format!("--restore 77 --dir {dir}"), ["77", "1, 2, 3"]),
         (
             format!("--restore 1 --dir {missing}"),
-            [&missing, "no store"],
+            [&missing, "not a page server data directory"],
         ),
-        (format!("--restore --dir {missing}"), [&missing, "no store"]),
+        (format!("--restore --dir {missing}"), [&missing, "not a page server data directory"]),
         ("--restore 1".to_owned(), ["--restore", "--dir"]),
     ] {
         assert_fails(&output(&format!("run bank {line}")), 2, &expected);
@@ -290,7 +290,7 @@ fn prune_requires_unused_directory() {
     heap.kill();
     let pruned = json(&format!("{prune} --json"));
     assert_eq!(
-        (ids(&pruned["removed"]), ids(&pruned["left"])),
+        (ids(&pruned["removed"]), ids(&pruned["remaining"])),
         (vec![1], vec![2, 3])
     );
     assert_eq!(increment(&mut heap.start("")), 5);
@@ -312,7 +312,7 @@ fn usage_errors_suggest_a_fix() {
     }
     for subcommand in ["list", "show", "prune --keep 2"] {
         let refused = output(&format!("checkpoint {subcommand} --dir {missing}"));
-        assert_fails(&refused, 1, &[&missing, "no store"]);
+        assert_fails(&refused, 1, &[&missing, "not a page server data directory"]);
     }
     assert!(!heap.path("nowhere").exists());
     let empty = Heap::new();
@@ -322,7 +322,7 @@ fn usage_errors_suggest_a_fix() {
         Value::Array(vec![])
     );
     let none = output(&format!("checkpoint show --dir {}", empty.dir()));
-    assert_fails(&none, 1, &["no checkpoint yet", "checkpoint now"]);
+    assert_fails(&none, 1, &["no checkpoints yet", "checkpoint now"]);
     drop(server);
     let gone = output(&format!("checkpoint now --join unix:{missing}.socket"));
     assert_fails(&gone, 1, &["nowhere.socket"]);
@@ -353,7 +353,7 @@ fn full_disk_is_reported_and_leaves_no_partial_file() {
         "checkpoint export {shown}/file --dir {}",
         heap.dir()
     ));
-    assert_fails(&refused, 1, &["no room", "free some disk space"]);
+    assert_fails(&refused, 1, &["not enough space", "free some disk space"]);
     let file = heap.path("file");
     let exported = format!("checkpoint export {} --dir {}", file.display(), heap.dir());
     assert!(output(&exported).status.success());
@@ -361,7 +361,7 @@ fn full_disk_is_reported_and_leaves_no_partial_file() {
         "checkpoint import {} --dir {shown}/copy",
         file.display()
     ));
-    assert_fails(&refused, 1, &["no room", "free some disk space"]);
+    assert_fails(&refused, 1, &["not enough space", "free some disk space"]);
     let left = std::fs::read_dir(inside).unwrap();
     let left: Vec<_> = left.map(|entry| entry.unwrap().file_name()).collect();
     assert!(

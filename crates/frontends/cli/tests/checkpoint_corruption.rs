@@ -172,7 +172,7 @@ fn recovers_from_corrupt_or_missing_newest_checkpoint_file() {
         let file = copy.newest_checkpoint_file();
         corrupt(&file);
         let stderr = copy.assert_recovers();
-        let warning = stderr.lines().find(|line| line.contains("passed over"));
+        let warning = stderr.lines().find(|line| line.contains("skipped"));
         let warning = warning.unwrap_or_default();
         assert!(warning.contains(&name(&file)), "{label}: {stderr}");
     }
@@ -196,10 +196,10 @@ fn checkpoint_with_corrupt_page_is_skipped_after_restart() {
     assert_eq!(code, Some(1), "{errors}");
     let line = errors.lines().find(|line| line.starts_with("error: "));
     let line = line.unwrap_or_default();
-    let parts = [&*name(&file), "damaged", "started again"];
+    let parts = [&*name(&file), "damaged", "restart"];
     assert!(parts.iter().all(|part| line.contains(part)), "{errors}");
     let stderr = killed.assert_recovers();
-    assert!(stderr.contains("passed over"), "{stderr}");
+    assert!(stderr.contains("skipped"), "{stderr}");
 }
 
 #[test]
@@ -250,7 +250,7 @@ fn recovers_from_one_corrupt_or_missing_manifest() {
     for manifest in killed.manifests() {
         flip_bit(&manifest, |bytes| bytes.len() - 9);
     }
-    killed.assert_startup_fails(&["manifest.", "damaged", "restore it from a copy"]);
+    killed.assert_startup_fails(&["manifest.", "damaged", "restore it from a backup"]);
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn truncated_wal_without_manifests_is_rejected() {
         .manifests()
         .iter()
         .for_each(|path| fs::remove_file(path).unwrap());
-    killed.assert_startup_fails(&["the log lacks", "0000000000000001.log", "restore"]);
+    killed.assert_startup_fails(&["is missing", "0000000000000001.log", "restore"]);
 }
 
 #[test]
@@ -281,7 +281,7 @@ fn newer_format_version_is_rejected_unmodified() {
             let checksum = common::crc32(&parts.concat());
             bytes[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 4].copy_from_slice(&checksum.to_le_bytes());
         });
-        killed.assert_startup_fails(&[&name(&file), "format version 9", "use a newer one"]);
+        killed.assert_startup_fails(&[&name(&file), "format version 9", "upgrade"]);
         fs::write(&file, before).unwrap();
     }
     assert!(fs::read(killed.newest_checkpoint_file()).unwrap() == original);

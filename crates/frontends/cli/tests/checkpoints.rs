@@ -271,7 +271,7 @@ fn preload_reads_all_pages_at_startup() {
     assert_eq!(Ledger::join(&address).unwrap().check().unwrap(), 100);
     let (_, stderr) = server.stop_with(Signal::TERM);
     assert!(
-        stderr.contains(&format!("{pages} pages are in memory")),
+        stderr.contains(&format!("preloaded {pages} pages")),
         "{stderr}"
     );
 }

@@ -8,15 +8,15 @@ use rustix::process::Signal;
 use crate::common::{Member, assert_fails, json, output, text, wait_until};
 
 const PLAN: &str = r#"
-title = "A small one"
-rounds = 2
+title = "A small plan"
+repetitions = 2
 programs = [{ name = "jacobi", arguments = "--side 100 --iterations 200" }]
 models = ["weak", "transactional"]
 stations = [2]
 checkpoints = ["log"]
-every = ["20ms"]
-deaths = true
-estimate = [8]
+intervals = ["20ms"]
+single_failure = true
+simulated_stations = [8]
 "#;
 
 #[test]
@@ -37,15 +37,15 @@ fn interrupted_comparison_resumes_and_writes_report() {
 
     let result = json(&format!("{line} --json"));
     assert_eq!(
-        (result["runs"].as_u64(), &result["is_whole"]),
+        (result["runs"].as_u64(), &result["is_complete"]),
         (Some(16), &true.into())
     );
     let page = fs::read_to_string(out.join("report.html")).unwrap();
     for part in [
-        "A small one",
+        "A small plan",
         "<svg",
-        "What does the death of a station cost?",
-        "What if stations took checkpoints in another way?",
+        "Cost of a station failure",
+        "Alternative checkpoint strategies",
     ] {
         assert!(page.contains(part), "{part}: {page}");
     }
@@ -62,8 +62,8 @@ fn interrupted_comparison_resumes_and_writes_report() {
     }
 
     let other = output(&format!("compare quick --out {}", out.display()));
-    assert_fails(&other, 1, &["another plan's runs"]);
+    assert_fails(&other, 1, &["a different plan"]);
     let none = output(&format!("compare nothing --out {}", out.display()));
-    assert_fails(&none, 1, &["neither quick nor paper, nor a file"]);
-    assert!(text("compare paper --show").contains("rounds"));
+    assert_fails(&none, 1, &["quick or paper"]);
+    assert!(text("compare paper --show").contains("repetitions"));
 }

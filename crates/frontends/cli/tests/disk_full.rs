@@ -251,10 +251,10 @@ fn full_disk_stops_checkpoints_before_commits() {
     let (_, errors) = server.stop_with(Signal::KILL);
     let count_lines = |text: &str| errors.lines().filter(|line| line.contains(text)).count();
     assert!(
-        count_lines("no checkpoint was taken: no room for") >= 1,
+        count_lines("checkpoint failed: not enough space for") >= 1,
         "{errors}"
     );
-    assert!(count_lines("checkpoints are taken again") >= 1, "{errors}");
+    assert!(count_lines("checkpointing has resumed") >= 1, "{errors}");
     let _server = disk.server();
     assert_eq!(Counter::value(&mut disk.station()), acked);
 }
@@ -274,7 +274,7 @@ fn wal_leaves_space_for_checkpoints() {
     drop(station);
     let (_, errors) = server.stop_with(Signal::KILL);
     assert_eq!(errors.matches("nearly full").count(), 1, "{errors}");
-    assert!(!errors.contains("no room"), "{errors}");
+    assert!(!errors.contains("space for"), "{errors}");
     let _server = disk.server();
     assert_eq!(Counter::value(&mut disk.station()), commits);
 }
@@ -292,7 +292,7 @@ fn team_checkpoints_leave_space_for_heap_checkpoints() {
     let summary: serde_json::Value = serde_json::from_str(&summary).expect(&errors);
     assert_eq!(summary["verified"], true, "{errors}");
     assert!(errors.contains("nearly full"), "{errors}");
-    assert!(!errors.contains("no room"), "{errors}");
+    assert!(!errors.contains("space for"), "{errors}");
 }
 
 #[test]
@@ -319,7 +319,7 @@ fn run_waits_for_disk_space() {
     let (summary, errors) = run.wait_with_output();
     let summary: serde_json::Value = serde_json::from_str(&summary).expect(&errors);
     assert_eq!(summary["verified"], true, "{errors}");
-    assert_eq!(summary["deaths"].as_array().unwrap().len(), 0, "{errors}");
+    assert_eq!(summary["failures"].as_array().unwrap().len(), 0, "{errors}");
     assert!(
         errors.contains("heap/log"),
         "the cause was not reported: {errors}"
@@ -333,10 +333,10 @@ fn startup_reports_disk_too_small_for_segment() {
     };
     disk.add_ballast(92);
     let refused = disk.namespace.output(&disk.server_line(""));
-    assert_fails(&refused, 1, &["no room", &disk.heap(), "67108864"]);
+    assert_fails(&refused, 1, &["not enough space", &disk.heap(), "67108864"]);
     let heap = disk.heap();
     let refused = disk.namespace.output(&format!("run bank --dir {heap}"));
-    assert_fails(&refused, 1, &["no room", &heap]);
+    assert_fails(&refused, 1, &["not enough space", &heap]);
     // The failed starts left nothing that blocks a retry.
     disk.remove_ballast();
     let run = format!("run bank --transfers 10 --json --dir {heap}");

@@ -231,7 +231,7 @@ fn workload_progresses_despite_hostile_peers() {
     // Check the timeout before the flood, which would evict the silent connections.
     fixture.assert_rejects("no handshake within");
     check_connection_flood(&mut fixture);
-    fixture.assert_rejects("read nothing");
+    fixture.assert_rejects("has not read");
     let growth = fixture.peak_kib() - before;
     assert!(
         growth < MAX_MEMORY_GROWTH_KIB,
@@ -251,7 +251,7 @@ fn check_unauthenticated_peers(fixture: &mut Fixture) {
         ),
         // A frame of 4 GiB.
         (&[0xff; 64], "does not speak the Plurix protocol"),
-        (&hello, "protected by TLS"),
+        (&hello, "requires TLS"),
         (&tls, "TLS"),
     ] {
         let _stream = fixture.connect_raw(bytes);
@@ -271,7 +271,7 @@ fn check_protocol_violations(fixture: &mut Fixture) {
         through: CommitNumber(0),
         pages: Vec::new(),
     });
-    for (message, reason) in [(join, "out of order"), (resume, "no longer knows")] {
+    for (message, reason) in [(join, "out of order"), (resume, "session timed out")] {
         let mut peer = fixture.connect_tls();
         if reason == "out of order" {
             peer.join();
@@ -297,16 +297,16 @@ fn check_protocol_violations(fixture: &mut Fixture) {
     for (request, reason) in [
         (
             fetch(page(u32::MAX), CommitNumber(0)),
-            "page beyond the heap",
+            "outside the heap",
         ),
-        (fetch(page(0), CommitNumber(u64::MAX)), "from the future"),
+        (fetch(page(0), CommitNumber(u64::MAX)), "newer than any"),
         (
             Request::Evict {
                 pages: vec![page(5), page(1)],
             },
             "malformed list",
         ),
-        (Request::Commit(commit), "out of the window"),
+        (Request::Commit(commit), "outside the window"),
     ] {
         let mut peer = fixture.connect_tls();
         let own = peer.join();
@@ -334,7 +334,7 @@ fn check_connection_flood(fixture: &mut Fixture) {
     let peers = (0..MAX_OPEN_FILES).map_while(|_| fixture.connect_authenticated(&local_address));
     let peers: Vec<AuthenticatedPeer> = peers.collect();
     assert!(peers.len() < MAX_OPEN_FILES as usize);
-    fixture.assert_rejects("more open files");
+    fixture.assert_rejects("too many connections");
 }
 
 #[test]

@@ -63,7 +63,7 @@ fn inspect_lists_roots_and_pages() {
     };
     assert_eq!(
         (&extent["use"], &extent["pages"]),
-        (&"run".into(), &6.into())
+        (&"extent".into(), &6.into())
     );
     assert_eq!(extent["held_pages"], 6, "{extent}");
     assert_eq!(extent["holders"][0], station.incarnation().0);
@@ -88,7 +88,7 @@ fn tasks_are_listed() {
     );
     assert_eq!(reported["list"][0]["name"], "waits");
     assert_eq!(reported["list"][0]["state"], "pending");
-    assert!(text(&format!("tasks {address}")).contains("1 wait"));
+    assert!(text(&format!("tasks {address}")).contains("1 pending"));
 }
 
 #[test]
@@ -127,14 +127,14 @@ fn false_sharing_is_reported_with_its_root() {
     assert!(table.contains("root cells"), "{table}");
     assert!(table.contains("repr(align(64))"), "{table}");
     let reported = json(&format!("inspect conflicts {address} --json --reset"));
-    let line = &reported["lines"][0];
+    let line = &reported["cache_lines"][0];
     assert_eq!(line["kind"], "false_sharing");
     assert!(line["count"].as_u64() >= Some(10), "{reported}");
     assert_eq!(line["root"], "cells");
     assert_eq!(line["block"], cells.offset());
-    assert_eq!(reported["refused"], line["count"], "{reported}");
+    assert_eq!(reported["rejected"], line["count"], "{reported}");
     let reported = json(&format!("inspect conflicts {address} --json"));
-    assert_eq!(reported["lines"], serde_json::json!([]));
+    assert_eq!(reported["cache_lines"], serde_json::json!([]));
 }
 
 #[test]
@@ -227,7 +227,7 @@ fn run_forwards_member_logs_to_stderr() {
             is_named && line["member"] == member
         })
     };
-    assert!(has("station 1", "the session is open"), "{lines:#?}");
+    assert!(has("station 1", "session opened"), "{lines:#?}");
     assert!(has("station 1", "attempt"));
     assert!(has("page server", "membership"));
 }

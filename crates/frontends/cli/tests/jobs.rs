@@ -43,7 +43,7 @@ fn job(address: &str, number: u64) -> Value {
 }
 
 fn wait_for_checkpoints(address: &str, number: u64) {
-    let checkpoints = || job(address, number)["lines"].as_u64().unwrap();
+    let checkpoints = || job(address, number)["checkpoints"].as_u64().unwrap();
     let before = checkpoints();
     wait_until("checkpoints", || checkpoints() > before + 1);
 }

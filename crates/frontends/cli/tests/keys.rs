@@ -29,7 +29,7 @@ fn keys_are_issued_shown_and_replaced_only_with_force() {
     let authority_info = json(&format!("keys show {} --json", authority.display()));
     assert_eq!(authority_info["name"], node_info["issuer"]);
     let days = |info: &serde_json::Value| {
-        (info["ends"].as_u64().unwrap() - info["begins"].as_u64().unwrap()) / 86_400
+        (info["not_after"].as_u64().unwrap() - info["not_before"].as_u64().unwrap()) / 86_400
     };
     assert_eq!((days(&node_info), days(&authority_info)), (365, 3650));
     let before = fs::read(node.join("machine.pem")).unwrap();
@@ -66,7 +66,7 @@ fn invalid_keys_are_diagnosed() {
     );
     // The private key of another machine.
     let original = replace_from(&other, "machine-key.pem");
-    assert_fails(&status(&node), 1, &["machine-key.pem", "is not the key to"]);
+    assert_fails(&status(&node), 1, &["machine-key.pem", "does not match"]);
     fs::write(node.join("machine-key.pem"), "nothing").unwrap();
     assert_fails(&status(&node), 1, &["machine-key.pem"]);
     fs::write(node.join("machine-key.pem"), original).unwrap();
@@ -91,12 +91,12 @@ fn invalid_keys_are_diagnosed() {
     assert_fails(
         &status(&node),
         1,
-        &["127.0.0.1:1", "no page server answers"],
+        &["127.0.0.1:1", "cannot connect"],
     );
     // A certificate that expires soon causes a warning.
     let expiring = issue_machine_keys(&dir.path().join("authority"), "node-3", "--days 20");
     let warned = status(&expiring);
-    assert!(common::stderr_text(&warned).contains("warning: this machine's certificate ends in"));
+    assert!(common::stderr_text(&warned).contains("warning: this machine's certificate expires in"));
 }
 
 /// Starts a page server with TLS, and returns it with its port.
@@ -156,7 +156,7 @@ fn tls_client_reports_server_without_tls() {
         "status --join {address} --keys {}",
         keys.display()
     ));
-    assert_fails(&refused, 1, &["nobody speaks TLS"]);
+    assert_fails(&refused, 1, &["does not use TLS"]);
     // The server still accepts plain connections.
     wait_until("the status", || {
         output(&format!("status --join {address}")).status.success()

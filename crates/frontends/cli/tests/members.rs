@@ -49,7 +49,7 @@ fn missing_page_server_is_reported() {
         assert_fails(
             &output(&format!("{line} {unused_address}")),
             1,
-            &["no page server", "nobody"],
+            &["cannot connect", "nobody"],
         );
     }
     assert_fails(
@@ -148,7 +148,7 @@ fn station_does_not_reconnect_to_different_cluster() {
     let _other = Member::start_ready(&format!("page-server --dir {other} --listen {address}"));
     let (code, errors) = station.wait();
     assert_eq!(code, Some(1));
-    assert!(errors.contains("serves cluster"), "{errors}");
+    assert!(errors.contains("different cluster"), "{errors}");
 }
 
 #[test]
@@ -159,5 +159,5 @@ fn duplicate_station_number_is_rejected() {
     let second = output(&format!(
         "station --join {address} --station 1 --connect-timeout 100ms"
     ));
-    assert_fails(&second, 1, &["s1", "alive"]);
+    assert_fails(&second, 1, &["s1", "in use"]);
 }

@@ -83,7 +83,7 @@ impl Servers {
         wait_until("three caught-up page servers", || {
             let list = self.list();
             let is_caught_up =
-                |server: &Value| server["behind"].as_u64().is_some_and(|it| it < 1000);
+                |server: &Value| server["lag"].as_u64().is_some_and(|it| it < 1000);
             let is_voter = |server: &Value| server["role"] == "voter" || server["role"] == "leader";
             list.len() == 3
                 && list
@@ -275,7 +275,7 @@ fn last_replica_can_be_forced_to_run_standalone() {
         servers.address(2)
     );
     // Standalone mode must be forced, because the other replicas might still be running.
-    assert_fails(&output(&line), 1, &["one of several", "--peers", "--force-new-cluster"]);
+    assert_fails(&output(&line), 1, &["replicated cluster", "--peers", "--force-new-cluster"]);
     let (standalone, _) = Member::start_ready(&format!("{line} --force-new-cluster"));
     let now = json(&format!("status --join {} --json", servers.address(2)));
     // The generation increases, because commits that only the other replicas had may be lost.
@@ -287,7 +287,7 @@ fn last_replica_can_be_forced_to_run_standalone() {
     (0..2).for_each(|index| servers.launch(index));
     wait_until("the other replicas", || !servers.list().is_empty());
     let refounded = output(&format!("{line} --peers {}", servers.addresses()));
-    assert_fails(&refounded, 1, &["has a heap already", "empty directory"]);
+    assert_fails(&refounded, 1, &["already has a heap", "empty directory"]);
     servers.members.iter_mut().for_each(|it| drop(it.take()));
 
     // The survivor founds a new cluster with empty replicas.
@@ -339,7 +339,7 @@ fn corrupt_replica_is_rebuilt_by_snapshot_transfer() {
     let (code, errors) = server.stop_with(Signal::TERM);
     assert_eq!(code, Some(0), "{errors}");
     assert!(
-        errors.contains("damaged") && errors.contains("a copy of another"),
+        errors.contains("damaged") && errors.contains("a snapshot from another"),
         "{errors}"
     );
 }
@@ -379,7 +379,7 @@ fn any_page_server_serves_read_only_snapshots() {
     let roots = reader.roots().unwrap();
     assert!(!roots.is_empty());
     let error = reader.transaction(|tx| tx.alloc(1u64)).unwrap_err();
-    assert!(error.to_string().contains("only be read"), "{error}");
+    assert!(error.to_string().contains("read-only"), "{error}");
     text(&format!("tasks --snapshot {}", servers.address(0)));
     bank.finish();
 }
@@ -404,7 +404,7 @@ fn two_page_servers_and_witness_tolerate_one_failure() {
             let list = list();
             let is_caught_up = |it: &Value| {
                 let roles = ["leader", "voter", "witness"];
-                roles.iter().any(|role| it["role"] == *role) && it["behind"] == 0
+                roles.iter().any(|role| it["role"] == *role) && it["lag"] == 0
             };
             list.len() == count && list.iter().all(is_caught_up)
         });
@@ -434,7 +434,7 @@ fn two_page_servers_and_witness_tolerate_one_failure() {
     wait_until("the failed server to rejoin", || {
         list().len() == 3 && {
             let mut all = list().into_iter();
-            all.all(|it| it["role"] != "lost")
+            all.all(|it| it["role"] != "unreachable")
         }
     });
     drop(third);
@@ -469,7 +469,7 @@ fn invalid_replication_options_are_reported() {
         (
             format!("{server} {peers} --checkpoint none"),
             2,
-            ["--checkpoint", "one page server"],
+            ["--checkpoint", "single page server"],
         ),
         (
             format!("{server} {peers} --restore 1"),
@@ -491,7 +491,7 @@ fn invalid_replication_options_are_reported() {
     }
     let (_server, address) = Member::server(&Path::new(&dir.to_string()).join("alone"), "");
     let standalone = output(&format!("members list --join {address}"));
-    assert_fails(&standalone, 1, &["only one", "--peers"]);
+    assert_fails(&standalone, 1, &["standalone", "--peers"]);
 }
 
 #[test]

@@ -50,7 +50,7 @@ impl Cluster {
         let role = |host| {
             let member = list.iter().find(|it| it["address"] == self.address(host))?;
             let role = member["role"].as_str()?;
-            (role == "lost" || member["behind"] == 0).then(|| role.to_owned())
+            (role == "unreachable" || member["lag"] == 0).then(|| role.to_owned())
         };
         let roles: Option<_> = (0..3).map(role).collect();
         roles.unwrap_or_default()
@@ -64,7 +64,7 @@ impl Cluster {
 
     fn wait_until_failed(&self, host: usize) {
         wait_until("the failure to be detected", || {
-            self.roles().get(host).is_some_and(|it| it == "lost")
+            self.roles().get(host).is_some_and(|it| it == "unreachable")
         });
     }
 

@@ -22,7 +22,7 @@ fn raytrace(out: &Path, extra_args: &str) -> Value {
 }
 
 fn failure_count(summary: &Value) -> usize {
-    summary["deaths"].as_array().map_or(0, Vec::len)
+    summary["failures"].as_array().map_or(0, Vec::len)
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn message_logging_spares_survivors_from_recomputing() {
              --kill 2@600ms"
         ));
         assert_eq!(summary["verified"], true, "{summary}");
-        let kept = summary["facts"]["phases kept"].as_u64();
+        let kept = summary["facts"]["phases not repeated"].as_u64();
         assert!(failure_count(&summary) == 0 || kept > Some(0), "{summary}");
     }
 }
@@ -142,10 +142,10 @@ fn wordcount_matches_shell_pipeline() {
 #[test]
 fn killed_station_restarts_with_same_number() {
     let summary = json("run bank --stations 2 --transfers 3000 --json --kill 2@0s --timeout 60s");
-    let failure = &summary["deaths"][0];
-    assert_eq!(failure["who"], "station 2");
+    let failure = &summary["failures"][0];
+    assert_eq!(failure["member"], "station 2");
     assert_eq!(summary["restarts"]["stations"], serde_json::json!([0, 1]));
-    assert!(failure["back_after_ms"].as_f64().unwrap() > 0.0);
+    assert!(failure["ready_after_ms"].as_f64().unwrap() > 0.0);
     assert!(summary["recovery"]["max_ms"].as_f64().unwrap() > 0.0);
 }
 
@@ -155,7 +155,7 @@ fn kill_scheduled_after_end_is_reported_as_missed() {
     assert_eq!(
         (
             failure_count(&summary),
-            summary["kills_missed"].as_array().unwrap().len()
+            summary["kills_skipped"].as_array().unwrap().len()
         ),
         (0, 1)
     );

@@ -123,7 +123,7 @@ fn run_replaces_stopped_station_and_page_server() {
         let stopped = wait_for(name, find);
         rustix::process::kill_process(stopped, Signal::STOP).unwrap();
         wait_until("a new process", || find().is_some_and(|it| it != stopped));
-        wait_until("the restart", || has_logged(&format!("{name} is back")));
+        wait_until("the restart", || has_logged(&format!("{name} recovered")));
     }
     rustix::process::kill_process(supervisor, Signal::TERM).unwrap();
     assert_eq!(run.wait().unwrap().code(), Some(130));

@@ -20,7 +20,7 @@ fn jacobi_result_is_unchanged_by_station_failures() {
         let run = json(&format!("{line} {extra_args}"));
         let found = (&run["verified"], &run["facts"]["checksum"]);
         assert_eq!(found, expected, "{extra_args}: {run}");
-        let failures = run["deaths"].as_array().map_or(0, Vec::len);
+        let failures = run["failures"].as_array().map_or(0, Vec::len);
         assert!(failures >= 1, "{extra_args}: {run}");
         restarts += run["facts"]["team restarts"].as_u64().unwrap_or(0);
     }
@@ -31,7 +31,7 @@ fn jacobi_result_is_unchanged_by_station_failures() {
 fn jacobi_resumes_from_last_checkpoint() {
     let line = "run jacobi --side 400 --iterations 1500 --json --timeout 3min";
     let expected = json(&format!("{line} --stations 1 --checkpoint none"));
-    assert_eq!(expected["facts"]["recovery lines"], 0);
+    assert_eq!(expected["facts"]["checkpoints"], 0);
     let mut resumed = 0;
     for extra_args in [
         "--stations 2 --checkpoint-interval 20ms --kill 1@200ms",
@@ -44,9 +44,9 @@ fn jacobi_resumes_from_last_checkpoint() {
         assert_eq!(run["verified"], true, "{extra_args}: {run}");
         let found = &run["facts"]["checksum"];
         assert_eq!(found, &expected["facts"]["checksum"], "{extra_args}: {run}");
-        let failures = run["deaths"].as_array().unwrap();
+        let failures = run["failures"].as_array().unwrap();
         let shrinks = extra_args.ends_with("--on-failure shrink");
-        let is_not_restarted = |failure: &serde_json::Value| failure["back_after_ms"].is_null();
+        let is_not_restarted = |failure: &serde_json::Value| failure["ready_after_ms"].is_null();
         assert!(
             !shrinks || failures.iter().all(is_not_restarted),
             "{extra_args}: {run}"
@@ -118,14 +118,14 @@ fn rerun_of_finished_job_reports_stored_result() {
     assert_eq!(first["verified"], true);
     assert_eq!(first["facts"], again["facts"]);
     let other = output(&line.replace("--stations 2", "--stations 3"));
-    assert_fails(&other, 1, &["sort", "other"]);
+    assert_fails(&other, 1, &["sort", "different"]);
 }
 
 #[test]
 fn invalid_team_options_are_rejected_up_front() {
     assert_fails(&output("run jacobi --stations 65"), 1, &["64", "65"]);
-    assert_fails(&output("run jacobi --side 2"), 1, &["--side 2", "3 to"]);
+    assert_fails(&output("run jacobi --side 2"), 1, &["2 for --side", "3 to"]);
     assert_fails(&output("run jacobi --workers 0"), 2, &["workers"]);
     let by_size = output("run jacobi --checkpoint-interval 64KiB");
-    assert_fails(&by_size, 2, &["65536B", "by time", "--checkpoint-interval 1s"]);
+    assert_fails(&by_size, 2, &["65536B", "require a time"]);
 }

@@ -43,7 +43,7 @@ fn trace_shows_incarnations_failures_terms_and_replays() {
     let events = events(&file);
     for (phase, name, expected) in [
         ("M", "process_name", 4),
-        ("X", "set up", 1),
+        ("X", "setup", 1),
         ("X", "work", 1),
         ("X", "finish", 1),
         ("X", "term 1", 1),
@@ -97,7 +97,7 @@ fn failed_or_interrupted_run_writes_timeline() {
     std::thread::sleep(std::time::Duration::from_millis(500));
     let (code, errors) = run.stop_with(Signal::INT);
     assert_eq!(code, Some(130), "{errors}");
-    assert!(errors.contains("a strike each 100.0 ms"), "{errors}");
+    assert!(errors.contains("one injection every 100.0 ms"), "{errors}");
     assert!(count(&events(&file), "i", "kill") > 0);
 }
 
@@ -122,7 +122,7 @@ fn page_server_and_station_write_own_timelines() {
         ),
         (1, 1)
     );
-    assert_eq!(count(&events(&station), "X", "life"), 1);
+    assert_eq!(count(&events(&station), "X", "running"), 1);
 }
 
 #[test]

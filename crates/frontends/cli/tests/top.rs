@@ -32,9 +32,9 @@ fn running_team_counters_increase() {
     let (first, overview) = wait_for("station statistics", poll);
     let team = &overview["teams"][0];
     assert_eq!(team["name"], "jacobi", "{overview}");
-    assert_eq!(team["state"], "runs", "{overview}");
+    assert_eq!(team["state"], "running", "{overview}");
     assert_eq!(team["workers"], 4, "{overview}");
-    let share = team["recent"]["waits"].as_f64().unwrap();
+    let share = team["recent"]["wait_fraction"].as_f64().unwrap();
     assert!((0.0..=1.0).contains(&share), "{overview}");
     let share = team["imbalance"].as_f64().unwrap();
     assert!((0.0..=1.0).contains(&share), "{overview}");
@@ -45,7 +45,7 @@ fn running_team_counters_increase() {
         counts.sum::<u64>()
     };
     for field in [
-        "phases", "faults", "fetches", "pages", "notices", "messages", "bytes",
+        "phases", "faults", "fetches", "pages", "write_notices", "messages", "bytes",
     ] {
         wait_for(field, || {
             let (later, _) = poll()?;
@@ -53,7 +53,7 @@ fn running_team_counters_increase() {
         });
     }
     let table = text(&format!("top unix:{heap}/socket --once"));
-    assert!(table.contains("jacobi: runs"), "{table}");
+    assert!(table.contains("jacobi: running"), "{table}");
     let teams = text(&format!("top unix:{heap}/socket --once --view teams"));
     // A title, and tables of two stations and two regions with their headers.
     assert_eq!(teams.lines().count(), 8, "{teams}");
@@ -88,14 +88,14 @@ fn station_local_statistics_are_shown() {
     assert_eq!(overview["teams"], serde_json::json!([]));
     let table = text(&format!("top {address} --once --view stations"));
     assert!(table.starts_with("heap: 1 stations"), "{table}");
-    assert!(table.contains("works"), "{table}");
+    assert!(table.contains("running"), "{table}");
     let status = json(&format!("status --join {address} --json"));
-    let stats = &status["stations"][0]["numbers"];
+    let stats = &status["stations"][0]["stats"];
     assert!(stats["miss_latency"]["p50_us"].is_f64(), "{status}");
 }
 
 #[test]
-fn finished_team_is_shown_as_ended() {
+fn finished_team_is_shown_as_finished() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
     let line = format!(
@@ -108,7 +108,7 @@ fn finished_team_is_shown_as_ended() {
     let team = &overview["teams"][0];
     assert_eq!(
         (&team["state"], &team["phases"]),
-        (&"ended".into(), &22.into()),
+        (&"finished".into(), &22.into()),
         "{overview}"
     );
     assert_eq!(team["stations"][1]["state"], "done", "{overview}");

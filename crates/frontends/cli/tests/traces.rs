@@ -40,8 +40,8 @@ fn trace_replays_on_every_model_and_survives_kill() {
         }
     }
     fs::write(dir.path().join("none"), "something else\n").unwrap();
-    let invalid = output(&format!("run replay {}/none", dir.path().display()));
-    assert_fails(&invalid, 1, &["it is no trace of this version"]);
+    let invalid = output(&format!("trace replay {}/none", dir.path().display()));
+    assert_fails(&invalid, 1, &["invalid or truncated trace"]);
     assert!(text("trace record --help").contains("jacobi"));
 }
 
@@ -78,7 +78,7 @@ fn native_threaded_program_is_recorded_via_page_faults() {
     let weak = &found["speeds"][0];
     assert!(weak["pages"].as_u64() >= Some(24), "{found}");
     for team in ["--workers 2 --model weak", "--model transactional"] {
-        let replayed = json(&format!("run replay {trace} --stations 2 {team} --json"));
+        let replayed = json(&format!("trace replay {trace} --stations 2 {team} --json"));
         assert_eq!(replayed["verified"], true, "{team}: {replayed}");
     }
 
@@ -91,7 +91,7 @@ fn native_threaded_program_is_recorded_via_page_faults() {
         1,
         &["no threads that share mapped memory"],
     );
-    assert_fails(&output("trace record"), 2, &["what is to be recorded?"]);
+    assert_fails(&output("trace record"), 2, &["what to record"]);
 }
 
 #[test]
@@ -119,17 +119,17 @@ fn trace_is_simulated_on_1000_stations() {
     assert_eq!([&many["stations"], &many["recorded_workers"]], [1000, 4]);
     let speed = &many["speeds"][0];
     assert!(speed["messages"].as_u64() > Some(2 * 999 * 4), "{many}");
-    assert!(speed["lines"].as_u64() > Some(0), "{many}");
+    assert!(speed["checkpoints"].as_u64() > Some(0), "{many}");
 
-    assert!(text(&format!("trace simulate {trace} --stations 8")).contains("trace record as many"));
+    assert!(text(&format!("trace simulate {trace} --stations 8")).contains("record with more"));
     let unknown = output(&format!(
         "trace simulate {trace} --model transactional --checkpoint blocking"
     ));
     assert_fails(&unknown, 2, &["are not simulated"]);
     for (wrong, expected) in [
-        ("--round-trip 10s", "1s or less"),
-        ("--bandwidth 1KiB", "1MiB or more"),
-        ("--model weak --coherence update", "is for --model"),
+        ("--round-trip 10s", "at most 1s"),
+        ("--bandwidth 1KiB", "at least 1MiB"),
+        ("--model weak --coherence update", "needs --model"),
     ] {
         assert_fails(
             &output(&format!("trace simulate {trace} {wrong}")),
@@ -140,7 +140,7 @@ fn trace_is_simulated_on_1000_stations() {
     assert_fails(
         &output(&format!("trace simulate {trace} --stations 30000")),
         1,
-        &["choose fewer"],
+        &["use fewer"],
     );
 }
 
@@ -158,7 +158,7 @@ fn rollback_cost_is_estimated_for_100_stations() {
     let [coordinated, independent, induced, logged] = [0, 1, 2, 3];
     assert_eq!(estimate(coordinated, "stations_back"), 100.0, "{found}");
     // The extent of the cascading rollback depends on the recorded timing.
-    assert!(estimate(independent, "lost") > 1.0, "{found}");
+    assert!(estimate(independent, "work_lost") > 1.0, "{found}");
     assert_eq!(estimate(induced, "to_the_beginning"), 0.0, "{found}");
     assert_eq!(estimate(logged, "stations_back"), 1.0, "{found}");
     assert!(text(&format!("trace estimate {trace}")).contains("100 stations"));
@@ -167,5 +167,5 @@ fn rollback_cost_is_estimated_for_100_stations() {
     assert_fails(&missing, 1, &["cannot read /nowhere/trace", "No such file"]);
     fs::write(dir.path().join("none"), "something else\n").unwrap();
     let invalid = output(&format!("trace estimate {}/none", dir.path().display()));
-    assert_fails(&invalid, 1, &["it is no trace of this version"]);
+    assert_fails(&invalid, 1, &["invalid or truncated trace"]);
 }

@@ -306,7 +306,7 @@ impl App for JobApp {
             .with("program seconds", job.elapsed.as_secs_f64());
         // For a Rust job, the counter is a sample of its phase number, not a checkpoint count.
         if job.language == Language::C {
-            report = report.with("recovery lines", job.progress_count);
+            report = report.with("checkpoints", job.progress_count);
         }
         report.exit_code = Some(job.exit_code);
         Ok(match self.captured.take() {

@@ -40,7 +40,6 @@ pub struct Outcome {
     /// The round (repetition) of the plan, from 0.
     pub round: u32,
     /// Name of the run's [`Configuration`].
-    #[serde(alias = "cell")]
     pub configuration: String,
     /// Name of the program.
     pub program: String,
@@ -51,24 +50,18 @@ pub struct Outcome {
     /// Number of stations.
     pub stations: u32,
     /// The block size, or zero for the program's default.
-    #[serde(alias = "unit_kib")]
     pub block_size_kib: u32,
     /// The checkpoint strategy, or `none`.
     pub strategy: String,
     /// The checkpoint interval, as written in the plan.
-    #[serde(alias = "every")]
     pub interval: String,
     /// The checkpoint interval in seconds, or zero if it is not a duration.
-    #[serde(alias = "every_s")]
     pub interval_s: f64,
     /// Whether failures were injected.
-    #[serde(alias = "is_disturbed")]
     pub has_failures: bool,
     /// The period of repeated failures, or zero for a single failure.
-    #[serde(alias = "between_deaths_s")]
     pub failure_period_s: f64,
     /// Number of stations that failed.
-    #[serde(alias = "deaths")]
     pub failures: u64,
     /// Running time from the end of setup to the result.
     pub work_s: f64,
@@ -81,7 +74,6 @@ pub struct Outcome {
     /// Bytes that the page server wrote for its checkpoints.
     pub checkpoint_bytes: u64,
     /// Total number of pages in team checkpoints.
-    #[serde(alias = "line_pages")]
     pub checkpoint_pages: u64,
     /// Number of checkpoint pages that the page server obtained by snooping.
     pub snooped_pages: u64,
@@ -92,13 +84,11 @@ pub struct Outcome {
     /// Median time from a failure until the replacement station has joined.
     pub recovery_ms: f64,
     /// Number of team rollbacks plus transaction retries.
-    #[serde(alias = "repeated")]
     pub retries: u64,
     /// Checksum of the program's result, if it reports one.
     pub checksum: String,
     /// Why the run is excluded from the analysis, for example because it failed or computed a wrong
     /// result.
-    #[serde(alias = "failure")]
     pub error: Option<String>,
     /// The command line that reproduces the run.
     pub command: String,
@@ -155,19 +145,19 @@ impl Outcome {
         };
         let number = |group: &str, name: &str| result[group][name].as_u64().unwrap_or(0);
         let fact = |name| number("facts", name);
-        self.failures = result["deaths"].as_array().map_or(0, Vec::len) as u64;
+        self.failures = result["failures"].as_array().map_or(0, Vec::len) as u64;
         self.work_s = result["work_s"].as_f64().unwrap_or(0.0);
         (self.bytes_sent, self.messages) = (fact("bytes"), fact("messages"));
-        self.checkpoints_taken = match fact("recovery lines") {
+        self.checkpoints_taken = match fact("checkpoints") {
             0 => number("checkpoints", "taken"),
             taken => taken,
         };
         self.checkpoint_bytes = number("checkpoints", "bytes_written");
-        (self.checkpoint_pages, self.snooped_pages) = (fact("pages in lines"), fact("snooped"));
+        (self.checkpoint_pages, self.snooped_pages) = (fact("checkpoint pages"), fact("snooped pages"));
         self.station_memory_bytes = number("memory", "station_bytes");
         self.server_memory_bytes = number("memory", "server_bytes");
         self.recovery_ms = result["recovery"]["p50_ms"].as_f64().unwrap_or(0.0);
-        self.retries = fact("team restarts") + fact("run again");
+        self.retries = fact("team restarts") + fact("retries");
         self.checksum = result["facts"]["checksum"]
             .as_str()
             .unwrap_or("")

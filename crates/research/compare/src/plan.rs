@@ -30,7 +30,7 @@ pub struct Plan {
     /// Title of the report.
     pub title: String,
     /// Number of times that each configuration is run.
-    pub rounds: u32,
+    pub repetitions: u32,
     /// Seed for the order of the runs and the times of failures.
     #[serde(default)]
     pub seed: u64,
@@ -57,7 +57,6 @@ pub struct Study {
     pub stations: Vec<u32>,
     /// Block sizes in KiB. If empty, each program uses its default.
     #[serde(default)]
-    #[serde(alias = "units")]
     pub block_sizes: Vec<u32>,
     /// Checkpoint strategies, as for `--checkpoint`. A run without checkpoints is always included.
     /// `logging` and `snooping` are non-blocking checkpoints with `--message-logging` and
@@ -66,21 +65,17 @@ pub struct Study {
     pub checkpoints: Vec<String>,
     /// Checkpoint intervals, as for `--checkpoint-interval`.
     #[serde(default)]
-    #[serde(alias = "every")]
     pub intervals: Vec<String>,
     /// Whether to repeat each configuration with one station killed halfway through.
     #[serde(default)]
-    #[serde(alias = "deaths")]
     pub single_failure: bool,
     /// If set, each configuration with checkpoints is repeated with one station killed at a random
     /// time in each period of this length, in seconds.
-    #[serde(alias = "seconds_between_deaths")]
     pub failure_period_s: Option<f64>,
     /// Team sizes to simulate. Each program that supports tracing is recorded with this many
     /// workers, and the trace is used to estimate its speed and checkpoint costs on that many
     /// stations.
     #[serde(default)]
-    #[serde(alias = "estimate")]
     pub simulated_stations: Vec<u16>,
 }
 
@@ -197,14 +192,14 @@ impl FromStr for Plan {
         let mut top: toml::Table = text.parse()?;
         if !top.contains_key("study") {
             let is_plan_key =
-                |(key, _): &(String, _)| ["title", "rounds", "seed"].contains(&&**key);
+                |(key, _): &(String, _)| ["title", "repetitions", "seed"].contains(&&**key);
             let study: toml::Table;
             (top, study) = top.into_iter().partition(is_plan_key);
             top.insert("study".to_owned(), vec![study].into());
         }
         let plan: Self = top.try_into()?;
-        if plan.rounds == 0 || plan.studies.is_empty() {
-            let what = if plan.rounds == 0 { "round" } else { "study" };
+        if plan.repetitions == 0 || plan.studies.is_empty() {
+            let what = if plan.repetitions == 0 { "repetition" } else { "study" };
             return Err(PlanError::Missing(what));
         }
         plan.studies.iter().try_for_each(Study::validate)?;
@@ -249,11 +244,11 @@ mod tests {
             error.expect_err("the plan is invalid").to_string()
         };
         assert_eq!(
-            error_after_replacing("rounds = ", "rounds = 0 # "),
-            "the plan must specify at least one round"
+            error_after_replacing("repetitions = ", "repetitions = 0 # "),
+            "the plan must specify at least one repetition"
         );
-        assert!(error_after_replacing("deaths = 1.0", "deaths = 0.0").contains("from 0.01"));
-        assert!(error_after_replacing("units = ", "unit = ").contains("unknown field `unit`"));
+        assert!(error_after_replacing("period_s = 1.0", "period_s = 0.0").contains("from 0.01"));
+        assert!(error_after_replacing("block_sizes = ", "unit = ").contains("unknown field `unit`"));
         assert!("title = 3".parse::<Plan>().is_err());
     }
 }

@@ -15,7 +15,6 @@ pub struct Simulation {
     pub stations: u16,
     /// Whether all stations are simulated on one host, for validation against real runs. Otherwise
     /// each station has its own machine.
-    #[serde(alias = "is_near")]
     pub is_single_host: bool,
     /// The simulated performance under each consistency model.
     pub speeds: Vec<Speed>,

@@ -121,15 +121,12 @@ pub struct Estimate {
     /// Total size of the logs of data that stations read from each other.
     pub logged_bytes: u64,
     /// Mean number of stations that a failure rolls back, including the failed one.
-    #[serde(alias = "stations_back")]
     pub stations_rolled_back: f64,
     /// Mean work lost per failure, where 1 is the work of all stations in one checkpoint interval.
-    #[serde(alias = "lost")]
     pub work_lost: f64,
     /// Mean number of checkpoints discarded by the station that rolls back furthest.
     pub checkpoints_lost: f64,
     /// Fraction of failures that roll some station back to the start of the program.
-    #[serde(alias = "to_the_beginning")]
     pub restart_fraction: f64,
 }
 

@@ -357,7 +357,7 @@ impl<D: Disk> Core<D> {
             let lag = end.saturating_sub(match_index);
             let role = match replica.is_connected_to(server.id) {
                 _ if is_leader => "leader",
-                false => "lost",
+                false => "unreachable",
                 true if server.role == Role::Voter && replica.is_witness(server.id) => "witness",
                 true => server.role.name(),
             };

@@ -55,7 +55,7 @@ struct DiffOutput {
 struct ChangedRange {
     first_page: u32,
     pages: u32,
-    lines: u64,
+    cache_lines: u64,
     bytes: u64,
 }
 
@@ -64,20 +64,20 @@ impl ChangedRange {
     fn coalesce(pages: &[PageDiff]) -> Vec<Self> {
         let mut ranges: Vec<Self> = Vec::new();
         for page in pages {
-            let (lines, bytes) = (
+            let (cache_lines, bytes) = (
                 u64::from(page.cache_lines.0.count_ones()),
                 u64::from(page.bytes),
             );
             match ranges.last_mut() {
                 Some(range) if range.first_page + range.pages == page.page.0 => {
                     range.pages += 1;
-                    range.lines += lines;
+                    range.cache_lines += cache_lines;
                     range.bytes += bytes;
                 }
                 _ => ranges.push(Self {
                     first_page: page.page.0,
                     pages: 1,
-                    lines,
+                    cache_lines,
                     bytes,
                 }),
             }
@@ -97,7 +97,7 @@ pub(super) fn diff(options: &DiffOptions) -> anyhow::Result<Exit> {
         b: options.b.0,
         pages: difference.pages,
         pages_changed: difference.changed.len() as u64,
-        cache_lines_changed: ranges.iter().map(|range| range.lines).sum(),
+        cache_lines_changed: ranges.iter().map(|range| range.cache_lines).sum(),
         bytes_changed: ranges.iter().map(|range| range.bytes).sum(),
         ranges,
     };
@@ -122,7 +122,7 @@ fn print_text(result: &DiffOutput) {
         let numbers = [
             range.first_page.into(),
             range.pages.into(),
-            range.lines,
+            range.cache_lines,
             range.bytes,
         ];
         numbers.map(|number: u64| number.to_string()).to_vec()
@@ -150,7 +150,7 @@ mod tests {
         let range = |first_page, pages| ChangedRange {
             first_page,
             pages,
-            lines: 2 * u64::from(pages),
+            cache_lines: 2 * u64::from(pages),
             bytes: 7 * u64::from(pages),
         };
         let ranges = ChangedRange::coalesce(&[3, 4, 5, 9].map(page));

@@ -274,7 +274,7 @@ fn describe_problem(result: &FileVerification) -> Option<String> {
 impl From<&FileVerification> for FileResult {
     fn from(result: &FileVerification) -> Self {
         let state = match &result.state {
-            FileState::Intact => "whole",
+            FileState::Intact => "intact",
             FileState::Removed => "removed",
             FileState::Damaged(_) => "damaged",
         };

@@ -77,9 +77,9 @@ fn as_json(job: &Job) -> Value {
         "failure": job.failure,
         "waiting_for": job.waiting,
         "workers": job.workers,
-        "present": job.live_workers,
-        "lines": job.progress_count,
-        "lasted_s": job.elapsed.as_secs_f64(),
+        "live_workers": job.live_workers,
+        "checkpoints": job.progress_count,
+        "elapsed_s": job.elapsed.as_secs_f64(),
         "command": job.command,
     })
 }

@@ -56,12 +56,12 @@ const CHECKPOINT: Metrics<CheckpointStatus> = metrics! { CheckpointStatus:
 
 /// Metrics of the newest checkpoint that has been backed up.
 const NEWEST_BACKUP: Metrics<CheckpointStatus> = metrics! { CheckpointStatus:
-    plurix_copied_checkpoint_commit_number gauge commit "Last commit in the newest backup."
-    plurix_copied_checkpoint_timestamp_seconds gauge taken_at_ms / 1e3 "Completion time of the newest backed-up checkpoint."
+    plurix_backup_checkpoint_commit_number gauge commit "Last commit in the newest backup."
+    plurix_backup_checkpoint_timestamp_seconds gauge taken_at_ms / 1e3 "Completion time of the newest backed-up checkpoint."
 };
 
 const BACKUPS: Metrics<BackupStatus> = metrics! { BackupStatus:
-    plurix_copies_failing gauge is_failing "Whether backups are failing."
+    plurix_backups_failing gauge is_failing "Whether backups are failing."
     plurix_backup_objects_repaired_total counter repaired "Backup objects that disappeared and were uploaded again."
     plurix_backups_incomplete gauge incomplete "Retained backups that lack objects and cannot be repaired."
 };
@@ -164,12 +164,12 @@ impl Encoder {
             type RolePredicate = fn(&str) -> bool;
             let families: [(&str, RolePredicate); 2] = [
                 (
-                    "plurix_server_leads gauge Whether the page server is the leader.",
+                    "plurix_server_is_leader gauge Whether the page server is the leader.",
                     |role| role == "leader",
                 ),
                 (
-                    "plurix_server_reached gauge Whether the page server is reachable.",
-                    |role| role != "lost",
+                    "plurix_server_reachable gauge Whether the page server is reachable.",
+                    |role| role != "unreachable",
                 ),
             ];
             for (family, predicate) in families {

@@ -109,7 +109,7 @@ pub(super) fn leader_first(address: Address, status: &Status) -> Address {
         let known = status.servers.iter().find(|it| it.address == address);
         match known.map(|it| it.role.as_str()) {
             Some("leader") => 0,
-            Some("lost") => 2,
+            Some("unreachable") => 2,
             _ => 1,
         }
     });

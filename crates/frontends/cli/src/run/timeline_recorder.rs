@@ -113,7 +113,7 @@ impl TimelineRecorder {
                 "9"
             };
             let name = format!("kill -{signal} ({})", fault.kind.name());
-            let attributes = details([("pid", fault.pid.into()), ("doing", state)]);
+            let attributes = details([("pid", fault.pid.into()), ("state", state)]);
             timeline.mark(
                 lane(fault.member),
                 MarkKind::Kill,

@@ -20,9 +20,9 @@ pre{overflow-x:auto;background:#fff;padding:16px 20px;border-radius:8px;box-shad
 
 /// Script that keeps the title and lane names in place while the chart scrolls.
 const SCRIPT: &str = "\
-const box=document.querySelector('.box'),still=document.querySelectorAll('.still');
+const box=document.querySelector('.box'),fixed=document.querySelectorAll('.fixed');
 const stay=()=>{const scale=box.querySelector('svg').viewBox.baseVal.width/box.querySelector('svg').clientWidth;
-still.forEach(g=>g.setAttribute('transform',`translate(${box.scrollLeft*scale} 0)`))};
+fixed.forEach(g=>g.setAttribute('transform',`translate(${box.scrollLeft*scale} 0)`))};
 box.addEventListener('scroll',stay);document.querySelector('#fit').addEventListener('change',stay);";
 
 /// Returns the timeline as an HTML document.

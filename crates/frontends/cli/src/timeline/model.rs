@@ -59,9 +59,9 @@ impl SpanKind {
         match self {
             Self::Stage => "phase",
             Self::Start => "start",
-            Self::Running => "life",
+            Self::Running => "running",
             Self::Recovery => "recovery",
-            Self::Reported => "told",
+            Self::Reported => "operation",
         }
     }
 }
@@ -94,7 +94,7 @@ impl MarkKind {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Kill => "kill",
-            Self::Failure => "death",
+            Self::Failure => "failure",
             Self::Rollback => "rollback",
             Self::Notice => "notice",
         }

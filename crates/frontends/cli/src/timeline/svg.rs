@@ -191,14 +191,14 @@ impl<'a> Renderer<'a> {
             MarkKind::Kill => {
                 append(
                     &mut self.bars,
-                    format_args!("<path class=\"strike\" d=\"M{x:.1} {TOP}V"),
+                    format_args!("<path class=\"kill-line\" d=\"M{x:.1} {TOP}V"),
                 );
                 // The line extends to the bottom of the last lane, which is not known yet.
                 self.bars.push_str(BOTTOM_PLACEHOLDER);
                 self.bars.push_str("\"/>\n");
                 cross("x", x, y, 4.5)
             }
-            MarkKind::Failure => cross("death", x, y, 3.5),
+            MarkKind::Failure => cross("failure", x, y, 3.5),
             MarkKind::Rollback | MarkKind::Notice => {
                 let class = mark.kind.name();
                 let y = top - 1.0;
@@ -254,11 +254,11 @@ impl<'a> Renderer<'a> {
         let mut x = LEFT;
         for (class, text) in [
             ("leader", "page server running"),
-            ("life", "station running"),
+            ("running", "station running"),
             ("recovery", "recovering"),
             ("start", "starting"),
             ("replay", "replaying the log"),
-            ("told", "other operation"),
+            ("operation", "other operation"),
         ] {
             append(
                 &mut out,
@@ -295,11 +295,11 @@ impl<'a> Renderer<'a> {
         format!(
             "<svg xmlns=\"http://www.w3.org/2000/svg\" class=\"tl\" viewBox=\"0 0 {width} \
              {height:.0}\" width=\"{width}\" height=\"{height:.0}\">\n<style>\n{CSS}</style>\n\
-             <rect class=\"paper\" width=\"100%\" height=\"100%\"/>\n\
-             <g class=\"still\"><text class=\"title\" x=\"24\" y=\"30\">{title}</text>\
+             <rect class=\"background\" width=\"100%\" height=\"100%\"/>\n\
+             <g class=\"fixed\"><text class=\"title\" x=\"24\" y=\"30\">{title}</text>\
              <text class=\"sub\" x=\"24\" y=\"48\">{sub}</text></g>\n\
              {axis}{bars}{marks}\
-             <g class=\"still\"><rect class=\"paper\" x=\"0\" y=\"{TOP}\" width=\"{}\" \
+             <g class=\"fixed\"><rect class=\"background\" x=\"0\" y=\"{TOP}\" width=\"{}\" \
              height=\"{:.1}\"/>{labels}</g>\n{legend}</svg>\n",
             LEFT - 2.0,
             bottom - TOP

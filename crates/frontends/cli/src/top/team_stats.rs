@@ -56,7 +56,7 @@ pub(crate) enum TeamState {
     /// At least one station is missing or has not started yet.
     Forming,
     Running,
-    Ended,
+    Finished,
 }
 
 /// One station of a team.
@@ -92,7 +92,7 @@ pub(crate) struct Totals {
     pub(crate) faults: u64,
     pub(crate) fetches: u64,
     pub(crate) pages: u64,
-    pub(crate) changes: u64,
+    pub(crate) diffs: u64,
     pub(crate) write_notices: u64,
     /// Number of phases and atomic sections that a transactional team has retried.
     pub(crate) restarts: u64,
@@ -101,8 +101,8 @@ pub(crate) struct Totals {
     /// Total wait time of the station's workers. The next two fields are the minimum and maximum
     /// per worker.
     pub(crate) waited_ms: u64,
-    pub(crate) waited_least_ms: u64,
-    pub(crate) waited_most_ms: u64,
+    pub(crate) waited_min_ms: u64,
+    pub(crate) waited_max_ms: u64,
     pub(crate) first_phase: u64,
     pub(crate) checkpoints: u64,
     pub(crate) checkpoint_pages: u64,
@@ -120,10 +120,10 @@ pub(crate) struct TeamRates {
     pub(crate) fetches: f64,
     #[serde(rename = "pages_per_s")]
     pub(crate) pages: f64,
-    #[serde(rename = "changes_per_s")]
-    pub(crate) changes: f64,
-    #[serde(rename = "notices_per_s")]
-    pub(crate) notices: f64,
+    #[serde(rename = "diffs_per_s")]
+    pub(crate) diffs: f64,
+    #[serde(rename = "write_notices_per_s")]
+    pub(crate) write_notices: f64,
     #[serde(rename = "messages_per_s")]
     pub(crate) messages: f64,
     #[serde(rename = "bytes_per_s")]
@@ -160,7 +160,7 @@ impl Team {
         let stations: Vec<_> = stations.collect();
         let is_running = |station: &Station| station.state == StationState::Running;
         let state = match now.is_over {
-            true => TeamState::Ended,
+            true => TeamState::Finished,
             false if stations.iter().all(is_running) => TeamState::Running,
             false => TeamState::Forming,
         };
@@ -233,14 +233,14 @@ impl Totals {
             faults: counts.faults,
             fetches: counts.fetches,
             pages: counts.pages,
-            changes: counts.diffs,
+            diffs: counts.diffs,
             write_notices: counts.write_notices,
             restarts: counts.restarts,
             messages: counts.messages,
             bytes: counts.bytes,
             waited_ms: ms(stats.waited),
-            waited_least_ms: ms(stats.waited_min),
-            waited_most_ms: ms(stats.waited_max),
+            waited_min_ms: ms(stats.waited_min),
+            waited_max_ms: ms(stats.waited_max),
             first_phase: stats.first_phase,
             checkpoints: stats.checkpoints,
             checkpoint_pages: stats.checkpoint_pages,
@@ -271,8 +271,8 @@ impl TeamRates {
             faults: rate(|stats| stats.counts.faults),
             fetches: rate(|stats| stats.counts.fetches),
             pages: rate(|stats| stats.counts.pages),
-            changes: rate(|stats| stats.counts.diffs),
-            notices: rate(|stats| stats.counts.write_notices),
+            diffs: rate(|stats| stats.counts.diffs),
+            write_notices: rate(|stats| stats.counts.write_notices),
             messages: rate(|stats| stats.counts.messages),
             bytes: rate(|stats| stats.counts.bytes),
             wait_fraction,
@@ -300,8 +300,8 @@ fn combine(stations: &[(u64, TeamRates)]) -> Option<TeamRates> {
         faults: sum(|recent| recent.faults),
         fetches: sum(|recent| recent.fetches),
         pages: sum(|recent| recent.pages),
-        changes: sum(|recent| recent.changes),
-        notices: sum(|recent| recent.notices),
+        diffs: sum(|recent| recent.diffs),
+        write_notices: sum(|recent| recent.write_notices),
         messages: sum(|recent| recent.messages),
         bytes: sum(|recent| recent.bytes),
         wait_fraction: 1.0 - computing / workers.max(1) as f64,
@@ -471,7 +471,7 @@ pub(crate) mod tests {
         now[0].is_over = true;
         now[0].stations[0].is_alive = false;
         let ended = only(&before, &now);
-        assert_eq!(ended.state, TeamState::Ended);
+        assert_eq!(ended.state, TeamState::Finished);
         assert_eq!(ended.stations[0].state, StationState::Done);
         assert_eq!(ended, only(&now, &now));
         assert_eq!(ended.stations[0].recent.unwrap().faults, 1600.0 / 12.0);

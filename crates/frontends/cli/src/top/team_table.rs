@@ -91,7 +91,7 @@ fn title(team: &Team) -> String {
     let state = match team.state {
         TeamState::Forming => "waiting for stations",
         TeamState::Running => "running",
-        TeamState::Ended => "finished",
+        TeamState::Finished => "finished",
     };
     let (stations, workers) = (team.stations.len(), team.workers);
     let mut text = format!(
@@ -127,8 +127,8 @@ fn row(prefix: [String; 2], phases: Option<u64>, recent: Option<&TeamRates>) -> 
         |recent| format_count(recent.faults),
         |recent| format_count(recent.fetches),
         |recent| format_count(recent.pages),
-        |recent| format_count(recent.changes),
-        |recent| format_count(recent.notices),
+        |recent| format_count(recent.diffs),
+        |recent| format_count(recent.write_notices),
         |recent| format_bytes(recent.bytes as u64),
     ];
     cells.extend(show.map(|show| recent.map_or(UNKNOWN.to_owned(), show)));

@@ -91,8 +91,8 @@ pub(crate) fn run(options: Options) -> anyhow::Result<Exit> {
         "events": events,
         "bytes": bytes,
         "bytes_per_event": bytes as f64 / events as f64,
-        "alone_s": untraced,
-        "took_s": traced,
+        "untraced_s": untraced,
+        "traced_s": traced,
     });
     output::print_result(json, &summary, |_| {
         output::print_line(format_args!(

@@ -15,7 +15,7 @@ const LINK_MEGABITS: u32 = 100;
 /// Bulk TCP streams that each host sends to the next one, in addition to the job's own traffic.
 const STREAMS_PER_HOST: usize = 4;
 /// Part of the warning that a station logs whenever its team rolls back.
-const ROLLBACK: &str = "the team forms anew";
+const ROLLBACK: &str = "re-forming the team";
 
 /// Opens a socket in the network namespace of `host`.
 fn on_host<T: Send>(host: &Host, open: impl FnOnce() -> T + Send) -> T {
@@ -71,8 +71,8 @@ fn busy_hosts_are_not_declared_failed() {
     let megabits = load(network.hosts(), Duration::from_secs(seconds));
     let log = run.log();
     let count = |text| log.matches(text).count();
-    let detections = count(ROLLBACK) + count(" died ");
-    let elections = count("begins anew");
+    let detections = count(ROLLBACK) + count(" failed (");
+    let elections = count("restarting as a follower");
     println!(
         "{detections} false detections and {elections} deposed leaders in {seconds} s; the \
          bulk streams took {megabits:.0} of {LINK_MEGABITS} Mbit/s"
@@ -83,5 +83,5 @@ fn busy_hosts_are_not_declared_failed() {
     let crashed = Instant::now();
     run.wait_for_log(ROLLBACK);
     println!("rollback {:.1?} after a real crash", crashed.elapsed());
-    run.wait_for_log(" died ");
+    run.wait_for_log(" failed (");
 }

@@ -107,7 +107,7 @@ fn a_job_survives_its_launcher_and_its_agents() {
         )
     };
     for (argument, signal, message) in [
-        ("--station=2", Signal::STOP, "station 2 is back"),
+        ("--station=2", Signal::STOP, "station 2 recovered"),
         ("--daemon", Signal::KILL, "reconnected to host"),
     ] {
         kill_process(wait_for(argument, || find(argument)), signal).unwrap();

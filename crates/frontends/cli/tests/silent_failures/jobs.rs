@@ -67,7 +67,7 @@ impl Job {
         let count = || {
             let job = &self.cluster.query("jobs")[0];
             assert_eq!(job["state"], "running", "{job}");
-            job["lines"].as_u64().unwrap()
+            job["checkpoints"].as_u64().unwrap()
         };
         // One checkpoint may be complete already, but not counted yet.
         let goal = count() + 2;
@@ -84,7 +84,7 @@ impl Job {
             let job = &cluster.query("jobs")[0];
             let is_running = job["state"] == "running";
             assert!(is_running || job["exit_code"] == 0, "{job}");
-            let before = std::mem::replace(&mut checkpoints, job["lines"].as_u64());
+            let before = std::mem::replace(&mut checkpoints, job["checkpoints"].as_u64());
             (!is_running || before != checkpoints).then_some(is_running)
         }) {}
         assert_eq!(self.follower.wait_with_output().0, self.expected);

@@ -126,7 +126,7 @@ fn run_with_a_stopped_station(side: u64, iterations: u64) -> bool {
     let is_running = wait_for("the first phases", || {
         let top = output(&format!("top unix:{dir}/socket --json --once"));
         let top: Value = serde_json::from_slice(&top.stdout).unwrap_or_default();
-        let is_running = top["teams"][0]["state"] == "runs";
+        let is_running = top["teams"][0]["state"] == "running";
         (is_running || run.has_exited()).then_some(is_running)
     });
     let members = members_of(run.pid());
@@ -139,7 +139,7 @@ fn run_with_a_stopped_station(side: u64, iterations: u64) -> bool {
     let _ = kill_process(*pid, Signal::STOP);
     let summary: Value = serde_json::from_str(&run.wait_with_output().0).unwrap();
     assert_eq!(summary["verified"], true, "{summary}");
-    let is_replaced = summary["deaths"][0]["who"] == "station 2";
+    let is_replaced = summary["failures"][0]["member"] == "station 2";
     is_replaced && summary["facts"]["team restarts"].as_u64() > Some(0)
 }
 

@@ -433,7 +433,7 @@ impl App for BankApp {
             None => report,
         };
         Ok(report
-            .with("refused transfers", total(|client| client.rejected))
+            .with("rejected transfers", total(|client| client.rejected))
             .with("conflicts", total(|client| client.restarts))
             .with("audits", self.audits + total(|client| client.audits))
             .with("accounts", self.bank.options().accounts)

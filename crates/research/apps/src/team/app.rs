@@ -340,21 +340,21 @@ fn add_station_stats(report: Report, record: &TeamRecord, reports: &[StationRepo
         .with("first phase", max(|station| station.first_phase))
         .with("team restarts", max(|station| station.restarts))
         .with("team seconds", seconds(max(|station| station.elapsed_ns)))
-        .with("waited", ratio(waited as f64, (waited + busy) as f64))
+        .with("wait fraction", ratio(waited as f64, (waited + busy) as f64))
         .with(
             "imbalance",
             ratio(max(|station| station.busiest_ns) as f64, mean),
         )
         .with("faults", sum(|station| station.faults))
         .with("fetches", sum(|station| station.fetches))
-        .with("changes", sum(|station| station.diffs))
-        .with("run again", sum(|station| station.retries))
+        .with("diffs", sum(|station| station.diffs))
+        .with("retries", sum(|station| station.retries))
         .with("messages", sum(|station| station.messages))
         .with("bytes", sum(|station| station.bytes))
-        .with("phases kept", sum(|station| station.preserved_phases))
-        .with("recovery lines", max(|station| station.checkpoints))
-        .with("pages in lines", sum(|station| station.checkpoint_pages))
-        .with("snooped", sum(|station| station.snooped_pages))
+        .with("phases not repeated", sum(|station| station.preserved_phases))
+        .with("checkpoints", max(|station| station.checkpoints))
+        .with("checkpoint pages", sum(|station| station.checkpoint_pages))
+        .with("snooped pages", sum(|station| station.snooped_pages))
 }
 
 /// Converts nanoseconds to seconds, truncated to microseconds.

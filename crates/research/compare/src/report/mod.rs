@@ -92,7 +92,7 @@ pub fn render_report(
 
 fn write_method(page: &mut Page, plan: &Plan, outcomes: &[Outcome], machine: &Machine) {
     page.heading("Method");
-    let (configurations, rounds, runs) = (plan.round(0).len(), plan.rounds, outcomes.len());
+    let (configurations, rounds, runs) = (plan.round(0).len(), plan.repetitions, outcomes.len());
     page.paragraph(&format!(
         "Each of {configurations} configurations is run {rounds} times, with a page server and \
          its stations as real processes; {runs} runs were completed. Each round runs all \

@@ -40,8 +40,8 @@ fn synthetic_outcome(round: u32, configuration: &Configuration) -> Outcome {
     let result = json!({
         "verified": true,
         "work_s": baseline_s + taken * cost_s + failures as f64 * interval_s / 2.0,
-        "facts": { "recovery lines": taken as u64, "bytes": 10_000_000, "checksum": "right" },
-        "deaths": vec![0; failures],
+        "facts": { "checkpoints": taken as u64, "bytes": 10_000_000, "checksum": "right" },
+        "failures": vec![0; failures],
     });
     Outcome::new(
         round,
@@ -94,7 +94,7 @@ fn report_states_findings_and_lists_failed_runs() {
         .parse()
         .expect("the plan is valid");
     let mut outcomes = Vec::new();
-    for round in 0..plan.rounds {
+    for round in 0..plan.repetitions {
         outcomes.extend(
             plan.round(round)
                 .iter()

@@ -116,10 +116,8 @@ pub struct Speed {
     /// Total size of the messages, in bytes.
     pub bytes: u64,
     /// Number of checkpoints taken.
-    #[serde(alias = "lines")]
     pub checkpoints: u64,
     /// Number of transaction retries.
-    #[serde(alias = "again")]
     pub retries: u64,
 }
 

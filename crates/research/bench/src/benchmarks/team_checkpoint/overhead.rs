@@ -94,6 +94,6 @@ impl Workload {
                 .as_f64()
                 .with_context(|| format!("the run summary has no '{name}'"))
         };
-        Ok([fact("team seconds")?, fact("recovery lines")?])
+        Ok([fact("team seconds")?, fact("checkpoints")?])
     }
 }
