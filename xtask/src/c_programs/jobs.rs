@@ -110,7 +110,13 @@ impl<'p> TestCluster<'p> {
     /// Submits a job with the given checkpoint interval and returns its id.
     fn submit(&self, interval: &str, program: &Path, arguments: &[&str]) -> Result<String> {
         let program = program.to_string_lossy();
-        let submit = ["submit", "--workers=2", "--checkpoint-interval", interval, &program];
+        let submit = [
+            "submit",
+            "--workers=2",
+            "--checkpoint-interval",
+            interval,
+            &program,
+        ];
         let job_id = self.wait_for("submission", &[&submit, arguments].concat(), |_| true)?;
         Ok(job_id.trim().to_owned())
     }

@@ -350,8 +350,19 @@ impl Runner {
         let network = LOCAL_NETWORK_ARGS
             .into_iter()
             .filter(|_| case.is_single_host);
-        let speeds = self.run(["trace", "simulate", &trace, "--json"].into_iter().chain(network))?;
-        let estimates = self.run(["trace", "estimate", &trace, &checkpoints, &failures, "--json"])?;
+        let speeds = self.run(
+            ["trace", "simulate", &trace, "--json"]
+                .into_iter()
+                .chain(network),
+        )?;
+        let estimates = self.run([
+            "trace",
+            "estimate",
+            &trace,
+            &checkpoints,
+            &failures,
+            "--json",
+        ])?;
         Ok(json_field(speeds, "speeds").and_then(|speeds| {
             Ok(Simulation {
                 speeds,

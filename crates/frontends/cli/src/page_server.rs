@@ -15,13 +15,13 @@ use plurix_backup::BackupAgent;
 use rustix::process::Signal;
 
 use crate::backup::{BackupArgs, SharedBackupStatus};
+use crate::metrics::MetricsOptions;
 use crate::reporter::Reporter;
 use crate::reporter::events::MemberEvent;
-use crate::metrics::MetricsOptions;
 use crate::reporter::ready::{Ready, ServerReady};
+use crate::reporter::supervised::SupervisorArgs;
 use crate::restore_point::RestoreArgs;
 use crate::server_settings::ServerSettings;
-use crate::reporter::supervised::SupervisorArgs;
 use crate::timeline::{Details, Lane, TimelineFile, details};
 use crate::timestamp::Timestamp;
 use crate::{Exit, UsageError, signals};

@@ -11,8 +11,8 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use crate::client::args::SecurityArgs;
-use crate::server_settings::parse_timeout;
 use crate::reporter::supervised::SupervisorArgs;
+use crate::server_settings::parse_timeout;
 use crate::{Exit, output, signals};
 
 const EXAMPLES: &str = "\

@@ -211,7 +211,8 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
     let directory = site.path("backup").display().to_string();
     for (name, location) in [("s3", "s3://bucket/heap"), ("files", &directory)] {
         let heap = site.path(name);
-        let options = format!("--backup-to {location} --backup-interval 50ms --backup-timeout 200ms");
+        let options =
+            format!("--backup-to {location} --backup-interval 50ms --backup-timeout 200ms");
         let mut command = with_metrics(&heap, &options);
         command.env("AWS_ENDPOINT_URL", &endpoint);
         let (server, ready) = Member::spawn_ready(command);

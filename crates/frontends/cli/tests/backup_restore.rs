@@ -34,7 +34,9 @@ fn heap_is_restored_after_its_directory_is_lost() {
         .map(|name| dir.path().join(name))
         .into();
     let location = location(dir.path());
-    let options = format!("--checkpoint-interval 20ms --backup-to {location} --backup-interval 20ms --backup-keep 2");
+    let options = format!(
+        "--checkpoint-interval 20ms --backup-to {location} --backup-interval 20ms --backup-keep 2"
+    );
 
     let (server, address) = Member::server(&heap, &options);
     let mut ledger = Ledger::join(&address).unwrap();
@@ -111,7 +113,10 @@ fn failed_restore_reports_cause_and_creates_no_heap() {
     );
     assert_fails(&output(&restore), 1, &["found no backup"]);
 
-    let options = format!("--checkpoint-interval 20ms --backup-to {}", backups.display());
+    let options = format!(
+        "--checkpoint-interval 20ms --backup-to {}",
+        backups.display()
+    );
     let (server, address) = Member::server(&heap, &options);
     Ledger::join(&address).unwrap().change_until(5);
     server.stop_with(Signal::TERM);

@@ -124,7 +124,10 @@ fn invalid_chaos_options_are_rejected() {
     for (options, parts) in [
         ("--chaos 0s", ["--chaos 0.0 ms", "too short"]),
         ("--chaos 500ms", ["too short", "--chaos-interval"]),
-        ("--chaos 5s --chaos-interval 1ms", ["--chaos-interval", "50.0 ms"]),
+        (
+            "--chaos 5s --chaos-interval 1ms",
+            ["--chaos-interval", "50.0 ms"],
+        ),
         ("--chaos-seed 3", ["--chaos-seed", "--chaos TIME"]),
         ("--chaos 5", ["--chaos", "invalid"]),
     ] {

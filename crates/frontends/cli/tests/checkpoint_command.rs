@@ -200,7 +200,10 @@ fn run_with_invalid_restore_starts_nothing() {
             format!("--restore 1 --dir {missing}"),
             [&missing, "not a page server data directory"],
         ),
-        (format!("--restore --dir {missing}"), [&missing, "not a page server data directory"]),
+        (
+            format!("--restore --dir {missing}"),
+            [&missing, "not a page server data directory"],
+        ),
         ("--restore 1".to_owned(), ["--restore", "--dir"]),
     ] {
         assert_fails(&output(&format!("run bank {line}")), 2, &expected);

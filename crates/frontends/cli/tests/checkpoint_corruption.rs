@@ -47,8 +47,10 @@ impl KilledHeap {
     /// Like [`new`](Self::new), but the WAL's first segment has been deleted.
     fn with_truncated_wal() -> Self {
         let killed = Self::new();
-        let (server, address) =
-            Member::server(&killed.heap(), "--checkpoint-interval 20ms --segment-bytes 20MiB");
+        let (server, address) = Member::server(
+            &killed.heap(),
+            "--checkpoint-interval 20ms --segment-bytes 20MiB",
+        );
         let mut station = join(&address);
         let values = vec![0u8; 1 << 20];
         let bulk = station.transaction(|tx| tx.alloc_slice_from(&values));
@@ -182,7 +184,10 @@ fn recovers_from_corrupt_or_missing_newest_checkpoint_file() {
 fn checkpoint_with_corrupt_page_is_skipped_after_restart() {
     let killed = KilledHeap::new();
     let file = killed.newest_checkpoint_file();
-    let (server, address) = Member::server(&killed.heap(), "--checkpoint-interval 20ms --cache-bytes 64KiB");
+    let (server, address) = Member::server(
+        &killed.heap(),
+        "--checkpoint-interval 20ms --cache-bytes 64KiB",
+    );
     // While the server runs, corrupt all page data in the file that it reads on demand.
     modify_file(&file, |bytes| {
         let end = footer_field(bytes, INDEX_OFFSET);

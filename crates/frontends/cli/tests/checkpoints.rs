@@ -137,7 +137,8 @@ fn clean_shutdown_leaves_nothing_to_replay() {
 fn copy_of_live_directory_is_consistent_or_rejected() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
-    let (_server, address) = Member::server(&heap, "--checkpoint-interval 20ms --segment-bytes 20MiB");
+    let (_server, address) =
+        Member::server(&heap, "--checkpoint-interval 20ms --segment-bytes 20MiB");
     Ledger::join(&address).unwrap().change_until(10);
     wait_for_checkpoint(&address);
     let is_done = AtomicBool::new(false);

@@ -265,7 +265,9 @@ fn wal_leaves_space_for_checkpoints() {
     let Some(disk) = Disk::new(61) else {
         return;
     };
-    let line = disk.server_line(&format!("{SEGMENT_SIZE} --checkpoint-interval 60min --compress none"));
+    let line = disk.server_line(&format!(
+        "{SEGMENT_SIZE} --checkpoint-interval 60min --compress none"
+    ));
     let (server, _) = Member::spawn_ready(disk.namespace.plurix(&line));
     let mut station = disk.station();
     let counter = Counter::open(&mut station);

@@ -53,7 +53,8 @@ impl Fixture {
             log.display()
         );
         server.args(["-c", &line, "sh", "page-server", "--log=plurix=warn"]);
-        let line = format!("--keys {keys_dir} --listen 127.0.0.1:0 --version-store-bytes 1MiB --dir");
+        let line =
+            format!("--keys {keys_dir} --listen 127.0.0.1:0 --version-store-bytes 1MiB --dir");
         server.args(line.split(' ')).arg(heap);
         let (server, ready) = Member::spawn_ready(server);
         let port = port(&ready);
@@ -295,10 +296,7 @@ fn check_protocol_violations(fixture: &mut Fixture) {
         writes: Default::default(),
     };
     for (request, reason) in [
-        (
-            fetch(page(u32::MAX), CommitNumber(0)),
-            "outside the heap",
-        ),
+        (fetch(page(u32::MAX), CommitNumber(0)), "outside the heap"),
         (fetch(page(0), CommitNumber(u64::MAX)), "newer than any"),
         (
             Request::Evict {

@@ -65,10 +65,7 @@ fn follow(dir: &Path, address: &str, number: u64) -> (Member, [PathBuf; 2]) {
     let files = ["out", "err"].map(|name| dir.join(name));
     let [out, err] = files.each_ref().map(|file| file.display());
     let setup = format!("exec >{out} 2>{err}");
-    let command = after_shell_setup(
-        &setup,
-        &format!("logs {number} --follow --join {address}"),
-    );
+    let command = after_shell_setup(&setup, &format!("logs {number} --follow --join {address}"));
     (Member::spawn(command), files)
 }
 
@@ -191,7 +188,10 @@ fn clients_continue_when_the_leader_fails() {
     let stop = dir.path().join("stop");
     let number = submit(
         &address,
-        &format!("--checkpoint-interval 20ms {program} count {}", stop.display()),
+        &format!(
+            "--checkpoint-interval 20ms {program} count {}",
+            stop.display()
+        ),
     );
     let (follower, [out, err]) = follow(dir.path(), &address, number);
     let mut top = Member::start(&format!("top {address} --json --interval 250ms"));

@@ -88,15 +88,13 @@ fn invalid_keys_are_diagnosed() {
     assert_fails(&status(&node), 1, &["was not issued by"]);
     fs::write(node.join("authority.pem"), original).unwrap();
     // The keys are valid again, so only the connection fails.
-    assert_fails(
-        &status(&node),
-        1,
-        &["127.0.0.1:1", "cannot connect"],
-    );
+    assert_fails(&status(&node), 1, &["127.0.0.1:1", "cannot connect"]);
     // A certificate that expires soon causes a warning.
     let expiring = issue_machine_keys(&dir.path().join("authority"), "node-3", "--days 20");
     let warned = status(&expiring);
-    assert!(common::stderr_text(&warned).contains("warning: this machine's certificate expires in"));
+    assert!(
+        common::stderr_text(&warned).contains("warning: this machine's certificate expires in")
+    );
 }
 
 /// Starts a page server with TLS, and returns it with its port.

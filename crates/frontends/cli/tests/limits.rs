@@ -31,7 +31,11 @@ fn station_out_of_address_space_fails_without_restart() {
     let run = with_address_limit(1_600_000, "run bank --heap-bytes 1TiB --timeout 60s");
     let run = { run }.output().unwrap();
     assert_fails(&run, 1, &parts);
-    assert!(!stderr_text(&run).contains(" failed ("), "{}", stderr_text(&run));
+    assert!(
+        !stderr_text(&run).contains(" failed ("),
+        "{}",
+        stderr_text(&run)
+    );
 }
 
 /// Runs `plurix` with every `flock` call failing. Returns `None` if `strace` is unavailable.
@@ -59,7 +63,11 @@ fn file_system_without_flock_is_rejected() {
     let heap = dir.path().join("heap");
     let line = format!("page-server --dir {} --listen unix:s", heap.display());
     if let Some(output) = without_locks(&line) {
-        assert_fails(&output, 1, &["does not support file locks", "flock", " at /"]);
+        assert_fails(
+            &output,
+            1,
+            &["does not support file locks", "flock", " at /"],
+        );
     }
     // The failed start does not block a later start with working locks.
     drop(Member::start_ready(&server_args(&heap)));

@@ -82,8 +82,7 @@ impl Servers {
     pub(crate) fn wait_for_catch_up(&self) {
         wait_until("three caught-up page servers", || {
             let list = self.list();
-            let is_caught_up =
-                |server: &Value| server["lag"].as_u64().is_some_and(|it| it < 1000);
+            let is_caught_up = |server: &Value| server["lag"].as_u64().is_some_and(|it| it < 1000);
             let is_voter = |server: &Value| server["role"] == "voter" || server["role"] == "leader";
             list.len() == 3
                 && list
@@ -275,7 +274,11 @@ fn last_replica_can_be_forced_to_run_standalone() {
         servers.address(2)
     );
     // Standalone mode must be forced, because the other replicas might still be running.
-    assert_fails(&output(&line), 1, &["replicated cluster", "--peers", "--force-new-cluster"]);
+    assert_fails(
+        &output(&line),
+        1,
+        &["replicated cluster", "--peers", "--force-new-cluster"],
+    );
     let (standalone, _) = Member::start_ready(&format!("{line} --force-new-cluster"));
     let now = json(&format!("status --join {} --json", servers.address(2)));
     // The generation increases, because commits that only the other replicas had may be lost.

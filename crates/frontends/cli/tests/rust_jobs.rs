@@ -127,13 +127,7 @@ fn run_in(dir: &Path, options: &str, phases: &str, faults: &str) -> Run {
         .args(["--stations", &WORKERS.to_string()])
         .args(options.split_whitespace())
         .arg(std::env::current_exe().unwrap())
-        .args([
-            "--ignored",
-            "--nocapture",
-            "-q",
-            "not_a_test_job",
-            "input",
-        ])
+        .args(["--ignored", "--nocapture", "-q", "not_a_test_job", "input"])
         .envs([("JOB_PHASES", phases), ("JOB_FAULTS", faults)])
         .current_dir(dir)
         .output()
@@ -205,7 +199,10 @@ fn output_is_forwarded_once_whenever_a_process_or_its_host_fails() {
 
 #[test]
 fn stopped_process_is_replaced() {
-    assert_complete(run("--no-shared-memory", "3", "stop@phase2-worker1 stop@end"), 3);
+    assert_complete(
+        run("--no-shared-memory", "3", "stop@phase2-worker1 stop@end"),
+        3,
+    );
 }
 
 #[test]

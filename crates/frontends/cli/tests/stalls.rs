@@ -30,7 +30,10 @@ fn page_server_does_not_block_on_full_stdout() {
     let dir = tempfile::tempdir().unwrap();
     let heap = dir.path().join("heap");
     // A supervised page server reports every checkpoint on standard output.
-    let supervised = format!("--checkpoint-interval 10ms --supervisor {}", std::process::id());
+    let supervised = format!(
+        "--checkpoint-interval 10ms --supervisor {}",
+        std::process::id()
+    );
     let (server, address) = Member::server(&heap, &supervised);
     server.shrink_stdout_pipe();
     let (station, _) = Member::start_ready(&format!("station --join {address}"));

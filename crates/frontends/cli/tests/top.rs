@@ -45,7 +45,13 @@ fn running_team_counters_increase() {
         counts.sum::<u64>()
     };
     for field in [
-        "phases", "faults", "fetches", "pages", "write_notices", "messages", "bytes",
+        "phases",
+        "faults",
+        "fetches",
+        "pages",
+        "write_notices",
+        "messages",
+        "bytes",
     ] {
         wait_for(field, || {
             let (later, _) = poll()?;

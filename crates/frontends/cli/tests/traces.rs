@@ -85,7 +85,10 @@ fn native_threaded_program_is_recorded_via_page_faults() {
     let single_threaded = path("alone.c");
     fs::write(&single_threaded, "int main() { return 0; }").unwrap();
     compile(&single_threaded, &path("alone"));
-    let single_threaded = output(&format!("trace record --native {}", path("alone").display()));
+    let single_threaded = output(&format!(
+        "trace record --native {}",
+        path("alone").display()
+    ));
     assert_fails(
         &single_threaded,
         1,

@@ -38,11 +38,7 @@ pub struct Options {
     #[command(flatten)]
     pub start: StartOptions,
     /// The executable and its arguments
-    #[arg(
-        required = true,
-        trailing_var_arg = true,
-        value_name = "PROGRAM"
-    )]
+    #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
     pub command: Vec<OsString>,
     /// Captures the job's output in the report instead of printing it.
     #[arg(skip)]

@@ -9,8 +9,10 @@ const INVALIDATE_MODELS: [(&str, &str); 2] = [
     ("invalidate-independent", "independent"),
 ];
 /// The strategies that are non-blocking checkpoints plus one option, each with that option.
-const NONBLOCKING_VARIANTS: [(&str, &str); 2] =
-    [("logging", "--message-logging"), ("snooping", "--snoop=multicast")];
+const NONBLOCKING_VARIANTS: [(&str, &str); 2] = [
+    ("logging", "--message-logging"),
+    ("snooping", "--snoop=multicast"),
+];
 /// The models in which stations exchange pages directly. Only these support block sizes and the
 /// non-blocking variants.
 const PAGE_MODELS: [&str; 3] = ["weak", "sequential", "tso"];
@@ -124,10 +126,15 @@ impl Configuration {
             arguments.push(format!("--model={}", self.model));
         }
         arguments.push(format!("--stations={}", self.stations));
-        arguments.extend(self.block_size_kib.map(|kib| format!("--block-size={kib}KiB")));
+        arguments.extend(
+            self.block_size_kib
+                .map(|kib| format!("--block-size={kib}KiB")),
+        );
         match &self.checkpoints {
             // Invalidate mode requires checkpoints, so choose an interval that is never reached.
-            None if station_checkpoints.is_some() => arguments.push("--checkpoint-interval=60min".to_owned()),
+            None if station_checkpoints.is_some() => {
+                arguments.push("--checkpoint-interval=60min".to_owned())
+            }
             None => arguments.push("--checkpoint=none".to_owned()),
             Some(Checkpoints { strategy, interval }) => {
                 let variant = look_up(&NONBLOCKING_VARIANTS, strategy).map(str::to_owned);

@@ -153,7 +153,8 @@ impl Outcome {
             taken => taken,
         };
         self.checkpoint_bytes = number("checkpoints", "bytes_written");
-        (self.checkpoint_pages, self.snooped_pages) = (fact("checkpoint pages"), fact("snooped pages"));
+        (self.checkpoint_pages, self.snooped_pages) =
+            (fact("checkpoint pages"), fact("snooped pages"));
         self.station_memory_bytes = number("memory", "station_bytes");
         self.server_memory_bytes = number("memory", "server_bytes");
         self.recovery_ms = result["recovery"]["p50_ms"].as_f64().unwrap_or(0.0);

@@ -199,7 +199,11 @@ impl FromStr for Plan {
         }
         let plan: Self = top.try_into()?;
         if plan.repetitions == 0 || plan.studies.is_empty() {
-            let what = if plan.repetitions == 0 { "repetition" } else { "study" };
+            let what = if plan.repetitions == 0 {
+                "repetition"
+            } else {
+                "study"
+            };
             return Err(PlanError::Missing(what));
         }
         plan.studies.iter().try_for_each(Study::validate)?;
@@ -248,7 +252,9 @@ mod tests {
             "the plan must specify at least one repetition"
         );
         assert!(error_after_replacing("period_s = 1.0", "period_s = 0.0").contains("from 0.01"));
-        assert!(error_after_replacing("block_sizes = ", "unit = ").contains("unknown field `unit`"));
+        assert!(
+            error_after_replacing("block_sizes = ", "unit = ").contains("unknown field `unit`")
+        );
         assert!("title = 3".parse::<Plan>().is_err());
     }
 }

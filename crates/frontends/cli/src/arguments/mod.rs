@@ -18,7 +18,8 @@ use plurix_apps::AppCommand;
 
 use crate::logging::LogArgs;
 use crate::{
-    EXIT_USAGE, checkpoint, compare, inspect, jobs, keys, members, output, page_server, restore, run, shutdown, station, status, tasks, top, trace, witness,
+    EXIT_USAGE, checkpoint, compare, inspect, jobs, keys, members, output, page_server, restore,
+    run, shutdown, station, status, tasks, top, trace, witness,
 };
 
 const EXAMPLES: &str = "\
@@ -226,9 +227,8 @@ mod tests {
 
     #[test]
     fn run_forwards_member_options() {
-        let line =
-            "plurix run --log info --checkpoint-interval 64MiB bank --preload --keys k --restore --stations 3";
-        let forwarded = run::ForwardedArgs::from_matches(&parse_line(line).2);
+        let line = "plurix run --log info --checkpoint-interval 64MiB bank --preload --keys k --restore --stations 3";
+        let forwarded = run::options::ForwardedArgs::from_matches(&parse_line(line).2);
         assert_eq!(
             forwarded.settings,
             ["--keys=k", "--checkpoint-interval=64MiB", "--preload"]

@@ -40,10 +40,7 @@ pub(crate) struct LogsOptions {
 }
 
 pub(crate) fn logs(options: &LogsOptions) -> anyhow::Result<Exit> {
-    let (address, session) = (
-        &options.server.address,
-        observer_options(&options.server)?,
-    );
+    let (address, session) = (&options.server.address, observer_options(&options.server)?);
     let mut station = join_running(address, &session)?;
     let mut reader = Reader {
         options,

@@ -32,11 +32,7 @@ pub(crate) struct SubmitOptions {
     #[arg(long)]
     json: bool,
     /// The executable and its arguments.
-    #[arg(
-        required = true,
-        trailing_var_arg = true,
-        value_name = "PROGRAM"
-    )]
+    #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
     command: Vec<OsString>,
 }
 

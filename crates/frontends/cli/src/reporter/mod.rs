@@ -81,4 +81,3 @@ impl Reporter {
             .map_or(Ok(()), MemberTimeline::finish)
     }
 }
-

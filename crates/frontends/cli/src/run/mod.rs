@@ -21,7 +21,7 @@ mod coordinator;
 mod event;
 pub(crate) mod hosts;
 mod kill_spec;
-mod options;
+pub(crate) mod options;
 mod process;
 mod progress;
 mod recovery_times;
@@ -42,7 +42,7 @@ use crate::{Exit, UsageError, output};
 use chaos::RECOVERY_TAIL;
 use hosts::Hosts;
 use kill_spec::{MemberId, Victim};
-pub(crate) use options::{ForwardedArgs, Options};
+pub(crate) use options::Options;
 use supervisor::{Outcome, Supervisor};
 
 pub(crate) const EXAMPLES: &str = "\
@@ -73,8 +73,12 @@ Examples:
 Exit codes: 0 success, 1 failure or wrong result, 2 usage error, 130 interrupted.";
 
 /// Runs `app` on a new cluster. `matches` are those that `options` were parsed from.
-pub(crate) fn run(mut app: AppCommand, mut options: Options, matches: &ArgMatches) -> anyhow::Result<Exit> {
-    options.forwarded = ForwardedArgs::from_matches(matches);
+pub(crate) fn run(
+    mut app: AppCommand,
+    mut options: Options,
+    matches: &ArgMatches,
+) -> anyhow::Result<Exit> {
+    options.forwarded = options::ForwardedArgs::from_matches(matches);
     options.app_name = app.name();
     options.verbose |= !matches!(app, AppCommand::Program(_));
     let has_summary = options.verbose || options.chaos.duration().is_some();
@@ -104,7 +108,7 @@ pub(crate) fn run(mut app: AppCommand, mut options: Options, matches: &ArgMatche
             .forwarded
             .drop_short_checkpoint_interval(&options.settings);
     }
-    let app = app.clone().into_app(placement)?;
+    let app = app.into_app(placement)?;
     let outcome = Supervisor::start(options, chaos, hosts)?.supervise(app)?;
     match outcome {
         Outcome::Interrupted => Ok(Exit::Interrupted),

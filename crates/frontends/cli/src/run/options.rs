@@ -33,7 +33,7 @@ pub(crate) struct Options {
         long, global = true, value_name = "N", default_value_t = 2,
         value_parser = clap::value_parser!(u32).range(1..=1000)
     )]
-    pub(super) stations: u32,
+    pub(crate) stations: u32,
     /// Number of page servers that replicate the heap. With 3 or 5, a minority may fail and lose
     /// their disks. With three or more hosts, the default is 3.
     #[arg(
@@ -44,9 +44,15 @@ pub(crate) struct Options {
     /// Kill a process at TIME after the program's setup. The target is a station number, `server`,
     /// or with several page servers `leader` or `server2`. May be repeated.
     #[arg(long, global = true, value_name = "STATION@TIME")]
-    pub(super) kill: Vec<KillSpec>,
+    pub(crate) kill: Vec<KillSpec>,
     /// How to recover from the failure of a station.
-    #[arg(long, global = true, value_name = "POLICY", value_enum, default_value_t)]
+    #[arg(
+        long,
+        global = true,
+        value_name = "POLICY",
+        value_enum,
+        default_value_t
+    )]
     pub(super) on_failure: OnFailure,
     /// Data directory for the heap. An existing heap is resumed [default: a temporary directory].
     #[arg(long, global = true)]
@@ -158,7 +164,11 @@ impl ForwardedArgs {
     /// servers use the default.
     pub(super) fn drop_short_checkpoint_interval(&mut self, settings: &ServerSettings) {
         if settings.has_short_interval() {
-            let is_interval = |option: &OsString| option.to_string_lossy().starts_with("--checkpoint-interval=");
+            let is_interval = |option: &OsString| {
+                option
+                    .to_string_lossy()
+                    .starts_with("--checkpoint-interval=")
+            };
             self.settings.retain(|option| !is_interval(option));
         }
     }
@@ -186,4 +196,3 @@ fn explicit_args<A: Args>(matches: &ArgMatches) -> Vec<OsString> {
     }
     args
 }
-

@@ -4,10 +4,10 @@ use std::time::Instant;
 
 use super::kill_spec::MemberId;
 use super::recovery_times::FaultRecord;
-use crate::reporter::events::MemberEvent;
-use crate::reporter::timeline::record_ready;
 use crate::output;
+use crate::reporter::events::MemberEvent;
 use crate::reporter::ready::Ready;
+use crate::reporter::timeline::record_ready;
 use crate::timeline::{Details, Lane, MarkKind, SpanKind, Timeline, TimelineFile, details};
 use crate::timestamp::Timestamp;
 

@@ -35,7 +35,7 @@ fn run_team(
         let mut cluster = Cluster::start(1)?;
         let team = TeamArguments {
             model,
-            logging,
+            message_logging: logging,
             ..TeamArguments::default()
         };
         let program = JacobiOptions {

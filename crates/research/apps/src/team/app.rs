@@ -340,7 +340,10 @@ fn add_station_stats(report: Report, record: &TeamRecord, reports: &[StationRepo
         .with("first phase", max(|station| station.first_phase))
         .with("team restarts", max(|station| station.restarts))
         .with("team seconds", seconds(max(|station| station.elapsed_ns)))
-        .with("wait fraction", ratio(waited as f64, (waited + busy) as f64))
+        .with(
+            "wait fraction",
+            ratio(waited as f64, (waited + busy) as f64),
+        )
         .with(
             "imbalance",
             ratio(max(|station| station.busiest_ns) as f64, mean),
@@ -351,7 +354,10 @@ fn add_station_stats(report: Report, record: &TeamRecord, reports: &[StationRepo
         .with("retries", sum(|station| station.retries))
         .with("messages", sum(|station| station.messages))
         .with("bytes", sum(|station| station.bytes))
-        .with("phases not repeated", sum(|station| station.preserved_phases))
+        .with(
+            "phases not repeated",
+            sum(|station| station.preserved_phases),
+        )
         .with("checkpoints", max(|station| station.checkpoints))
         .with("checkpoint pages", sum(|station| station.checkpoint_pages))
         .with("snooped pages", sum(|station| station.snooped_pages))

@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::mpsc::channel;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{bail, ensure};
 use plurix::Status;
@@ -30,10 +30,10 @@ use super::random;
 use super::remote::{Host, HostEvent, Remote, State};
 use crate::run::event::Event;
 use crate::run::kill_spec::MemberId;
-use crate::run::stall::StallDetector;
-use crate::run::status_probe::{Probe, leader_first};
 use crate::run::options::Options;
 use crate::run::progress::ProgressView;
+use crate::run::stall::StallDetector;
+use crate::run::status_probe::{Probe, leader_first};
 use crate::units::format_duration;
 
 /// Once most hosts have answered, a remote shell that is silent for this long is left out.
@@ -163,7 +163,8 @@ impl Startup<'_> {
         let text = format_args!("attaching to the job that is running on {hosts}");
         self.run.view().announce(text);
         let is_same = |server: &Server| server.arguments == self.server_arguments(server.member);
-        if job.homes.len() != self.run.options().stations as usize || !job.servers.iter().all(is_same)
+        if job.homes.len() != self.run.options().stations as usize
+            || !job.servers.iter().all(is_same)
         {
             let text = "the running job keeps the options that it was started with";
             self.run.view().warning(text);
@@ -257,7 +258,8 @@ impl Startup<'_> {
             }
         }
         for text in lost {
-            self.run.view()
+            self.run
+                .view()
                 .warning(format_args!("continuing without {text}"));
         }
         if !self.run.options().forwarded.has_page_servers {
@@ -467,7 +469,8 @@ impl Startup<'_> {
                 .as_deref()
                 .unwrap_or("waiting for all page servers and agents");
             if stall.check(waited, 0).is_some() {
-                self.run.view()
+                self.run
+                    .view()
                     .warning(format_args!("the cluster is not ready: {reason}"));
             }
             if waited > FORM_TIMEOUT && !is_copying {

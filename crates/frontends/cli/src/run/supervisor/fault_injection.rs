@@ -5,11 +5,11 @@ use std::time::Instant;
 
 use rustix::process::Signal;
 
+use super::Supervisor;
 use crate::run::chaos::FaultKind;
 use crate::run::chaos_report::ChaosReport;
 use crate::run::kill_spec::{MemberId, Victim};
 use crate::run::recovery_times::FaultRecord;
-use super::Supervisor;
 
 /// A process that was stopped with SIGSTOP, and has been neither resumed nor replaced.
 #[derive(Debug, Clone, Copy)]

@@ -7,14 +7,14 @@ use anyhow::{anyhow, bail};
 use plurix::net::Address;
 use serde_json::{Map, Value};
 
+use super::Supervisor;
+use crate::reporter::events::{MemberEvent, MemberLine};
+use crate::reporter::ready::Ready;
 use crate::run::event::ProcessEvent;
 use crate::run::kill_spec::MemberId;
 use crate::run::process::Process;
 use crate::run::slot::Exited;
 use crate::run::stats::Failure;
-use super::Supervisor;
-use crate::reporter::events::{MemberEvent, MemberLine};
-use crate::reporter::ready::Ready;
 use crate::units::format_duration;
 
 impl Supervisor {

@@ -22,14 +22,14 @@ use plurix::net::{Address, Credentials};
 use plurix::{ErrorKind, Interrupt};
 use plurix_apps::{App, AppError, Progress, Report};
 
-use crate::run::options::Options;
+use crate::reporter::ready::ServerReady;
 use crate::run::chaos::ChaosSchedule;
 use crate::run::clock::ActiveClock;
 use crate::run::coordinator::Coordinator;
 use crate::run::event::{CoordinatorEvent, Event};
-use fault_injection::StoppedProcess;
 use crate::run::hosts::{Hosts, Interrupted, Launcher, Remote, start};
 use crate::run::kill_spec::{KillSchedule, MemberId};
+use crate::run::options::Options;
 use crate::run::progress::ProgressView;
 use crate::run::recovery_times::FaultLog;
 use crate::run::run_dir::RunDir;
@@ -39,9 +39,9 @@ use crate::run::stats::RunStats;
 use crate::run::status_probe::{LOCAL_PERIOD, Probe};
 use crate::run::summary::Summary;
 use crate::run::timeline_recorder::TimelineRecorder;
-use crate::reporter::ready::ServerReady;
 use crate::units::format_duration;
 use crate::{output, signals};
+use fault_injection::StoppedProcess;
 
 /// Maximum time that the event loop sleeps between timer checks.
 const TICK: Duration = Duration::from_millis(100);
@@ -135,7 +135,11 @@ impl Supervisor {
             stopped: None,
             probe: None,
             // With `--on-failure shrink`, failed stations are not expected to rejoin.
-            stall: StallDetector::new(if options.shrinks_on_failure() { 0 } else { options.stations }),
+            stall: StallDetector::new(if options.shrinks_on_failure() {
+                0
+            } else {
+                options.stations
+            }),
             active_clock: ActiveClock::new(),
             next_health_check: Duration::ZERO,
             recorder: TimelineRecorder::new(timeline),

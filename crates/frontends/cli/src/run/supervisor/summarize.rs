@@ -22,12 +22,7 @@ impl Supervisor {
     }
 
     /// Summarizes the run, which took `wall` in total.
-    pub(super) fn summary(
-        &self,
-        report: Report,
-        wall: Duration,
-        memory: PeakMemory,
-    ) -> Summary {
+    pub(super) fn summary(&self, report: Report, wall: Duration, memory: PeakMemory) -> Summary {
         let StageTimes {
             started_at,
             set_up,
@@ -70,5 +65,4 @@ impl Supervisor {
             chaos: self.chaos_report(),
         }
     }
-
 }

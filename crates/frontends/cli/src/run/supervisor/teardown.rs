@@ -5,12 +5,12 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
+use super::Supervisor;
+use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::run::event::{CoordinatorEvent, Event, ProcessEvent};
 use crate::run::kill_spec::MemberId;
 use crate::run::slot::{SERVER_GRACE, STATION_GRACE};
 use crate::run::status_probe::Probe;
-use super::Supervisor;
-use crate::reporter::events::{MemberEvent, MemberLine};
 
 /// Grace period for the coordinator, which may be in the middle of a computation.
 const COORDINATOR_GRACE: Duration = Duration::from_millis(500);

@@ -73,6 +73,9 @@ fn run_seconds(
         arguments.push(format!("--out={}", picture.display()));
     }
     let strategy = strategy.map_or("none", CheckpointStrategy::name);
-    arguments.extend([format!("--checkpoint={strategy}"), "--checkpoint-interval=1s".to_owned()]);
+    arguments.extend([
+        format!("--checkpoint={strategy}"),
+        "--checkpoint-interval=1s".to_owned(),
+    ]);
     plurix_cli::run(program, &arguments, 2)
 }
