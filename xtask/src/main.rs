@@ -41,7 +41,7 @@ enum Task {
     /// Check repository rules: allowed dependencies, sans-I/O crates, source style, and links.
     Tidy,
     /// Check the license and source of every dependency.
-    Licences,
+    Licenses,
     /// Run the commands in the "sh run" code blocks of README.md and docs/.
     Commands,
     /// Run the CI checks without modifying any files.
@@ -87,7 +87,7 @@ enum Task {
     /// Run mutation tests: enable one known bug at a time in the simulator, and fail if it goes
     /// undetected.
     #[command(disable_help_flag = true)]
-    Canaries {
+    Mutants {
         /// Simulator arguments: `--seeds N`, `--only NAME`, `--first` (stop at the first detection
         /// of each mutant), `--json`.
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -113,7 +113,7 @@ fn run(task: Task) -> Result<()> {
             "tidy",
             &tidy::check(&Repository::read(&root)?, &metadata(&root)?),
         ),
-        Task::Licences => report("licenses", &licenses::check(&metadata(&root)?)),
+        Task::Licenses => report("licenses", &licenses::check(&metadata(&root)?)),
         Task::Commands => doc_commands::run_all(&root, &Repository::read(&root)?),
         Task::Verify { steps } => verify::verify(&root, &steps),
         Task::Loom => loom::run(&root),
@@ -126,7 +126,7 @@ fn run(task: Task) -> Result<()> {
         Task::Model { filter } => runners::models(&root, filter),
         Task::Chaos { arguments } => runners::chaos(&root, &arguments),
         Task::Compare(options) => compare::compare(&root, &options),
-        Task::Canaries { arguments } => runners::mutants(&root, &arguments),
+        Task::Mutants { arguments } => runners::mutants(&root, &arguments),
     }
 }
 

@@ -30,7 +30,7 @@ pub(crate) fn simulator_with_edit_profile(root: &Path, arguments: &[String]) -> 
 
 /// Runs the simulator with one mutant enabled at a time, over many seeds.
 pub(crate) fn mutants(root: &Path, arguments: &[String]) -> Result<()> {
-    let arguments = [&["canaries".to_owned()], arguments].concat();
+    let arguments = [&["mutants".to_owned()], arguments].concat();
     build_and_exec(root, &[], "plurix-sim", &arguments)
 }
 

@@ -19,7 +19,7 @@ pub(crate) enum Step {
     /// Repository rules (`cargo xtask tidy`).
     Tidy,
     /// Licenses and sources of dependencies.
-    Licences,
+    Licenses,
     /// No rustc or clippy warnings, including in tests and benchmarks.
     Lints,
     /// All tests pass.
@@ -60,7 +60,7 @@ fn run(root: &Path, step: Step) -> Result<()> {
             "tidy",
             &tidy::check(&Repository::read(root)?, &metadata(root)?),
         ),
-        Step::Licences => report("licenses", &licenses::check(&metadata(root)?)),
+        Step::Licenses => report("licenses", &licenses::check(&metadata(root)?)),
         Step::Lints => cargo(root, "clippy --workspace --all-targets -- -D warnings"),
         Step::Tests => cargo(root, "test --workspace"),
         Step::Docs => cargo(root, "doc --workspace --no-deps --document-private-items"),

@@ -10,6 +10,9 @@ use crate::violation::Violation;
 /// Maximum number of lines in a source file.
 const MAX_LINES: usize = 600;
 
+/// Maximum number of characters in a line of Markdown prose or in a comment line.
+const MAX_PROSE_WIDTH: usize = 100;
+
 /// The only crates that may contain unsafe code.
 const UNSAFE_CRATES: [&str; 2] = ["crates/core/memory/", "crates/frontends/capi/"];
 
@@ -37,6 +40,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
         if path.ends_with(".rs") || OTHER_SOURCES.iter().any(|suffix| path.ends_with(suffix)) {
             violations.extend(check_task_markers(path, text));
         }
+        violations.extend(check_prose_width(path, text));
     }
     violations
 }
@@ -93,6 +97,28 @@ fn check_unsafe_and_memory_use(path: &str, tokens: TokenStream) -> Vec<Violation
     violations
 }
 
+/// Reports overlong prose. Code, tables and lines with links cannot always be wrapped.
+fn check_prose_width(path: &str, text: &str) -> Vec<Violation> {
+    let markers: &[&str] = match path.rsplit('.').next() {
+        Some("md") => &[""],
+        Some("rs" | "c" | "h") => &["//!", "///", "//", "/*", "* "],
+        Some("toml" | "py") => &["#"],
+        _ => return Vec::new(),
+    };
+    let (mut violations, mut in_fence) = (Vec::new(), false);
+    for (line, number) in text.lines().zip(1..) {
+        in_fence ^= line.starts_with("```");
+        let prose = markers.iter().find_map(|it| line.trim().strip_prefix(it));
+        let is_prose = prose.is_some_and(|it| !in_fence && !it.trim().starts_with('|'));
+        let has_link = line.contains("://") || line.contains("](");
+        if is_prose && !has_link && line.chars().count() > MAX_PROSE_WIDTH {
+            let message = format!("prose is wider than {MAX_PROSE_WIDTH} columns");
+            violations.push(Violation::new(path, number, message, "wrap the line"));
+        }
+    }
+    violations
+}
+
 fn check_task_markers(path: &str, text: &str) -> Vec<Violation> {
     let numbered = text.lines().enumerate();
     numbered
@@ -127,6 +153,14 @@ mod tests {
             .iter()
             .map(|found| found.line)
             .collect()
+    }
+
+    #[test]
+    fn prose_is_limited_to_100_columns() {
+        let (fits, long) = ("x".repeat(100), "x".repeat(101));
+        let markdown = format!("{fits}\n```\n{long}\n```\n| {long}\n{long}\n");
+        assert_eq!(lines("a.md", &markdown), [6]);
+        assert_eq!(lines("a.rs", &format!("//! a\n{long}\n// {fits}")), [3]);
     }
 
     #[test]

@@ -43,20 +43,20 @@ macro_rules! mutants {
 
 mutants! {
     /// The leader omits one cache line of the read set from validation.
-    SkipReadValidation = "skip-read-line", one in 20;
+    SkipReadValidation = "skip-read-validation", one in 20;
     /// A cache line that was opened for writing but not modified is omitted from the read set.
     DropSilentStores = "drop-silent-stores", one in 3;
     /// A station commits with the newest snapshot it has received instead of the one it read.
     EarlySnapshot = "early-snapshot", one in 20;
     /// A fetched page is installed with changes that are newer than the running transaction's
     /// snapshot.
-    InstallPastSnapshot = "apply-beneath", one in 20;
+    InstallPastSnapshot = "install-past-snapshot", one in 20;
     /// A station applies a group of batches before the last batch has arrived.
     ApplyUnfinished = "apply-unfinished", one in 20;
     /// The version store serves a page that is newer than the reported snapshot.
     ServeNewer = "serve-newer", one in 20;
     /// In durable mode, a commit is treated as logged before it is on disk.
-    AckBeforeFsync = "answer-before-log", one in 20;
+    AckBeforeFsync = "ack-before-fsync", one in 20;
     /// The leader reports the newest commit as durable before it is on disk.
     EarlyDurable = "early-durable", one in 20;
     /// A restart that lost acknowledged commits starts no new generation, so commit numbers are
@@ -65,13 +65,13 @@ mutants! {
     /// The leader serves a page without registering the station as a holder.
     ForgetHolder = "forget-holder", one in 20;
     /// The version store is never pruned.
-    NeverPruneVersions = "keep-history", one in 1;
+    NeverPruneVersions = "never-prune-versions", one in 1;
     /// The leader serves a page at a snapshot that does not exist yet.
     TrustSnapshot = "trust-snapshot", one in 1;
     /// The leader declares a member failed but accepts its messages when it reconnects.
-    KeepFailedIncarnation = "keep-dead-life", one in 3;
+    KeepFailedIncarnation = "keep-failed-incarnation", one in 3;
     /// A transaction that began in a removed incarnation continues in the next one.
-    AcceptOldIncarnation = "accept-old-life", one in 1;
+    AcceptOldIncarnation = "accept-old-incarnation", one in 1;
     /// A station that has seen rolled-back commits is admitted with its cached pages.
     StaleGeneration = "stale-generation", one in 1;
     /// A station keeps its cached pages in its next incarnation after a heap rollback.
@@ -79,7 +79,7 @@ mutants! {
     /// A station's own writes are not restored after remote changes have been merged.
     LoseMerge = "lose-merge", one in 20;
     /// Collapsing a backlog loses a cache line.
-    LoseCollapsedCacheLine = "lose-collapsed-line", one in 20;
+    LoseCollapsedCacheLine = "lose-collapsed-cache-line", one in 20;
     /// Collapsing a station's queue keeps changes that are older than a page served later.
     KeepOldChanges = "keep-old-changes", one in 1;
     /// The item that fills a batch is lost.
@@ -87,16 +87,16 @@ mutants! {
     /// A batch is marked as the last one although more items are queued.
     EarlyThrough = "early-through", one in 20;
     /// A rejected commit is acknowledged as committed.
-    AcceptRejected = "accept-refused", one in 20;
+    AcceptRejected = "accept-rejected", one in 20;
     /// A pipelined request commits although its predecessor was rejected.
-    FollowRejected = "follow-refused", one in 3;
+    FollowRejected = "follow-rejected", one in 3;
     /// A pipelined commit passes validation although another station wrote a cache line that it
     /// read.
-    SkipPipelineValidation = "see-too-much", one in 1;
+    SkipPipelineValidation = "skip-pipeline-validation", one in 1;
     /// A transaction begins on top of unacknowledged writes that conflict with a remote commit.
-    IgnorePipelineConflict = "ignore-clash", one in 1;
+    IgnorePipelineConflict = "ignore-pipeline-conflict", one in 1;
     /// Remote changes overwrite a station's unacknowledged writes.
-    OverwritePending = "apply-over", one in 1;
+    OverwritePending = "overwrite-pending", one in 1;
     /// A retransmitted commit is acknowledged with the newest commit number instead of its own.
     WrongNumber = "wrong-number", one in 1;
     /// A commit's outcome is not restored from the WAL, so the same id can commit again.
@@ -124,7 +124,7 @@ mutants! {
     /// The WAL that follows the second-newest checkpoint is deleted.
     DropLogEarly = "drop-log-early", one in 1;
     /// The leader treats records that it has only written locally as replicated to a quorum.
-    EarlyQuorum = "early-majority", one in 20;
+    EarlyQuorum = "early-quorum", one in 20;
     /// A page server does not persist its vote across a restart.
     ForgetVote = "forget-vote", one in 1;
     /// The leader replies without a valid lease, although another leader may have been elected.
@@ -132,7 +132,7 @@ mutants! {
     /// A checkpoint is published although its log position is not committed yet.
     UncommittedCheckpoint = "uncommitted-checkpoint", one in 1;
     /// A page read from a follower is accepted without checking its version.
-    TrustFollowerRead = "trust-copies", one in 1;
+    TrustFollowerRead = "trust-follower-read", one in 1;
     /// A station does not receive the invalidation of a cached page.
     LoseInvalidation = "lose-invalidation", one in 5;
     /// The leader serves its stale version of a page that is dirty at a station.
@@ -140,11 +140,11 @@ mutants! {
     /// A failed station's commits are undone although other stations have seen some of them.
     UndoSeen = "undo-seen", one in 1;
     /// A station does not retransmit unacknowledged write-backs after reconnecting.
-    ForgetWriteBack = "forget-changes", one in 1;
+    ForgetWriteBack = "forget-write-back", one in 1;
     /// A home acknowledges a diff without applying it.
     LoseDiff = "lose-diff", one in 20;
     /// A station omits the write notice for the last page that it wrote.
-    DropWriteNotice = "drop-notice", one in 10;
+    DropWriteNotice = "drop-write-notice", one in 10;
     /// A lock is granted while it is still held.
     GrantTwice = "grant-twice", one in 5;
     /// A barrier is released before all stations have arrived.
@@ -167,44 +167,44 @@ mutants! {
     /// copy.
     KeepCopy = "keep-copy", one in 5;
     /// Copy-on-write is skipped for a page that a team checkpoint has not collected yet.
-    SkipCheckpointCopy = "forget-line-copy", one in 5;
+    SkipCheckpointCopy = "skip-checkpoint-copy", one in 5;
     /// A team checkpoint includes diffs that were made after its barrier.
-    LateCheckpointBarrier = "cut-late", one in 1;
+    LateCheckpointBarrier = "late-checkpoint-barrier", one in 1;
     /// A page that migrated to a station is not marked as modified since the last team checkpoint.
-    ForgetMigrated = "forget-moved", one in 5;
+    ForgetMigrated = "forget-migrated", one in 5;
     /// A station arrives at a barrier while one of its flag updates is still in flight.
     LateFlag = "late-flag", one in 1;
     /// Shards from an old membership epoch form a team checkpoint after a new epoch has begun.
-    AcceptOldEpoch = "old-formation", one in 1;
+    AcceptOldEpoch = "accept-old-epoch", one in 1;
     /// The leader forgets that a team checkpoint was aborted, so stations wait for the missing
     /// shard.
-    ForgetAbortedCheckpoint = "forget-given-up", one in 1;
+    ForgetAbortedCheckpoint = "forget-aborted-checkpoint", one in 1;
     /// A page of a team checkpoint is omitted from the WAL.
-    DropCheckpointPage = "forget-line-page", one in 5;
+    DropCheckpointPage = "drop-checkpoint-page", one in 5;
     /// A shard upload that was interrupted by a disconnect continues on the next connection.
-    ResumeShard = "resume-part", one in 1;
+    ResumeShard = "resume-shard", one in 1;
     /// Outstanding loads from a team checkpoint are not requested again after reconnecting.
     ForgetLoad = "forget-load", one in 1;
     /// A station does not report that its interrupted shard upload was aborted.
-    ForgetShardAbort = "forget-withdrawal", one in 1;
+    ForgetShardAbort = "forget-shard-abort", one in 1;
     /// A team checkpoint omits the pages of the preceding, aborted checkpoint.
-    IgnoreFailedCheckpoint = "forget-lost-line", one in 1;
+    IgnoreFailedCheckpoint = "ignore-failed-checkpoint", one in 1;
     /// A snooped page is matched by page number only, although it may predate the team checkpoint.
-    TrustSnoopedPage = "trust-number", one in 1;
+    TrustSnoopedPage = "trust-snooped-page", one in 1;
     /// A worker's data race is not recorded in the message log.
-    UnloggedRace = "log-race", one in 1;
+    UnloggedRace = "unlogged-race", one in 1;
     /// A replaying worker acquires a lock as soon as it is free instead of in the logged order.
-    ReplayOutOfOrder = "receive-out-of-order", one in 1;
+    ReplayOutOfOrder = "replay-out-of-order", one in 1;
     /// A lock is returned to the coordinator before the determinants of its acquisitions are sent.
-    LateDeterminant = "note-late", one in 1;
+    LateDeterminant = "late-determinant", one in 1;
     /// A station is granted a lock without the determinants of its earlier acquisitions.
-    GrantWithoutDeterminants = "grant-untold", one in 1;
+    GrantWithoutDeterminants = "grant-without-determinants", one in 1;
     /// A worker's writes since its last synchronization are not logged when a station fails.
     ForgetLastStores = "forget-last-stores", one in 1;
     /// Borrowed bytes are logged although their page has not been fetched.
     LogAbsentPage = "log-absent-page", one in 1;
     /// Surviving workers resume before replay has restored their memory.
-    LiftReplayGuardEarly = "lift-early", one in 1;
+    LiftReplayGuardEarly = "lift-replay-guard-early", one in 1;
     /// A team ignores that the cluster has removed one of its stations.
     IgnoreMembership = "ignore-membership", one in 1;
     /// A silent link between two stations never leads to a verdict.

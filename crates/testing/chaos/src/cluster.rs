@@ -39,7 +39,7 @@ impl RunDir {
 
     /// The most recently checked copy of the heap directory.
     pub(crate) fn heap_copy(&self) -> PathBuf {
-        self.root.join("judged")
+        self.root.join("checked")
     }
 
     /// The archive of a page server's WAL, including segments that the server has deleted.
@@ -320,7 +320,7 @@ impl Cluster {
         let number = index + 1;
         self.workers[index].incarnation += 1;
         let incarnation = self.workers[index].incarnation;
-        let history = format!("worker-{number}-life-{incarnation:04}.jsonl");
+        let history = format!("worker-{number}-incarnation-{incarnation:04}.jsonl");
         let join = match transport {
             _ if self.scenario.servers > 1 => self.server_addresses(),
             Transport::Tcp => self.topology.join_address(index)?,
@@ -332,7 +332,7 @@ impl Cluster {
             .arg("worker")
             .arg(format!("--join={join}"))
             .arg(format!("--station={number}"))
-            .arg(format!("--life={incarnation}"))
+            .arg(format!("--incarnation={incarnation}"))
             .arg(format!("--seed={}", self.settings.seed))
             .arg(format!("--rate={}", self.settings.rate))
             .arg("--secret-file")
@@ -340,7 +340,7 @@ impl Cluster {
             .arg("--history")
             .arg(self.files.histories().join(history));
         if transport != Transport::SharedMemory {
-            command.arg("--socket-alone");
+            command.arg("--no-shm-transport");
         }
         if self.topology.uses_namespaces() {
             command.arg("--keys").arg(self.files.keys());

@@ -23,9 +23,9 @@ Examples:
       user namespaces, and prints SKIPPED otherwise
   cargo xtask chaos --seed 7 --plan
       print the fault schedule and exit
-  cargo xtask chaos judge target/chaos/seed-7
+  cargo xtask chaos check target/chaos/seed-7
       recheck a saved run
-  cargo xtask chaos judge target/chaos/seed-7 --lie wrong-read
+  cargo xtask chaos check target/chaos/seed-7 --falsify wrong-read
       falsify the saved history, and verify that the checker detects it
 
 Exit codes: 0 passed, 1 failed, 2 usage error, 130 interrupted.";
@@ -44,12 +44,12 @@ struct Arguments {
 #[derive(Debug, Subcommand)]
 enum Mode {
     /// Recheck the histories and the write-ahead log of a saved run.
-    Judge {
+    Check {
         /// Directory of the saved run.
         directory: PathBuf,
         /// Falsify the recorded data first, and succeed only if the checker detects it.
         #[arg(long, value_enum)]
-        lie: Option<Falsification>,
+        falsify: Option<Falsification>,
     },
     /// Run as a worker process (internal).
     #[command(hide = true)]
@@ -112,7 +112,7 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     let result = match arguments.role {
         None => run(&arguments.run),
-        Some(Mode::Judge { directory, lie }) => check_saved_run(&directory, lie),
+        Some(Mode::Check { directory, falsify }) => check_saved_run(&directory, falsify),
         Some(Mode::Worker(worker)) => worker.run().map(|()| ExitCode::SUCCESS),
     };
     result.unwrap_or_else(|error| {
@@ -213,15 +213,15 @@ fn prepare_directory(directory: &Path) -> Result<()> {
     Ok(())
 }
 
-fn check_saved_run(directory: &Path, lie: Option<Falsification>) -> Result<ExitCode> {
-    let verdict = recheck(directory, lie).context("failed to check the run")?;
+fn check_saved_run(directory: &Path, falsify: Option<Falsification>) -> Result<ExitCode> {
+    let verdict = recheck(directory, falsify).context("failed to check the run")?;
     match (lie, verdict) {
         (None, Ok(tally)) => println!("passed: {}", serde_json::to_string(&tally)?),
         (Some(lie), Err(violation)) if violation.oracle == lie.oracle() => {
             println!("detected: {violation}");
         }
         (_, Err(violation)) => bail!("{violation}"),
-        (Some(lie), Ok(_)) => bail!("the checker did not detect {lie:?}"),
+        (Some(lie), Ok(_)) => bail!("the checker did not detect {falsify:?}"),
     }
     Ok(ExitCode::SUCCESS)
 }

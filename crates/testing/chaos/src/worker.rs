@@ -46,7 +46,7 @@ pub struct Worker {
     station: u32,
     /// Number of times that this worker has been started, including this one.
     #[arg(long)]
-    life: u32,
+    incarnation: u32,
     /// The seed of the run.
     #[arg(long)]
     seed: u64,
@@ -55,7 +55,7 @@ pub struct Worker {
     history: PathBuf,
     /// Disable the shared-memory transport to the page server.
     #[arg(long)]
-    socket_alone: bool,
+    no_shm_transport: bool,
     /// Target number of transactions per second.
     #[arg(long)]
     rate: u64,
@@ -102,7 +102,7 @@ impl Worker {
         let tables = Tables::open(&mut station)?;
         ChaosTask::register(&mut station, &history, tables);
         let mut workload =
-            Workload::new(self.seed, self.station, self.life, history.clone(), tables);
+            Workload::new(self.seed, self.station, self.incarnation, history.clone(), tables);
         println!("joined");
         let mut acked = None;
         loop {
@@ -146,7 +146,7 @@ impl Worker {
             let mut options = Options::default();
             options.station = Some(self.station);
             options.join_timeout = Duration::ZERO;
-            options.shm_transport = !self.socket_alone;
+            options.shm_transport = !self.no_shm_transport;
             if let Some(keys) = &self.keys {
                 options.credentials = Credentials::from_dir(keys)?;
             }

@@ -57,7 +57,7 @@ struct Arguments {
     runs: RunArgs,
     /// Use only the black-box serializability checker to check what programs observed.
     #[arg(long)]
-    black_box_alone: bool,
+    black_box_only: bool,
     /// Inject faults until N commits have been logged, with settings tuned for throughput.
     #[arg(long, value_name = "N", value_parser = value_parser!(u64).range(1..))]
     commits: Option<u64>,
@@ -79,7 +79,7 @@ struct RunArgs {
     twice: bool,
     /// Enable this mutant (a deliberate bug). Requires a build with debug assertions.
     #[arg(long, value_name = "NAME", value_parser = mutants::parse)]
-    canary: Option<Mutant>,
+    mutant: Option<Mutant>,
 }
 
 #[derive(Debug, clap::Subcommand)]
@@ -91,7 +91,7 @@ enum Mode {
     #[command(after_help = SERVERS_EXAMPLES)]
     Servers(Box<RunArgs>),
     /// Enable each mutant in turn, and report which oracles detect it in how many seeds.
-    Canaries(mutants::MutationArgs),
+    Mutants(mutants::MutationArgs),
     /// Measure the cost of a commit as the number of stations grows.
     Scale(command::scale::ScaleOptions),
 }
@@ -168,7 +168,7 @@ struct ShrinkArgs {
 impl Arguments {
     fn options(&self) -> Options {
         Options {
-            black_box_only: self.black_box_alone,
+            black_box_only: self.black_box_only,
             commits: self.commits.unwrap_or(0),
             ..self.runs.options(Target::Cluster)
         }
@@ -179,7 +179,7 @@ impl RunArgs {
     fn options(&self, target: Target) -> Options {
         Options {
             target,
-            mutant: self.canary,
+            mutant: self.mutant,
             mask: Mask {
                 stations: self.mask.stations_only.clone(),
                 faults: self.mask.faults_only.clone(),
@@ -220,7 +220,7 @@ fn main() -> anyhow::Result<ExitCode> {
     let arguments = Arguments::parse();
     restore_default_sigpipe().context("cannot restore the default SIGPIPE action")?;
     match &arguments.mode {
-        Some(Mode::Canaries(args)) => mutants::mutation_test(args),
+        Some(Mode::Mutants(args)) => mutants::mutation_test(args),
         Some(Mode::Scale(options)) => command::scale::run(options),
         Some(Mode::Team(runs)) => run(runs, &runs.options(Target::Team)),
         Some(Mode::Servers(runs)) => run(runs, &runs.options(Target::Servers)),

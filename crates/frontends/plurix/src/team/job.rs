@@ -34,7 +34,7 @@ pub mod environment {
     /// The job's number.
     pub const JOB: &str = "PLURIX_PROGRAM";
     /// The worker slot.
-    pub const SLOT: &str = "PLURIX_SEAT";
+    pub const SLOT: &str = "PLURIX_SLOT";
     /// The process id of the station.
     pub const PARENT: &str = "PLURIX_PARENT";
     /// A file with the cluster's secret.

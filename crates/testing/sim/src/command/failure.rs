@@ -68,17 +68,11 @@ pub(crate) fn report_failure(
 
 /// Returns the command line that reproduces this run.
 fn command(report: &Report, arguments: &RunArgs, options: &Options) -> String {
-    // Mutants are only available in a separate build.
-    let (program, mutant) = match arguments.canary {
-        Some(bug) => (
-            "target/canary/quick/plurix-sim",
-            format!(" --canary {}", bug.name()),
-        ),
-        None => ("cargo xtask sim", String::new()),
-    };
+    let mutant = arguments.mutant.map(|it| format!(" --mutant {}", it.name()));
+    let mutant = mutant.unwrap_or_default();
     let twice = if arguments.twice { " --twice" } else { "" };
     let black_box = if options.black_box_only {
-        " --black-box-alone"
+        " --black-box-only"
     } else {
         ""
     };
@@ -92,7 +86,7 @@ fn command(report: &Report, arguments: &RunArgs, options: &Options) -> String {
         Target::Servers => " servers",
     };
     let (seed, mask) = (report.seed, &report.mask);
-    format!("{program}{target} --seed {seed}{mask}{mutant}{black_box}{commits}{twice}")
+    format!("cargo xtask sim{target} --seed {seed}{mask}{mutant}{black_box}{commits}{twice}")
 }
 
 fn size(report: &Report) -> String {

@@ -10,7 +10,7 @@ use super::program::{Program, ProgramConfig, ProgramRandom};
 use super::report::{Env, Report};
 
 const ORACLE: &str = "tasks";
-const ROOT: &str = "activities";
+const ROOT: &str = "tasks";
 /// Number of task ids. Each id has two counters: times spawned and times completed.
 const IDS: u64 = 1024;
 /// Depth of a task tree.
