@@ -1,0 +1,73 @@
+//! Applies the steps of a transaction script to a station's memory.
+
+use std::ops::Range;
+
+use plurix_memory::AccessError;
+
+use crate::oracle::{Attempt, Violation};
+use crate::station_driver::Process;
+use crate::workload::{REGISTER_BYTES, Step, fill};
+
+/// Executes one step and passes the bytes that it read to `check`.
+pub(super) fn perform(
+    process: &mut Process,
+    step: &Step,
+    value: [u8; 8],
+    mut check: impl FnMut(&Attempt, Range<u64>, &[u8]) -> Result<(), Violation>,
+) -> Result<Result<(), Violation>, AccessError> {
+    let heap = &mut process.memory;
+    let attempt = &mut process.program.attempt;
+    let register = |offset: u64| offset..offset + REGISTER_BYTES;
+    let (range, new, old) = match step {
+        Step::Read(range) => {
+            let length = (range.end - range.start) as usize;
+            let seen = heap.read_slice::<u8>(range.start, length)?;
+            let checked = check(attempt, range.clone(), seen);
+            attempt.reads.push(range.clone());
+            return Ok(checked);
+        }
+        Step::BlindWrite(range) => {
+            let bytes = fill(value, (range.end - range.start) as usize);
+            heap.overwrite(range.start, &bytes)?;
+            attempt.writes.extend(range.clone().zip(bytes));
+            return Ok(Ok(()));
+        }
+        Step::Think(_) | Step::CheckTotal | Step::Prefetch(..) => return Ok(Ok(())),
+        Step::AddToTotal(offset) => {
+            let slice = heap.read_slice::<u8>(*offset, REGISTER_BYTES as usize)?;
+            let seen: [u8; 8] = slice.try_into().expect("a register was read");
+            let checked = check(attempt, register(*offset), &seen);
+            attempt.reads.push(register(*offset));
+            let balance = i64::from_le_bytes(seen);
+            process.program.total = process.program.total.wrapping_add(balance);
+            return Ok(checked);
+        }
+        Step::Add(offset, amount) => {
+            let cell = heap.open::<[u8; 8]>(*offset)?;
+            let sum = i64::from_le_bytes(*cell).wrapping_add(*amount);
+            let new = sum.to_le_bytes();
+            (register(*offset), new, std::mem::replace(cell, new))
+        }
+        Step::Modify(offset) => {
+            let register = register(*offset);
+            let cell = heap.open::<[u8; 8]>(*offset)?;
+            (register, value, std::mem::replace(cell, value))
+        }
+        Step::SilentStore(offset) => {
+            let cell = heap.open::<[u8; 8]>(*offset)?;
+            let old = *cell;
+            cell.copy_from_slice(&old);
+            (register(*offset), old, old)
+        }
+        Step::WriteAndRestore(offset) => {
+            let cell = heap.open::<[u8; 8]>(*offset)?;
+            let old = std::mem::replace(cell, value);
+            *cell = old;
+            (register(*offset), old, old)
+        }
+    };
+    let checked = check(attempt, range.clone(), &old);
+    attempt.reads.push(range.clone());
+    attempt.writes.extend(range.zip(new));
+    Ok(checked)
+}
