@@ -121,7 +121,7 @@ impl Bootstrap {
         let has_heap = options.dir.join("cluster").exists();
         let mut bootstrap = Self {
             own_address: own,
-            is_founder: has_heap && !options.dir.join("ballot").exists(),
+            is_founder: has_heap && !options.dir.join(plurix_store::HARD_STATE_FILE).exists(),
             servers,
             new_heap: None,
             failed_transfers: 0,
@@ -133,7 +133,7 @@ impl Bootstrap {
         });
         if !has_heap {
             // A server with a hard state once had a heap, which the other servers still have.
-            let may_create = !options.dir.join("ballot").exists();
+            let may_create = !options.dir.join(plurix_store::HARD_STATE_FILE).exists();
             bootstrap.acquire_heap(options, peers, may_create)?;
         } else if bootstrap.is_founder {
             bootstrap.check_no_peer_has_heap(options)?;

@@ -21,7 +21,9 @@ use crate::fields::{Field, ids, layout};
 use crate::identity::FORMAT_VERSION;
 use crate::preamble::{self, DecodeError};
 
-pub(crate) const NAME: &str = "ballot";
+/// Name of the hard state file. It is part of the on-disk format, and predates the current
+/// terminology.
+pub const NAME: &str = include_str!("hard_state.name").trim_ascii_end();
 const MAGIC: &[u8; 8] = b"PLURIXBA";
 const BYTES: usize = 64;
 

@@ -53,6 +53,7 @@ pub use error::{
     AppendError, CheckpointError, CheckpointFileError, FileError, ImportError, InspectError,
     NewerVersion, NoSuchCheckpoint, OpenError, ReplayError, RestoreError, UnreadablePage,
 };
+pub use hard_state::NAME as HARD_STATE_FILE;
 pub use identity::{BootId, FORMAT_VERSION};
 pub use inspect::{
     CheckpointDiff, CheckpointFileInfo, FileState, FileVerification, Inspector, PageDiff, Progress,

@@ -181,7 +181,8 @@ fn plain_impl(input: &DeriveInput, fields: &Fields, plurix: &Path) -> TokenStrea
                 ::core::mem::size_of::<Self>(),
                 ::core::mem::align_of::<Self>(),
             )
-            #(#layouts)*;
+            #(#layouts)*
+            .stored();
         }
     }
 }

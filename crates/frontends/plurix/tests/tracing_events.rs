@@ -115,5 +115,5 @@ fn pipeline_retry_emits_an_event() {
         2,
         "one conflict, then one commit"
     );
-    assert_eq!(traced.lines("retries").len(), 1);
+    assert_eq!(traced.lines("requeued").len(), 1);
 }

@@ -101,8 +101,13 @@ impl Worker {
         let mut station = self.join()?;
         let tables = Tables::open(&mut station)?;
         ChaosTask::register(&mut station, &history, tables);
-        let mut workload =
-            Workload::new(self.seed, self.station, self.incarnation, history.clone(), tables);
+        let mut workload = Workload::new(
+            self.seed,
+            self.station,
+            self.incarnation,
+            history.clone(),
+            tables,
+        );
         println!("joined");
         let mut acked = None;
         loop {

@@ -197,7 +197,7 @@ fn task_that_crashes_stations_fails_while_others_run() {
     assert_eq!(crashes, 3);
     let message = failure.to_string();
     assert!(
-        message.contains("'kill'") && message.contains("3 stations died"),
+        message.contains("'kill'") && message.contains("3 stations failed"),
         "{message}"
     );
     assert_eq!(value(station, counter), 20);

@@ -166,7 +166,7 @@ struct ClientArgs {
 }
 
 impl Task for ClientTask {
-    const NAME: &'static str = "bank.teller";
+    const NAME: &'static str = "bank.client";
     type Argument = ClientArgs;
     type Output = ();
     // Each retry resumes where the failed attempt stopped, which makes a high failure limit safe.

@@ -68,7 +68,9 @@ pub(crate) fn report_failure(
 
 /// Returns the command line that reproduces this run.
 fn command(report: &Report, arguments: &RunArgs, options: &Options) -> String {
-    let mutant = arguments.mutant.map(|it| format!(" --mutant {}", it.name()));
+    let mutant = arguments
+        .mutant
+        .map(|it| format!(" --mutant {}", it.name()));
     let mutant = mutant.unwrap_or_default();
     let twice = if arguments.twice { " --twice" } else { "" };
     let black_box = if options.black_box_only {

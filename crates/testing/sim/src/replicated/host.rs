@@ -488,7 +488,8 @@ impl World {
     }
 
     fn copy_files(&mut self, index: usize, from: usize) {
-        let is_own = |name: &String| ["ballot", "lock"].contains(&name.as_str());
+        let is_own =
+            |name: &String| [plurix_store::HARD_STATE_FILE, "lock"].contains(&name.as_str());
         let source = self.hosts[from].machine.clone();
         let log = self.hosts[from].log.clone();
         let host = &mut self.hosts[index];

@@ -153,7 +153,8 @@ fn run_rank(
 }
 
 fn progress_root(name: &str) -> String {
-    format!("desk/{name}")
+    // Existing heaps contain this prefix, which predates the current terminology.
+    format!("{}/{name}", include_str!("progress.name").trim_end())
 }
 
 /// Frees the progress table of a team, if it has one.

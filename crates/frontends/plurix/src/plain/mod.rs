@@ -1,6 +1,8 @@
 //! Plain old data: types for which every bit pattern is valid. Heap bytes can be borrowed as
 //! references to such types, regardless of what any station wrote there.
 
+mod renamed;
+
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 /// A type that can be stored in the heap. Implemented for integers, floats, arrays and
@@ -43,12 +45,12 @@ impl Layout {
         element.hash_str("array").hash_u64(count as u64)
     }
 
-    pub(crate) const fn hash_str(self, hash_str: &str) -> Self {
-        Self(fnv(self.0, hash_str.as_bytes())).hash_u64(hash_str.len() as u64)
+    pub(crate) const fn hash_str(self, text: &str) -> Self {
+        Self(fnv(self.0, text.as_bytes())).hash_u64(text.len() as u64)
     }
 
-    const fn hash_u64(self, hash_u64: u64) -> Self {
-        Self(fnv(self.0, &hash_u64.to_le_bytes()))
+    pub(crate) const fn hash_u64(self, number: u64) -> Self {
+        Self(fnv(self.0, &number.to_le_bytes()))
     }
 }
 
