@@ -21,8 +21,7 @@
 //! in the background and wakes the loop when it has finished.
 //!
 //! In a replicated cluster, one page server leads and the followers replicate its WAL. See [`core`]
-//! for the state machine, and `replica_startup`, `replica_links` and `snapshot_transfer` for the
-//! communication between page servers.
+//! for the state machine, and `replica` for the communication between page servers.
 
 pub mod checkpoints;
 pub mod core;
@@ -33,15 +32,10 @@ mod options;
 mod peers;
 mod read_only;
 pub mod recovery;
-mod replica_links;
-mod replica_loop;
-mod replica_startup;
-mod snapshot_transfer;
+mod replica;
 mod snooper;
 mod standalone;
 mod temp_dir;
-mod transfer_link;
-mod witness;
 
 use std::io;
 use std::path::PathBuf;
@@ -68,10 +62,10 @@ pub use monitor::Monitor;
 pub use options::{CheckpointOptions, RestorePoint, ServerOptions};
 use peers::Peers;
 use plurix_net::{Address, ConnectError, ListenError, Listener, Spinner};
-use replica_loop::Replicated;
+use replica::Replicated;
+pub use replica::Witness;
 use standalone::Standalone;
 pub use temp_dir::TemporaryDir;
-pub use witness::Witness;
 
 /// Default heap size. It reserves address space, not memory.
 const DEFAULT_HEAP_BYTES: u64 = 1 << 40;
@@ -362,7 +356,7 @@ impl PageServer {
     /// # Errors
     /// Returns [`ServerError::OwnAddressUnknown`] unless exactly one address does.
     pub fn own_address(servers: &[Address]) -> Result<Address, ServerError> {
-        replica_startup::address_of_this_host(servers)
+        replica::address_of_this_host(servers)
     }
 
     /// Returns the state that was recovered at startup.

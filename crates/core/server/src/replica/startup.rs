@@ -21,11 +21,11 @@ use plurix_wire::{ClusterId, ServerId};
 use rustix::fd::OwnedFd;
 use tracing::{info, warn};
 
-use super::core::{Core, ReplicaConfig};
-use super::peers::Peers;
-use super::replica_links::connect;
+use super::links::connect;
 use super::snapshot_transfer::{FetchOutcome, fetch};
-use super::{
+use crate::core::{Core, ReplicaConfig};
+use crate::peers::Peers;
+use crate::{
     IntoSpan as _, OpenedHeap, PAGES_PER_ITERATION, ServerError, ServerOptions, Wakers,
     checkpoints, leader_settings, open_store, system_error,
 };
@@ -98,7 +98,7 @@ fn is_local_address(text: &str) -> bool {
 }
 
 /// Returns the only address in `servers` that belongs to this host.
-pub(super) fn address_of_this_host(servers: &[Address]) -> Result<Address, ServerError> {
+pub(crate) fn address_of_this_host(servers: &[Address]) -> Result<Address, ServerError> {
     let is_own = |server: &&Address| match server {
         Address::Tcp(text) => is_local_address(text),
         _ => false,

@@ -23,8 +23,8 @@ use plurix_wire::{ClusterId, ServerId};
 use rustix::fd::OwnedFd;
 use tracing::{debug, info, warn};
 
-use super::peers::Peers;
-use super::wake;
+use crate::peers::Peers;
+use crate::wake;
 
 /// Initial timeout of a connection attempt. It is short so that a link returns soon after a
 /// partition heals.
@@ -65,7 +65,7 @@ struct Link {
 }
 
 /// Maintains a connection to every other page server.
-pub(super) struct ReplicaLinks {
+pub(crate) struct ReplicaLinks {
     own_address: String,
     id: ServerId,
     is_witness: bool,
@@ -130,7 +130,7 @@ impl ReplicaLinks {
     }
 
     /// Sends `message` to `server`, or drops it if there is no connection.
-    pub(super) fn send(&self, peers: &mut Peers, server: ServerId, message: &ToServer) {
+    pub(crate) fn send(&self, peers: &mut Peers, server: ServerId, message: &ToServer) {
         if message.is_election() {
             debug!(target: "plurix::server", to = %server, ?message, "election message");
         }

@@ -23,10 +23,10 @@ use plurix_wire::server_membership::Servers;
 use plurix_wire::wal_record::Body;
 use plurix_wire::{ClusterId, Durability, ServerId};
 
-use super::peers::{PeerEvent, PeerEventKind, Peers};
-use super::replica_links::{ReplicaLinks, connect};
-use super::replica_startup::{own_address, random_server_id, serve_handshakes};
-use super::{IntoSpan as _, ServerError, ServerOptions, StopHandle, Wakers, system_error};
+use super::links::{ReplicaLinks, connect};
+use super::startup::{own_address, random_server_id, serve_handshakes};
+use crate::peers::{PeerEvent, PeerEventKind, Peers};
+use crate::{IntoSpan as _, ServerError, ServerOptions, StopHandle, Wakers, system_error};
 
 /// Delay before a request to the other servers is repeated.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);

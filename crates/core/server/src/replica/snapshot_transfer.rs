@@ -24,10 +24,10 @@ use plurix_wire::ClusterId;
 use plurix_wire::message::replication::{SnapshotChunk, ToServer};
 use tracing::warn;
 
-use super::replica_links::connect;
-use super::replica_startup::random_server_id;
+use super::links::connect;
+use super::startup::random_server_id;
 use super::transfer_link::TransferLink;
-use super::{ServerError, checkpoints, system_error};
+use crate::{ServerError, checkpoints, system_error};
 
 /// Maximum number of bytes of a checkpoint file in one message.
 const CHUNK_BYTES: usize = 1 << 20;

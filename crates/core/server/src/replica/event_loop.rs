@@ -18,23 +18,23 @@ use plurix_wire::message::replication::{SnapshotChunk, ToServer};
 use plurix_wire::server_membership::Servers;
 use rustix::fd::OwnedFd;
 
-use super::event_loop::LoopAction;
-use super::events::{EventReporter, ServerEvent};
-use super::monitor::Monitor;
-use super::peers::Peers;
-use super::replica_links::ReplicaLinks;
-use super::replica_startup::Bootstrap;
+use super::links::ReplicaLinks;
 use super::snapshot_transfer::SnapshotTransfers;
-use super::{
+use super::startup::Bootstrap;
+use crate::event_loop::LoopAction;
+use crate::events::{EventReporter, ServerEvent};
+use crate::monitor::Monitor;
+use crate::peers::Peers;
+use crate::{
     OpenedHeap, PageServer, ServerError, ServerOptions, StartupInfo, StopHandle, Wakers,
     system_error,
 };
 
 /// The additional state of a replicated page server.
-pub(super) struct Replicated {
+pub(crate) struct Replicated {
     options: ServerOptions,
     bootstrap: Bootstrap,
-    pub(super) links: ReplicaLinks,
+    pub(crate) links: ReplicaLinks,
     transfers: SnapshotTransfers,
     synced: Arc<OwnedFd>,
     heap_bytes: u64,
@@ -44,7 +44,7 @@ pub(super) struct Replicated {
 }
 
 impl Replicated {
-    pub(super) fn next_timeout(&self, origin: Instant) -> Time {
+    pub(crate) fn next_timeout(&self, origin: Instant) -> Time {
         let due = self.links.next_timeout();
         Time(due.saturating_duration_since(origin).as_nanos() as u64)
     }
@@ -53,7 +53,7 @@ impl Replicated {
 impl PageServer {
     /// Opens a replicated page server. Returns once it is a voter and knows the leader. Until then,
     /// the process can safely be killed at any point.
-    pub(super) fn open_replicated(
+    pub(crate) fn open_replicated(
         options: ServerOptions,
         wakers: Wakers,
         on_ready: impl FnOnce(),
@@ -152,7 +152,7 @@ impl PageServer {
     }
 
     /// Handles a message from another page server.
-    pub(super) fn handle_server_message(
+    pub(crate) fn handle_server_message(
         &mut self,
         now: Time,
         connection: ConnectionId,
@@ -214,7 +214,7 @@ impl PageServer {
 
     /// Handles a message from a station, or closes its connection if this server is not a ready
     /// leader.
-    pub(super) fn handle_station_message(
+    pub(crate) fn handle_station_message(
         &mut self,
         now: Time,
         connection: ConnectionId,
@@ -237,7 +237,7 @@ impl PageServer {
     }
 
     /// Handles a closed connection to a station or to another page server.
-    pub(super) fn on_closed(
+    pub(crate) fn on_closed(
         &mut self,
         now: Time,
         connection: ConnectionId,
@@ -263,7 +263,7 @@ impl PageServer {
 
     /// Sends the records of this iteration to the followers, and updates the leader that handshakes
     /// advertise.
-    pub(super) fn replicate(&mut self, now: Time) -> Result<LoopAction, ServerError> {
+    pub(crate) fn replicate(&mut self, now: Time) -> Result<LoopAction, ServerError> {
         let Some(replicated) = &mut self.replicated else {
             return Ok(LoopAction::Continue);
         };
@@ -319,7 +319,7 @@ impl PageServer {
     ///
     /// Connections to other page servers stay open. Stations are disconnected and look for the new
     /// leader.
-    pub(super) fn restart(self, snapshot_source: Option<ServerId>) -> Result<Self, ServerError> {
+    pub(crate) fn restart(self, snapshot_source: Option<ServerId>) -> Result<Self, ServerError> {
         let Self {
             core,
             mut peers,
@@ -366,7 +366,7 @@ impl PageServer {
     }
 
     /// Shuts down this server only. The other page servers keep running.
-    pub(super) fn leave(mut self) -> Result<(), ServerError> {
+    pub(crate) fn leave(mut self) -> Result<(), ServerError> {
         self.peers.close_stations();
         self.core.leave()?;
         self.peers.shut_down();
@@ -374,7 +374,7 @@ impl PageServer {
     }
 
     /// Shuts down all page servers of the cluster.
-    pub(super) fn shut_down_cluster(mut self, connection: ConnectionId) -> Result<(), ServerError> {
+    pub(crate) fn shut_down_cluster(mut self, connection: ConnectionId) -> Result<(), ServerError> {
         if let Some(replicated) = &self.replicated {
             replicated
                 .links
