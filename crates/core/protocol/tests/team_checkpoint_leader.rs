@@ -436,6 +436,31 @@ fn full_log_rejects_the_checkpoint() {
 }
 
 #[test]
+fn checkpoint_waits_until_a_quorum_has_the_previous_one() {
+    let mut fixture = Fixture::with(Settings {
+        is_replicated: true,
+        ..settings()
+    });
+    assert_eq!(fixture.checkpoint(1, incremental(0), 5), committed(1));
+    let records = fixture.server.log.len();
+    assert_eq!(fixture.checkpoint(2, incremental(1), 6), vec![]);
+    assert!(fixture.server.leader.next_timeout() <= after(1));
+    // A wait for replication is not subject to the timeout for a full log.
+    fixture.tick(after(5_000));
+    assert_eq!(fixture.server.log.len(), records, "no quorum yet");
+
+    fixture.handle(Event::Logged(CommitNumber(1)));
+    fixture.tick(after(5_299));
+    assert_eq!(fixture.server.log.len(), records, "paused for the lease");
+    fixture.tick(after(5_300));
+    assert_eq!(SHARD.map(|to| fixture.responses(to)), [2, 2].map(committed));
+
+    // Without a replication backlog, there is no pause.
+    fixture.handle(Event::Logged(CommitNumber(2)));
+    assert_eq!(fixture.checkpoint(3, incremental(2), 7), committed(3));
+}
+
+#[test]
 fn heap_checkpoint_waits_for_partly_logged_team_checkpoint() {
     let mut fixture = Fixture::new();
     for rank in [0, 1] {
