@@ -7,8 +7,6 @@
 //! ```
 //!
 //! A server that is in contact with a leader grants no votes, which protects the leader's lease.
-//! Election timeouts are staggered instead of randomized: servers with higher ids wait longer, and
-//! so do recovering servers.
 
 use std::collections::BTreeSet;
 
@@ -63,37 +61,6 @@ impl Campaign {
 }
 
 impl Replica {
-    /// Abandons any campaign and restarts the election timer, because a leader exists or may soon
-    /// be elected.
-    pub(super) fn wait_for_leader(&mut self, now: Time) {
-        self.last_leader_contact = now;
-        self.campaign = None;
-        self.candidate_positions.clear();
-        self.reset_election_timer(now);
-    }
-
-    pub(super) fn reset_election_timer(&mut self, now: Time) {
-        let Span(timeout) = self.election_timeout;
-        let stagger = self.election_rank(None) * self.settings.heartbeat_interval.0;
-        let recovery_delay = u64::from(self.hard_state.is_recovering) * timeout;
-        self.election_deadline = now + Span(timeout + stagger + recovery_delay);
-    }
-
-    /// Returns the number of voters, other than `without`, that have a lower id than this server.
-    fn election_rank(&self, without: Option<ServerId>) -> u64 {
-        let ahead = self.servers.all.iter().filter(|server| {
-            server.role != Role::Learner && Some(server.id) != without && server.id < self.id()
-        });
-        ahead.count() as u64
-    }
-
-    /// Returns whether a leader may still hold a lease, in which case this server must not vote.
-    fn may_have_live_leader(&self, now: Time) -> bool {
-        let has_recent_contact =
-            !self.has_leader_exited && now.since(self.last_leader_contact) < self.election_timeout;
-        has_recent_contact || self.has_lease(now)
-    }
-
     pub(super) fn on_disconnected(&mut self, now: Time, server: ServerId, process_exited: bool) {
         if let Some(peer) = self.peers.get_mut(&server) {
             peer.is_connected = false;

@@ -38,6 +38,7 @@
 //! 3. No message that depends on a vote is sent before the vote is on disk.
 
 mod election;
+mod election_timeout;
 mod follower;
 mod leader;
 mod log;
@@ -57,44 +58,12 @@ use plurix_wire::{CommitNumber, Generation, ServerId, Term};
 
 use crate::{Span, Time};
 use election::Campaign;
+pub use election_timeout::Settings;
 use leader::{LeaderState, Progress};
 use log::Log;
 use removal::MembershipRequest;
 pub use removal::RemovalRefused;
 pub use stall::STALL_MAX;
-
-/// Timeouts and limits of a [`Replica`].
-#[derive(Debug, Clone)]
-pub struct Settings {
-    /// Maximum interval between two messages from the leader to a follower.
-    pub heartbeat_interval: Span,
-    /// Time without a message from the leader after which a follower starts an election.
-    pub election_timeout: Span,
-    /// Maximum bytes of records retained for lagging followers. Records after the last checkpoint
-    /// are always retained.
-    pub log_bytes_max: u64,
-    /// Maximum bytes of records in one append message.
-    pub append_bytes_max: usize,
-}
-
-impl Default for Settings {
-    fn default() -> Self {
-        Self::with_election_timeout(Span::from_millis(600))
-    }
-}
-
-impl Settings {
-    /// The default settings for followers that start an election after `timeout` without a leader.
-    #[must_use]
-    pub fn with_election_timeout(timeout: Span) -> Self {
-        Self {
-            heartbeat_interval: Span(timeout.0 / 6).min(Span::from_millis(100)),
-            election_timeout: timeout,
-            log_bytes_max: 64 << 20,
-            append_bytes_max: 256 << 10,
-        }
-    }
-}
 
 /// The configuration and recovered state with which a [`Replica`] starts.
 #[derive(Debug)]

@@ -1,8 +1,8 @@
 //! Codec tests: messages round-trip, and malformed input is rejected.
 
 use super::*;
-use crate::frame;
 use crate::write_set::WriteSetBuilder;
+use crate::{Error, frame};
 
 fn writes(page: u32) -> WriteSet {
     let mut builder = WriteSetBuilder::new();
