@@ -3,18 +3,14 @@
 
 use std::sync::Arc;
 
-use plurix_wire::message::Member;
-use plurix_wire::message::team_checkpoint::TeamCheckpoint;
 use plurix_wire::wal_record::{Body, Record, Stamp};
-use plurix_wire::{CommitNumber, Generation, PageBytes, PageNumber, TeamId, Term};
+use plurix_wire::{CommitNumber, Generation, PageBytes, PageNumber, Term};
 
-use super::discard::DISCARDS;
-use super::members::{Link, MemberState};
-use super::team_checkpoint_wal::TeamWalWriter;
+use super::heap_checkpoints::state_encoding::{self, SavedState};
+use super::sequencer::Outcomes;
 use super::version_store::VersionStore;
 use super::{Leader, StateError};
 use crate::Time;
-use crate::state_hash::Unhashed;
 
 /// An error for a log whose records are intact but inconsistent with each other or with the heap.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -85,33 +81,30 @@ impl Leader {
         record: &Record,
         read: impl FnMut(PageNumber) -> Result<Arc<PageBytes>, E>,
     ) -> Result<(), E> {
-        let stamp = record.stamp;
-        let (newest, found) = (self.last_commit, stamp.number);
-        if stamp.term < self.term || stamp.generation < self.generation {
+        let (last, stamp) = (self.cx.log.stamp(), record.stamp);
+        let (newest, found) = (last.number, stamp.number);
+        if stamp.term < last.term || stamp.generation < last.generation {
             return Err(ReplayError::StampRegression { newest }.into());
         }
-        self.term = stamp.term;
-        *self.records += 1;
+        let is_next_commit = found == newest.next() && stamp.generation == last.generation;
+        self.cx.log.on_replayed(stamp.term);
         match &record.body {
+            Body::Commit { .. } | Body::TeamCheckpoint { .. } if !is_next_commit => {
+                return Err(ReplayError::Gap { newest, found }.into());
+            }
             Body::Commit {
                 id,
                 acknowledged,
                 writes,
             } => {
-                if found != newest.next() || stamp.generation != self.generation {
-                    return Err(ReplayError::Gap { newest, found }.into());
-                }
-                if writes
-                    .sections()
-                    .any(|section| !self.pages.contains(section.page()))
-                {
+                let mut pages = writes.sections().map(|section| section.page());
+                if !pages.all(|page| self.cx.pages.contains(page)) {
                     return Err(ReplayError::BeyondHeap { found }.into());
                 }
-                self.last_commit = found;
-                self.pages.replay(found, writes, read)?;
-                if let Some(slot) = self.members.find_by_incarnation(id.incarnation) {
-                    let outcomes = &mut self.members.get_mut(slot).outcomes;
-                    outcomes.replay(id.sequence, *acknowledged, stamp.number);
+                self.cx.log.next_commit(false);
+                self.cx.pages.replay(found, writes, read)?;
+                if let Some(slot) = self.sessions.find_by_incarnation(id.incarnation) {
+                    self.sequencer.replay(slot, *id, *acknowledged, found);
                 }
             }
             Body::RetainedCommit { .. } => return Err(ReplayError::DataNotLogged { found }.into()),
@@ -119,80 +112,34 @@ impl Leader {
                 team,
                 chunk,
                 writes,
-            } => self.team_wal.staged.add(*team, *chunk, writes),
+            } => self.teams.replay_chunk(*team, *chunk, writes),
             Body::TeamCheckpoint {
                 team,
                 chunks,
                 state,
-            } => self.replay_team_checkpoint(stamp, *team, *chunks, state)?,
-            Body::Joined(member) => self.replay_join(*member),
+            } => self
+                .teams
+                .replay_commit(*team, *chunks, state, &mut self.cx)?,
+            Body::Joined(member) => {
+                let known = self.sessions.find_by_incarnation(member.incarnation);
+                if known.is_none() {
+                    self.add_member(Time(0), *member, Outcomes::default());
+                }
+            }
             Body::Left(incarnation) => {
-                if let Some(slot) = self.members.find_by_incarnation(*incarnation) {
-                    self.members.remove(slot);
+                if let Some(slot) = self.sessions.find_by_incarnation(*incarnation) {
+                    self.forget_member(slot);
                 }
             }
-            Body::Generation => {
-                if found != newest {
-                    return Err(ReplayError::Gap { newest, found }.into());
-                }
-                self.generation = stamp.generation;
-                self.rollback_points.push((stamp.generation, stamp.number));
+            Body::Generation if found != newest => {
+                return Err(ReplayError::Gap { newest, found }.into());
             }
-            // A new term never completes a team checkpoint that the previous term started.
-            Body::Term => *self.team_wal = TeamWalWriter::default(),
-            Body::Servers(servers) => *self.servers = servers.clone(),
+            Body::Generation => self.cx.log.start_generation(stamp.generation),
+            Body::Term => self.teams.on_new_term(),
+            Body::Servers(servers) => self.cx.log.set_servers(servers.clone()),
             Body::CleanShutdown => {}
         }
         Ok(())
-    }
-
-    /// Replays the commit record of a team checkpoint, whose page records are already staged.
-    fn replay_team_checkpoint(
-        &mut self,
-        stamp: Stamp,
-        team: TeamId,
-        chunks: u32,
-        state: &[u8],
-    ) -> Result<(), ReplayError> {
-        let (newest, found) = (self.last_commit, stamp.number);
-        if found != newest.next() || stamp.generation != self.generation {
-            return Err(ReplayError::Gap { newest, found });
-        }
-        let pages = self.team_wal.staged.take(team, chunks);
-        for (page, bytes) in pages.ok_or(ReplayError::MissingTeamPages { found })?.iter() {
-            if !self.pages.contains(page) {
-                return Err(ReplayError::BeyondHeap { found });
-            }
-            if team == DISCARDS {
-                self.pages.discard(found, page);
-            } else {
-                self.pages.replace(found, page, Arc::new(bytes));
-            }
-        }
-        self.last_commit = found;
-        if team == DISCARDS {
-            self.remove_discarded_team(state);
-            return Ok(());
-        }
-        let (number, state) = (found, state.to_vec());
-        self.team_checkpoints
-            .insert(team, TeamCheckpoint { number, state });
-        Ok(())
-    }
-
-    fn replay_join(&mut self, member: Member) {
-        if self
-            .members
-            .find_by_incarnation(member.incarnation)
-            .is_some()
-        {
-            return;
-        }
-        let link = Link::Disconnected {
-            since: Unhashed::default(),
-        };
-        self.members
-            .insert(MemberState::new(member, link, Time(0), CommitNumber(0)));
     }
 
     /// Runs eviction and periodic checkpoints on a follower, which [replays](Self::replay_with) the
@@ -201,6 +148,17 @@ impl Leader {
     pub fn follower_tick(&mut self, now: Time) {
         self.relieve_memory_pressure(now);
         self.checkpoint_if_due(now);
+    }
+
+    /// Encodes the leader state to store in a checkpoint, for [`start_from`](Self::start_from).
+    #[must_use]
+    pub fn encode_state(&self) -> Vec<u8> {
+        let members = self.sessions.slots().map(|slot| {
+            let outcomes = self.sequencer.outcomes(slot).clone();
+            (self.sessions.member(slot), outcomes)
+        });
+        let members: Vec<_> = members.collect();
+        state_encoding::encode(&self.cx.log.save(), &members, self.teams.catalog())
     }
 
     /// Initializes the leader from the checkpoint at position `stamp`, which contains `pages` and
@@ -215,14 +173,15 @@ impl Leader {
         state: &[u8],
         pages: impl IntoIterator<Item = PageNumber>,
     ) -> Result<(), ReplayError> {
-        self.decode_state(&stamp, state)?;
-        (self.generation, self.term, self.last_commit) =
-            (stamp.generation, stamp.term, stamp.number);
-        self.checkpointing.start(Time(0), stamp);
-        if !self.pages.start_from(stamp.number, pages) {
-            return Err(ReplayError::BeyondHeap {
-                found: stamp.number,
-            });
+        let saved = SavedState::decode(stamp, state, self.cx.settings.stations_max)?;
+        self.cx.log.restore(stamp, saved.log);
+        self.teams.restore(saved.teams);
+        for (member, outcomes) in saved.members {
+            self.add_member(Time(0), member, outcomes);
+        }
+        let found = stamp.number;
+        if !self.cx.pages.start_from(found, pages) {
+            return Err(ReplayError::BeyondHeap { found });
         }
         Ok(())
     }
@@ -238,43 +197,33 @@ impl Leader {
     /// Panics if the term or the generation is not newer than that of the log.
     pub fn start(&mut self, now: Time, term: Term, new_generation: Option<Generation>) {
         assert!(
-            term > self.term,
+            term > self.term(),
             "the new term must be greater than the last term in the log"
         );
         assert!(
-            new_generation.is_none_or(|generation| generation > self.generation),
+            new_generation.is_none_or(|generation| generation > self.generation()),
             "the new generation must be greater than the last generation in the log"
         );
-        self.term = term;
-        self.is_leader = true;
-        self.logged = self.last_commit;
-        self.complete_through = self.last_commit;
-        *self.started = now;
-        self.start_conflict_counting(now);
-        *self.next_tick = now;
-        self.checkpointing.start(now, self.checkpointing.durable);
-        self.versions = VersionStore::new(
-            self.last_commit.next(),
-            self.settings.version_store_bytes_max,
-        );
-        *self.team_wal = TeamWalWriter::default();
-        self.append(Body::Term);
+        (*self.started, *self.next_tick) = (now, now);
+        self.cx.log.start_term(term);
+        let bytes_max = self.cx.settings.version_store_bytes_max;
+        self.cx.versions = VersionStore::new(self.last_commit().next(), bytes_max);
+        self.sequencer.reset_conflicts(now);
+        self.checkpoints.restart_interval(now);
+        self.teams.on_new_term();
+        self.cx.append(Body::Term);
         if let Some(generation) = new_generation {
-            self.generation = generation;
-            self.rollback_points
-                .push((self.generation, self.last_commit));
-            self.append(Body::Generation);
+            self.cx.log.start_generation(generation);
+            self.cx.append(Body::Generation);
         }
-        for slot in self.members.slots() {
-            self.members.relink(
-                slot,
-                Link::Disconnected {
-                    since: Unhashed(now),
-                },
-            );
+        for slot in self.sessions.slots().collect::<Vec<_>>() {
+            self.sessions.disconnect(now, slot);
         }
         self.restart_timeouts(now);
-        self.ensure_first_checkpoint(now);
+        if self.cx.lacks_first_checkpoint() {
+            self.invalidate.await_first_checkpoint();
+            self.request_checkpoint(now);
+        }
     }
 
     /// Restarts the failure timeout of all members. Call it before each tick while a new leader
@@ -284,12 +233,11 @@ impl Leader {
     /// The election counts toward the timeout, so that a station that crashed together with the old
     /// leader is removed as quickly as any other.
     pub fn restart_timeouts(&mut self, now: Time) {
-        let election = self
-            .settings
-            .election_timeout
+        let settings = &self.cx.settings;
+        let election = settings.election_timeout.0;
+        let since = now
             .0
-            .min(self.settings.resume_timeout.0 / 2);
-        self.members
-            .reset_timeouts(Time(now.0.saturating_sub(election)));
+            .saturating_sub(election.min(settings.resume_timeout.0 / 2));
+        self.sessions.reset_timeouts(Time(since));
     }
 }

@@ -13,13 +13,13 @@
 
 use std::collections::VecDeque;
 use std::hash::{Hash, Hasher};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use plurix_wire::message::{Delta, FetchedPage, PageContent};
 use plurix_wire::mutant::{self, Mutant};
-use plurix_wire::{CommitNumber, PAGE_BYTES, PageNumber, Section, Sections, WriteSet};
+use plurix_wire::{CommitNumber, PAGE_BYTES, PageBytes, PageNumber, Section, Sections, WriteSet};
 
-use super::follower_reads::SharedPage;
 use super::pages::PageTable;
 
 const VERSION_BYTES: usize = 8;
@@ -255,6 +255,15 @@ impl VersionStore {
             content,
             deltas: since,
         }
+    }
+}
+
+/// Lets a reply share a page frame without copying it.
+pub(super) struct SharedPage(pub(super) Arc<PageBytes>);
+
+impl AsRef<[u8]> for SharedPage {
+    fn as_ref(&self) -> &[u8] {
+        &*self.0
     }
 }
 

@@ -35,6 +35,7 @@ use plurix_wire::redo::RedoBuffer;
 use plurix_wire::{CacheLineMask, CommitNumber, PAGE_BYTES, PageBytes, PageNumber, WriteSet};
 
 use super::settings::Settings;
+use super::slots::Slot;
 use crate::page_set::PageSet;
 use cache_line_writers::CacheLineWriters;
 use copy_on_write::CheckpointPages;
@@ -46,9 +47,6 @@ use loading::PendingLoads;
 pub(crate) use loading::Waiter;
 use owners::Owners;
 use validation::LastWrite;
-
-/// Index into the member table. A slot is reused after its member has left.
-pub(crate) type Slot = u16;
 
 const CHUNK_PAGES: usize = 512;
 
@@ -108,7 +106,7 @@ impl PageTable {
     pub(crate) fn in_memory(heap_bytes: u64, recent_pages: usize) -> Self {
         let settings = Settings {
             recent_pages,
-            ..Settings::new(heap_bytes, super::Durability::Memory)
+            ..Settings::new(heap_bytes, plurix_wire::Durability::Memory)
         };
         Self::new(&settings)
     }

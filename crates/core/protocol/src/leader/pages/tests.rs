@@ -7,7 +7,7 @@ use plurix_wire::message::PageCacheLines;
 use proptest::prelude::*;
 
 use super::*;
-use crate::leader::pipeline::OwnCommits;
+use crate::leader::sequencer::OwnCommits;
 
 fn table(recent: usize) -> PageTable {
     PageTable::in_memory(1 << 20, recent)

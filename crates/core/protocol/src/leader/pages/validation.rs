@@ -10,7 +10,7 @@ use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CacheLineMask, CommitNumber, PageNumber};
 
 use super::PageTable;
-use crate::leader::pipeline::OwnCommits;
+use crate::leader::sequencer::OwnCommits;
 
 /// Version information for one page.
 #[derive(Debug, Clone, Copy, Default, Hash)]

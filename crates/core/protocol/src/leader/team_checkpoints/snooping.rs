@@ -14,16 +14,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
-use plurix_wire::message::PageRange;
-use plurix_wire::message::team_checkpoint::{
-    PageDigests, TeamCheckpointError, TeamCheckpointResponse,
-};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{Digest, PageBytes, PageNumber};
-
-use super::Leader;
-use super::team_checkpoint::RequestResult;
-use crate::ConnectionId;
 
 /// A page snooped from the traffic between stations.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -62,6 +54,14 @@ impl SnoopCache {
         }
     }
 
+    /// Like [`find`](Self::find), but counts toward the hit rate.
+    pub(super) fn look_up(&mut self, page: PageNumber, digest: &Digest) -> Option<Arc<PageBytes>> {
+        let found = self.find(page, digest).cloned();
+        self.lookups += 1;
+        self.misses += u64::from(found.is_none());
+        found
+    }
+
     /// Looks up the version of `page` that has this digest.
     fn find(&self, page: PageNumber, digest: &Digest) -> Option<&Arc<PageBytes>> {
         if mutant::triggers(Mutant::TrustSnoopedPage) {
@@ -78,38 +78,6 @@ impl SnoopCache {
         let lookups = std::mem::take(&mut self.lookups);
         let misses = std::mem::take(&mut self.misses);
         (lookups > 0).then(|| (100 * (lookups - misses) / lookups) as u8)
-    }
-}
-
-impl Leader {
-    /// Handles the page digests of a shard: adds the cached pages to the shard, and requests the
-    /// others from the station.
-    pub(super) fn handle_digests(
-        &mut self,
-        connection: ConnectionId,
-        digests: &[PageDigests],
-    ) -> RequestResult {
-        for pages in digests {
-            self.check_range(pages.range)?;
-            if pages.digests.len() != pages.range.count as usize {
-                return Err(TeamCheckpointError::Malformed);
-            }
-        }
-        let mut missing = Vec::new();
-        // If the checkpoint was abandoned, no pages are requested.
-        if let Some(shard) = self.team_checkpoints.shard(connection) {
-            for (page, digest) in digests.iter().flat_map(PageDigests::iter) {
-                self.snoop_cache.lookups += 1;
-                match self.snoop_cache.find(page, digest) {
-                    Some(bytes) => shard.pages.push((page, Arc::clone(bytes))),
-                    None => missing.push(page),
-                }
-            }
-            self.snoop_cache.misses += missing.len() as u64;
-        }
-        let missing = TeamCheckpointResponse::Missing(PageRange::coalesce(missing));
-        self.send_team_reply(connection, missing);
-        Ok(())
     }
 }
 

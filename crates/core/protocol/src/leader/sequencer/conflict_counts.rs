@@ -18,9 +18,8 @@ use plurix_wire::{
 };
 use rustc_hash::FxHashMap;
 
-use super::Leader;
-use super::pages::Slot;
 use crate::Time;
+use crate::leader::context::Context;
 
 /// Maximum number of cache lines tracked at a time.
 const TRACKED_LINES_MAX: usize = 256;
@@ -49,13 +48,6 @@ impl Default for ConflictCounts {
             writers: Box::new([(CommitNumber(0), StationId(0)); WRITER_RING_LEN]),
         }
     }
-}
-
-/// A station's role in a conflict.
-#[derive(Debug, Clone, Copy)]
-enum ConflictRole {
-    Loser,
-    Writer,
 }
 
 impl ConflictCounts {
@@ -113,7 +105,8 @@ impl ConflictCounts {
         at
     }
 
-    fn report(&self, now: Time, limit: usize) -> Conflicts {
+    /// Returns up to `limit` of the most contended cache lines.
+    pub(super) fn report(&self, now: Time, limit: usize) -> Conflicts {
         let mut lines = self.lines.clone();
         lines.sort_unstable_by_key(|line| (u64::MAX - line.count, line.page, line.cache_line));
         lines.truncate(limit);
@@ -124,90 +117,64 @@ impl ConflictCounts {
         }
     }
 
-    fn reset(&mut self, now: Time) {
+    pub(super) fn reset(&mut self, now: Time) {
         self.lines.clear();
         self.index.clear();
         self.refused = 0;
         self.since = now;
     }
-}
 
-impl Leader {
-    pub(super) fn start_conflict_counting(&mut self, now: Time) {
-        self.conflict_counts.since = now;
-    }
-
-    /// Records that a member's transaction with the write set `attempted` was rejected because of a
-    /// conflict on `lines`.
-    pub(super) fn count_conflict(
+    /// Records that a transaction of station `refused` with the write set `attempted` was rejected
+    /// because of a conflict on `lines`.
+    pub(super) fn record_conflict(
         &mut self,
-        slot: Slot,
+        refused: StationId,
         lines: PageCacheLines,
         attempted: &WriteSet,
+        cx: &Context,
     ) {
-        let refused = self.members.get(slot).member.station;
         let (page, lines) = (lines.page, lines.cache_lines);
         let mut sections = attempted.sections();
         let attempted = sections.find(|section| section.page() == page);
-        self.conflict_counts.refused += 1;
+        self.refused += 1;
         for line in lines.indices().take(LINES_PER_CONFLICT_MAX) {
-            let last = self.pages.last_writer(page, line);
-            let written = self.versions.section(last, page);
+            let last = cx.pages.last_writer(page, line);
+            let written = cx.versions.section(last, page);
             let written = written.map_or(0, |section| bytes_in(&section, line));
-            let writer = self.conflict_counts.writer(last);
-            let counted = self.conflict_counts.count(page, line);
+            let writer = self.writer(last);
+            let counted = self.count(page, line);
             let attempted = attempted
                 .as_ref()
                 .map_or(0, |section| bytes_in(section, line));
-            record_access(counted, refused, ConflictRole::Loser, attempted);
-            if let Some(writer) = writer {
-                record_access(counted, writer, ConflictRole::Writer, written);
+            if let Some(loser) = record_access(counted, refused, attempted) {
+                loser.rejected += 1;
+            }
+            if let Some(writer) = writer.and_then(|it| record_access(counted, it, written)) {
+                writer.caused += 1;
             }
         }
     }
-
-    /// Returns up to `limit` of the most contended cache lines, and optionally resets the counts.
-    pub(super) fn conflicts(&mut self, now: Time, limit: u32, reset: bool) -> Conflicts {
-        let report = self.conflict_counts.report(now, limit as usize);
-        if reset {
-            self.conflict_counts.reset(now);
-        }
-        report
-    }
 }
 
-/// Records a station's role in a conflict on a cache line, and the bytes that it wrote or tried to
-/// write.
+/// Records the bytes that a station wrote or tried to write in a contended cache line. Returns the
+/// station's counts, or `None` if too many stations are tracked already.
 fn record_access(
     line: &mut CacheLineConflicts,
     station: StationId,
-    role: ConflictRole,
     bytes: u64,
-) {
-    let known = line
-        .stations
-        .iter_mut()
-        .position(|s| s.station == station.0);
-    let at = match known {
-        Some(at) => at,
-        None if line.stations.len() < CONFLICT_STATIONS_MAX => {
-            line.stations.push(StationConflicts {
-                station: station.0,
-                ..StationConflicts::default()
-            });
-            line.stations.len() - 1
-        }
-        None => {
-            line.has_more_stations = true;
-            return;
-        }
-    };
-    let station = &mut line.stations[at];
-    station.bytes |= bytes;
-    match role {
-        ConflictRole::Loser => station.rejected += 1,
-        ConflictRole::Writer => station.caused += 1,
+) -> Option<&mut StationConflicts> {
+    let known = line.stations.iter().position(|it| it.station == station.0);
+    let at = known.unwrap_or(line.stations.len());
+    if at == CONFLICT_STATIONS_MAX {
+        line.has_more_stations = true;
+        return None;
     }
+    if known.is_none() {
+        line.stations.push(StationConflicts::default());
+    }
+    let counts = &mut line.stations[at];
+    (counts.station, counts.bytes) = (station.0, counts.bytes | bytes);
+    Some(counts)
 }
 
 /// Returns a mask of the bytes that `section` modifies in a cache line, with bit `i` for byte `i`.
@@ -271,19 +238,15 @@ mod tests {
     fn stations_beyond_the_limit_are_reported_as_others() {
         let mut line = CacheLineConflicts::default();
         for station in 0..20 {
-            record_access(
-                &mut line,
-                StationId(station),
-                ConflictRole::Loser,
-                1 << station,
-            );
-            record_access(&mut line, StationId(0), ConflictRole::Writer, 2);
+            let counts = record_access(&mut line, StationId(station), 1 << station);
+            assert_eq!(counts.is_some(), station < CONFLICT_STATIONS_MAX as u32);
+            record_access(&mut line, StationId(0), 2).unwrap().caused += 1;
         }
         assert_eq!(
             (line.stations.len(), line.has_more_stations),
             (CONFLICT_STATIONS_MAX, true)
         );
         let first = line.stations[0];
-        assert_eq!((first.rejected, first.caused, first.bytes), (1, 20, 3));
+        assert_eq!((first.caused, first.bytes), (20, 3));
     }
 }

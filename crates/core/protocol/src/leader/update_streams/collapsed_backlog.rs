@@ -30,8 +30,8 @@ use plurix_wire::{
     CACHE_LINE_BYTES, CacheLineMask, CommitNumber, PAGE_BYTES, PageNumber, WriteSetBuilder,
 };
 
-use super::pages::PageTable;
-use super::version_store::VersionStore;
+use crate::leader::pages::PageTable;
+use crate::leader::version_store::VersionStore;
 
 /// Number of pages loaded from disk at a time.
 const READ_AHEAD_PAGES: usize = 64;
