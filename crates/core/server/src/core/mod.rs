@@ -268,7 +268,7 @@ impl<D: Disk> Core<D> {
                     strategy == CheckpointStrategy::Blocking || self.is_final_checkpoint;
                 self.checkpoint_records = self.leader.records();
                 let id = self.store.begin_checkpoint(CheckpointRequest {
-                    stamp: stamp,
+                    stamp,
                     state,
                     strategy,
                     snooped_percent,
