@@ -11,13 +11,14 @@ use crate::verify::{Step, verify};
 use crate::{metadata, runners};
 
 /// Crates that the simulator is built from.
-const SIMULATOR_CRATES: [&str; 7] = [
+const SIMULATOR_CRATES: [&str; 8] = [
     "plurix",
     "plurix-memory",
     "plurix-protocol",
     "plurix-server",
     "plurix-sim",
     "plurix-store",
+    "plurix-sys",
     "plurix-wire",
 ];
 

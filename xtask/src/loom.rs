@@ -12,7 +12,7 @@ use crate::metadata;
 use crate::shell::command;
 
 /// Crates that have loom models, which are all in modules named `models`.
-const PACKAGES: [&str; 2] = ["plurix-memory", "plurix"];
+const PACKAGES: [&str; 2] = ["plurix-sys", "plurix"];
 
 /// Runs all models and prints the number of interleavings explored.
 pub(crate) fn run(root: &Path) -> Result<()> {

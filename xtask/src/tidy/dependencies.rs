@@ -11,21 +11,20 @@ use crate::repository::{Repository, line_starting_with};
 use crate::violation::Violation;
 
 /// Each crate, by the name of its directory, with the workspace crates that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
+    ("sys", &[]),
     ("wire", &[]),
     ("protocol", &["wire"]),
     // Implements the protocol's page access traits.
-    ("memory", &["wire", "protocol"]),
-    // Uses `memory` only for mapped files: see `sources::STORE_USES_OF_MEMORY`.
-    ("store", &["wire", "memory"]),
+    ("memory", &["sys", "wire", "protocol"]),
+    ("store", &["sys", "wire"]),
     ("backup", &["wire", "store"]),
-    // Uses `memory` for the ring buffers of the shm transport.
-    ("net", &["wire", "memory", "net"]),
-    ("server", &["wire", "protocol", "memory", "store", "net"]),
+    ("net", &["sys", "wire", "net"]),
+    ("server", &["sys", "wire", "protocol", "memory", "store", "net"]),
     ("derive", &[]),
     (
         "plurix",
-        &["wire", "derive", "protocol", "memory", "net", "server"],
+        &["sys", "wire", "derive", "protocol", "memory", "net", "server"],
     ),
     // Shared by stations and the jobs that they run.
     ("jobs", &["plurix"]),
@@ -44,14 +43,14 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 22] = [
     ("examples", &["plurix"]),
     (
         "sim",
-        &["wire", "protocol", "memory", "store", "server", "plurix"],
+        &["sys", "wire", "protocol", "memory", "store", "server", "plurix"],
     ),
     ("chaos", &["wire", "store", "plurix", "sim", "skip"]),
     ("skip", &[]),
     (
         "bench",
         &[
-            "wire", "protocol", "memory", "store", "plurix", "apps", "sim",
+            "sys", "wire", "protocol", "memory", "store", "plurix", "apps", "sim",
         ],
     ),
     (
@@ -267,7 +266,8 @@ mod tests {
             ("wire", "protocol", Normal, false),
             ("memory", "protocol", Normal, true),
             ("memory", "store", Normal, false),
-            ("store", "memory", Normal, true),
+            ("store", "memory", Normal, false),
+("net", "memory", Normal, false),
             ("store", "protocol", Normal, false),
             ("plurix", "sim", Normal, false),
             ("apps", "wire", Normal, false),

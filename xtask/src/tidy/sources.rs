@@ -1,9 +1,9 @@
 //! Source style rules: every file starts with a module doc comment and has a bounded length, unsafe
-//! code is confined to two crates, and every to-do marker references an issue.
+//! code is confined to three crates, and every to-do marker references an issue.
 
 use proc_macro2::TokenStream;
 
-use super::tokens::{next_segments, walk};
+use super::tokens::walk;
 use crate::repository::Repository;
 use crate::violation::Violation;
 
@@ -14,10 +14,7 @@ const MAX_LINES: usize = 600;
 const MAX_PROSE_WIDTH: usize = 100;
 
 /// The only crates that may contain unsafe code.
-const UNSAFE_CRATES: [&str; 2] = ["crates/core/memory/", "crates/frontends/capi/"];
-
-/// The items of plurix-memory that the store may use.
-const STORE_USES_OF_MEMORY: [&str; 2] = ["MappedFile", "Error"];
+const UNSAFE_CRATES: [&str; 3] = ["crates/core/sys/", "crates/core/memory/", "crates/frontends/capi/"];
 
 /// To-do markers, split so that this file does not violate its own rule.
 const TASK_MARKERS: [&str; 2] = [concat!("TO", "DO"), concat!("FIX", "ME")];
@@ -32,7 +29,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
         if path.ends_with(".rs") {
             violations.extend(check_module_doc(path, text));
             violations.extend(check_length(path, text));
-            violations.extend(check_unsafe_and_memory_use(
+            violations.extend(check_unsafe(
                 path,
                 text.parse().unwrap_or_default(),
             ));
@@ -69,29 +66,18 @@ fn check_length(path: &str, text: &str) -> Option<Violation> {
     })
 }
 
-/// Reports unsafe code outside `UNSAFE_CRATES`, and uses of plurix-memory in the store other than
-/// for mapped files.
-fn check_unsafe_and_memory_use(path: &str, tokens: TokenStream) -> Vec<Violation> {
+/// Reports unsafe code outside `UNSAFE_CRATES`.
+fn check_unsafe(path: &str, tokens: TokenStream) -> Vec<Violation> {
     let mut violations = Vec::new();
-    walk(tokens, &mut |line, name, after| {
+    walk(tokens, &mut |line, name, _| {
         if name == "unsafe"
             && !UNSAFE_CRATES
                 .iter()
                 .any(|directory| path.starts_with(directory))
         {
-            let message = format!("unsafe code outside {}", UNSAFE_CRATES.join(" and "));
-            let remedy = "add a safe wrapper to plurix-memory";
+            let message = format!("unsafe code outside {}", UNSAFE_CRATES.join(", "));
+            let remedy = "add a safe wrapper to plurix-sys";
             violations.push(Violation::new(path, line, message, remedy));
-        }
-        if name == "plurix_memory" && path.starts_with("crates/core/store/") {
-            let used = next_segments(after);
-            let is_allowed = |name: &String| STORE_USES_OF_MEMORY.contains(&name.as_str());
-            if used.is_empty() || !used.iter().all(is_allowed) {
-                let message = "the store uses plurix-memory for more than mapped files";
-                let allowed = STORE_USES_OF_MEMORY.join(" and ");
-                let remedy = format!("use only {allowed}");
-                violations.push(Violation::new(path, line, message, remedy));
-            }
         }
     });
     violations
@@ -201,30 +187,6 @@ mod tests {
             "//! No unsafe here.\n\nfn f() { unsafe { g(\"unsafe\") } }\nunsafe impl A {}\n";
         assert_eq!(lines("crates/frontends/plurix/src/a.rs", source), [3, 4]);
         assert!(lines("crates/core/memory/src/a.rs", source).is_empty());
-    }
-
-    #[test]
-    fn store_may_use_only_mapped_files() {
-        let path = "crates/core/store/src/a.rs";
-        assert!(
-            lines(
-                path,
-                "//! Why.\nuse plurix_memory::{Error as E, MappedFile};\n"
-            )
-            .is_empty()
-        );
-        assert_eq!(
-            lines(path, "//! Why.\nuse plurix_memory::HeapMemory;\n"),
-            [2]
-        );
-        assert_eq!(
-            lines(
-                path,
-                "//! Why.\nuse plurix_memory::{MappedFile, HeapMemory};\n"
-            ),
-            [2]
-        );
-        assert_eq!(lines(path, "//! Why.\nuse plurix_memory as memory;\n"), [2]);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use plurix_wire::PageNumber;
 use crate::borrows::BorrowedRange;
 use crate::view::{Mechanism, PageRange};
 
-/// Failure to reserve, map, protect or sync memory.
+/// Failure to reserve or protect memory.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -19,30 +19,6 @@ pub enum Error {
     )]
     Reserve {
         /// The last size tried, in bytes.
-        bytes: u64,
-        /// The underlying OS error.
-        source: io::Error,
-    },
-    /// A file could not be mapped.
-    #[error("cannot map {bytes} bytes of a file; check `ulimit -v` and the file's open mode")]
-    MapFile {
-        /// The requested length in bytes.
-        bytes: u64,
-        /// The underlying OS error.
-        source: io::Error,
-    },
-    /// The file is shorter than the requested mapping. Accessing the excess would raise `SIGBUS`.
-    #[error("cannot map {requested} bytes of a {actual}-byte file; allocate its blocks first")]
-    FileTooShort {
-        /// The requested length in bytes.
-        requested: u64,
-        /// The file's length, in bytes.
-        actual: u64,
-    },
-    /// Shared memory could not be created, or the memory offered by a peer is unsafe to map.
-    #[error("cannot share {bytes} bytes of memory with a peer on this host")]
-    Share {
-        /// The requested length in bytes.
         bytes: u64,
         /// The underlying OS error.
         source: io::Error,
@@ -89,15 +65,6 @@ pub enum Error {
     /// The page fault signal handler or its alternate stack could not be installed.
     #[error("cannot set up page fault handling in this process")]
     FaultSetup {
-        /// The underlying OS error.
-        source: io::Error,
-    },
-    /// The peer wrote an invalid head or tail position to a shared-memory ring.
-    #[error("the peer corrupted the shared-memory ring buffer")]
-    CorruptRing,
-    /// Syncing a mapped file failed. Treat all writes since the last sync as lost.
-    #[error("cannot sync a mapped file to disk; writes since the last sync may be lost")]
-    Sync {
         /// The underlying OS error.
         source: io::Error,
     },

@@ -1,6 +1,6 @@
 //! Local memory of a station: the transactional heap with its read sets, undo log and write sets,
 //! and the page-fault-driven view that applications access with ordinary loads and stores. This
-//! crate contains the unsafe code of Plurix's core.
+//! crate and [`plurix_sys`] contain the unsafe code of Plurix's core.
 //!
 //! A transaction on [`HeapMemory`] updates memory *in place*. Each access tests a bit in a software
 //! page table, which takes nanoseconds and causes no page fault:
@@ -81,46 +81,25 @@
 //! ([`Mechanism`]). An emulated view, used for simulation and Miri, returns errors instead of
 //! faulting.
 //!
-//! # Other low-level utilities
-//!
-//! - [`MappedFile`]: a memory-mapped segment of a page server's write-ahead log.
-//! - [`Rings`]: shared-memory ring buffers between two processes on one host.
-//! - [`peer_uid`]: the user at the other end of a Unix socket.
-//! - [`enable_promiscuous_mode`]: promiscuous mode for a packet socket.
-//! - [`simd`]: a matrix multiplication kernel.
-//! - [`retain_freed_memory`] and [`request_time_slice`]: allocator and scheduler tuning.
+//! The crate also contains [`simd`], a matrix multiplication kernel that needs unsafe code.
 
 mod borrows;
 mod error;
 mod heap;
 mod host_shared;
-mod malloc_tuning;
-mod mapped_file;
-#[cfg(loom)]
-pub mod model_check;
-mod peer_credentials;
-mod promiscuous;
 mod protocol_impls;
-mod ring;
 pub mod simd;
 mod simd_compare;
 mod sys;
 #[cfg(test)]
 mod testing;
-mod time_slice;
 mod view;
 
 pub use borrows::{BorrowKind, Borrowed, BorrowedRange, Exclusive, Shared};
 pub use error::{AccessError, Error};
 pub use heap::{HeapMemory, HeapSlices};
 pub use host_shared::{Arrival, BarrierResult, HostMemory, LockResult, LockWord};
-pub use malloc_tuning::{release_freed_memory, retain_freed_memory};
-pub use mapped_file::MappedFile;
-pub use peer_credentials::peer_uid;
-pub use promiscuous::enable_promiscuous_mode;
-pub use ring::{Rings, WakeOn};
 pub use sys::TrapBaseline;
-pub use time_slice::request_time_slice;
 pub use view::{
     Access, Cell, FaultHandler, FixedAddresses, Mechanism, Number, PageRange, View, ViewHandle,
     with_fault_stack,

@@ -32,7 +32,7 @@
 use std::thread;
 use std::time::{Duration, Instant};
 
-use plurix_memory::request_time_slice;
+use plurix_sys::request_time_slice;
 
 use super::MAX_TIMEOUT;
 

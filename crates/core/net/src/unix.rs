@@ -18,7 +18,7 @@ use std::os::unix::net::{self, UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use plurix_memory::peer_uid;
+use plurix_sys::peer_uid;
 use socket2::{Domain, SockAddr, Socket, Type};
 
 use crate::address::SOCKET_PATH_MAX;

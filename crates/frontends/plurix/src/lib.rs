@@ -83,13 +83,14 @@ pub use error::{Error, ErrorKind, Result};
 pub use heap::{AddressInfo, HeapReport, PageSpan, PageUse, Root, Usage};
 pub use plain::{Layout, Plain};
 pub use plurix_derive::plain;
-pub use plurix_memory::{retain_freed_memory, simd};
+pub use plurix_memory::simd;
 #[cfg(feature = "page-server")]
 pub use plurix_server::{
     Checkpoint, CheckpointId, CheckpointOptions, Monitor, PageServer, RestorePoint, ServerError,
     ServerEvent, ServerOptions, Skipped, StartupInfo, StopHandle, TemporaryDir, Witness,
     checkpoints,
 };
+pub use plurix_sys::retain_freed_memory;
 pub use plurix_wire::{
     CheckpointStrategy, Coherence, Compression, Durability, Incarnation, Snooping,
     StationCheckpoints, UdpAddress,

@@ -31,7 +31,6 @@ fn extents_of(set: &WriteSet) -> Vec<(u32, u16, Vec<u8>)> {
 fn heap_is_send() {
     fn send<T: Send>() {}
     send::<HeapMemory>();
-    send::<crate::MappedFile>();
 }
 
 #[test]

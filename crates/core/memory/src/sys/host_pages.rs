@@ -5,8 +5,9 @@ use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
 
-use super::emulated::{self, Allocation};
-use super::{AccessControl, native};
+use plurix_sys::mapping::{Allocation, check_sealed_size, sealed_memfd};
+
+use super::AccessControl;
 
 /// Pages that are shared by several views.
 pub(crate) enum HostPages {
@@ -17,17 +18,17 @@ pub(crate) enum HostPages {
 impl HostPages {
     /// Creates `bytes` of zeroed pages.
     pub(crate) fn create(bytes: usize) -> io::Result<Self> {
-        Ok(Self::Native(native::create_host_pages(bytes)?))
+        Ok(Self::Native(sealed_memfd("plurix-common", bytes)?))
     }
 
     /// Wraps another process's memfd, after checking that it is sealed and has size `bytes`.
     pub(crate) fn open(pages: OwnedFd, bytes: usize) -> io::Result<Self> {
-        native::check_sealed_size(&pages, bytes)?;
+        check_sealed_size(&pages, bytes)?;
         Ok(Self::Native(pages))
     }
 
     pub(crate) fn emulated(bytes: usize) -> io::Result<Self> {
-        Ok(Self::Emulated(Arc::new(emulated::heap(bytes)?)))
+        Ok(Self::Emulated(Arc::new(Allocation::new(bytes)?)))
     }
 
     /// Returns the memfd through which other processes map the pages, or `None` if emulated.

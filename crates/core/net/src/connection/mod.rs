@@ -5,7 +5,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use plurix_memory::Rings;
+use plurix_sys::Rings;
 use plurix_wire::frame::{self, BorrowedAttachment, Message};
 use rustix::event::PollFlags;
 use serde::de::DeserializeOwned;
@@ -50,7 +50,7 @@ pub enum NetError {
     Tls(#[from] TlsError),
     /// The shared-memory transport cannot be set up, or the peer corrupted it.
     #[error(transparent)]
-    Memory(#[from] plurix_memory::Error),
+    Memory(#[from] plurix_sys::Error),
 }
 
 /// A buffered connection that sends and receives framed messages.

@@ -8,7 +8,7 @@ use std::io::{self, Read as _};
 use std::time::Duration;
 
 use bytes::Bytes;
-use plurix_memory::enable_promiscuous_mode;
+use plurix_sys::enable_promiscuous_mode;
 use socket2::{Domain, Protocol, Socket, Type};
 
 use super::sockets::{enlarge_receive_buffer, interfaces};

@@ -8,7 +8,7 @@ use std::net::{TcpStream, ToSocketAddrs};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use plurix_memory::Rings;
+use plurix_sys::Rings;
 use plurix_wire::ClusterId;
 use plurix_wire::frame::{FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX};
 pub use plurix_wire::handshake::ClientKind;

@@ -229,7 +229,7 @@ impl<D: Disk> Core<D> {
     /// commits is then unknown.
     pub fn poll(&mut self, now: Time) -> Result<Option<Output>, ServerError> {
         if self.leader.should_trim_memory() {
-            plurix_memory::release_freed_memory();
+            plurix_sys::release_freed_memory();
         }
         while self.outputs.is_empty()
             && let Some(command) = self.leader.poll()

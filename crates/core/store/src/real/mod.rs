@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread;
 
-use plurix_memory::MappedFile;
+use plurix_sys::MappedFile;
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise};
 use rustix::io::Errno;
 

@@ -98,7 +98,7 @@ mod models {
     use loom::cell::Cell;
     use loom::sync::Notify;
     use loom::thread;
-    use plurix_memory::model_check::{explore, failure_message};
+    use plurix_sys::model_check::{explore, failure_message};
 
     use super::*;
 

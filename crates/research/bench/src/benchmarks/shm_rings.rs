@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
 use anyhow::{Context, Result};
-use plurix_memory::{Error, Rings};
+use plurix_sys::{Error, Rings};
 
 use super::{commit, miss};
 use crate::machine::{self, PinGuard};

@@ -2,7 +2,7 @@
 //! connections. A sleeping end is woken only when the rings request it, so a lost wake-up stalls
 //! the run.
 
-use plurix_memory::{Rings, WakeOn};
+use plurix_sys::{Rings, WakeOn};
 use plurix_wire::frame;
 
 use super::Side;

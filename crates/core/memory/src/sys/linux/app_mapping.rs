@@ -11,9 +11,9 @@ use std::os::fd::OwnedFd;
 use std::ptr::{self, NonNull};
 
 use rustix::io::Errno;
-use rustix::mm::{MapFlags, ProtFlags, mmap};
+use rustix::mm::ProtFlags;
 
-use super::{Mapped, map_pages, with_page_advice};
+use super::{Mapped, map_pages};
 use crate::view::FixedAddresses;
 
 /// The mapped segments through which the application accesses a view.
@@ -40,7 +40,7 @@ impl AppMapping {
         let Some(placement) = placement else {
             let mapped = map_pages(memory, bytes, protection)?;
             return Ok(Self {
-                base: mapped.base,
+                base: mapped.base().cast(),
                 bytes,
                 placement: None,
                 segments: vec![mapped],
@@ -55,22 +55,11 @@ impl AppMapping {
         {
             return Err(Errno::INVAL.into());
         }
-        let flags = MapFlags::SHARED | MapFlags::NORESERVE | MapFlags::FIXED;
         let map = |segment: &Range<usize>| {
             let address = base.as_ptr().wrapping_byte_add(segment.start);
             // SAFETY: the caller of `FixedAddresses::new` guaranteed that this range may be
             // replaced.
-            let mapped = unsafe {
-                mmap(
-                    address,
-                    segment.len(),
-                    protection,
-                    flags,
-                    memory,
-                    segment.start as u64,
-                )
-            };
-            with_page_advice(Mapped::new(mapped?, segment.len()))
+            unsafe { Mapped::fixed(address, segment.len(), protection, memory, segment.start) }
         };
         let mapped = placement.segments.iter().map(map);
         Ok(Self {
@@ -85,7 +74,7 @@ impl AppMapping {
     pub(super) fn replace(&self, memory: &OwnedFd, protection: ProtFlags) -> io::Result<()> {
         let offset_of = |segment: &Mapped| {
             segment
-                .base
+                .base()
                 .addr()
                 .get()
                 .wrapping_sub(self.base.addr().get())

@@ -19,7 +19,7 @@ use rustix::io::Errno;
 use rustix::mm::{MprotectFlags, ProtFlags, mprotect};
 
 use super::{AppMapping, Mapped, map_twice, read_write};
-use crate::sys::{AccessControl, Memory};
+use crate::sys::AccessControl;
 use crate::view::{Access, FixedAddresses};
 
 /// Size of the chunk that is made inaccessible when VMAs run short.

@@ -14,7 +14,7 @@ use plurix_wire::PAGE_BYTES;
 use rustix::mm::{MapFlags, MprotectFlags, mprotect};
 
 use super::{Mapped, anonymous, read_write};
-use crate::sys::{FaultCallback, Memory, Trap};
+use crate::sys::{FaultCallback, Trap};
 
 /// A signal handler with the `SA_SIGINFO` signature.
 type Handler = extern "C" fn(c_int, *mut siginfo_t, *mut c_void);

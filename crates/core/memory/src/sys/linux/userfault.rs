@@ -34,7 +34,7 @@ use rustix::ioctl::{Opcode, Updater, ioctl, opcode};
 use rustix::mm::{Advice, UserfaultfdFlags, madvise, userfaultfd};
 
 use super::{AppMapping, Mapped, map_twice, read_write};
-use crate::sys::{AccessControl, Memory};
+use crate::sys::AccessControl;
 use crate::view::{Access, FixedAddresses};
 
 const USER_MODE_ONLY: UserfaultfdFlags = UserfaultfdFlags::from_bits_retain(1);

@@ -71,7 +71,7 @@ fn read_byte(address: usize) {
 fn read_past_end_of_file() {
     let file = tempfile::tempfile().unwrap();
     file.set_len(4096).unwrap();
-    let mapped = crate::MappedFile::new(file.try_clone().unwrap(), 4096).unwrap();
+    let mapped = plurix_sys::MappedFile::new(file.try_clone().unwrap(), 4096).unwrap();
     file.set_len(0).unwrap();
     let mut byte = [0];
     mapped.read(0, &mut byte);

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{self, JoinHandle};
 
 use anyhow::{Context, Result};
-use plurix_memory::Rings;
+use plurix_sys::Rings;
 
 use crate::echo::EchoBaseline;
 use crate::machine;

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use loom::sync::{Condvar, Mutex};
 use loom::thread;
-use plurix_memory::model_check::{explore_bounded, failure_message};
+use plurix_sys::model_check::{explore_bounded, failure_message};
 
 use super::*;
 use Message::{Request, Response};

@@ -4,7 +4,7 @@
 //! Each model takes an optional flaw for each side. It must pass without flaws and fail with one.
 
 use super::shared::Flaw;
-use super::sleeper::BlockingEndpoint;
+use super::blocking_endpoint::BlockingEndpoint;
 use super::*;
 use crate::model_check::{explore, failure_message};
 

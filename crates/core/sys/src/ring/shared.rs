@@ -7,7 +7,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicU64, Ordering, fence};
 
 use crate::Error;
-use crate::sys::Mapping;
+use crate::mapping::Mapping;
 
 /// Capacity of one ring in bytes. It is smaller under Miri to keep tests fast.
 pub(super) const RING_BYTES: usize = if cfg!(miri) { 4 << 10 } else { 256 << 10 };

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use crate::Error;
-use crate::sys::Mapping;
+use crate::mapping::Mapping;
 
 /// Writes of at least this size use `pwrite`, which avoids zeroing and mapping the pages first.
 const PWRITE_BYTES_MIN: usize = 64 << 10;
@@ -42,7 +42,7 @@ impl MappedFile {
                 actual,
             });
         }
-        // The cast is lossless: `sys` only compiles for 64-bit targets.
+        // The cast is lossless: `mapping` only compiles for 64-bit targets.
         let mapping = Mapping::file(&file, length as usize).map_err(to_error)?;
         Ok(Self {
             mapping,
@@ -136,7 +136,6 @@ impl MappedFile {
 #[cfg(all(target_os = "linux", not(miri)))]
 mod tests {
     use super::*;
-    use crate::testing::assert_panics;
     use std::os::unix::fs::FileExt;
 
     fn mapped(length: u64) -> MappedFile {
@@ -177,9 +176,14 @@ mod tests {
     }
 
     #[test]
-    fn out_of_bounds_or_unaligned_write_panics() {
-        let too_long = || mapped(4096).write(4090, b"0123456789");
-        assert_panics("exceed file size", too_long);
-        assert_panics("aligned", || mapped(4096).publish_u64(4, 1));
+    #[should_panic(expected = "exceed file size")]
+    fn out_of_bounds_write_panics() {
+        mapped(4096).write(4090, b"0123456789");
+    }
+
+    #[test]
+    #[should_panic(expected = "aligned")]
+    fn unaligned_atomic_store_panics() {
+        mapped(4096).publish_u64(4, 1);
     }
 }

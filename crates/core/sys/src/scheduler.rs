@@ -1,8 +1,18 @@
-//! Requests a shorter scheduler time slice for the current thread.
+//! The CPU and the scheduler time slice of the current thread.
 
 #![allow(unsafe_code)]
 
 use std::time::Duration;
+
+/// Returns the CPU that this thread runs on, if known. The thread may migrate at any time.
+pub(crate) fn current_cpu() -> Option<u32> {
+    #[cfg(all(target_os = "linux", not(miri)))]
+    // SAFETY: `sched_getcpu` has no preconditions. The libc version is used because it reads a
+    // kernel-maintained word instead of calling into the kernel.
+    return u32::try_from(unsafe { libc::sched_getcpu() }).ok();
+    #[cfg(not(all(target_os = "linux", not(miri))))]
+    None
+}
 
 /// Limits the current thread's time slice to `max_slice`. Under CPU contention, the thread then
 /// runs more often, but its CPU share does not change.

@@ -50,7 +50,7 @@ use std::os::fd::OwnedFd;
 use std::sync::atomic::Ordering;
 
 use crate::Error;
-use crate::sys::current_cpu;
+use crate::scheduler::current_cpu;
 use shared::{RING_BYTES, Shared, Word};
 
 /// One endpoint of a bidirectional pair of shared-memory rings.

@@ -1,0 +1,28 @@
+//! Safe wrappers for the operating system facilities that need unsafe code. This crate depends on no
+//! other part of Plurix.
+//!
+//! - [`MappedFile`]: a memory-mapped segment of a page server's write-ahead log.
+//! - [`Rings`]: shared-memory ring buffers between two processes on one host.
+//! - [`mapping`]: the raw memory beneath both, and beneath a station's heap and views.
+//! - [`peer_uid`]: the user at the other end of a Unix socket.
+//! - [`enable_promiscuous_mode`]: promiscuous mode for a packet socket.
+//! - [`retain_freed_memory`] and [`request_time_slice`]: allocator and scheduler tuning.
+
+mod error;
+mod malloc_tuning;
+mod mapped_file;
+pub mod mapping;
+#[cfg(loom)]
+pub mod model_check;
+mod peer_credentials;
+mod promiscuous;
+mod ring;
+mod scheduler;
+
+pub use error::Error;
+pub use malloc_tuning::{release_freed_memory, retain_freed_memory};
+pub use mapped_file::MappedFile;
+pub use peer_credentials::peer_uid;
+pub use promiscuous::enable_promiscuous_mode;
+pub use ring::{Rings, WakeOn};
+pub use scheduler::request_time_slice;

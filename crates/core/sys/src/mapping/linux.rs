@@ -1,0 +1,229 @@
+//! Linux memory backend. Heaps use a memfd, tables use anonymous memory, log segments use file
+//! mappings, and memory shared between processes uses sealed memfds.
+
+use std::ffi::c_void;
+use std::fs::File;
+use std::io;
+use std::ops::Range;
+use std::os::fd::{AsFd, OwnedFd};
+use std::ptr::{self, NonNull};
+
+use rustix::fs::{
+    MemfdFlags, SealFlags, fcntl_add_seals, fcntl_get_seals, fstat, ftruncate, memfd_create,
+};
+use rustix::io::Errno;
+use rustix::mm::{Advice, MapFlags, ProtFlags, madvise, mmap, mmap_anonymous, munmap};
+
+use super::{Backend, Memory, heap_bytes_max};
+
+/// The seals that prevent a memfd from shrinking or growing.
+const LENGTH_SEALS: SealFlags = SealFlags::SHRINK.union(SealFlags::GROW);
+
+/// One mapping, unmapped when dropped.
+pub struct Mapped {
+    base: NonNull<c_void>,
+    bytes: usize,
+}
+
+// SAFETY: a mapping is not tied to a thread.
+unsafe impl Send for Mapped {}
+
+// SAFETY: a shared reference only exposes the base address and `madvise` calls.
+unsafe impl Sync for Mapped {}
+
+/// Maps a new memfd and closes its descriptor, so that the mapping is the only way to access it.
+pub(super) fn heap(bytes: usize) -> io::Result<Mapped> {
+    map_pages(&memfd("plurix-heap", bytes)?, bytes, read_write())
+}
+
+/// Creates a shared mapping of `memory` whose pages are allocated and released individually.
+pub fn map_pages(memory: &OwnedFd, bytes: usize, protection: ProtFlags) -> io::Result<Mapped> {
+    let flags = MapFlags::SHARED | MapFlags::NORESERVE;
+    with_page_advice(map(memory, bytes, protection, flags)?)
+}
+
+fn with_page_advice(mapped: Mapped) -> io::Result<Mapped> {
+    advise_pages(&mapped)?;
+    Ok(mapped)
+}
+
+/// Excludes a mapping from child processes and core dumps, and disables huge pages because its
+/// pages are managed individually.
+fn advise_pages(mapped: &Mapped) -> io::Result<()> {
+    mapped.advise(Advice::LinuxDontFork)?;
+    mapped.advise(Advice::LinuxDontDump)?;
+    match mapped.advise(Advice::LinuxNoHugepage) {
+        // `EINVAL` means that the kernel was built without huge pages, which has the same effect.
+        Ok(()) | Err(Errno::INVAL) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Creates a zeroed memfd of size `bytes`.
+pub fn memfd(name: &str, bytes: usize) -> io::Result<OwnedFd> {
+    create_memfd(name, bytes, MemfdFlags::empty())
+}
+
+/// Creates a zeroed memfd that is sealed against resizing, so that other processes can map it.
+pub fn sealed_memfd(name: &str, bytes: usize) -> io::Result<OwnedFd> {
+    let memory = create_memfd(name, bytes, MemfdFlags::ALLOW_SEALING)?;
+    fcntl_add_seals(&memory, LENGTH_SEALS | SealFlags::SEAL)?;
+    Ok(memory)
+}
+
+/// Checks that `memory` is sealed against resizing and has size `bytes`.
+pub fn check_sealed_size(memory: &OwnedFd, bytes: usize) -> io::Result<()> {
+    let is_sealed = fcntl_get_seals(memory)?.contains(LENGTH_SEALS);
+    match is_sealed && fstat(memory)?.st_size == bytes as i64 {
+        true => Ok(()),
+        false => Err(Errno::INVAL.into()),
+    }
+}
+
+/// Maps private, zeroed, lazily allocated memory.
+pub(super) fn table(bytes: usize) -> io::Result<Mapped> {
+    let mapped = anonymous(bytes, read_write(), MapFlags::empty())?;
+    mapped.advise(Advice::LinuxDontFork)?;
+    mapped.advise(Advice::LinuxDontDump)?;
+    Ok(mapped)
+}
+
+/// A shared mapping of the first `bytes` of `file`.
+pub(super) fn file(file: &File, bytes: usize) -> io::Result<Mapped> {
+    let mapped = map(file, bytes, read_write(), MapFlags::SHARED)?;
+    mapped.advise(Advice::LinuxDontFork)?;
+    Ok(mapped)
+}
+
+/// Maps a memfd that was created by [`sealed_memfd`], after checking its seals and size.
+pub(super) fn open_shared(memory: &OwnedFd, bytes: usize) -> io::Result<Mapped> {
+    check_sealed_size(memory, bytes)?;
+    let mapped = map(memory, bytes, read_write(), MapFlags::SHARED)?;
+    mapped.advise(Advice::LinuxDontFork)?;
+    mapped.advise(Advice::LinuxDontDump)?;
+    Ok(mapped)
+}
+
+fn create_memfd(name: &str, bytes: usize, flags: MemfdFlags) -> io::Result<OwnedFd> {
+    if bytes as u64 > heap_bytes_max(Backend::Native) {
+        return Err(Errno::FBIG.into());
+    }
+    let flags = flags | MemfdFlags::CLOEXEC;
+    let memory = match memfd_create(name, flags | MemfdFlags::NOEXEC_SEAL) {
+        // Kernels before 6.3 reject `NOEXEC_SEAL`, while some newer ones are configured to require
+        // it.
+        Err(Errno::INVAL) => memfd_create(name, flags)?,
+        result => result?,
+    };
+    ftruncate(&memory, bytes as u64)?;
+    Ok(memory)
+}
+
+fn map(
+    file: impl AsFd,
+    bytes: usize,
+    protection: ProtFlags,
+    flags: MapFlags,
+) -> io::Result<Mapped> {
+    // SAFETY: the kernel chooses an unused range.
+    let base = unsafe { mmap(ptr::null_mut(), bytes, protection, flags, file, 0) }?;
+    Ok(Mapped::new(base, bytes))
+}
+
+/// Maps private zeroed memory, with additional `flags`.
+pub fn anonymous(bytes: usize, protection: ProtFlags, flags: MapFlags) -> io::Result<Mapped> {
+    let flags = flags | MapFlags::PRIVATE | MapFlags::NORESERVE;
+    // SAFETY: the kernel chooses an unused range.
+    let base = unsafe { mmap_anonymous(ptr::null_mut(), bytes, protection, flags) }?;
+    Ok(Mapped::new(base, bytes))
+}
+
+/// Returns the protection that permits loads and stores.
+pub fn read_write() -> ProtFlags {
+    ProtFlags::READ | ProtFlags::WRITE
+}
+
+impl Mapped {
+    fn new(base: *mut c_void, bytes: usize) -> Self {
+        let base = NonNull::new(base).expect("mmap does not return address zero unless requested");
+        Self { base, bytes }
+    }
+
+    /// Maps `bytes` of `memory` from offset `start` at `address`, as [`map_pages`] does.
+    ///
+    /// # Safety
+    /// Whatever is mapped at these addresses must no longer be needed.
+    pub unsafe fn fixed(
+        address: *mut c_void,
+        bytes: usize,
+        protection: ProtFlags,
+        memory: &OwnedFd,
+        start: usize,
+    ) -> io::Result<Self> {
+        let flags = MapFlags::SHARED | MapFlags::NORESERVE | MapFlags::FIXED;
+        // SAFETY: guaranteed by the caller.
+        let base = unsafe { mmap(address, bytes, protection, flags, memory, start as u64) }?;
+        with_page_advice(Self::new(base, bytes))
+    }
+
+    /// Returns the page-aligned base address.
+    #[inline]
+    pub fn base(&self) -> NonNull<u8> {
+        self.base.cast()
+    }
+
+    /// Returns the address of byte `at`.
+    #[inline]
+    pub fn pointer(&self, at: usize) -> *mut c_void {
+        self.base.as_ptr().wrapping_byte_add(at)
+    }
+
+    /// Remaps this address range to `memory` at offset `start`, discarding the previous mapping.
+    pub fn replace(&self, memory: &OwnedFd, start: usize, protection: ProtFlags) -> io::Result<()> {
+        let flags = MapFlags::SHARED | MapFlags::NORESERVE | MapFlags::FIXED;
+        let (base, bytes) = (self.base.as_ptr(), self.bytes);
+        // SAFETY: this mapping owns the range, and its owner no longer needs the old contents.
+        unsafe { mmap(base, bytes, protection, flags, memory, start as u64) }?;
+        advise_pages(self)
+    }
+
+    /// Releases the physical memory of `range`.
+    ///
+    /// # Safety
+    /// The range must be within this mapping, and its contents must no longer be needed.
+    pub unsafe fn remove(&self, range: Range<usize>) -> Result<(), Errno> {
+        // SAFETY: guaranteed by the caller.
+        unsafe { madvise(self.pointer(range.start), range.len(), Advice::LinuxRemove) }
+    }
+
+    /// Calls `madvise` on the whole mapping. `advice` must not change the contents.
+    fn advise(&self, advice: Advice) -> Result<(), Errno> {
+        // SAFETY: this mapping owns the range, and the advice does not change its contents.
+        unsafe { madvise(self.base.as_ptr(), self.bytes, advice) }
+    }
+}
+
+impl Memory for Mapped {
+    fn base(&self) -> NonNull<u8> {
+        Self::base(self)
+    }
+
+    fn release(&mut self, range: Range<usize>) -> bool {
+        // SAFETY: the caller checked the bounds, and `&mut self` grants exclusive access.
+        unsafe { self.remove(range) }.is_ok()
+    }
+
+    fn populate(&self, range: Range<usize>) -> bool {
+        let advice = Advice::LinuxPopulateWrite;
+        // SAFETY: the caller checked the bounds, and the advice does not change the contents.
+        unsafe { madvise(self.pointer(range.start), range.len(), advice) }.is_ok()
+    }
+}
+
+impl Drop for Mapped {
+    fn drop(&mut self) {
+        // SAFETY: this mapping owns the range, and no reference into it outlives its owner.
+        let result = unsafe { munmap(self.base.as_ptr(), self.bytes) };
+        debug_assert!(result.is_ok(), "unmapping a whole mapping cannot fail");
+    }
+}
