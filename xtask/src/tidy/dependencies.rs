@@ -20,11 +20,16 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
     ("store", &["sys", "wire"]),
     ("backup", &["wire", "store"]),
     ("net", &["sys", "wire", "net"]),
-    ("server", &["sys", "wire", "protocol", "memory", "store", "net"]),
+    (
+        "server",
+        &["sys", "wire", "protocol", "memory", "store", "net"],
+    ),
     ("derive", &[]),
     (
         "plurix",
-        &["sys", "wire", "derive", "protocol", "memory", "net", "server"],
+        &[
+            "sys", "wire", "derive", "protocol", "memory", "net", "server",
+        ],
     ),
     // Shared by stations and the jobs that they run.
     ("jobs", &["plurix"]),
@@ -43,7 +48,9 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
     ("examples", &["plurix"]),
     (
         "sim",
-        &["sys", "wire", "protocol", "memory", "store", "server", "plurix"],
+        &[
+            "sys", "wire", "protocol", "memory", "store", "server", "plurix",
+        ],
     ),
     ("chaos", &["wire", "store", "plurix", "sim", "skip"]),
     ("skip", &[]),
@@ -267,7 +274,7 @@ mod tests {
             ("memory", "protocol", Normal, true),
             ("memory", "store", Normal, false),
             ("store", "memory", Normal, false),
-("net", "memory", Normal, false),
+            ("net", "memory", Normal, false),
             ("store", "protocol", Normal, false),
             ("plurix", "sim", Normal, false),
             ("apps", "wire", Normal, false),

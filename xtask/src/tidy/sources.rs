@@ -14,7 +14,11 @@ const MAX_LINES: usize = 600;
 const MAX_PROSE_WIDTH: usize = 100;
 
 /// The only crates that may contain unsafe code.
-const UNSAFE_CRATES: [&str; 3] = ["crates/core/sys/", "crates/core/memory/", "crates/frontends/capi/"];
+const UNSAFE_CRATES: [&str; 3] = [
+    "crates/core/sys/",
+    "crates/core/memory/",
+    "crates/frontends/capi/",
+];
 
 /// To-do markers, split so that this file does not violate its own rule.
 const TASK_MARKERS: [&str; 2] = [concat!("TO", "DO"), concat!("FIX", "ME")];
@@ -29,10 +33,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
         if path.ends_with(".rs") {
             violations.extend(check_module_doc(path, text));
             violations.extend(check_length(path, text));
-            violations.extend(check_unsafe(
-                path,
-                text.parse().unwrap_or_default(),
-            ));
+            violations.extend(check_unsafe(path, text.parse().unwrap_or_default()));
         }
         if path.ends_with(".rs") || OTHER_SOURCES.iter().any(|suffix| path.ends_with(suffix)) {
             violations.extend(check_task_markers(path, text));

@@ -87,6 +87,9 @@ mod borrows;
 mod error;
 mod heap;
 mod host_shared;
+#[cfg(all(target_os = "linux", not(miri)))]
+#[doc(hidden)]
+pub mod libc_interpose;
 mod protocol_impls;
 pub mod simd;
 mod simd_compare;

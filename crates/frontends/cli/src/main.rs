@@ -44,6 +44,9 @@ use std::process::ExitCode;
 
 use arguments::{Command, man_and_completions};
 
+// The built-in sort reads its input file directly into a region.
+plurix::interpose_libc_io!();
+
 /// Exit status of a command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Exit {

@@ -34,6 +34,9 @@ use benchmarks::{BENCHMARKS, Benchmark};
 use measurement::{MARKDOWN_HEADER, Measurement};
 use timing::{Plan, Scale};
 
+// The sort reads its input file directly into a region.
+plurix::interpose_libc_io!();
+
 /// Benchmark Plurix against baselines measured on this machine.
 #[derive(Debug, Parser)]
 #[command(name = "plurix-bench", version)]

@@ -17,9 +17,8 @@
 //! - To take a consistent copy of a writable page, first downgrade it to [`Access::Read`]. A later
 //!   store faults and blocks until the handler makes the page writable again.
 //! - Never access the application mapping while holding a lock that [`FaultHandler::fault`] takes.
-//! - A system call on protected memory fails with `EFAULT` and raises no signal. Calls through libc
-//!   are handled transparently (see `prefault.rs`). For other calls, the application must touch the
-//!   buffer first.
+//! - A system call on protected memory fails with `EFAULT` and raises no signal. The application
+//!   must touch the buffer first, or use [`interpose_libc_io`](crate::interpose_libc_io).
 //!
 //! Spurious faults never reach the protocol. If two threads fault on the same page, or the kernel
 //! has dropped the page table entry of an accessible page, the signal handler restores the access

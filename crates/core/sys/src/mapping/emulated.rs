@@ -32,7 +32,8 @@ impl Allocation {
             .ok_or(io::ErrorKind::OutOfMemory)?;
         let layout = Layout::from_size_align(padded, ALIGN).map_err(io::Error::other)?;
         // SAFETY: the layout has a nonzero size.
-        let start = NonNull::new(unsafe { alloc_zeroed(layout) }).ok_or(io::ErrorKind::OutOfMemory)?;
+        let start =
+            NonNull::new(unsafe { alloc_zeroed(layout) }).ok_or(io::ErrorKind::OutOfMemory)?;
         Ok(Self { start, layout })
     }
 

@@ -198,7 +198,9 @@ impl Mapping {
 pub fn heap_bytes_max(backend: Backend) -> u64 {
     match backend {
         // Growing a memfd beyond `RLIMIT_FSIZE` raises `SIGXFSZ`.
-        Backend::Native if cfg!(not(miri)) => getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX),
+        Backend::Native if cfg!(not(miri)) => {
+            getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX)
+        }
         // An oversized allocation fails with an error.
         _ => u64::MAX,
     }

@@ -3,8 +3,8 @@
 //!
 //! Each model takes an optional flaw for each side. It must pass without flaws and fail with one.
 
-use super::shared::Flaw;
 use super::blocking_endpoint::BlockingEndpoint;
+use super::shared::Flaw;
 use super::*;
 use crate::model_check::{explore, failure_message};
 

@@ -8,6 +8,7 @@ use plurix_protocol::team::Error as ProtocolError;
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::message::team_checkpoint::TeamCheckpointError;
 use plurix_wire::{CommitNumber, Consistency, Rank};
+use rustix::io::Errno;
 
 /// The reason why a team cannot start or continue.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -218,8 +219,22 @@ pub enum TeamError {
     #[error("another worker of this station has failed")]
     WorkerFailed,
     /// The program aborted with [`Worker::abort`](crate::team::Worker::abort).
-    #[error("{0}")]
+    #[error("{}{}", .0, bad_address_hint(&**.0))]
     Aborted(Arc<dyn std::error::Error + Send + Sync>),
+}
+
+/// Returns an explanation if `EFAULT` is the cause of `error`. In safe code, that only happens when
+/// a system call accesses a protected page of a region.
+fn bad_address_hint(error: &(dyn std::error::Error + 'static)) -> &'static str {
+    let is_efault = std::iter::successors(Some(error), |error| error.source())
+        .filter_map(|error| error.downcast_ref::<io::Error>())
+        .any(|error| Errno::from_io_error(error) == Some(Errno::FAULT));
+    if is_efault {
+        ": a system call cannot fetch the pages of a region; copy the data through a buffer, or \
+         add `plurix::interpose_libc_io!();` to the program"
+    } else {
+        ""
+    }
 }
 
 impl TeamError {

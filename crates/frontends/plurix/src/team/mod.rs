@@ -51,6 +51,9 @@
 //! Programs must be free of data races. If two workers access the same byte between two barriers,
 //! one of them writes it, and no lock orders the accesses, the value read is unspecified. Races
 //! between workers of the same station are detected.
+//!
+//! A program that passes a region's slice directly to a file or a socket must invoke
+//! [`interpose_libc_io!`](crate::interpose_libc_io). Otherwise the call may fail with `EFAULT`.
 
 mod engine;
 #[doc(hidden)]

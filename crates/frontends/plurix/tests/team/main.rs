@@ -24,6 +24,8 @@ use plurix::team::{
 };
 use plurix::{Cluster, ClusterOptions, ErrorKind, Options, Ptr, Result, Station};
 
+plurix::interpose_libc_io!();
+
 /// Runs `body` on one thread per station and returns the results.
 fn on_each_station<T: Send>(options: &TeamOptions, body: impl Fn() -> T + Sync) -> Vec<T> {
     std::thread::scope(|scope| {

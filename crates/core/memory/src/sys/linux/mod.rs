@@ -3,7 +3,6 @@
 #![allow(unsafe_code)]
 
 mod app_mapping;
-mod libc_interpose;
 mod mprotect;
 mod signals;
 mod trap_baseline;

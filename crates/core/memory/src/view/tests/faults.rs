@@ -12,6 +12,8 @@ use rustix::io::Errno;
 
 use super::*;
 
+crate::interpose_libc_io!();
+
 /// A minimal protocol. On a fault, it fills each page `n` of the surrounding block with the byte
 /// `n` and grants the required access.
 pub(super) struct Station {
