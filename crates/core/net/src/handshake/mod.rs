@@ -1,19 +1,18 @@
-//! Client and server sides of the handshake defined in [`plurix_wire::handshake`]. It checks the
-//! protocol version and the cluster id, and authenticates both sides with the shared secret.
+//! The handshake defined in [`plurix_wire::handshake`], and its client side. It checks the protocol
+//! version and the cluster id, and authenticates both sides with the shared secret.
 
-mod server_role;
+mod server;
 
 use std::io;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::os::fd::OwnedFd;
 use std::time::{Duration, Instant};
 
-use plurix_sys::Rings;
 use plurix_wire::ClusterId;
 use plurix_wire::frame::{FRAME_BYTES_MAX, HANDSHAKE_BYTES_MAX};
 pub use plurix_wire::handshake::ClientKind;
 use plurix_wire::handshake::{
-    ClientHello, ClientProof, Greeting, MAGIC, Nonce, Proof, Rejection, ServerFrame, VERSION,
+    ClientHello, ClientProof, MAGIC, Nonce, Proof, Rejection, ServerFrame, VERSION,
 };
 
 use super::MAX_TIMEOUT;
@@ -25,7 +24,7 @@ use super::secret::{ProofContext, Side};
 use super::tls::{Session, TlsError};
 use super::transport::Stream;
 use super::unix;
-pub use server_role::ServerRole;
+pub use server::{Progress, ServerHandshake, ServerRole};
 
 /// An error while connecting to a page server.
 #[derive(Debug, thiserror::Error)]
@@ -380,229 +379,6 @@ fn await_reply(
         }
         connection.wait(remaining).map_err(handshake_error)?;
     }
-}
-
-/// The server side of a handshake, as a non-blocking state machine.
-#[derive(Debug)]
-pub struct ServerHandshake {
-    cluster: ClusterId,
-    credentials: Credentials,
-    role: ServerRole,
-    caller: ClientKind,
-    state: ServerState,
-}
-
-#[derive(Debug)]
-enum ServerState {
-    New,
-    AwaitingHello {
-        /// Set if TLS is required but the client did not start it.
-        lacks_tls: bool,
-    },
-    AwaitingProof {
-        client: Nonce,
-        server: Nonce,
-        channel_binding: Vec<u8>,
-    },
-}
-
-/// The status of a [`ServerHandshake`].
-#[derive(Debug, PartialEq, Eq)]
-pub enum Progress {
-    /// More input from the client is needed.
-    Waiting,
-    /// The handshake succeeded, and the connection is ready for use.
-    Accepted,
-    /// The client was rejected. Flush the reply, then close the connection.
-    Rejected(Rejection),
-    /// The client was redirected to the leader. Flush the reply, then close the connection.
-    Redirected,
-}
-
-impl ServerHandshake {
-    /// Creates the handshake for a newly accepted connection.
-    #[must_use]
-    pub fn new(cluster: ClusterId, credentials: Credentials) -> Self {
-        Self {
-            cluster,
-            credentials,
-            role: ServerRole::default(),
-            caller: ClientKind::Station,
-            state: ServerState::New,
-        }
-    }
-
-    /// Sets the server's role in a replicated cluster. The default is a standalone server.
-    #[must_use]
-    pub fn role(mut self, role: ServerRole) -> Self {
-        self.role = role;
-        self
-    }
-
-    /// Returns the kind of client. Valid only after the handshake has been accepted.
-    #[must_use]
-    pub fn caller(&self) -> ClientKind {
-        self.caller
-    }
-
-    /// Processes the connection's buffered input and queues the replies.
-    pub fn advance(&mut self, connection: &mut Connection) -> Result<Progress, NetError> {
-        loop {
-            let reply = match &self.state {
-                ServerState::New => match self.detect_tls(connection)? {
-                    Some(None) => continue,
-                    Some(Some(reason)) => ServerFrame::Rejected(reason),
-                    None => return Ok(Progress::Waiting),
-                },
-                ServerState::AwaitingHello { lacks_tls } => {
-                    match connection.next_with(Greeting::decode) {
-                        Ok(None) => return Ok(Progress::Waiting),
-                        Ok(Some(Greeting::Hello(_))) if *lacks_tls => {
-                            ServerFrame::Rejected(Rejection::TlsRequired)
-                        }
-                        Ok(Some(greeting)) => {
-                            self.handle_hello(&greeting, connection.channel_binding()?)?
-                        }
-                        Err(NetError::Wire(_)) => ServerFrame::Rejected(Rejection::NotPlurix),
-                        Err(error) => return Err(error),
-                    }
-                }
-                ServerState::AwaitingProof { .. } => {
-                    let Some(proof) = connection.next::<ClientProof>()? else {
-                        return Ok(Progress::Waiting);
-                    };
-                    self.caller = proof.kind;
-                    let servers = self.role.servers.clone();
-                    match self.role.redirect_for(proof.kind, self.cluster) {
-                        _ if !self.verify_proof(&proof) => {
-                            ServerFrame::Rejected(Rejection::BadSecret)
-                        }
-                        Some(leader) => ServerFrame::Redirect { leader, servers },
-                        _ => {
-                            accept(connection, proof.shares_memory, servers)?;
-                            return Ok(Progress::Accepted);
-                        }
-                    }
-                }
-            };
-            connection.queue(&reply)?;
-            match reply {
-                ServerFrame::Rejected(reason) => return Ok(Progress::Rejected(reason)),
-                ServerFrame::Redirect { .. } => return Ok(Progress::Redirected),
-                _ => {}
-            }
-        }
-    }
-
-    /// Detects whether the client starts with TLS, and starts a TLS session if so.
-    ///
-    /// Returns `None` if more input is needed, `Some(None)` to continue, and `Some(Some(reason))`
-    /// to reject the client.
-    fn detect_tls(
-        &mut self,
-        connection: &mut Connection,
-    ) -> Result<Option<Option<Rejection>>, NetError> {
-        let Some(starts_tls) = connection.peer_starts_tls() else {
-            return Ok(None);
-        };
-        let keys = self.credentials.keys.as_ref();
-        // A Unix socket cannot be intercepted, so it needs no TLS.
-        let keys = keys.filter(|_| !connection.is_local());
-        let lacks_tls = keys.is_some() && !starts_tls;
-        self.state = ServerState::AwaitingHello { lacks_tls };
-        match keys {
-            None if starts_tls => return Ok(Some(Some(Rejection::TlsUnavailable))),
-            Some(keys) if starts_tls => connection.start_tls(Session::server(keys)?)?,
-            _ => {}
-        }
-        Ok(Some(None))
-    }
-
-    fn handle_hello(
-        &mut self,
-        greeting: &Greeting,
-        channel_binding: Vec<u8>,
-    ) -> io::Result<ServerFrame> {
-        let hello = match greeting {
-            Greeting::Hello(hello) => hello,
-            Greeting::OtherVersion(client_version) => {
-                return Ok(ServerFrame::Rejected(Rejection::Version {
-                    expected: VERSION,
-                    offered: *client_version,
-                }));
-            }
-            Greeting::UnknownProtocol => return Ok(ServerFrame::Rejected(Rejection::NotPlurix)),
-        };
-        let has_cluster_id = self.cluster != ClusterId::default();
-        if has_cluster_id && hello.cluster.is_some_and(|cluster| cluster != self.cluster) {
-            return Ok(ServerFrame::Rejected(Rejection::WrongCluster(self.cluster)));
-        }
-        let (client, server, cluster) = (hello.nonce, random_nonce()?, self.cluster);
-        let context = ProofContext {
-            client: &client,
-            server: &server,
-            cluster,
-            channel_binding: &channel_binding,
-        };
-        let secret = self.credentials.secret.as_ref();
-        let proof = secret.map(|secret| secret.proof(Side::Server, context));
-        self.state = ServerState::AwaitingProof {
-            client,
-            server,
-            channel_binding,
-        };
-        Ok(ServerFrame::Hello {
-            version: VERSION,
-            cluster,
-            nonce: server,
-            proof,
-        })
-    }
-
-    fn verify_proof(&self, message: &ClientProof) -> bool {
-        let ServerState::AwaitingProof {
-            client,
-            server,
-            channel_binding,
-        } = &self.state
-        else {
-            return false;
-        };
-        let context = ProofContext {
-            client,
-            server,
-            cluster: self.cluster,
-            channel_binding,
-        };
-        self.credentials.secret.as_ref().is_none_or(|secret| {
-            message
-                .proof
-                .is_some_and(|proof| secret.verify(Side::Client, context, &proof))
-        })
-    }
-}
-
-/// Accepts the client, and switches to shared memory if a local client requested it and the rings
-/// can be created.
-fn accept(
-    connection: &mut Connection,
-    wants_shm: bool,
-    servers: Vec<String>,
-) -> Result<(), NetError> {
-    let memory = if wants_shm && connection.is_local() {
-        Rings::create().ok()
-    } else {
-        None
-    };
-    connection.queue(&ServerFrame::Accepted {
-        shares_memory: memory.is_some(),
-        servers,
-    })?;
-    if let Some((rings, descriptor)) = memory {
-        connection.offer_shm(rings, &descriptor)?;
-    }
-    connection.set_max_frame_bytes(FRAME_BYTES_MAX);
-    Ok(())
 }
 
 fn random_nonce() -> io::Result<Nonce> {

@@ -20,6 +20,22 @@ use crate::keys::{Authority, KeysError, Machine};
 use crate::transport::Stream;
 use crate::{Address, Credentials, Secret};
 
+/// Asserts that `$error` is a permanent TLS error whose reason matches `$reason`.
+macro_rules! assert_tls_error {
+    ($error:expr, $reason:pat) => {
+        let error = &$error;
+        let is_expected = matches!(
+            error,
+            ConnectError::Tls {
+                source: $reason,
+                ..
+            }
+        );
+        assert!(is_expected, "{error:?}");
+        assert!(!error.is_transient() && error.may_be_forged());
+    };
+}
+
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 const TIMEOUT: Duration = Duration::from_secs(20);
 const LOCALHOST: &str = "127.0.0.1";
@@ -186,19 +202,8 @@ fn certificate_without_hosts_is_valid_only_for_clients() {
     // The same certificate is not accepted from a server.
     let (client_result, served) = run_handshake(operator, &ca.machine("client"));
     let error = client_result.unwrap_err();
-    assert!(
-        is_tls_error(&error, |reason| matches!(
-            reason,
-            TlsError::WrongPurpose | TlsError::WrongHost { .. }
-        )),
-        "{error:?}"
-    );
+    assert_tls_error!(error, TlsError::WrongPurpose | TlsError::WrongHost { .. });
     assert!(served.is_err());
-}
-
-fn is_tls_error(error: &ConnectError, predicate: impl Fn(&TlsError) -> bool) -> bool {
-    assert!(!error.is_transient() && error.may_be_forged());
-    matches!(error, ConnectError::Tls { source, .. } if predicate(source))
 }
 
 #[test]
@@ -212,13 +217,7 @@ fn client_of_another_ca_is_rejected_with_a_reason() {
     let client = with_keys(Keys::from_dir(&path).unwrap());
     let (client_result, served) = run_handshake(our_ca.machine("server"), &client);
     let error = client_result.unwrap_err();
-    assert!(
-        is_tls_error(&error, |reason| matches!(
-            reason,
-            TlsError::CertificateRejected { .. }
-        )),
-        "{error:?}"
-    );
+    assert_tls_error!(error, TlsError::CertificateRejected { .. });
     assert!(
         matches!(served, Err(NetError::Tls(TlsError::UnknownAuthority))),
         "{served:?}"
@@ -234,24 +233,12 @@ fn client_rejects_server_with_wrong_ca_or_name() {
     let (our_ca, other_ca) = (TestCa::new(), TestCa::new());
     let (client_result, _) = run_handshake(other_ca.machine("server"), &our_ca.machine("client"));
     let error = client_result.unwrap_err();
-    assert!(
-        is_tls_error(&error, |reason| matches!(
-            reason,
-            TlsError::UnknownAuthority
-        )),
-        "{error:?}"
-    );
+    assert_tls_error!(error, TlsError::UnknownAuthority);
     // One machine's keys cannot be used to impersonate another.
     let stolen = with_keys(our_ca.issue("other", &["10.9.9.9"], 10).unwrap());
     let (client_result, served) = run_handshake(stolen, &our_ca.machine("client"));
     let error = client_result.unwrap_err();
-    assert!(
-        is_tls_error(&error, |reason| matches!(
-            reason,
-            TlsError::WrongHost { .. }
-        )),
-        "{error:?}"
-    );
+    assert_tls_error!(error, TlsError::WrongHost { .. });
     let text = error.to_string();
     assert!(
         text.contains("10.9.9.9") && text.contains(LOCALHOST),
@@ -282,10 +269,7 @@ fn expired_certificate_is_rejected() {
     );
     let (client_result, served) = run_handshake(old.clone(), &ca.machine("client"));
     let error = client_result.unwrap_err();
-    assert!(
-        is_tls_error(&error, |reason| matches!(reason, TlsError::Expired)),
-        "{error:?}"
-    );
+    assert_tls_error!(error, TlsError::Expired);
     assert!(served.is_err());
     let (client_result, served) = run_handshake(ca.machine("server"), &old);
     assert!(client_result.is_err());
@@ -521,10 +505,7 @@ fn client_never_downgrades_to_plaintext() {
         connection.close_gracefully(TIMEOUT);
     });
     let error = connect_as(&address, &client).unwrap_err();
-    assert!(
-        is_tls_error(&error, |reason| matches!(reason, TlsError::NotTls)),
-        "{error:?}"
-    );
+    assert_tls_error!(error, TlsError::NotTls);
     fake.join().unwrap();
 }
 

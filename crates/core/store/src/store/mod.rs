@@ -1,22 +1,20 @@
 //! The [`Store`] type, which opens a data directory, replays the WAL, and then appends records and
 //! takes checkpoints across terms and generations.
 
+mod checkpoints;
 mod space;
 
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::server_membership::HardState;
 use plurix_wire::wal_record::{Body, Record, Stamp};
-use plurix_wire::{CheckpointId, ClusterId, CommitNumber, Durability, Generation, Term};
+use plurix_wire::{ClusterId, CommitNumber, Durability, Generation, Term};
 
-use crate::checkpoint::{
-    self, CheckpointRequest, Checkpoints, CollectedPage, RecoveryBase, Skipped, StoredPages,
-};
+use crate::checkpoint::{self, Checkpoints, RecoveryBase, Skipped};
 use crate::directory;
 use crate::disk::Disk;
-use crate::error::{AppendError, CheckpointError, FileError, OpenError, ReplayError, RestoreError};
+use crate::error::{AppendError, FileError, OpenError, ReplayError};
 use crate::hard_state;
 use crate::identity::{self, Identity};
-use crate::manifest::Checkpoint;
 use crate::options::Options;
 use crate::repair;
 use crate::replay::{LogReader, Recovered, Stop};
@@ -79,61 +77,6 @@ impl<D: Disk> Store<D> {
             is_writable: false,
             space_monitor: SpaceMonitor::default(),
         })
-    }
-
-    /// Rolls the heap back to checkpoint `to`, or to the newest checkpoint.
-    ///
-    /// Adds a duplicate of that checkpoint, starts a new WAL after it, and requires a new
-    /// generation, so that new commits cannot be confused with abandoned ones. The rollback is
-    /// atomic with respect to crashes. Abandoned checkpoints remain until newer ones replace them.
-    ///
-    /// # Errors
-    /// Returns [`RestoreError`]. The heap is unchanged in that case.
-    ///
-    /// # Panics
-    /// If [`base`](Self::base) has already been called.
-    pub fn roll_back(&mut self, to: Option<CheckpointId>) -> Result<Checkpoint, RestoreError> {
-        assert!(
-            self.base.is_none(),
-            "cannot roll back after the recovery base has been chosen"
-        );
-        let config = self.options.segment_config(self.identity.cluster);
-        let rollback = self
-            .checkpoints
-            .prepare_rollback(&mut self.disk, to, &config)?;
-        let generations = self
-            .checkpoints()
-            .iter()
-            .map(|known| known.stamp.generation);
-        let used = generations.fold(self.identity.generation, Generation::max);
-        let identity = Identity {
-            generation: used.next(),
-            ..self.identity
-        };
-        self.replace_identity(identity)
-            .map_err(RestoreError::Identity)?;
-        self.checkpoints.commit_rollback(&mut self.disk, rollback)
-    }
-
-    /// Like [`roll_back`](Self::roll_back), with the newest usable checkpoint as the target.
-    ///
-    /// # Errors
-    /// Returns [`RestoreError`]. The heap is unchanged in that case.
-    pub fn roll_back_to_newest_usable(&mut self) -> Result<Checkpoint, RestoreError> {
-        let known: Vec<_> = self.checkpoints().iter().map(|known| known.id).collect();
-        let mut unusable = None;
-        for id in known.into_iter().rev() {
-            match self.roll_back(Some(id)) {
-                Err(error @ RestoreError::Unusable { .. }) => {
-                    unusable.get_or_insert(error);
-                }
-                result => return result,
-            }
-        }
-        match unusable {
-            Some(error) => Err(error),
-            None => self.roll_back(None),
-        }
     }
 
     /// Returns the starting point of recovery, which is the newest usable checkpoint.
@@ -479,92 +422,6 @@ impl<D: Disk> Store<D> {
     #[must_use]
     pub fn synced(&self) -> CommitNumber {
         self.log().synced()
-    }
-
-    /// Returns the checkpoints, oldest first.
-    #[must_use]
-    pub fn checkpoints(&self) -> &[Checkpoint] {
-        &self.checkpoints.manifest().checkpoints
-    }
-
-    /// Returns a reader for the pages of the newest checkpoint, usable from any thread.
-    #[must_use]
-    pub fn stored_pages(&self) -> StoredPages {
-        self.checkpoints.stored_pages(&self.disk)
-    }
-
-    /// Starts a checkpoint of all appended records. The caller then adds the changed pages, unless
-    /// the strategy builds them from the WAL.
-    ///
-    /// # Panics
-    /// If a checkpoint is running, or `request.stamp` is not the stamp of the last record.
-    pub fn begin_checkpoint(&mut self, request: CheckpointRequest) -> CheckpointId {
-        assert_eq!(
-            request.stamp,
-            self.last(),
-            "a checkpoint must start at the end of the log"
-        );
-        let position = self.log().position();
-        self.checkpoints.begin(&mut self.disk, request, position)
-    }
-
-    /// Whether a checkpoint is being taken.
-    #[must_use]
-    pub fn is_checkpointing(&self) -> bool {
-        self.checkpoints.is_running()
-    }
-
-    /// Returns how many more pages the running checkpoint can accept now. This bounds the write
-    /// queue.
-    #[must_use]
-    pub fn checkpoint_capacity(&self) -> usize {
-        self.checkpoints.capacity()
-    }
-
-    /// Adds pages to the running checkpoint. Their contents must be as of the checkpoint position,
-    /// and each page may be added only once.
-    ///
-    /// # Panics
-    /// If no checkpoint is running, or [`finish_checkpoint`](Self::finish_checkpoint) was called.
-    pub fn add_to_checkpoint(&mut self, pages: Vec<CollectedPage>) {
-        self.checkpoints.add(&mut self.disk, pages);
-    }
-
-    /// Signals that all pages have been added. In the background, the checkpoint file is completed
-    /// and the WAL is synced up to the checkpoint position. The checkpoint is then published.
-    ///
-    /// # Panics
-    /// If no checkpoint is running, or this was already called for it.
-    pub fn finish_checkpoint(&mut self) -> Result<(), AppendError> {
-        self.checkpoints.finish(&mut self.disk);
-        self.start_sync()
-    }
-
-    /// Advances the running checkpoint and returns its result once, when it ends. The driver must
-    /// also call [`poll_sync`](Self::poll_sync).
-    ///
-    /// The checkpoint is published only if `is_committed` is set, meaning that no other server's
-    /// log can overwrite the records that it covers.
-    pub fn poll_checkpoint(
-        &mut self,
-        is_committed: bool,
-    ) -> Option<Result<Checkpoint, CheckpointError>> {
-        let log = self.log.as_mut().expect("the log must be replayed first");
-        let outcome = self.checkpoints.poll(&mut self.disk, |position| {
-            is_committed && log.is_synced(position)
-        })?;
-        if outcome.is_ok() {
-            log.forget_before(self.checkpoints.first_needed_segment());
-            self.checkpoints.remove_garbage(&mut self.disk);
-        }
-        Some(outcome)
-    }
-
-    /// Marks a checkpoint file as damaged. The next startup skips the checkpoints that depend on
-    /// it, and recovers from an older checkpoint and the WAL. Call this before exiting because of
-    /// an unreadable page.
-    pub fn mark_damaged(&mut self, file_id: CheckpointId) -> Result<(), FileError> {
-        self.checkpoints.mark_damaged(&mut self.disk, file_id)
     }
 
     /// Waits until all background jobs have finished.
