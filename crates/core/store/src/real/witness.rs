@@ -30,8 +30,9 @@ use plurix_wire::server_membership::{HardState, Servers};
 use plurix_wire::{ClusterId, CommitNumber, Generation, Term};
 
 use super::RealDisk;
-use super::directory::RealDirectory;
+use super::directory::{RealDirectory, sync_parent};
 use crate::directory::lock;
+use crate::disk::Directory as _;
 use crate::error::OpenError;
 use crate::fields::layout;
 use crate::identity::BootId;
@@ -99,15 +100,19 @@ impl WitnessStore {
         let mut disk = RealDisk::new(dir);
         lock(&mut disk)?;
         let directory = RealDirectory::new(dir);
-        let failed = |source| directory_error(&directory, source);
+        let failed = |action, source| directory.file_error(action, NAME, source);
+        let path = dir.join(NAME);
         let mut options = OpenOptions::new();
         let file = options.read(true).write(true).create(true).truncate(false);
-        let file = file.open(dir.join(NAME)).map_err(failed)?;
+        let file = file.open(&path).map_err(|error| failed("open", error))?;
+        // `save_state` syncs only the contents, which are lost without the directory entry.
+        sync_parent(&path).map_err(|error| failed("sync", error))?;
         let mut bytes = vec![0; BYTES];
         let found = match file.read_exact_at(&mut bytes, 0) {
             Ok(()) => decode(&bytes, boot),
             // The file is new, or was torn by a power failure.
-            Err(_) => None,
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => None,
+            Err(error) => return Err(failed("read", error).into()),
         };
         let store = Self {
             _locked: disk,
@@ -138,11 +143,6 @@ impl WitnessStore {
         }
         Ok(())
     }
-}
-
-fn directory_error(directory: &RealDirectory, source: io::Error) -> OpenError {
-    use crate::disk::Directory as _;
-    directory.file_error("open", NAME, source).into()
 }
 
 fn encode(state: &WitnessState, boot: BootId, is_synced: bool) -> Vec<u8> {
@@ -187,8 +187,38 @@ fn decode(bytes: &[u8], boot: BootId) -> Option<(WitnessState, bool)> {
 mod tests {
     use plurix_wire::ServerId;
     use plurix_wire::server_membership::{Role, Server};
+    use rustix::fs::{CWD, FileType, Mode, mknodat};
 
     use super::*;
+
+    #[test]
+    fn read_error_is_reported_but_a_short_file_has_no_state() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(NAME);
+        let open = || WitnessStore::open(dir.path(), BootId([1; 16])).map(|(_, found)| found);
+        std::fs::write(&path, MAGIC).unwrap();
+        assert_eq!(open().unwrap(), None);
+        // A FIFO can be opened, but a positioned read from it fails.
+        std::fs::remove_file(&path).unwrap();
+        mknodat(CWD, &path, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).unwrap();
+        let error = open().unwrap_err().to_string();
+        assert!(error.contains("read") && error.contains(NAME), "{error}");
+    }
+
+    #[test]
+    fn directory_is_synced_after_the_file_is_created() {
+        let traced = std::process::Command::new("strace")
+            .args(["--follow-forks", "--trace=openat,fsync"])
+            .arg(std::env::current_exe().unwrap())
+            .arg("state_is_trusted_after_reboot_only_if_synced")
+            .output();
+        let Some(traced) = traced.ok().filter(|traced| traced.status.success()) else {
+            return plurix_skip::skip("strace", "strace cannot trace this test");
+        };
+        let calls = String::from_utf8_lossy(&traced.stderr);
+        let (_, after_creation) = calls.split_once("/witness\"").unwrap();
+        assert!(after_creation.contains("fsync("), "{calls}");
+    }
 
     #[test]
     fn state_is_trusted_after_reboot_only_if_synced() {
