@@ -11,7 +11,7 @@ use crate::repository::{Repository, line_starting_with};
 use crate::violation::Violation;
 
 /// Each crate, by the name of its directory, with the workspace crates that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
+const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 24] = [
     ("sys", &[]),
     ("wire", &[]),
     ("protocol", &["wire"]),
@@ -35,14 +35,17 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 23] = [
     ("jobs", &["plurix"]),
     // Linked into C programs, so it must not include the page server or the CLI.
     ("capi", &["plurix", "jobs"]),
-    ("apps", &["plurix", "jobs"]),
+    ("trace", &["plurix"]),
+    ("apps", &["plurix", "jobs", "trace"]),
     // Replays recorded traces directly on the protocol state machines.
     ("estimate", &["plurix", "protocol", "wire"]),
     // Plans runs and evaluates their results, but starts no processes.
     ("compare", &["estimate"]),
     (
         "cli",
-        &["plurix", "jobs", "apps", "backup", "compare", "estimate"],
+        &[
+            "plurix", "jobs", "apps", "backup", "compare", "estimate", "trace",
+        ],
     ),
     // Examples may use only the public API.
     ("examples", &["plurix"]),

@@ -9,7 +9,7 @@ use std::thread;
 
 use anyhow::Context as _;
 use clap::Args;
-use plurix_apps::replay::Trace;
+use plurix_trace::Trace;
 use plurix_estimate::{Estimate, Settings, Strategy, estimate};
 use serde::Serialize;
 

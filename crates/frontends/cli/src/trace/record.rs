@@ -9,7 +9,8 @@ use std::process::exit;
 
 use anyhow::Context as _;
 use clap::Args;
-use plurix_apps::replay::{NativeError, RecordCommand, record_native};
+use plurix_apps::replay::RecordCommand;
+use plurix_trace::{NativeError, record_native};
 use serde_json::json;
 use signal_hook::consts::SIGINT;
 

@@ -2,8 +2,8 @@
 //! shared memory.
 
 use plurix::Plain;
+use plurix_trace::{Recorded, record};
 
-use super::{Recorded, record};
 use crate::app::{AppError, Validate, Validated};
 use crate::team::SyntheticProgram;
 use crate::{barnes, fft, jacobi, lu, matmul, radix, sor, tsp, water};
@@ -25,7 +25,7 @@ impl<O: Validate + Plain + clap::Args> RecordArgs<O> {
     where
         Validated<O>: SyntheticProgram,
     {
-        record(self.workers, &Validated::new(self.program)?)
+        Ok(record(self.workers, &Validated::new(self.program)?)?)
     }
 }
 

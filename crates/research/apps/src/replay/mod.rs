@@ -1,78 +1,90 @@
-//! Trace recording and replay.
-//!
-//! A trace captures the memory accesses and synchronization of a program's workers. It can be
-//! replayed without the program, under any consistency model and checkpoint policy, and on a
-//! different number of stations.
-//!
-//! ```text
-//!   program ── run on local threads ──► Trace ──► file ──► Replay (a team program)
-//! ```
-//!
-//! `format.rs` implements the file format, which is documented in docs/file-format.md. `native.rs`
-//! records unmodified programs through page faults. `resize.rs` adapts a trace to a different
-//! number of workers.
+//! The `replay` application, which replays a [`Trace`] as a team program, and the recording of the
+//! built-in programs.
 
-mod app;
 mod command;
-mod format;
-mod native;
 mod player;
-mod resize;
 
-use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::path::PathBuf;
 
-use plurix::team::{Event, Program, run_on_threads, run_traced};
+use plurix::{Ptr, Result, Transaction, plain};
+use plurix_trace::Trace;
 
-use crate::app::AppError;
-pub(crate) use app::new;
-pub use app::{Options, Replay};
+use crate::app::{AppError, Report};
+use crate::team::app::{TeamApp, TeamProgram};
+use crate::team::{Placement, TeamArguments};
 pub use command::RecordCommand;
-pub use format::Trace;
-pub use native::{NativeError, record_native};
 
-/// A trace and the cost of recording it.
-#[derive(Debug)]
-pub struct Recorded {
-    /// The recorded trace.
-    pub trace: Trace,
-    /// The program's run time without tracing.
-    pub untraced_time: Duration,
-    /// The program's run time with tracing.
-    pub traced_time: Duration,
+/// Options of the `replay` application.
+#[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
+#[command(
+    after_help = "A trace contains the memory accesses and synchronization of a program's workers. Create one with
+'plurix trace record'. Replay runs at full speed and skips the program's computation.
+
+Examples:
+  plurix trace record jacobi --workers 4 --out trace
+  plurix trace replay trace --stations 4 --model sequential
+  plurix trace replay trace --stations 2 --workers 2 --checkpoint log \\
+      --checkpoint-interval 100ms --kill 1@300ms"
+)]
+pub struct Options {
+    /// Trace file to replay
+    #[arg(value_name = "FILE")]
+    pub trace: PathBuf,
+    /// The team's configuration.
+    #[command(flatten)]
+    pub team: TeamArguments,
 }
 
-/// Runs `program` on `workers` threads twice, first without tracing and then with it.
-pub(crate) fn record<P: Program>(workers: u16, program: &P) -> Result<Recorded, AppError> {
-    let begin = Instant::now();
-    run_on_threads(workers, program)?;
-    let untraced_time = begin.elapsed();
-    let events: Vec<Mutex<Vec<Event>>> = (0..workers).map(|_| Mutex::default()).collect();
-    let record_event = |worker: usize, event| {
-        // The lock is uncontended, because each worker has its own buffer.
-        let mut events = events[worker]
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        events.push(event);
-    };
-    let begin = Instant::now();
-    let (bytes, _) = run_traced(workers, program, &record_event)?;
-    let traced_time = begin.elapsed();
-    let events = events.into_iter().map(|events| {
-        let mut events = events.into_inner().unwrap_or_else(PoisonError::into_inner);
-        // Replace the barrier that follows the last phase by an end-of-phase event.
-        events.pop_if(|last| *last == Event::Barrier);
-        events.push(Event::EndPhase);
-        events
-    });
-    let trace = Trace {
-        bytes,
-        is_page_granular: false,
-        workers: events.collect(),
-    };
-    Ok(Recorded {
-        trace,
-        untraced_time,
-        traced_time,
-    })
+/// The team program that replays a trace.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Replay {
+    trace: Trace,
+}
+
+/// The heap record from which each station reconstructs the [`Replay`].
+#[plain]
+pub(crate) struct Settings {
+    trace: Ptr<[u8]>,
+}
+
+pub(crate) fn new(
+    options: &Options,
+    placement: Placement,
+) -> std::result::Result<TeamApp<Replay>, AppError> {
+    let encoded = std::fs::read(&options.trace).map_err(AppError::file(&options.trace))?;
+    let trace = Trace::decode(&encoded)
+        .map_err(|error| AppError::Input(format!("{}: {error}", options.trace.display())))?;
+    let workers = placement.stations as usize * usize::from(options.team.workers);
+    // Clamp the count here. `TeamApp::new` reports an invalid number of stations.
+    let trace = trace.for_workers(workers.clamp(1, u16::MAX.into()));
+    TeamApp::new(Replay { trace }, options.team, placement)
+}
+
+impl TeamProgram for Replay {
+    const NAME: &'static str = "replay";
+    type Settings = Settings;
+
+    fn identity(&self) -> Vec<u8> {
+        self.trace.encode()
+    }
+
+    fn settings(&self, tx: &mut Transaction<'_>) -> Result<Settings> {
+        let trace = tx.alloc_slice_from(&self.trace.encode())?;
+        Ok(Settings { trace })
+    }
+
+    fn load(tx: &Transaction<'_>, settings: &Settings) -> Result<Self> {
+        let trace = Trace::decode(tx.get(settings.trace)?);
+        let trace = trace.map_err(|error| tx.abort(error))?;
+        Ok(Self { trace })
+    }
+
+    fn phases(&self) -> u64 {
+        self.trace.phases() + 1
+    }
+
+    fn verify_and_report(&self, replayed: &u64, _: bool) -> std::result::Result<Report, AppError> {
+        let is_complete = *replayed == self.trace.events();
+        Ok(Report::new(is_complete).with("events", *replayed))
+    }
 }

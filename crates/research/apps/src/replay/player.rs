@@ -5,11 +5,9 @@ use std::ops::Range;
 
 use plurix::Result;
 use plurix::team::{Event, Phase, Program, Region, Setup, Worker};
+use plurix_trace::{CACHE_LINE_BYTES, PAGE_BYTES};
 
 use super::Replay;
-
-pub(super) const CACHE_LINE_BYTES: usize = 64;
-pub(super) const PAGE_BYTES: usize = 4096;
 
 /// The shared memory as one replaying worker accesses it.
 #[derive(Clone, Copy)]

@@ -19,8 +19,7 @@ use flate2::write::ZlibEncoder;
 use plurix::team::Event;
 use serde::{Deserialize, Serialize};
 
-use super::player::PAGE_BYTES;
-use crate::app::AppError;
+use crate::PAGE_BYTES;
 
 /// Maximum total compute time of all workers: 100 days, in microseconds. The simulator must be able
 /// to represent twice this time in 64 bits.
@@ -39,6 +38,11 @@ pub struct Trace {
     /// The events of each worker, in program order.
     pub workers: Vec<Vec<Event>>,
 }
+
+/// The data is not a complete trace in a supported version of the format.
+#[derive(Debug, thiserror::Error)]
+#[error("invalid or truncated trace, or unsupported version")]
+pub struct InvalidTrace;
 
 #[derive(Serialize, Deserialize)]
 struct Header {
@@ -88,24 +92,19 @@ impl Trace {
     }
 
     /// Parses the output of [`encode`](Self::encode).
-    ///
-    /// # Errors
-    /// [`AppError::Input`] if the data is not a valid trace or is truncated.
-    pub fn decode(encoded: &[u8]) -> Result<Self, AppError> {
-        let invalid =
-            || AppError::Input("invalid or truncated trace, or unsupported version".to_owned());
+    pub fn decode(encoded: &[u8]) -> Result<Self, InvalidTrace> {
         let end = encoded
             .iter()
             .position(|byte| *byte == b'\n')
-            .ok_or_else(invalid)?;
-        let header: Header = serde_json::from_slice(&encoded[..end]).map_err(|_| invalid())?;
+            .ok_or(InvalidTrace)?;
+        let header: Header = serde_json::from_slice(&encoded[..end]).map_err(|_| InvalidTrace)?;
         let mut rest = &encoded[end + 1..];
         let mut workers = Vec::new();
         for worker in &header.workers {
-            let length = usize::try_from(worker.length).map_err(|_| invalid())?;
-            let (body, tail) = rest.split_at_checked(length).ok_or_else(invalid)?;
+            let length = usize::try_from(worker.length).map_err(|_| InvalidTrace)?;
+            let (body, tail) = rest.split_at_checked(length).ok_or(InvalidTrace)?;
             rest = tail;
-            workers.push(inflate(body, worker.events).ok_or_else(invalid)?);
+            workers.push(inflate(body, worker.events).ok_or(InvalidTrace)?);
         }
         let is_complete = header.plurix_trace == 1 && rest.is_empty() && !workers.is_empty();
         let trace = Self {
@@ -115,7 +114,7 @@ impl Trace {
         };
         match is_complete && trace.is_valid() {
             true => Ok(trace),
-            false => Err(invalid()),
+            false => Err(InvalidTrace),
         }
     }
 

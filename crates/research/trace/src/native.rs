@@ -17,9 +17,9 @@ use std::{fs, io, mem};
 
 use plurix::team::Event;
 
-use super::{Recorded, Trace};
+use crate::{Recorded, Trace};
 
-const RECORDER: &str = include_str!("../../c/recorder.c");
+const RECORDER: &str = include_str!("../c/recorder.c");
 
 /// The record types that the preloaded library writes. Each record has two operands.
 mod kinds {

@@ -13,8 +13,7 @@ use std::ops::Range;
 
 use plurix::team::Event;
 
-use super::Trace;
-use super::player::{CACHE_LINE_BYTES, PAGE_BYTES};
+use crate::{CACHE_LINE_BYTES, PAGE_BYTES, Trace};
 
 impl Trace {
     /// Redistributes the trace's events over `count` workers.
