@@ -15,7 +15,6 @@
 mod benchmarks;
 mod disk;
 mod echo;
-mod etcd;
 mod link_emulator;
 mod machine;
 mod measurement;

@@ -18,7 +18,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::benchmarks::{heap_layout, recovery, team, team_checkpoint, team_vs_threads};
 use crate::echo;
-use crate::etcd;
 use crate::message_sizes::MessageSizes;
 use crate::process::{ServerConfig, WaitMode};
 use crate::redis;
@@ -55,8 +54,6 @@ pub(crate) enum Role {
     CounterStation(CounterClient),
     /// A Redis client that increments random counters.
     RedisClient(CounterClient),
-    /// An etcd client that increments random counters.
-    EtcdClient(CounterClient),
     /// A station that prints when it started, joined and completed its first commit.
     FirstCommit(FirstCommit),
     /// A station that prints its number and then blocks forever in a task, until it is killed.
@@ -76,7 +73,7 @@ pub(crate) enum Role {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(crate) struct CounterClient {
-    /// Address of the page server, Redis or etcd.
+    /// Address of the page server or Redis.
     pub(crate) join: String,
     pub(crate) counters: u64,
     /// Stations only: index of the first counter. Clients on separate pages do not receive each
@@ -133,7 +130,6 @@ impl Role {
             } => echo::serve(&listen.parse()?, sizes, wait_mode),
             Self::CounterStation(client_config) => client_config.run_station(),
             Self::RedisClient(client_config) => client_config.run_redis_client(),
-            Self::EtcdClient(client_config) => client_config.run_etcd_client(),
             Self::FirstCommit(first_commit) => first_commit.run(),
             Self::TaskVictim { join } => recovery::task_takeover::run_victim(&join.parse()?),
             Self::TeamResponder(responder) => responder.run(),
@@ -241,14 +237,6 @@ impl CounterClient {
                 false => Ok(()),
             }
         };
-        self.run_rounds(&mut client, increment, |_| Ok(()))
-    }
-
-    fn run_etcd_client(self) -> Result<()> {
-        let mut client = etcd::Client::connect(&self.join)?;
-        let mut random = SplitMix64::new(self.seed);
-        let increment =
-            |client: &mut etcd::Client| client.increment(random.next_below(self.counters));
         self.run_rounds(&mut client, increment, |_| Ok(()))
     }
 

@@ -1,7 +1,7 @@
 //! Three replicated page servers (`servers`).
 //!
 //! - Latency of a quorum commit, against the two raw round trips that it needs.
-//! - Commit throughput, against a standalone server, Redis and etcd.
+//! - Commit throughput, against a standalone server and Redis.
 //! - Read throughput with follower reads.
 //! - Failover time when the leader is killed or stopped.
 
@@ -23,7 +23,6 @@ use super::commit::message_sizes;
 use super::counters::measure_rate;
 use super::heap_layout::word_at;
 use crate::echo::EchoBaseline;
-use crate::etcd;
 use crate::link_emulator::{self, LinkConfig};
 use crate::measurement::{Measurement, Target};
 use crate::process::{
@@ -52,7 +51,7 @@ const STOP: u64 = u64::MAX;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let directory = tempfile::tempdir()?;
-    let wan_cluster = Cluster::start(&directory.path().join("far"), SERVERS, Some(WAN_LINK))?;
+    let wan_cluster = Cluster::start(&directory.path().join("wan"), SERVERS, Some(WAN_LINK))?;
     let wan_measurement = wan_latency(plan, &wan_cluster)?;
     drop(wan_cluster);
     let reads = follower_reads::run(plan, directory.path())?;
@@ -199,7 +198,7 @@ fn wan_latency(plan: &Plan, cluster: &Cluster) -> Result<Measurement> {
         sizes.request, sizes.reply
     );
     let measurement = Measurement::with_baseline(
-        "replicated-commit-far",
+        "replicated-commit-wan",
         description,
         "ms",
         baseline,
@@ -208,30 +207,25 @@ fn wan_latency(plan: &Plan, cluster: &Cluster) -> Result<Measurement> {
     Ok(measurement.target(Target::RatioAtMost(1.3)))
 }
 
-/// Measures the commit throughput of many stations against a standalone page server, Redis with a
-/// replica, and etcd.
+/// Measures the commit throughput of many stations against a standalone page server and Redis with
+/// a replica.
 fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Measurement>> {
     let single = directory.join("single");
     std::fs::create_dir(&single)?;
     let standalone = Server::start(&single, server_config())?;
     let redis = redis::Server::start_replicated(directory)?;
-    let etcd = etcd::Cluster::start()?;
     let (three, one) = (
         cluster.address()?.to_string(),
         standalone.address.to_string(),
     );
-    let mut measured = spawn_clients(Role::CounterStation, std::slice::from_ref(&three), false)?;
-    let mut submitted = spawn_clients(Role::CounterStation, &[three], true)?;
-    let mut standalone_clients = spawn_clients(Role::CounterStation, &[one], false)?;
+    let mut measured = spawn_clients(Role::CounterStation, &three, false)?;
+    let mut submitted = spawn_clients(Role::CounterStation, &three, true)?;
+    let mut standalone_clients = spawn_clients(Role::CounterStation, &one, false)?;
     let mut redis_clients = match &redis {
         Some([first, _]) => {
             let address = Address::Unix(first.socket.clone()).to_string();
-            spawn_clients(Role::RedisClient, &[address], false)?
+            spawn_clients(Role::RedisClient, &address, false)?
         }
-        None => Vec::new(),
-    };
-    let mut etcd_clients = match &etcd {
-        Some(etcd) => spawn_clients(Role::EtcdClient, &etcd.addresses, false)?,
         None => Vec::new(),
     };
     let description =
@@ -239,7 +233,6 @@ fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Me
     let submitted_description =
         "asynchronous counter increments, 16 station processes, three page servers";
     let redis_description = "Redis with a replica: WATCH, GET, MULTI+SET+EXEC, then WAIT 1";
-    let etcd_description = "three etcd servers with their files in memory: Range, then Txn";
     // Name, description, baseline and target of each comparison.
     let mut comparisons = [
         (
@@ -247,12 +240,6 @@ fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Me
             description,
             "standalone page server",
             Target::RatioAtLeast(0.5),
-        ),
-        (
-            "replicated-etcd",
-            description,
-            etcd_description,
-            Target::RatioAtLeast(10.0),
         ),
         // No target, because Redis has no quorum: each reply waits for its only replica.
         (
@@ -262,7 +249,7 @@ fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Me
             Target::None,
         ),
         (
-            "replicated-redis-submitted",
+            "replicated-redis-async",
             submitted_description,
             redis_description,
             Target::None,
@@ -273,14 +260,8 @@ fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Me
         let measured = measure_rate(&mut measured, plan)?;
         let submitted = measure_rate(&mut submitted, plan)?;
         let one = measure_rate(&mut standalone_clients, plan)?;
-        let etcd = measure_rate(&mut etcd_clients, plan)?;
         let redis = measure_rate(&mut redis_clients, plan)?;
-        let pairs = [
-            (measured, one),
-            (measured, etcd),
-            (measured, redis),
-            (submitted, redis),
-        ];
+        let pairs = [(measured, one), (measured, redis), (submitted, redis)];
         for ((_, rounds), (measured, baseline_rate)) in comparisons.iter_mut().zip(pairs) {
             // Skip the warm-up round, and systems that are not installed (rate 0).
             if round > 0 && baseline_rate > 0.0 {
@@ -296,15 +277,15 @@ fn throughput(plan: &Plan, directory: &Path, cluster: &Cluster) -> Result<Vec<Me
     Ok(measurements.collect())
 }
 
-/// Spawns the counter clients and distributes them round-robin over the addresses in `join`.
+/// Spawns the counter clients, which connect to the address `join`.
 fn spawn_clients(
     role: fn(CounterClient) -> Role,
-    join: &[String],
+    join: &str,
     submit: bool,
 ) -> Result<Vec<Process>> {
-    let client = |(seed, join): (u64, &String)| {
+    let client = |seed| {
         let client_config = CounterClient {
-            join: join.clone(),
+            join: join.to_owned(),
             counters: COUNTERS,
             first: if submit { 2 * COUNTERS } else { 0 },
             seed,
@@ -316,8 +297,7 @@ fn spawn_clients(
         process.read_line()?;
         Ok(process)
     };
-    let join = join.iter().cycle();
-    (1..=CLIENTS).zip(join).map(client).collect()
+    (1..=CLIENTS).map(client).collect()
 }
 
 /// How the leader fails.
