@@ -1,6 +1,5 @@
 //! Runs every team application under every consistency model, both failure-free and with a station
-//! killed mid-run, and checks that all results are equal. Prints the table used in
-//! docs/measurements.
+//! killed mid-run, and checks that all results are equal. Prints a table of the run times.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;

@@ -49,6 +49,16 @@ enum Task {
         /// Checks to run (default: all).
         steps: Vec<verify::Step>,
     },
+    /// Run all benchmarks once and generate docs/benchmarks.md.
+    Bench {
+        /// Cargo profile. `dev` reuses the development build, but is slower.
+        #[arg(long, default_value = "dist")]
+        profile: String,
+        /// Further arguments, after --profile: `--scale quick|short|full`, `--out FILE`, and the
+        /// names of benchmarks.
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
+        arguments: Vec<String>,
+    },
     /// Run the loom models of the concurrent data structures.
     Loom,
     /// Build a local S3 server and run the backup tests against it.
@@ -116,6 +126,7 @@ fn run(task: Task) -> Result<()> {
         Task::Licenses => report("licenses", &licenses::check(&metadata(&root)?)),
         Task::Commands => doc_commands::run_all(&root, &Repository::read(&root)?),
         Task::Verify { steps } => verify::verify(&root, &steps),
+        Task::Bench { profile, arguments } => runners::bench(&root, &profile, &arguments),
         Task::Loom => loom::run(&root),
         Task::S3 => s3::run(&root),
         Task::CPrograms(options) => c_programs::check(&root, &options),

@@ -1,5 +1,5 @@
-//! Builds and starts the long-running test tools: simulator, mutation tests, chaos tests and model
-//! checker.
+//! Builds and starts the long-running tools: simulator, mutation tests, chaos tests, model checker
+//! and benchmarks.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -38,6 +38,17 @@ pub(crate) fn mutants(root: &Path, arguments: &[String]) -> Result<()> {
 pub(crate) fn chaos(root: &Path, arguments: &[String]) -> Result<()> {
     // `plurix-chaos` spawns the `plurix` binary, so build that too.
     build_and_exec(root, &["--bin", "plurix"], "plurix-chaos", arguments)
+}
+
+/// Runs the benchmarks in the cargo profile `profile`, and writes docs/benchmarks.md.
+pub(crate) fn bench(root: &Path, profile: &str, arguments: &[String]) -> Result<()> {
+    let directory = if profile == "dev" { "debug" } else { profile };
+    // The `dev` profile does not optimize the benchmark crate, which contains the timed loops.
+    let optimize = "--config=profile.dev.package.plurix-bench.opt-level=3";
+    let options = ["--profile", profile, "--bin", "plurix", optimize];
+    let page = ["page", "--profile", profile].map(str::to_owned);
+    let arguments = [&page, arguments].concat();
+    build_and_exec_in(root, directory, &options, "plurix-bench", &arguments)
 }
 
 /// Builds `program` with the additional cargo `options`, then replaces this process with it, so

@@ -38,7 +38,7 @@ const RUN_TIMEOUT_ARG: &str = "--timeout=10min";
 const CHECKPOINTS: u32 = 20;
 const FAILURES: u32 = 100;
 /// Network parameters that model stations on one machine: the raw round-trip time of a Unix socket
-/// (docs/measurements/transactions.md) and its approximate bandwidth.
+/// (docs/benchmarks.md) and its approximate bandwidth.
 const LOCAL_NETWORK_ARGS: [&str; 2] = ["--round-trip=3us", "--bandwidth=2GiB"];
 
 #[derive(Debug, Args)]

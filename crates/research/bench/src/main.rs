@@ -19,6 +19,7 @@ mod link_emulator;
 mod machine;
 mod measurement;
 mod message_sizes;
+mod page;
 mod plurix_cli;
 mod process;
 mod redis;
@@ -26,11 +27,11 @@ mod roles;
 mod server_events;
 mod timing;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use clap::{Args, Parser, Subcommand};
 
-use benchmarks::{BENCHMARKS, Benchmark};
-use measurement::{MARKDOWN_HEADER, Measurement};
+use benchmarks::{BENCHMARKS, select_benchmarks};
+use measurement::Measurement;
 use timing::{Plan, Scale};
 
 // The sort reads its input file directly into a region.
@@ -48,25 +49,24 @@ struct Cli {
 
 #[derive(Debug, Args)]
 struct MeasureArgs {
-    /// Benchmarks to run: names from the `list` subcommand, or `all`.
+    /// Benchmarks to run, from the `list` subcommand [default: all].
     names: Vec<String>,
-    /// Run a few short rounds as a smoke test. The results are not meaningful.
-    #[arg(long)]
-    quick: bool,
-    /// Heap size for checkpoint, recovery and scan benchmarks, in MiB [default: 1024, or 128 with
-    /// `all`].
+    /// Round counts and problem sizes.
+    #[arg(long, value_enum, default_value = "short")]
+    scale: Scale,
+    /// Heap size for checkpoint, recovery and scan benchmarks, in MiB [default: set by --scale].
     #[arg(long, value_parser = clap::value_parser!(u64).range(16..=16_384))]
     heap_mib: Option<u64>,
-    /// Number of paired rounds in checkpoint, recovery and whole-program benchmarks [default: 21;
-    /// with `all`: 6, or 3 for whole programs].
+    /// Number of paired rounds in checkpoint, recovery and whole-program benchmarks [default: set
+    /// by --scale].
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=1000))]
     pairs: Option<u64>,
     /// Print one JSON object instead of a table.
     #[arg(long)]
     json: bool,
-    /// Print a Markdown table in the format of `docs/measurements`.
-    #[arg(long, conflicts_with = "json")]
-    markdown: bool,
+    /// Print only the rows of a Markdown table. The `page` subcommand uses this.
+    #[arg(long, hide = true, conflicts_with = "json")]
+    rows: bool,
 }
 
 #[allow(
@@ -77,9 +77,11 @@ struct MeasureArgs {
 enum Command {
     /// List the benchmarks.
     List,
+    /// Run benchmarks and write their results as a Markdown page. `cargo xtask bench` calls this.
+    Page(page::Options),
     /// Run as a helper process of a benchmark.
     #[command(hide = true)]
-    Play {
+    Helper {
         role: roles::Role,
         #[arg(long)]
         processor: Option<usize>,
@@ -91,34 +93,38 @@ fn main() -> Result<()> {
     match cli.command {
         Some(Command::List) => {
             for benchmark in BENCHMARKS {
-                println!("{:<20} {}", benchmark.name, benchmark.description);
+                println!("{:<31} {}", benchmark.name, benchmark.description);
             }
             Ok(())
         }
-        Some(Command::Play { role, processor }) => {
+        Some(Command::Helper { role, processor }) => {
             processor.map_or(Ok(()), machine::pin)?;
             role.run()
         }
+        Some(Command::Page(options)) => page::generate(&options),
         None => measure(&cli.measure),
     }
 }
 
 fn measure(args: &MeasureArgs) -> Result<()> {
-    let selected = select_benchmarks(&args.names)?;
+    let (selected, plan) = (select_benchmarks(&args.names)?, args.plan());
+    if args.rows {
+        for benchmark in selected {
+            for measurement in (benchmark.run)(&plan)? {
+                println!("{}", measurement.markdown_row());
+            }
+        }
+        return Ok(());
+    }
     let machine = machine::Machine::detect()?;
     if !args.json {
         println!("{machine}\n");
     }
-    if args.markdown {
-        println!("{MARKDOWN_HEADER}");
-    }
-    machine::prefault_memory(args.plan(false).prefault_bytes);
+    machine::prefault_memory(plan.prefault_bytes);
     let mut measurements = Vec::new();
-    for (benchmark, is_named) in selected {
-        for measurement in (benchmark.run)(&args.plan(is_named))? {
-            if args.markdown {
-                println!("{}", measurement.markdown_row());
-            } else if !args.json {
+    for benchmark in selected {
+        for measurement in (benchmark.run)(&plan)? {
+            if !args.json {
                 println!("{measurement}\n");
             }
             measurements.push(measurement);
@@ -127,25 +133,19 @@ fn measure(args: &MeasureArgs) -> Result<()> {
     if args.json {
         let report = serde_json::json!({
             "machine": machine,
-            "quick": args.quick,
-            "figures": measurements,
+            "scale": args.scale,
+            "measurements": measurements,
         });
         println!("{}", serde_json::to_string_pretty(&report)?);
-    } else if !args.markdown {
+    } else {
         print_summary(&measurements);
     }
     Ok(())
 }
 
 impl MeasureArgs {
-    /// Returns the plan for one benchmark. A benchmark that is selected by name runs at full scale,
-    /// and one that is selected by `all` runs at reduced scale.
-    fn plan(&self, is_named: bool) -> Plan {
-        let mut plan = Plan::new(match (self.quick, is_named) {
-            (true, _) => Scale::Quick,
-            (false, false) => Scale::Short,
-            (false, true) => Scale::Full,
-        });
+    fn plan(&self) -> Plan {
+        let mut plan = Plan::new(self.scale);
         if let Some(mib) = self.heap_mib {
             plan.heap_pages = (mib << 20) / plurix_wire::PAGE_BYTES as u64;
         }
@@ -154,25 +154,6 @@ impl MeasureArgs {
         }
         plan
     }
-}
-
-/// Resolves `names` to benchmarks, each with a flag that is set if it was selected by name.
-fn select_benchmarks(names: &[String]) -> Result<Vec<(&'static Benchmark, bool)>> {
-    if names.is_empty() {
-        bail!("no benchmark selected: pass names from the 'list' subcommand, or 'all'");
-    }
-    let mut selected = Vec::new();
-    for name in names {
-        if name == "all" {
-            selected.extend(BENCHMARKS.iter().map(|benchmark| (benchmark, false)));
-            continue;
-        }
-        match BENCHMARKS.iter().find(|benchmark| benchmark.name == name) {
-            Some(benchmark) => selected.push((benchmark, true)),
-            None => bail!("unknown benchmark '{name}': the 'list' subcommand prints all names"),
-        }
-    }
-    Ok(selected)
 }
 
 fn print_summary(measurements: &[Measurement]) {

@@ -99,8 +99,7 @@ pub(crate) enum Target {
 
 /// Header of the Markdown table of measurements.
 pub(crate) const MARKDOWN_HEADER: &str =
-    "| measurement | median (p10–p90) | baseline | ratio | target | met |
-|---|---|---|---|---|---|";
+    "| Measurement | Value | Baseline | Ratio | Target |\n|---|---|---|---|---|";
 
 /// The reference for a measurement: a limit of the machine, or a competing system.
 #[derive(Debug, Clone, Serialize)]
@@ -217,32 +216,19 @@ impl Measurement {
                 format_number(p90)
             )
         };
-        let baseline = self.baseline.as_ref().map_or("–".to_owned(), |baseline| {
-            format!(
-                "{}: {}",
-                baseline.description,
-                format_range(&baseline.value)
-            )
+        let baseline = self.baseline.as_ref().map_or_else(String::new, |baseline| {
+            let value = format_number(baseline.value.median);
+            format!("{value} {} ({})", self.unit, baseline.description)
         });
-        let ratio = self.ratio.as_ref().map_or("–".to_owned(), |ratio| {
-            let interval = self
-                .ratio_interval
-                .map(|interval| format!("; median {interval}"));
-            format!("{}{}", format_range(ratio), interval.unwrap_or_default())
-        });
-        let met = match self.meets_target() {
-            Some(true) => "yes",
-            Some(false) => "**no**",
-            None => "–",
+        let ratio = self.ratio.as_ref().map_or_else(String::new, format_range);
+        let target = match self.meets_target() {
+            Some(true) => self.target_text(),
+            Some(false) => format!("{} (**missed**)", self.target_text()),
+            None => String::new(),
         };
-        format!(
-            "| `{}`: {} | {} {} | {baseline} | {ratio} | {} | {met} |",
-            self.name,
-            self.description,
-            format_range(&self.value),
-            self.unit,
-            self.target_text(),
-        )
+        let (name, description, unit) = (&self.name, &self.description, self.unit);
+        let value = format_range(&self.value);
+        format!("| `{name}`: {description} | {value} {unit} | {baseline} | {ratio} | {target} |")
     }
 
     fn target_text(&self) -> String {

@@ -3,18 +3,17 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use plurix_wire::CheckpointStrategy;
 use serde_json::Value;
 
-/// Returns the path of the `plurix` executable in this executable's directory. If it is missing,
-/// prints that `benchmark` is skipped.
-pub(crate) fn find_executable(benchmark: &str) -> Result<Option<PathBuf>> {
+/// Returns the path of the `plurix` executable in this executable's directory.
+pub(crate) fn find_executable() -> Result<PathBuf> {
     let path = std::env::current_exe()?.with_file_name("plurix");
-    let path = path.exists().then_some(path);
-    if path.is_none() {
-        println!("{benchmark}: skipped, build `plurix` first: cargo build --release\n");
-    }
+    ensure!(
+        path.exists(),
+        "the `plurix` command is missing: build it with the same profile"
+    );
     Ok(path)
 }
 

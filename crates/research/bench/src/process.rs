@@ -38,7 +38,7 @@ pub(crate) enum Affinity {
 /// Builds the command that runs this executable in `role`.
 pub(crate) fn role_command(role: &Role, affinity: Affinity) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
-    command.arg("play").arg(serde_json::to_string(role)?);
+    command.arg("helper").arg(serde_json::to_string(role)?);
     if let Affinity::Cpu(index) = affinity
         && let Some(cpu) = allowed_cpu(index)
     {
@@ -160,7 +160,7 @@ impl Transport {
 
     pub(crate) fn name(self) -> &'static str {
         match self {
-            Self::Shared => "shared",
+            Self::Shared => "shm",
             Self::Unix => "unix",
             Self::Tcp => "tcp",
         }

@@ -11,6 +11,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail};
 use plurix::net::Address;
 
+use crate::page::SKIPPED;
+
 /// Maximum time for the server to start listening.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -60,7 +62,10 @@ impl Server {
             .stdout(Stdio::null())
             .spawn();
         let child = match started {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(None),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                eprintln!("{SKIPPED}Redis baseline: redis-server is not installed");
+                return Ok(None);
+            }
             started => started.context("cannot start redis-server")?,
         };
         let server = Self { child, socket };

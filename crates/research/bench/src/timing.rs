@@ -59,55 +59,52 @@ pub(crate) struct ProgramSizes {
 }
 
 /// Preset for round counts and problem sizes.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, serde::Serialize)]
+#[serde(rename_all = "lowercase")]
 pub(crate) enum Scale {
-    /// Minimal sizes for a smoke test.
+    /// Minimal sizes for a smoke test. The results are not meaningful.
     Quick,
-    /// Reduced sizes, used when all benchmarks run.
+    /// Few rounds and a heap of 128 MiB. All benchmarks together take about five minutes.
     Short,
-    /// Full sizes, used when a benchmark is selected by name.
+    /// Up to 21 rounds and a heap of 1 GiB. All benchmarks together take about an hour.
     Full,
 }
 
 impl Scale {
-    /// Returns `quick` for [`Scale::Quick`], and `normal` otherwise.
-    fn choose<T>(self, quick: T, normal: T) -> T {
+    /// Returns the value for this scale.
+    pub(crate) fn choose<T>(self, quick: T, short: T, full: T) -> T {
         match self {
             Self::Quick => quick,
-            Self::Short | Self::Full => normal,
+            Self::Short => short,
+            Self::Full => full,
         }
     }
 }
 
 impl Plan {
     pub(crate) fn new(scale: Scale) -> Self {
-        let (heap_mib, pairs, program_pairs) = match scale {
-            Scale::Quick => (16, 2, 1),
-            Scale::Short => (128, 6, 3),
-            Scale::Full => (1024, 21, 21),
-        };
         Self {
             scale,
-            rounds: scale.choose(3, 21),
-            round_trips: scale.choose(300, 2_000),
-            operations: scale.choose(1 << 16, 1 << 20),
-            throughput_round: Duration::from_millis(scale.choose(200, 1000)),
-            throughput_rounds: scale.choose(2, 7),
-            process_starts: scale.choose(5, 101),
-            log_commits: scale.choose(100_000, 2_000_000),
-            prefault_bytes: scale.choose(64 << 20, 1 << 30),
-            heap_pages: (heap_mib << 20) / PAGE_BYTES as u64,
-            pairs,
-            program_pairs,
+            rounds: scale.choose(3, 5, 21),
+            round_trips: scale.choose(300, 2_000, 2_000),
+            operations: scale.choose(1 << 16, 1 << 18, 1 << 20),
+            throughput_round: Duration::from_millis(scale.choose(200, 500, 1000)),
+            throughput_rounds: scale.choose(2, 3, 7),
+            process_starts: scale.choose(5, 31, 101),
+            log_commits: scale.choose(100_000, 500_000, 2_000_000),
+            prefault_bytes: scale.choose(64 << 20, 1 << 30, 1 << 30),
+            heap_pages: (scale.choose(16, 128, 1024) << 20) / PAGE_BYTES as u64,
+            pairs: scale.choose(2, 3, 21),
+            program_pairs: scale.choose(1, 3, 21),
             programs: ProgramSizes {
-                grid: scale.choose(256, 2048),
-                iterations: scale.choose(20, 200),
-                matrix: scale.choose(256, 2048),
-                keys: scale.choose(1 << 17, 16 << 20),
-                log_points: scale.choose(12, 22),
-                bodies: scale.choose(1000, 16_384),
-                molecules: scale.choose(100, 1000),
-                steps: scale.choose(2, 10),
+                grid: scale.choose(256, 2048, 2048),
+                iterations: scale.choose(20, 200, 200),
+                matrix: scale.choose(256, 2048, 2048),
+                keys: scale.choose(1 << 17, 16 << 20, 16 << 20),
+                log_points: scale.choose(12, 22, 22),
+                bodies: scale.choose(1000, 16_384, 16_384),
+                molecules: scale.choose(100, 1000, 1000),
+                steps: scale.choose(2, 10, 10),
             },
         }
     }

@@ -205,8 +205,12 @@ fn read_only_transactions(station: &mut Station, plan: &Plan) -> Result<Measurem
     }
     let description = "read-only transaction with 4 cached reads";
     let baseline = "4 reads from a Vec under a mutex";
-    Ok(
-        Measurement::with_baseline("read-only", description, "ns", baseline, &rounds)
-            .target(Target::ValueAtMost(200.0)),
+    Ok(Measurement::with_baseline(
+        "read-only-transaction",
+        description,
+        "ns",
+        baseline,
+        &rounds,
     )
+    .target(Target::ValueAtMost(200.0)))
 }

@@ -82,7 +82,7 @@ fn measure(
         WaitMode::Blocking => Target::RatioAtMost(1.15),
     });
     let (suffix, cpu_note) = if same_cpu {
-        ("-same", ", same CPU")
+        ("-same-cpu", ", same CPU")
     } else {
         ("", "")
     };

@@ -77,7 +77,7 @@ fn measurements(plurix_rates: &[Vec<f64>], redis_rates: &[Vec<f64>]) -> Vec<Meas
     for ((transport, submit, min_ratio), plurix_rates) in VARIANTS.into_iter().zip(plurix_rates) {
         let (suffix, workload) = match submit {
             true => (
-                "-submitted",
+                "-async",
                 "asynchronous counter increments, 2 station processes",
             ),
             false => ("", DESCRIPTION),
@@ -87,8 +87,7 @@ fn measurements(plurix_rates: &[Vec<f64>], redis_rates: &[Vec<f64>]) -> Vec<Meas
         let baseline = "Redis: WATCH, GET, then MULTI+SET+EXEC, 2 processes";
         let measurement = match redis_rates.first() {
             Some(redis_rates) => compare(name, description, plurix_rates, redis_rates, baseline),
-            None => Measurement::new(name, description, "commits/s", plurix_rates.clone())
-                .note("no baseline: redis-server is not installed"),
+            None => Measurement::new(name, description, "commits/s", plurix_rates.clone()),
         };
         measurements.push(measurement.target(Target::RatioAtLeast(min_ratio)));
     }

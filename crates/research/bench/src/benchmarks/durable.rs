@@ -71,7 +71,7 @@ fn single_station_latency(plan: &Plan) -> Result<Measurement> {
         format_median(breakdown.1),
     );
     let measurement =
-        Measurement::with_baseline("durable-one", description, "µs", baseline, &rounds);
+        Measurement::with_baseline("durable-latency", description, "µs", baseline, &rounds);
     Ok(measurement.target(Target::RatioAtMost(1.2)).note(note))
 }
 
@@ -98,7 +98,7 @@ fn concurrent_throughput(plan: &Plan) -> Result<Measurement> {
         }
         syncs.push(raw_sync_us(directory.path(), plan)?);
     }
-    let name = "durable";
+    let name = "durable-throughput";
     let description = "durable commits, 16 stations in one process, shared memory";
     let disk = format!(
         "raw 4 KiB overwrite + fdatasync on this disk: {} µs p50",
@@ -106,7 +106,6 @@ fn concurrent_throughput(plan: &Plan) -> Result<Measurement> {
     );
     let measurement = if postgres.is_none() {
         Measurement::new(name, description, "commits/s", measured)
-            .note("no baseline: PostgreSQL is not installed")
     } else {
         let rounds: Vec<(f64, f64)> = measured.into_iter().zip(baseline_rates).collect();
         let baseline = "PostgreSQL, serializable, synchronous_commit, pgbench prepared, 16 clients";

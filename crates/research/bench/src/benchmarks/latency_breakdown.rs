@@ -1,4 +1,4 @@
-//! Cost of each stage of a commit and of a page miss, excluding socket I/O (`stages`).
+//! Cost of each stage of a commit and of a page miss, excluding socket I/O.
 //!
 //! Station and page server run in one thread. The sum of the stages is the minimum overhead over a
 //! raw round trip, which explains the results of the `commit` and `miss` benchmarks.
@@ -57,7 +57,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         harness.commit(&mut random)?;
     }
     let commit = measure_stages(
-        "commit-parts",
+        "commit-breakdown",
         "1 read + 1 write, station and server time excluding sockets",
         COMMIT_STAGES,
         plan,
@@ -66,7 +66,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     harness.write_uncached_pages((plan.rounds * plan.round_trips) as u64)?;
     let mut page = 0;
     let miss = measure_stages(
-        "miss-parts",
+        "miss-breakdown",
         "page miss, station and server time excluding sockets",
         MISS_STAGES,
         plan,

@@ -26,7 +26,7 @@ pub(crate) mod team_vs_threads;
 mod wakeup;
 mod wal;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 
 use crate::measurement::Measurement;
 use crate::timing::Plan;
@@ -34,50 +34,97 @@ use crate::timing::Plan;
 /// A benchmark, which produces one or more measurements.
 #[derive(Debug)]
 pub(crate) struct Benchmark {
+    /// The heading under which the results are listed.
+    pub(crate) area: &'static str,
     pub(crate) name: &'static str,
     pub(crate) description: &'static str,
     pub(crate) run: fn(&Plan) -> Result<Vec<Measurement>>,
 }
 
-/// Defines [`BENCHMARKS`] from entries of the form `"name" function: "description"`.
+/// Returns the benchmarks called `names`, or all benchmarks if `names` is empty.
+pub(crate) fn select_benchmarks(names: &[String]) -> Result<Vec<&'static Benchmark>> {
+    if names.is_empty() {
+        return Ok(BENCHMARKS.iter().collect());
+    }
+    let find = |name: &String| {
+        let found = BENCHMARKS.iter().find(|benchmark| benchmark.name == name);
+        found.with_context(|| format!("unknown benchmark '{name}': see `plurix-bench list`"))
+    };
+    names.iter().map(find).collect()
+}
+
+/// Defines [`BENCHMARKS`] from areas with entries of the form `"name" function: "description"`.
 macro_rules! benchmarks {
-    ($($name:literal $run:path: $description:literal)+) => {
+    ($($area:literal { $($name:literal $run:path: $description:literal)+ })+) => {
         /// All benchmarks.
-        pub(crate) const BENCHMARKS: &[Benchmark] =
-            &[$(Benchmark { name: $name, description: $description, run: $run }),+];
+        pub(crate) const BENCHMARKS: &[Benchmark] = &[$($(
+            Benchmark { area: $area, name: $name, description: $description, run: $run },
+        )+)+];
     };
 }
 
 benchmarks! {
-    "access" access::run: "get and get_mut of cached objects, and read-only transactions"
-    "collections" collections::run: "heap hash maps and counters, and their conflict rate"
-    "ordered" ordered_collections::run: "heap vectors, B-tree maps and queues vs. the standard library"
-    "commit" commit::run: "commit latency vs. a raw round trip of the same size"
-    "parts" latency_breakdown::run: "cost of each stage of a commit and a page miss, excluding sockets"
-    "miss" miss::run: "page miss latency vs. a raw round trip with a 4 KiB reply"
-    "wake" wakeup::run: "latency from a commit to the retry of a transaction that waits for it"
-    "scan" scan::run: "cached and cold scans, and a heap that is 16 times the cache size"
-    "rings" shm_rings::run: "raw round trip through shared-memory ring buffers"
-    "fault-bare" page_fault::run: "local page fault cost with userfaultfd and mprotect"
-    "team" team::run: "page faults, barriers and locks between two stations vs. a raw round trip"
-    "programs" team_vs_threads::run: "whole programs on two stations vs. two threads"
-    "sequencer" sequencer::run: "commit throughput of the leader's state machine on one CPU"
-    "counters" counters::run: "random counter increments by two processes vs. Redis"
-    "durable" durable::run: "durable commits: one station vs. the raw disk, 16 vs. PostgreSQL"
-    "start" station_startup::run: "time from spawning a station to its first commit"
-    "replay" wal::run: "WAL append, and WAL replay by the store and by the leader"
-    "raytrace" raytrace::run: "ray tracer speedup on two stations"
-    "checkpoint-latency" checkpoint::latency::run: "transaction latency during vs. between checkpoints"
-    "checkpoint-bytes" checkpoint::write_amplification::run: "write amplification of a checkpoint of 5% of the heap"
-    "checkpoint-speed" checkpoint::throughput::run: "full checkpoint throughput vs. O_DIRECT writes"
-    "checkpoint-overhead" checkpoint::overhead::run: "slowdown of raytrace and bank with one checkpoint per second"
-    "station-death" recovery::station_crash::run: "time from killing a station to its replacement's first commit"
-    "silence" recovery::task_takeover::run: "time until a task restarts after its station hangs or crashes"
-    "boot" recovery::cluster_restart::run: "restart from a checkpoint: time to the first commit, and load rate"
-    "servers" replication::run: "three replicated page servers: commits, reads and leader failover"
-    "failover" recovery::server_crash::run: "time from killing the page server until stations commit again"
-    "lines-overhead" team_checkpoint::overhead::run: "slowdown of a team with one checkpoint per second"
-    "lines-stop" team_checkpoint::pause_time::run: "worker pause at a team checkpoint, and cost of the next writes"
-    "lines-speed" team_checkpoint::throughput::run: "full team checkpoint throughput vs. a socket and the disk"
-    "lines-death" team_checkpoint::recovery::run: "time from killing a team's station until all workers resume"
+    "Transactions" {
+        "access" access::run: "get and get_mut of cached objects, and read-only transactions"
+        "commit" commit::run: "commit latency vs. a raw round trip of the same size"
+        "page-miss" miss::run: "page miss latency vs. a raw round trip with a 4 KiB reply"
+        "latency-breakdown" latency_breakdown::run:
+            "cost of each stage of a commit and a page miss, excluding sockets"
+        "shm-rings" shm_rings::run: "raw round trip through shared-memory ring buffers"
+        "wakeup" wakeup::run:
+            "latency from a commit to the retry of a transaction that waits for it"
+        "sequencer" sequencer::run: "commit throughput of the leader's state machine on one CPU"
+        "counters" counters::run: "random counter increments by two processes vs. Redis"
+        "durable-commit" durable::run:
+            "durable commits: one station vs. the raw disk, 16 vs. PostgreSQL"
+        "scan" scan::run: "cached and cold scans, and a heap that is 16 times the cache size"
+        "raytrace" raytrace::run: "ray tracer speedup on two stations"
+    }
+    "Collections" {
+        "hash-map" collections::run: "heap hash maps and counters, and their conflict rate"
+        "ordered-collections" ordered_collections::run:
+            "heap vectors, B-tree maps and queues vs. the standard library"
+    }
+    "Teams" {
+        "page-fault" page_fault::run: "local page fault cost with userfaultfd and mprotect"
+        "team-operations" team::run:
+            "page faults, barriers and locks between two stations vs. a raw round trip"
+        "team-programs" team_vs_threads::run: "whole programs on two stations vs. two threads"
+    }
+    "Write-ahead log and heap checkpoints" {
+        "wal" wal::run: "WAL append, and WAL replay by the store and by the leader"
+        "checkpoint-latency" checkpoint::latency::run:
+            "transaction latency during vs. between checkpoints"
+        "checkpoint-write-amplification" checkpoint::write_amplification::run:
+            "write amplification of a checkpoint of 5% of the heap"
+        "checkpoint-throughput" checkpoint::throughput::run:
+            "full checkpoint throughput vs. O_DIRECT writes"
+        "checkpoint-overhead" checkpoint::overhead::run:
+            "slowdown of raytrace and bank with one checkpoint per second"
+    }
+    "Team checkpoints" {
+        "team-checkpoint-overhead" team_checkpoint::overhead::run:
+            "slowdown of a team with one checkpoint per second"
+        "team-checkpoint-pause" team_checkpoint::pause_time::run:
+            "worker pause at a team checkpoint, and cost of the next writes"
+        "team-checkpoint-throughput" team_checkpoint::throughput::run:
+            "full team checkpoint throughput vs. a socket and the disk"
+    }
+    "Startup and recovery" {
+        "station-startup" station_startup::run: "time from spawning a station to its first commit"
+        "station-crash" recovery::station_crash::run:
+            "time from killing a station to its replacement's first commit"
+        "task-takeover" recovery::task_takeover::run:
+            "time until a task restarts after its station hangs or crashes"
+        "team-recovery" team_checkpoint::recovery::run:
+            "time from killing a team's station until all workers resume"
+        "server-crash" recovery::server_crash::run:
+            "time from killing the page server until stations commit again"
+        "cluster-restart" recovery::cluster_restart::run:
+            "restart from a checkpoint: time to the first commit, and load rate"
+    }
+    "Replication" {
+        "replication" replication::run:
+            "three replicated page servers: commits, reads and leader failover"
+    }
 }

@@ -1,4 +1,4 @@
-//! Cost of page faults that the faulting thread handles locally, without messages (`fault-bare`).
+//! Cost of page faults that the faulting thread handles locally, without messages.
 //!
 //! The baseline is a trap with an empty handler. The protection changes are also measured
 //! separately.
@@ -15,6 +15,7 @@ use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 use super::heap_layout::page_slice;
 use crate::machine::PinGuard;
 use crate::measurement::{Measurement, Target};
+use crate::page::SKIPPED;
 use crate::timing::{Plan, cpu_ns_per_op, try_cpu_ns_per_op};
 
 /// Size of the view in pages: 2 MiB, which stays in the CPU cache.
@@ -35,7 +36,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     for mechanism in [Mechanism::Userfault, Mechanism::Mprotect] {
         match View::reserve(u64::from(PAGES) * PAGE_BYTES as u64, Some(mechanism)) {
             Ok(view) => measurements.extend(with_fault_stack(|| measure(plan, view))??),
-            Err(error) => eprintln!("skipped: {error:#}"),
+            Err(error) => eprintln!("{SKIPPED}{error:#}"),
         }
     }
     measurements.push(borrow_slice(plan)?);
@@ -68,14 +69,14 @@ const FAULT_KINDS: [FaultKind; 4] = [
         block_pages: 1,
     },
     FaultKind {
-        name: "read-run",
+        name: "read-block",
         description: "read fault on a block of 16 pages, per page",
         initial_access: Access::None,
         is_store: false,
         block_pages: BLOCK_PAGES,
     },
     FaultKind {
-        name: "write-run",
+        name: "write-block",
         description: "write fault on a block of 16 pages, per page",
         initial_access: Access::Read,
         is_store: true,
@@ -112,7 +113,7 @@ fn measure(plan: &Plan, view: View) -> Result<Vec<Measurement>> {
             "protection change only, {} pages per call, per page",
             kind.block_pages
         );
-        measurements.push(measurement("-change", description, &changes));
+        measurements.push(measurement("-protect", description, &changes));
     }
     Ok(measurements)
 }
@@ -267,7 +268,7 @@ fn borrow_slice(plan: &Plan) -> Result<Measurement> {
         format!("borrow and release a slice, with {OTHER_BORROWS} other borrows active");
     let baseline = "lock and unlock a mutex";
     Ok(
-        Measurement::with_baseline("lend", description, "ns", baseline, &rounds)
+        Measurement::with_baseline("borrow-slice", description, "ns", baseline, &rounds)
             .target(Target::ValueAtMost(1_000.0)),
     )
 }

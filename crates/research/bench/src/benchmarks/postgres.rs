@@ -9,6 +9,8 @@ use std::time::Duration;
 use anyhow::{Context, Result, bail};
 use tempfile::TempDir;
 
+use crate::page::SKIPPED;
+
 /// Debian's installation directory for PostgreSQL, with one subdirectory per version.
 const DEBIAN_INSTALL_DIR: &str = "/usr/lib/postgresql";
 /// The account that runs the server if this process is root. PostgreSQL refuses to run as root.
@@ -36,6 +38,7 @@ impl Postgres {
     /// installed.
     pub(crate) fn start(counters: u64, clients: u64) -> Result<Option<Self>> {
         let Some(bin_dir) = find_bin_dir() else {
+            eprintln!("{SKIPPED}PostgreSQL baseline: PostgreSQL is not installed");
             return Ok(None);
         };
         let directory = tempfile::tempdir()?;

@@ -1,5 +1,4 @@
-//! Speedup of the ray tracer on two stations over one, run through the `plurix` command. Build that
-//! command first with `cargo build --release`.
+//! Speedup of the ray tracer on two stations over one, run through the `plurix` command.
 
 use std::path::Path;
 
@@ -13,18 +12,16 @@ use crate::timing::Plan;
 const MAX_ROUNDS: usize = 5;
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    let Some(program) = plurix_cli::find_executable("raytrace")? else {
-        return Ok(Vec::new());
-    };
+    let program = plurix_cli::find_executable()?;
     let directory = tempfile::tempdir()?;
     let mut rounds = Vec::new();
-    for _ in 0..plan.rounds.min(MAX_ROUNDS) {
+    for _ in 0..plan.program_pairs.min(MAX_ROUNDS) {
         let one = render_seconds(&program, directory.path(), 1)?;
         let two = render_seconds(&program, directory.path(), 2)?;
         // Use rates, so that the ratio is the speedup.
         rounds.push((1.0 / two, 1.0 / one));
     }
-    let (description, baseline) = ("balls scene, 2 stations", "1 station");
+    let (description, baseline) = ("balls scene, 400 × 400, 2 stations", "1 station");
     let measurement =
         Measurement::with_baseline("raytrace", description, "images/s", baseline, &rounds);
     Ok(vec![measurement.target(Target::RatioAtLeast(1.85))])
@@ -33,5 +30,6 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
 /// Renders the scene and returns the time in seconds.
 fn render_seconds(program: &Path, directory: &Path, stations: u32) -> Result<f64> {
     let picture = format!("--out={}", directory.join("balls.png").display());
-    plurix_cli::run(program, &["raytrace".to_owned(), picture], stations)
+    let arguments = ["raytrace", "--width=400", "--height=400", &picture];
+    plurix_cli::run(program, &arguments.map(str::to_owned), stations)
 }

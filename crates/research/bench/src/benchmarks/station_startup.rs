@@ -40,8 +40,13 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         format_median(commit),
         format_median(heap_reservation_ms(plan)?),
     );
-    let measurement =
-        Measurement::with_baseline("start", description, "ms", PROCESS_START_BASELINE, &rounds);
+    let measurement = Measurement::with_baseline(
+        "station-startup",
+        description,
+        "ms",
+        PROCESS_START_BASELINE,
+        &rounds,
+    );
     Ok(vec![
         measurement.target(Target::ValueAtMost(5.0)).note(note),
     ])

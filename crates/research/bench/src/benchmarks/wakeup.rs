@@ -58,7 +58,7 @@ fn measure(plan: &Plan, transport: Transport) -> Result<Measurement> {
         let commit = started.elapsed().as_secs_f64() * 1e6 / plan.round_trips as f64;
         rounds.push((handoff, commit));
     }
-    let name = format!("wake-{}", transport.name());
+    let name = format!("wakeup-{}", transport.name());
     let description = format!(
         "from a commit to the retry of a waiting transaction on another station, {}",
         transport.description()

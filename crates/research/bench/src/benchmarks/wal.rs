@@ -1,4 +1,4 @@
-//! WAL performance (`replay`): appending small commits, and replaying them into a flat buffer or
+//! WAL performance: appending small commits, and replaying them into a flat buffer or
 //! into a starting leader.
 
 use std::convert::Infallible;
@@ -58,7 +58,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         measurement.target(Target::ValueAtLeast(1.5e6)).note(&log)
     };
     let description = format!("append a commit of {record_bytes} bytes with memory durability");
-    let append = Measurement::new("append", description, "ns", vec![append]);
+    let append = Measurement::new("wal-append", description, "ns", vec![append]);
     let description = "append and sync a commit, p50";
     let (sync_description, syncs) = (
         "one 4 KiB overwrite + fdatasync",
@@ -67,10 +67,10 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let store_description = "replay by the store into a flat buffer";
     Ok(vec![
         append,
-        Measurement::with_baseline("append-sync", description, "µs", sync_description, &syncs),
-        measurement("replay-store", store_description, &store_rounds),
+        Measurement::with_baseline("wal-sync", description, "µs", sync_description, &syncs),
+        measurement("wal-replay-store", store_description, &store_rounds),
         measurement(
-            "replay-leader",
+            "wal-replay-leader",
             "replay by the store and the leader",
             &leader_rounds,
         ),

@@ -196,7 +196,7 @@ fn measurements(
     let description = format!("transfers during a {strategy} checkpoint");
     let rate = measurement("rate", description, "commits/s", |window| window.rate);
     let description = format!("slowest transfer during a {strategy} checkpoint");
-    let longest = measurement("longest", description, "ms", |window| window.max_us / 1e3);
+    let longest = measurement("max", description, "ms", |window| window.max_us / 1e3);
     match strategy {
         CheckpointStrategy::NonBlocking => vec![
             latency.target(Target::ExcessAtMost(500.0)),

@@ -1,6 +1,5 @@
 //! Slowdown of whole programs by heap checkpoints. A fixed workload runs without checkpoints, with
-//! non-blocking checkpoints, and with checkpoints built from the WAL. Build the `plurix` command
-//! first with `cargo build --release`.
+//! non-blocking checkpoints, and with checkpoints built from the WAL.
 
 use std::path::Path;
 
@@ -38,9 +37,7 @@ const STRATEGIES: [(CheckpointStrategy, f64); 2] = [
 ];
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    let Some(program) = plurix_cli::find_executable("checkpoint-overhead")? else {
-        return Ok(Vec::new());
-    };
+    let program = plurix_cli::find_executable()?;
     let mut measurements = Vec::new();
     for workload in WORKLOADS {
         let strategies = STRATEGIES.map(|(strategy, _)| strategy);

@@ -46,7 +46,12 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         plan.heap_size_label()
     );
     let baseline = "O_DIRECT writes of 1 MiB + fdatasync, same size";
-    let measurement =
-        Measurement::with_baseline("checkpoint-speed", description, "MB/s", baseline, &rounds);
+    let measurement = Measurement::with_baseline(
+        "checkpoint-throughput",
+        description,
+        "MB/s",
+        baseline,
+        &rounds,
+    );
     Ok(vec![measurement.target(Target::RatioAtLeast(0.7))])
 }

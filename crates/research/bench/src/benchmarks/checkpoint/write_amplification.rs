@@ -65,7 +65,7 @@ fn measure(plan: &Plan, compression: Compression) -> Result<Measurement> {
         format_number(mib(first.bytes)),
     );
     let (name, baseline) = (
-        format!("checkpoint-bytes-{name}"),
+        format!("checkpoint-write-amplification-{name}"),
         "size of the changed pages",
     );
     let measurement = Measurement::with_baseline(name, description, "MiB", baseline, &rounds);

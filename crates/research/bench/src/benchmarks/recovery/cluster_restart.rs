@@ -1,4 +1,4 @@
-//! Restart of a cluster from its shutdown checkpoint (`boot`): time to the first commit, until the
+//! Restart of a cluster from its shutdown checkpoint: time to the first commit, until the
 //! page server has loaded the whole heap, and until a station has read it.
 
 use std::fs;
@@ -116,11 +116,15 @@ impl Rounds {
         let loaded = "from spawning the page server with --preload until all pages are in memory";
         let read = "from spawning the page server until a station has fetched all pages";
         vec![
-            boot("boot-cold", cold, &self.cold).note(note),
-            boot("boot-warm", "warm page cache", &self.warm),
-            load("boot-loaded", loaded, &self.loaded).target(Target::RatioAtLeast(0.7)),
-            load("boot-read", read, &self.read),
-            load("boot-store", "store reads all pages directly", &self.store),
+            boot("restart-cold", cold, &self.cold).note(note),
+            boot("restart-warm", "warm page cache", &self.warm),
+            load("restart-preload", loaded, &self.loaded).target(Target::RatioAtLeast(0.7)),
+            load("restart-read", read, &self.read),
+            load(
+                "restart-store",
+                "store reads all pages directly",
+                &self.store,
+            ),
         ]
     }
 }

@@ -1,4 +1,4 @@
-//! Recovery from a page server crash (`failover`). The server is killed long after its last
+//! Recovery from a page server crash. The server is killed long after its last
 //! checkpoint while two stations commit. A new server starts immediately and replays the WAL.
 
 use std::path::Path;
@@ -173,6 +173,6 @@ fn measurement(plan: &Plan, failovers: &[Failover]) -> Measurement {
         }),
         median_of(|failover| ms_between(failover.ready.opened_at_ns, failover.committed_at_ns)),
     );
-    let measurement = Measurement::new("failover", description, "ms", times.collect());
+    let measurement = Measurement::new("server-crash", description, "ms", times.collect());
     measurement.target(Target::ValueAtMost(1000.0)).note(note)
 }

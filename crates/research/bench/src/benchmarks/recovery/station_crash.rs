@@ -29,7 +29,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     }
     let description = "from killing a station to the first commit of a new process, p50";
     let crash = Measurement::with_baseline(
-        "station-death",
+        "station-crash",
         description,
         "ms",
         PROCESS_START_BASELINE,
@@ -39,7 +39,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     Ok(vec![
         crash.target(Target::ValueAtMost(10.0)),
         Measurement::with_baseline(
-            "station-death-standby",
+            "station-crash-standby",
             description,
             "ms",
             PROCESS_START_BASELINE,

@@ -1,4 +1,4 @@
-//! Time until another station restarts the task of a station that hangs or crashes (`silence`).
+//! Time until another station restarts the task of a station that hangs or crashes.
 
 use std::time::Duration;
 
@@ -22,14 +22,14 @@ const MAX_ROUNDS: usize = 11;
 struct BlockOnVictim;
 
 impl Task for BlockOnVictim {
-    const NAME: &'static str = "sit";
+    const NAME: &'static str = "block";
     type Argument = u32;
     /// The monotonic time at which the task ran, in nanoseconds.
     type Output = u64;
 
     fn run(context: TaskContext<'_, Self>, victim: u32) -> plurix::Result<Done<Self>> {
         if context.station() == victim {
-            println!("sits");
+            println!("blocked");
             loop {
                 std::thread::park();
             }
@@ -66,11 +66,17 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         crashed.push(takeover_ms(&server, &mut station, Failure::Crash)?);
     }
     let description = "from SIGSTOP of a station until its task restarts on another";
-    let hang = Measurement::with_baseline("silence", description, "ms", "failure timeout", &hung);
+    let hang = Measurement::with_baseline(
+        "task-takeover-hang",
+        description,
+        "ms",
+        "failure timeout",
+        &hung,
+    );
     let description = "from SIGKILL of a station until its task restarts on another";
     Ok(vec![
         hang.target(Target::ExcessAtMost(20.0)),
-        Measurement::new("station-death-work", description, "ms", crashed),
+        Measurement::new("task-takeover-crash", description, "ms", crashed),
     ])
 }
 

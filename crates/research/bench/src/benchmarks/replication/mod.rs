@@ -1,4 +1,4 @@
-//! Three replicated page servers (`servers`).
+//! Three replicated page servers.
 //!
 //! - Latency of a quorum commit, against the two raw round trips that it needs.
 //! - Commit throughput, against a standalone server and Redis.

@@ -44,7 +44,8 @@ pub(super) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         plan.heap_size_label()
     );
     let baseline = "whole heap cached";
-    let measurement = Measurement::with_baseline("heap-16x", description, "1/s", baseline, &rounds);
+    let measurement =
+        Measurement::with_baseline("skewed-access", description, "1/s", baseline, &rounds);
     Ok(vec![measurement.note(format!(
         "{} misses per transaction",
         format_median(misses)

@@ -15,11 +15,12 @@ const PAGES_PER_LOCK: usize = 1;
 
 /// The operation to measure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
 pub(crate) enum Kind {
     /// First load from a remote page, while its home waits at a barrier.
-    Fault,
+    ReadFault,
     /// First load from a remote page, while its home is computing.
-    FaultBusy,
+    ReadFaultBusy,
     /// First load from a sequential page that the other station owns.
     SequentialLoad,
     /// First store to a sequential page of which the other station has a cached copy.
@@ -27,13 +28,13 @@ pub(crate) enum Kind {
     /// A barrier without preceding writes.
     Barrier,
     /// A barrier after both workers have changed one byte of each page.
-    ChangedOne,
+    SparseDiff,
     /// A barrier after the workers have changed alternating bytes of each page.
-    ChangedHalf,
+    DenseDiff,
     /// Acquire and release a lock that this station held last.
-    LockHere,
+    LocalLock,
     /// Acquire and release a lock that the other station held last.
-    LockThere,
+    RemoteLock,
 }
 
 /// A team program that times one kind of operation.
@@ -48,12 +49,13 @@ pub(crate) struct Microbenchmark {
 impl Microbenchmark {
     fn pages(&self) -> usize {
         match self.kind {
-            Kind::Fault | Kind::FaultBusy | Kind::SequentialLoad | Kind::SequentialStore => {
-                self.count * STRIDE
-            }
-            Kind::ChangedOne => 1024,
-            Kind::ChangedHalf => 256,
-            Kind::Barrier | Kind::LockHere | Kind::LockThere => PAGES_PER_LOCK,
+            Kind::ReadFault
+            | Kind::ReadFaultBusy
+            | Kind::SequentialLoad
+            | Kind::SequentialStore => self.count * STRIDE,
+            Kind::SparseDiff => 1024,
+            Kind::DenseDiff => 256,
+            Kind::Barrier | Kind::LocalLock | Kind::RemoteLock => PAGES_PER_LOCK,
         }
     }
 }
@@ -101,12 +103,14 @@ impl Program for Microbenchmark {
             return Ok(Phase::Continue);
         }
         let times = match self.kind {
-            Kind::Fault | Kind::FaultBusy | Kind::SequentialLoad => self.fault(worker, *region)?,
+            Kind::ReadFault | Kind::ReadFaultBusy | Kind::SequentialLoad => {
+                self.fault(worker, *region)?
+            }
             Kind::SequentialStore => self.store(worker, *region)?,
             Kind::Barrier => self.time_each(|| worker.barrier())?,
-            Kind::ChangedOne | Kind::ChangedHalf => self.barrier_after_writes(worker, *region)?,
-            Kind::LockHere => self.lock_local(worker)?,
-            Kind::LockThere => self.lock_remote(worker, *region)?,
+            Kind::SparseDiff | Kind::DenseDiff => self.barrier_after_writes(worker, *region)?,
+            Kind::LocalLock => self.lock_local(worker)?,
+            Kind::RemoteLock => self.lock_remote(worker, *region)?,
         };
         worker.barrier()?;
         Ok(Phase::Done(if self.is_measuring {
@@ -132,7 +136,7 @@ impl Microbenchmark {
 
     fn fault(&self, worker: &Worker<'_>, region: Region<u8>) -> plurix::Result<Times> {
         if !self.is_measuring {
-            if self.kind == Kind::FaultBusy {
+            if self.kind == Kind::ReadFaultBusy {
                 // Stay busy for as long as the measuring station may need.
                 let end = Instant::now() + Duration::from_micros(100) * self.count as u32;
                 let mut value = 1_u64;
@@ -187,7 +191,7 @@ impl Microbenchmark {
                 let at = page * PAGE_BYTES;
                 let mut bytes = worker.write(region, at..at + PAGE_BYTES)?;
                 match self.kind {
-                    Kind::ChangedHalf => bytes[shift..]
+                    Kind::DenseDiff => bytes[shift..]
                         .iter_mut()
                         .step_by(2)
                         .for_each(|byte| *byte = round as u8),

@@ -63,15 +63,15 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let mut measurements = Vec::new();
     for transport in Transport::ALL {
         for kind in [
-            Kind::Fault,
-            Kind::FaultBusy,
+            Kind::ReadFault,
+            Kind::ReadFaultBusy,
             Kind::SequentialLoad,
             Kind::SequentialStore,
             Kind::Barrier,
-            Kind::ChangedOne,
-            Kind::ChangedHalf,
-            Kind::LockHere,
-            Kind::LockThere,
+            Kind::SparseDiff,
+            Kind::DenseDiff,
+            Kind::LocalLock,
+            Kind::RemoteLock,
         ] {
             measurements.push(measure(plan, transport, kind)?);
         }
@@ -82,29 +82,31 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
 impl Kind {
     fn description(self) -> &'static str {
         match self {
-            Self::Fault => "read fault on a page of an idle station",
-            Self::FaultBusy => "read fault on a page of a busy station",
+            Self::ReadFault => "read fault on a page of an idle station",
+            Self::ReadFaultBusy => "read fault on a page of a busy station",
             Self::SequentialLoad => "read fault on a sequential page of an idle station",
             Self::SequentialStore => "write fault on a sequential page that an idle station caches",
             Self::Barrier => "barrier without writes",
-            Self::ChangedOne => "barrier after both write 1 byte in each of 1024 pages, per page",
-            Self::ChangedHalf => "barrier after both write half the bytes of 256 pages, per page",
-            Self::LockHere => "lock last held by this station",
-            Self::LockThere => "lock last held by the other station, one page changed",
+            Self::SparseDiff => "barrier after both write 1 byte in each of 1024 pages, per page",
+            Self::DenseDiff => "barrier after both write half the bytes of 256 pages, per page",
+            Self::LocalLock => "lock last held by this station",
+            Self::RemoteLock => "lock last held by the other station, one page changed",
         }
     }
 
     fn target(self) -> Target {
         match self {
-            Self::FaultBusy => Target::ValueAtMost(60.0),
+            Self::ReadFaultBusy => Target::ValueAtMost(60.0),
             Self::Barrier => Target::RatioAtMost(1.3),
-            Self::ChangedOne => Target::ValueAtMost(5.0),
-            Self::ChangedHalf => Target::ValueAtMost(8.0),
-            Self::LockHere => Target::ValueAtMost(0.2),
-            Self::LockThere => Target::RatioAtMost(2.0),
-            // Allow for the trap in addition to the round trip. The `fault-bare` benchmark measures
+            Self::SparseDiff => Target::ValueAtMost(5.0),
+            Self::DenseDiff => Target::ValueAtMost(8.0),
+            Self::LocalLock => Target::ValueAtMost(0.2),
+            Self::RemoteLock => Target::RatioAtMost(2.0),
+            // Allow for the trap in addition to the round trip. The `page-fault` benchmark measures
             // its cost.
-            Self::Fault | Self::SequentialLoad | Self::SequentialStore => Target::RatioAtMost(1.2),
+            Self::ReadFault | Self::SequentialLoad | Self::SequentialStore => {
+                Target::RatioAtMost(1.2)
+            }
         }
     }
 }
@@ -113,7 +115,7 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
     let directory = tempfile::tempdir()?;
     let server = Server::start(directory.path(), transport)?;
     // Do not pin a busy station: its worker must not starve the thread that serves its pages.
-    let is_busy = kind == Kind::FaultBusy;
+    let is_busy = kind == Kind::ReadFaultBusy;
     let affinity = if is_busy {
         Affinity::Any
     } else {
@@ -121,7 +123,9 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
     };
     let _pinned = (!is_busy).then(|| machine::PinGuard::new(0)).transpose()?;
     let reply = match kind {
-        Kind::Fault | Kind::FaultBusy | Kind::SequentialLoad => PAGE_BYTES + SMALL_MESSAGE_BYTES,
+        Kind::ReadFault | Kind::ReadFaultBusy | Kind::SequentialLoad => {
+            PAGE_BYTES + SMALL_MESSAGE_BYTES
+        }
         _ => SMALL_MESSAGE_BYTES,
     };
     let sizes = MessageSizes {
@@ -136,8 +140,8 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
         baseline.process.pause()?;
         let name = format!("round-{round}");
         let count = match kind {
-            Kind::ChangedOne | Kind::ChangedHalf => plan.round_trips / 40,
-            Kind::LockHere => plan.round_trips / 10,
+            Kind::SparseDiff | Kind::DenseDiff => plan.round_trips / 40,
+            Kind::LocalLock => plan.round_trips / 10,
             _ => plan.round_trips,
         };
         let report = run_team(&server, transport, kind, count, &name, affinity)?;
@@ -150,7 +154,7 @@ fn measure(plan: &Plan, transport: Transport, kind: Kind) -> Result<Measurement>
         rounds.push((percentile(&times, 50), raw.p50()));
         p99s.push(percentile(&times, 99));
     }
-    let name = format!("{kind:?}").to_lowercase();
+    let name = String::deserialize(serde_json::to_value(kind)?)?;
     let name = format!("team-{name}-{}", transport.name());
     let description = format!("{}, {}, p50", kind.description(), transport.description());
     let measurement = Measurement::with_baseline(

@@ -1,5 +1,5 @@
-//! Team checkpoints (the `lines-*` benchmarks): their overhead, pause time and throughput, and the
-//! recovery time after a station is killed.
+//! Team checkpoints: their overhead, pause time and throughput, and the recovery time after a
+//! station is killed.
 
 mod cycles;
 pub(super) mod overhead;
@@ -22,7 +22,7 @@ use crate::timing::monotonic_ns;
 use cycles::Cycles;
 
 /// Name of the team. Each page server runs only one.
-const TEAM: &str = "lines";
+const TEAM: &str = "checkpoints";
 const STATIONS: u16 = 2;
 
 /// The write pattern of the measured team.
@@ -53,7 +53,7 @@ pub(crate) struct CheckpointStation {
 
 impl CheckpointStation {
     pub(crate) fn run(self) -> Result<()> {
-        print_value("began", monotonic_ns());
+        print_value("started", monotonic_ns());
         let mut station = Station::join(&self.join.parse()?, Options::default())?;
         print_value("joined", monotonic_ns());
         let interval = self.interval;
@@ -94,7 +94,7 @@ fn run_team(
     phase: impl Fn(&mut Worker<'_>, &WorkerPages, u64) -> plurix::Result<Phase<()>> + Sync,
 ) -> Result<()> {
     let report = station.run_team(team, &PagesProgram { pages, phase })?;
-    print_value("lines", report.checkpoints);
+    print_value("checkpoints", report.checkpoints);
     Ok(())
 }
 

@@ -1,6 +1,5 @@
 //! Slowdown of a whole program by team checkpoints. A fixed workload runs without checkpoints, with
-//! non-blocking checkpoints and with blocking checkpoints. Requires the `plurix` executable in the
-//! same directory.
+//! non-blocking checkpoints and with blocking checkpoints.
 
 use std::collections::HashMap;
 use std::path::Path;
@@ -19,9 +18,7 @@ const STRATEGIES: [(CheckpointStrategy, Target); 2] = [
 ];
 
 pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
-    let Some(program) = plurix_cli::find_executable("lines-overhead")? else {
-        return Ok(Vec::new());
-    };
+    let program = plurix_cli::find_executable()?;
     let workload = Workload::for_plan(plan);
     let mut checkpoints = HashMap::new();
     let strategies = STRATEGIES.map(|(strategy, _)| strategy);
@@ -32,7 +29,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     })?;
     let measurements = STRATEGIES.into_iter().zip(rounds);
     let measurements = measurements.map(|((strategy, target), rounds)| {
-        let name = format!("lines-overhead-{strategy}");
+        let name = format!("team-checkpoint-overhead-{strategy}");
         let description = format!(
             "{}, {strategy} checkpoint every {} s",
             workload.description(),
@@ -59,7 +56,7 @@ impl Workload {
     fn for_plan(plan: &Plan) -> Self {
         let (side, iterations, interval_s) = match plan.scale {
             Scale::Quick => (512, 1000, 0.1),
-            Scale::Short => (2048, 2000, 1.0),
+            Scale::Short => (2048, 1200, 1.0),
             // Run longer, because the first two checkpoints allocate memory that later ones reuse.
             Scale::Full => (2048, 4000, 1.0),
         };

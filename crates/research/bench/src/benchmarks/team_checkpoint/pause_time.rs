@@ -34,7 +34,7 @@ fn measure(plan: &Plan, workload: Workload, limit_ms: f64) -> Result<Vec<Measure
     let mut stations = spawn_team(&server, workload, plan.heap_pages, interval, checkpoints)?;
     let mut phases = Vec::new();
     for station in &mut stations {
-        let completed = read_value(station, "lines")?;
+        let completed = read_value(station, "checkpoints")?;
         ensure!(
             completed == checkpoints + 2,
             "got {completed} checkpoints, expected {}: a checkpoint took longer than {interval:?}",
@@ -127,7 +127,7 @@ fn measurements(
 ) -> Vec<Measurement> {
     let (name, pattern) = match workload {
         Workload::Scattered => ("scattered", "single pages"),
-        _ => ("runs", "extents of 64 pages"),
+        _ => ("contiguous", "extents of 64 pages"),
     };
     let pauses = cycles
         .iter()
@@ -145,21 +145,24 @@ fn measurements(
         cycles.len()
     );
     let max_pause = Measurement::new(
-        format!("lines-stop-{name}-longest"),
+        format!("team-checkpoint-pause-{name}-max"),
         description,
         "ms",
         vec![longest],
     );
     let description = "pause per checkpoint: checkpoint barrier minus the median normal barrier";
     let all = Measurement::new(
-        format!("lines-stop-{name}"),
+        format!("team-checkpoint-pause-{name}"),
         description,
         "ms",
         pauses.collect(),
     );
     let description = format!("first writes after a checkpoint, {pattern}, per page");
     let passes: Vec<_> = cycles.iter().map(pass).collect();
-    let (name, baseline) = (format!("lines-store-{name}"), "second write pass");
+    let (name, baseline) = (
+        format!("team-checkpoint-first-write-{name}"),
+        "second write pass",
+    );
     let stores = Measurement::with_baseline(name, description, "µs", baseline, &passes);
     vec![max_pause.target(Target::ValueAtMost(limit_ms)), all, stores]
 }

@@ -47,11 +47,11 @@ pub(super) fn phase(
     // Fetch the rest, so that the station has all of its pages when it is killed.
     touch_pages(rest);
     drop(bytes);
-    print_value("whole", monotonic_ns());
+    print_value("cached", monotonic_ns());
     loop {
         // This barrier does not end the phase, so it triggers no further checkpoint.
         if let Err(error) = worker.barrier() {
-            print_value("noticed", monotonic_ns());
+            print_value("detected", monotonic_ns());
             return Err(error);
         }
         std::thread::sleep(BARRIER_INTERVAL);
@@ -78,7 +78,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     let mut stations = spawn_team(&server, workload, pages, INTERVAL, 1)?;
     server.next_checkpoint()?;
     for station in &mut stations {
-        read_value(station, "whole")?;
+        read_value(station, "cached")?;
     }
     let read = read_bytes(pages as usize / 2);
     let sizes = MessageSizes {
@@ -136,9 +136,9 @@ impl Recovery {
         victim.kill()?;
         let exited = monotonic_ns();
         let mut replacement = start()?;
-        let started = read_value(&mut replacement, "began")?;
+        let started = read_value(&mut replacement, "started")?;
         let joined = read_value(&mut replacement, "joined")?;
-        let detected = read_value(&mut survivor, "noticed")?;
+        let detected = read_value(&mut survivor, "detected")?;
         let mut all = |name| -> Result<u64> {
             Ok(read_value(&mut survivor, name)?.max(read_value(&mut replacement, name)?))
         };
@@ -152,7 +152,7 @@ impl Recovery {
             read: since(all("read")?),
             transfer_ms: 0.0,
         };
-        all("whole")?;
+        all("cached")?;
         Ok((recovery, [survivor, replacement]))
     }
 }
@@ -180,12 +180,18 @@ fn measurements(plan: &Plan, read: usize, recoveries: &[Recovery]) -> Vec<Measur
         format_median(all(|recovery| recovery.read)),
     );
     let resumed = all(|recovery| recovery.resumed).collect();
-    let measurement = Measurement::new("lines-death", description, "ms", resumed);
+    let measurement = Measurement::new("team-recovery", description, "ms", resumed);
     let measurement = measurement.target(Target::ValueAtMost(100.0)).note(note);
     let description = format!("both workers read {mib} MiB of uncached pages sequentially");
     let (baseline, reading) = ("raw Unix socket, same size", reading.collect::<Vec<_>>());
     vec![
         measurement,
-        Measurement::with_baseline("lines-death-read", description, "MB/s", baseline, &reading),
+        Measurement::with_baseline(
+            "team-recovery-read",
+            description,
+            "MB/s",
+            baseline,
+            &reading,
+        ),
     ]
 }

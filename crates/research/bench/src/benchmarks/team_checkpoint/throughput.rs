@@ -43,7 +43,7 @@ pub(super) fn phase(
         return Ok(Phase::Done(()));
     }
     own.touch(worker, phase as u8, |_| true)?;
-    print_value("cut", monotonic_ns());
+    print_value("barrier", monotonic_ns());
     Ok(Phase::Continue)
 }
 
@@ -73,7 +73,7 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
         stations.iter_mut().try_for_each(|it| it.send_line("go"))?;
         let barrier_times = stations
             .iter_mut()
-            .map(|station| read_value(station, "cut"));
+            .map(|station| read_value(station, "barrier"));
         let barrier_times = barrier_times.collect::<Result<Vec<u64>>>()?;
         let barrier_at_ns = barrier_times
             .into_iter()
@@ -113,13 +113,13 @@ pub(crate) fn run(plan: &Plan) -> Result<Vec<Measurement>> {
     };
     Ok(vec![
         measurement(
-            "lines-speed-heap",
+            "team-checkpoint-throughput-heap",
             "in the page server's heap, idle team",
             "raw Unix socket, 1 MiB messages, same size",
             &heap,
         ),
         measurement(
-            "lines-speed-disk",
+            "team-checkpoint-throughput-disk",
             "on disk",
             "O_DIRECT writes of 1 MiB + fdatasync, same size",
             &disk,

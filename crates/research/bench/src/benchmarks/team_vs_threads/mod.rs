@@ -1,5 +1,5 @@
 //! Whole programs on two stations with one worker each, against the same programs on two threads of
-//! one process (`programs`).
+//! one process.
 //!
 //! ```text
 //!   baseline:  benchmark process, two threads          process-local memory

@@ -23,7 +23,7 @@ use crate::Error;
 use crate::script::{self, Action, MICROSECOND, Script};
 use view::SimView;
 
-/// Cost of a page fault that is handled on the faulting thread (docs/measurements/teams.md).
+/// Cost of a page fault that is handled on the faulting thread (the `page-fault` benchmark).
 const PAGE_FAULT_TIME: u64 = 33 * MICROSECOND / 10;
 /// Maximum number of checkpoint pages that a station sends in one message.
 const UPLOAD_BATCH_PAGES: usize = 64;
