@@ -36,7 +36,7 @@ const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 24] = [
     // Linked into C programs, so it must not include the page server or the CLI.
     ("capi", &["plurix", "jobs"]),
     ("trace", &["plurix"]),
-    ("apps", &["plurix", "jobs", "trace"]),
+    ("apps", &["plurix", "trace"]),
     // Replays recorded traces directly on the protocol state machines.
     ("estimate", &["plurix", "protocol", "wire"]),
     // Plans runs and evaluates their results, but starts no processes.

@@ -14,6 +14,7 @@ mod backup;
 mod checkpoint;
 mod client;
 mod compare;
+mod executable;
 mod inspect;
 mod jobs;
 mod keys;

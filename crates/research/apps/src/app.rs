@@ -178,12 +178,6 @@ pub enum AppError {
         /// The application's name.
         app: &'static str,
     },
-    /// The heap contains a job whose input differs. The string names that input.
-    #[error(
-        "the heap holds a job that differs from this command in {0}; repeat the original command \
-         to resume it, or use a new --dir"
-    )]
-    JobMismatch(String),
     /// The result was requested before the run finished.
     #[error("{app} is not finished; wait until its tasks have completed")]
     Unfinished {
@@ -194,7 +188,7 @@ pub enum AppError {
 
 impl AppError {
     /// Returns a function that attaches `path` to an I/O error.
-    pub(crate) fn file(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
+    pub fn file(path: impl Into<PathBuf>) -> impl FnOnce(std::io::Error) -> Self {
         let path = path.into();
         move |source| Self::File { path, source }
     }

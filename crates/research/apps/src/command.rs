@@ -8,7 +8,7 @@ use crate::app::{App, AppError};
 use crate::team::app::TeamApp;
 use crate::team::{self, Placement, TeamAppArgs, TeamArguments};
 use crate::{
-    bank, barnes, fft, jacobi, job, lu, matmul, radix, raytrace, replay, sor, sort, tsp, water,
+    bank, barnes, fft, jacobi, lu, matmul, radix, raytrace, replay, sor, sort, tsp, water,
     wordcount,
 };
 
@@ -43,13 +43,11 @@ pub enum AppCommand {
     Water(TeamAppArgs<water::WaterOptions>),
     /// Replay a recorded trace of memory accesses and synchronization
     Replay(replay::Options),
-    /// Run an executable linked with Plurix (giving just its path also works)
-    Program(job::Options),
 }
 
 impl AppCommand {
     /// The names of all applications.
-    pub const NAMES: [&'static str; 15] = [
+    pub const NAMES: [&'static str; 14] = [
         "raytrace",
         "wordcount",
         "bank",
@@ -64,7 +62,6 @@ impl AppCommand {
         "barnes",
         "water",
         "replay",
-        "program",
     ];
 
     /// Returns the application's name.
@@ -85,7 +82,6 @@ impl AppCommand {
             Self::Barnes(_) => "barnes",
             Self::Water(_) => "water",
             Self::Replay(_) => "replay",
-            Self::Program(_) => "program",
         }
     }
 
@@ -138,7 +134,6 @@ impl AppCommand {
             Self::Barnes(options) => Box::new(options.into_app(placement)?),
             Self::Water(options) => Box::new(options.into_app(placement)?),
             Self::Replay(options) => Box::new(replay::new(&options, placement)?),
-            Self::Program(options) => Box::new(job::JobApp::new(&options, placement)?),
         })
     }
 }

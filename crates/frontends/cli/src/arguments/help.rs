@@ -2,7 +2,8 @@
 
 use clap::builder::styling::Style;
 use clap::{Arg, Command};
-use plurix_apps::AppCommand;
+
+use crate::run::Workload;
 
 /// The commands by heading, in the order in which they are documented.
 pub(super) const GROUPS: [(&str, &str); 5] = [
@@ -55,7 +56,7 @@ pub(super) fn shorten_run(run: Command) -> Command {
         let sentence = help.split(". ").next().unwrap_or_default().to_owned();
         option.hide_short_help(!is_common).help(sentence)
     };
-    let apps = AppCommand::NAMES.join(" ");
+    let apps = Workload::names().join(" ");
     run.mut_args(shorten)
         .help_template(template(&format!(
             "{HEADING}Apps:{HEADING:#}\n  {apps}\n\n"

@@ -14,7 +14,6 @@ use clap::builder::{OsStringValueParser, TypedValueParser};
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use plurix::net::Address;
-use plurix_apps::AppCommand;
 
 use crate::logging::LogArgs;
 use crate::{
@@ -56,7 +55,7 @@ pub(crate) enum Command {
     )]
     Run {
         #[command(subcommand)]
-        app: AppCommand,
+        app: run::Workload,
         #[command(flatten)]
         options: Box<run::Options>,
     },
@@ -151,7 +150,7 @@ pub(crate) fn parse(
     });
     parsed.map_err(|error| {
         if let Some(app) = unknown_app(&error) {
-            let apps = AppCommand::NAMES.join(", ");
+            let apps = run::Workload::names().join(", ");
             output::eprint_line(format_args!(
                 "error: unknown app '{app}'; available apps: {apps} (see 'plurix run --help')"
             ));

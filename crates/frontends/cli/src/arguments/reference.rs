@@ -1,12 +1,12 @@
 //! Generates the guide's command reference from the clap definition, and checks that it is current.
 
 use clap::{Arg, Args, Command};
-use plurix_apps::job::StartOptions;
 use plurix_apps::team::TeamArguments;
 
 use super::help::GROUPS;
 use crate::backup::BackupArgs;
 use crate::client::args::SecurityArgs;
+use crate::executable::StartOptions;
 use crate::logging::LogArgs;
 use crate::run;
 use crate::server_settings::ServerSettings;

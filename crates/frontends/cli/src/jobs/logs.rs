@@ -5,12 +5,12 @@ use std::time::{Duration, SystemTime};
 
 use clap::Args;
 use plurix::Station;
-use plurix_apps::job::print;
 use plurix_jobs::{Job, JobError, OutputReader, State, WaitReporter, find};
 
 use super::observer_options;
 use crate::client::args::ConnectArgs;
 use crate::client::join::{is_lost_session, is_shutdown, join, join_running, report_wait};
+use crate::executable::print;
 use crate::{Exit, output};
 
 /// Maximum interval between two checks for new output.

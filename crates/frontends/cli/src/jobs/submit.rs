@@ -4,10 +4,10 @@ use std::ffi::OsString;
 
 use clap::Args;
 use plurix::team::CheckpointPolicy;
-use plurix_apps::job::StartOptions;
 
 use super::join_observer;
 use crate::client::args::ConnectArgs;
+use crate::executable::StartOptions;
 use crate::units::parse_duration;
 use crate::{Exit, output};
 

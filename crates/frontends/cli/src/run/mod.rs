@@ -33,9 +33,9 @@ mod status_probe;
 mod summary;
 mod supervisor;
 mod timeline_recorder;
+mod workload;
 
 use clap::ArgMatches;
-use plurix_apps::AppCommand;
 use plurix_apps::team::Placement;
 
 use crate::{Exit, UsageError, output};
@@ -44,6 +44,7 @@ use hosts::Hosts;
 use kill_spec::{MemberId, Victim};
 pub(crate) use options::Options;
 use supervisor::{Outcome, Supervisor};
+pub(crate) use workload::Workload;
 
 pub(crate) const EXAMPLES: &str = "\
 An executable takes further options, such as --model and --workers: see 'plurix run program --help'.
@@ -74,13 +75,13 @@ Exit codes: 0 success, 1 failure or wrong result, 2 usage error, 130 interrupted
 
 /// Runs `app` on a new cluster. `matches` are those that `options` were parsed from.
 pub(crate) fn run(
-    mut app: AppCommand,
+    mut app: Workload,
     mut options: Options,
     matches: &ArgMatches,
 ) -> anyhow::Result<Exit> {
     options.forwarded = options::ForwardedArgs::from_matches(matches);
     options.app_name = app.name();
-    options.verbose |= !matches!(app, AppCommand::Program(_));
+    options.verbose |= !matches!(app, Workload::Program(_));
     let has_summary = options.verbose || options.chaos.duration().is_some();
     let hosts = Hosts::resolve(&mut options)?;
     check_servers(&options)?;
@@ -88,7 +89,7 @@ pub(crate) fn run(
     let chaos = options
         .chaos
         .schedule(options.stations, options.page_servers)?;
-    if let Some(time) = options.chaos.duration() {
+    if let (Some(time), Workload::BuiltIn(app)) = (options.chaos.duration(), &mut app) {
         app.set_default_duration(time + RECOVERY_TAIL);
     }
     let placement = Placement {
@@ -100,7 +101,7 @@ pub(crate) fn run(
         shrink_on_failure: options.shrinks_on_failure(),
     };
     let json = options.json;
-    if let AppCommand::Program(program) = &mut app {
+    if let Workload::Program(program) = &mut app {
         program.keeps_output = json;
         // A job changes the heap through team checkpoints, which go straight to the write-ahead
         // log, so frequent heap checkpoints gain nothing.

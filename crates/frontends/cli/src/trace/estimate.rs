@@ -9,8 +9,8 @@ use std::thread;
 
 use anyhow::Context as _;
 use clap::Args;
-use plurix_trace::Trace;
 use plurix_estimate::{Estimate, Settings, Strategy, estimate};
+use plurix_trace::Trace;
 use serde::Serialize;
 
 use crate::checkpoint::with_progress;

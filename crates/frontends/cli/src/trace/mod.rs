@@ -31,7 +31,8 @@ pub(crate) fn run(command: Command, matches: &ArgMatches) -> anyhow::Result<Exit
     match command {
         Command::Record(options) => record::run(options),
         Command::Replay { replay, cluster } => {
-            run::run(AppCommand::Replay(replay), *cluster, matches)
+            let replay = run::Workload::BuiltIn(AppCommand::Replay(replay));
+            run::run(replay, *cluster, matches)
         }
         Command::Simulate(options) => simulate::run(&options),
         Command::Estimate(options) => estimate::run(&options),

@@ -13,10 +13,9 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use flate2::CrcReader;
+use plurix_apps::fingerprint;
 use plurix_jobs::Submission;
 use serde::{Deserialize, Serialize};
-
-use crate::run_record::fingerprint;
 
 /// Larger files are compared by size and modification time instead of by contents.
 const CHECKSUM_BYTES_MAX: u64 = 256 << 20;

@@ -3,22 +3,25 @@
 //! The executable is submitted to the heap as a job and run by the stations. Its output is
 //! forwarded to this process.
 
+mod inputs;
+mod stdin;
+
 use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
 use plurix::team::{CheckpointPolicy, Consistency};
 use plurix::{Ptr, Station, Transaction, plain};
+use plurix_apps::team::Placement;
+use plurix_apps::{App, AppError, Progress, Report};
 use plurix_jobs::{
     DEFAULT_MODELS, JobError, Language, OutputReader, State, Stream, Submission, WaitReporter,
     check_executable, find, poll, submit_with,
 };
 
-use crate::app::{App, AppError, Progress, Report};
-use crate::job_inputs::Inputs;
-use crate::team::Placement;
+use inputs::Inputs;
 
-const NAME: &str = "program";
+pub(crate) const NAME: &str = "program";
 const DEFAULT_MEMORY_BYTES: u64 = 2 << 30;
 const EXAMPLES: &str = "\
 Examples:
@@ -33,41 +36,41 @@ Plurix's options come before the program. All arguments after the program are pa
 /// Options for running an executable.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
 #[command(after_help = EXAMPLES)]
-pub struct Options {
+pub(crate) struct Options {
     /// The job's configuration.
     #[command(flatten)]
-    pub start: StartOptions,
+    pub(crate) start: StartOptions,
     /// The executable and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
-    pub command: Vec<OsString>,
+    pub(crate) command: Vec<OsString>,
     /// Captures the job's output in the report instead of printing it.
     #[arg(skip)]
-    pub keeps_output: bool,
+    pub(crate) keeps_output: bool,
 }
 
 /// The configuration of a job, apart from its command line.
 #[derive(Debug, Clone, PartialEq, Eq, clap::Args)]
-pub struct StartOptions {
+pub(crate) struct StartOptions {
     /// Consistency model: weak, tso, sequential, or for Rust also transactional. For a Rust
     /// program it applies to all regions [default: as the program chooses]. For a C program it
     /// applies to G_MALLOC memory: tso orders stores as x86 does, weak is faster, and sequential
     /// suits programs with their own fences or locks [default: tso]
     #[arg(long, value_name = "MODEL")]
-    pub model: Option<Consistency>,
+    pub(crate) model: Option<Consistency>,
     /// C only: consistency model for global variables and malloc memory [default: weak]
     #[arg(long, value_name = "MODEL")]
-    pub variables: Option<Consistency>,
+    pub(crate) variables: Option<Consistency>,
     /// Disable host-shared memory: workers on the same host exchange pages as if each ran on a
     /// separate host
     #[arg(long)]
-    pub no_shared_memory: bool,
+    pub(crate) no_shared_memory: bool,
     /// Number of worker processes [default: one per station, or more if the program creates more]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=64))]
-    pub workers: Option<u16>,
+    pub(crate) workers: Option<u16>,
     /// C only: maximum size of the malloc arena, and separately of the G_MALLOC arena [default:
     /// 2GiB]
     #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    pub memory: Option<u64>,
+    pub(crate) memory: Option<u64>,
 }
 
 fn parse_size(text: &str) -> Result<u64, String> {
@@ -105,7 +108,7 @@ impl StartOptions {
 
     /// Builds the job submission for `command`, capturing this process's environment, working
     /// directory and standard input.
-    pub fn submission(
+    pub(crate) fn submission(
         &self,
         command: &[OsString],
         stations: u16,
@@ -123,7 +126,7 @@ impl StartOptions {
             arguments: arguments.to_vec(),
             environment: std::env::vars_os().collect(),
             directory,
-            input: crate::stdin::read_all().map_err(AppError::file("standard input"))?,
+            input: stdin::read_all().map_err(AppError::file("standard input"))?,
             workers: self.workers.unwrap_or(stations),
             memory_bytes: self.memory.unwrap_or(DEFAULT_MEMORY_BYTES),
             models: [
@@ -198,7 +201,7 @@ impl JobApp {
 }
 
 /// Writes job output to the corresponding standard stream of this process.
-pub fn print(stream: Stream, bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn print(stream: Stream, bytes: &[u8]) -> io::Result<()> {
     match stream {
         Stream::Stdout => {
             let mut output = io::stdout().lock();
@@ -239,7 +242,10 @@ impl App for JobApp {
                 let job = find(station, number).map_err(to_app_error)?;
                 let ended = (job.state != State::Running).then(|| job.submitted + job.elapsed);
                 if let Some(input) = self.inputs.difference(&original, ended) {
-                    return Err(AppError::JobMismatch(input));
+                    return Err(AppError::Input(format!(
+                        "the heap holds a job that differs from this command in {input}; repeat \
+                         the original command to resume it, or use a new --dir"
+                    )));
                 }
                 self.stored = original;
                 number
