@@ -102,7 +102,7 @@ fn shard_header(ordinal: u32) -> ShardHeader {
     ShardHeader {
         team: TEAM,
         epoch: EPOCH,
-        ordinal: ordinal,
+        ordinal,
         base: barrier(ordinal).base,
         rank: Rank(1),
         size: 4,
