@@ -63,8 +63,8 @@ pub(crate) struct Options {
     peers: Option<Address>,
     /// Advertised address of this page server, if it differs from --listen (NAT, port forwarding).
     /// Must be one of --peers.
-    #[arg(long, value_name = "ADDR", requires = "peers")]
-    address: Option<Address>,
+    #[arg(long = "address", value_name = "ADDR", requires = "peers")]
+    advertised: Option<Address>,
     /// Run standalone after all other page servers are permanently lost. Acknowledged commits that
     /// only they stored are lost. They must never be restarted with their old data.
     #[arg(long, conflicts_with = "peers")]
@@ -109,7 +109,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
     options.settings.apply(&mut config)?;
     config.restore = options.restore.point();
     config.force_standalone = options.force_new_cluster;
-    config.address.clone_from(&options.address);
+    config.address.clone_from(&options.advertised);
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(Lane::Server(0), timeline)?;
     let served = serve(config, &reporter, options);
