@@ -23,8 +23,7 @@
 
 mod copyset;
 mod host_shared;
-mod prefetch_markov;
-mod prefetch_sequential;
+mod prefetch;
 mod regions;
 mod sequential;
 mod stat_counter;

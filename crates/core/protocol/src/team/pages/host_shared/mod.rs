@@ -35,7 +35,7 @@ use plurix_wire::{PageNumber, Rank};
 use rustc_hash::FxHashMap;
 
 use super::super::{Command, Context, Error};
-use super::prefetch_sequential::SequentialPrefetcher;
+use super::prefetch::SequentialPrefetcher;
 use super::regions::Regions;
 use super::{Access, Region, Settings, View};
 use crate::page_set::PageSet;

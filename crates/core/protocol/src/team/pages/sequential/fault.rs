@@ -5,13 +5,11 @@ use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{PageRequest, SERVED_PAGES_MAX, SequentialMessage};
 use plurix_wire::{PageNumber, RankSet};
 
-use super::prefetch_spatial::CLUSTER_PAGES;
 use super::state::{Entry, State};
 use super::{Access, Error, PageProtocol as _, PendingWrite, Sequential, View};
 use crate::team::Command;
 use crate::team::pages::copyset::group_by_copyset;
-use crate::team::pages::prefetch_markov::Miss;
-use crate::team::pages::prefetch_sequential::MIN_STREAM_PAGES;
+use crate::team::pages::prefetch::{CLUSTER_PAGES, MIN_STREAM_PAGES, Miss};
 
 /// Maximum number of pages acquired ahead of a sequential write stream. Other stations may be using
 /// those pages.

@@ -19,17 +19,16 @@
 //!    the invalidation. Under total store order, [stale copies](delayed_invalidation) may remain
 //!    readable, but never writable.
 //! 2. A page has exactly one owner, or its ownership is in transit in exactly one message.
-//! 3. When all workers of a team wait at a barrier, only [pushed copies](push) are in flight, so
+//! 3. When all workers of a team wait at a barrier, only [pushed copies](update_push) are in flight, so
 //!    each page belongs to one station's checkpoint shard.
 //! 4. A page that a worker has waited for is retained long enough for that worker to make progress.
 
 mod delayed_invalidation;
 mod fault;
 mod migratory;
-mod prefetch_spatial;
-mod push;
 mod serve;
 mod state;
+mod update_push;
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Grant, GrantContent, Pages, SequentialMessage, ToPeer};
@@ -39,8 +38,7 @@ use rustc_hash::{FxHashMap, FxHashSet};
 
 use super::super::{Context, Error};
 use super::copyset::Copysets;
-use super::prefetch_markov::MarkovPrefetcher;
-use super::prefetch_sequential::SequentialPrefetcher;
+use super::prefetch::{MarkovPrefetcher, SequentialPrefetcher, SpatialPrefetcher};
 use super::regions::Regions;
 use super::stat_counter::StatCounter;
 use super::{Access, PageProtocol, Region, Settings, Sharing, View};
@@ -49,10 +47,9 @@ use crate::team::hold_window::Resource;
 use crate::{Span, Time};
 use delayed_invalidation::DelayedInvalidations;
 use migratory::MigratoryDetector;
-use prefetch_spatial::SpatialPrefetcher;
-use push::PushPredictor;
 use serve::RemoteRequest;
 use state::{Entry, State};
+use update_push::PushPredictor;
 
 /// After a worker wakes up, its page is retained for [`Settings::page_hold_time`] divided by this
 /// value, so that the access can complete.

@@ -8,8 +8,7 @@ use plurix_wire::{PageNumber, Rank};
 use super::state::{Entry, State};
 use super::{Access, Error, PageProtocol as _, View, Weak};
 use crate::team::Command;
-use crate::team::pages::prefetch_markov::Miss;
-use crate::team::pages::prefetch_sequential::MIN_STREAM_PAGES;
+use crate::team::pages::prefetch::{MIN_STREAM_PAGES, Miss};
 
 /// Maximum number of pages that one write fault makes writable.
 const MAX_WRITE_AHEAD: u32 = 64;

@@ -25,12 +25,12 @@
 //! 4. A lock grant carries a write notice for every page that was written under the lock, or
 //!    earlier by one of its holders, since the receiver's previous write notices.
 
-mod barrier;
 mod fault;
-mod push;
+mod home_migration;
 mod serve;
 mod state;
 mod twin_diff;
+mod update_push;
 mod validate;
 mod write_notices;
 
@@ -44,14 +44,13 @@ use plurix_wire::{PageNumber, Rank};
 
 use super::super::{Context, Error};
 use super::copyset::Copysets;
-use super::prefetch_markov::MarkovPrefetcher;
-use super::prefetch_sequential::SequentialPrefetcher;
+use super::prefetch::{MarkovPrefetcher, SequentialPrefetcher};
 use super::stat_counter::StatCounter;
 use super::{Access, PageProtocol, Region, ReleaseProtocol, Settings, Sharing, View};
 use crate::page_set::PageSet;
-use push::Pushes;
 use state::{Entry, State, WeakRegions};
 use twin_diff::{FlushState, HomeAccess};
+use update_push::Pushes;
 pub(in crate::team) use write_notices::WriteNotices;
 
 /// The weak consistency protocol: its state, borrowed together with the station's context.

@@ -174,26 +174,4 @@ impl<V: View> Weak<'_, V> {
             self.context.send(home, WeakMessage::Diffs(diffs));
         }
     }
-
-    /// Invalidates the local copies of the ascending ranges in `written`. Local writes to them are
-    /// flushed first.
-    pub(in crate::team) fn invalidate(&mut self, written: &[PageRange]) {
-        let pages = || written.iter().flat_map(|range| range.pages());
-        let is_dirty = |page: &PageNumber| self.pages.regions.has_state(*page, State::Dirty);
-        let unflushed: FxHashSet<PageNumber> = pages().filter(is_dirty).collect();
-        if !unflushed.is_empty() {
-            let is_selected = |page| unflushed.contains(&page);
-            self.flush(HomeAccess::Writable, is_selected);
-        }
-        let mut invalidated = Vec::new();
-        for page in pages() {
-            if self.pages.regions.has_state(page, State::Clean) {
-                invalidated.push(page);
-                self.pages.regions.set(page, State::Invalid);
-            } else if self.pages.regions.has_state(page, State::Requested) {
-                self.pages.regions.set(page, State::RequestedStale);
-            }
-        }
-        self.context.view.set_access_each(invalidated, Access::None);
-    }
 }

@@ -1,10 +1,20 @@
-//! The coordinator's log of write notices for weak pages.
+//! Write notices for weak pages. The coordinator logs and distributes them, and a station that
+//! receives them invalidates its stale copies.
+//!
+//! At a barrier, a write notice invalidates every copy of the page, except that of its sole writer,
+//! if it has one. A home can therefore compute the new copyset from the barrier release alone,
+//! without acknowledgments. Each station invalidates its copies before its workers continue, and a
+//! later fetch carries its interval.
 
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::{Home, WeakArrival, WeakRelease, WriteNotice};
+use plurix_wire::message::peer::{WeakArrival, WeakRelease, WriteNotice};
 use plurix_wire::{PageNumber, Rank};
+use rustc_hash::FxHashSet;
 
-use super::state;
+use super::home_migration::home_migrations;
+use super::state::{Entry, State};
+use super::twin_diff::HomeAccess;
+use super::{Access, View, Weak};
 
 /// The write notices of the current interval, and how many of them each station has received.
 #[derive(Debug, Clone, Default)]
@@ -97,20 +107,74 @@ fn merge(written: impl Iterator<Item = (Rank, PageRange)>) -> Vec<WriteNotice> {
     merged
 }
 
-/// Returns the pages whose sole writer asked to become their home.
-fn home_migrations(
-    written: &[WriteNotice],
-    wanted: impl Iterator<Item = (Rank, PageRange)>,
-) -> Vec<Home> {
-    let is_sole = |(page, rank): &(PageNumber, Rank)| {
-        let after = written.partition_point(|written| written.range.first <= *page);
-        let writer = after.checked_sub(1).map(|at| written[at]);
-        writer.is_some_and(|writer| {
-            page.0 - writer.range.first.0 < writer.range.count && writer.sole_writer == Some(*rank)
-        })
-    };
-    let pages = wanted.flat_map(|(rank, range)| range.pages().map(move |page| (page, rank)));
-    let mut moved: Vec<(PageNumber, Rank)> = pages.filter(is_sole).collect();
-    moved.sort_unstable();
-    state::compact_homes(moved)
+impl<V: View> Weak<'_, V> {
+    /// Invalidates the copies that the write notices of a barrier have made stale.
+    pub(super) fn apply_barrier_notices(&mut self, written: &[WriteNotice]) {
+        let mut invalidated = Vec::new();
+        let mut sole_writer = std::mem::take(&mut self.pages.flush.sole_writer);
+        for WriteNotice {
+            range,
+            sole_writer: sole,
+        } in written
+        {
+            let is_own_write = *sole == Some(self.context.rank);
+            if !is_own_write {
+                self.pages.regions.count_invalidations(*range);
+            }
+            for page in range.pages() {
+                sole_writer.remove(&page);
+                let Some(entry) = self.pages.regions.get_mut(page) else {
+                    continue;
+                };
+                match entry.state {
+                    state if state.is_home() => {
+                        let other = sole.filter(|_| !is_own_write);
+                        let is_copied = self.pages.copysets.retain_only(page, other);
+                        if entry.state == State::Written && !is_copied {
+                            entry.state = State::Exclusive;
+                        }
+                    }
+                    State::Clean if is_own_write => {
+                        sole_writer.insert(page);
+                    }
+                    State::Clean => {
+                        entry.state = State::Invalid;
+                        invalidated.push(page);
+                    }
+                    _ => {}
+                }
+            }
+        }
+        self.pages.flush.sole_writer = sole_writer;
+        let next = self.context.interval.next();
+        for page in &invalidated {
+            self.pages.pushes.on_invalidated(*page, next);
+        }
+        let is_invalid = |entry: Entry| entry.state == State::Invalid;
+        for range in self.pages.regions.coalesce(invalidated, is_invalid) {
+            self.context.view.set_access(range, Access::None);
+        }
+    }
+
+    /// Invalidates the local copies of the ascending ranges in `written`. Local writes to them are
+    /// flushed first.
+    pub(in crate::team) fn invalidate(&mut self, written: &[PageRange]) {
+        let pages = || written.iter().flat_map(|range| range.pages());
+        let is_dirty = |page: &PageNumber| self.pages.regions.has_state(*page, State::Dirty);
+        let unflushed: FxHashSet<PageNumber> = pages().filter(is_dirty).collect();
+        if !unflushed.is_empty() {
+            let is_selected = |page| unflushed.contains(&page);
+            self.flush(HomeAccess::Writable, is_selected);
+        }
+        let mut invalidated = Vec::new();
+        for page in pages() {
+            if self.pages.regions.has_state(page, State::Clean) {
+                invalidated.push(page);
+                self.pages.regions.set(page, State::Invalid);
+            } else if self.pages.regions.has_state(page, State::Requested) {
+                self.pages.regions.set(page, State::RequestedStale);
+            }
+        }
+        self.context.view.set_access_each(invalidated, Access::None);
+    }
 }

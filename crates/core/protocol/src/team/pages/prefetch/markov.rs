@@ -26,7 +26,7 @@ const TRACKED_STRIDES: usize = 4;
 /// Predicts a station's next misses from its earlier ones. The `Debug` output is empty so that the
 /// model checker ignores this state.
 #[derive(Clone, Default)]
-pub(super) struct MarkovPrefetcher {
+pub(in crate::team) struct MarkovPrefetcher {
     /// The miss that followed each page, and whether that prediction was wrong last time.
     successors: FxHashMap<PageNumber, (PageNumber, bool)>,
     /// The most recently missed or prefetched page.
@@ -42,12 +42,12 @@ pub(super) struct MarkovPrefetcher {
 
 /// A page miss, as input to the prefetcher.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Miss {
-    pub(super) page: PageNumber,
+pub(in crate::team) struct Miss {
+    pub(in crate::team) page: PageNumber,
     /// Maximum number of pages to prefetch.
-    pub(super) max_pages: u32,
+    pub(in crate::team) max_pages: u32,
     /// Whether the miss is outside all streams of the sequential prefetcher.
-    pub(super) is_isolated: bool,
+    pub(in crate::team) is_isolated: bool,
 }
 
 impl MarkovPrefetcher {
@@ -56,7 +56,7 @@ impl MarkovPrefetcher {
     /// most one.
     ///
     /// A stride is used only if `allows_stride` accepts the page one stride before the miss.
-    pub(super) fn predict(
+    pub(in crate::team) fn predict(
         &mut self,
         miss: Miss,
         allows_stride: impl FnOnce(PageNumber) -> bool,
@@ -138,7 +138,7 @@ impl MarkovPrefetcher {
     }
 
     /// Ends the current miss sequence at a barrier.
-    pub(super) fn end_sequence(&mut self) {
+    pub(in crate::team) fn end_sequence(&mut self) {
         self.last = None;
     }
 

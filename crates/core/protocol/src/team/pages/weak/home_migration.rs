@@ -1,66 +1,16 @@
-//! Barrier processing for weak pages: stale copies are invalidated, and homes migrate to sole
-//! writers.
-//!
-//! A write notice invalidates every copy of the page, except that of its sole writer, if it has
-//! one. A home can therefore compute the new copyset from the barrier release alone, without
-//! acknowledgments. Each station invalidates its copies before its workers continue, and a later
-//! fetch carries its interval.
+//! Home migration for weak pages. A station that has been the sole writer of a page twice in a row
+//! asks to become its home, so that it needs no more twins and diffs. Homes move at barriers.
 
+use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Home, WriteNotice};
 use plurix_wire::mutant::{self, Mutant};
+use plurix_wire::{PageNumber, Rank};
 
-use super::state::{Entry, State};
+use super::state::{self, State};
 use super::{Access, Error, View, Weak};
 use crate::team::COORDINATOR;
 
 impl<V: View> Weak<'_, V> {
-    pub(super) fn apply_barrier_notices(&mut self, written: &[WriteNotice]) {
-        let mut invalidated = Vec::new();
-        let mut sole_writer = std::mem::take(&mut self.pages.flush.sole_writer);
-        for WriteNotice {
-            range,
-            sole_writer: sole,
-        } in written
-        {
-            let is_own_write = *sole == Some(self.context.rank);
-            if !is_own_write {
-                self.pages.regions.count_invalidations(*range);
-            }
-            for page in range.pages() {
-                sole_writer.remove(&page);
-                let Some(entry) = self.pages.regions.get_mut(page) else {
-                    continue;
-                };
-                match entry.state {
-                    state if state.is_home() => {
-                        let other = sole.filter(|_| !is_own_write);
-                        let is_copied = self.pages.copysets.retain_only(page, other);
-                        if entry.state == State::Written && !is_copied {
-                            entry.state = State::Exclusive;
-                        }
-                    }
-                    State::Clean if is_own_write => {
-                        sole_writer.insert(page);
-                    }
-                    State::Clean => {
-                        entry.state = State::Invalid;
-                        invalidated.push(page);
-                    }
-                    _ => {}
-                }
-            }
-        }
-        self.pages.flush.sole_writer = sole_writer;
-        let next = self.context.interval.next();
-        for page in &invalidated {
-            self.pages.pushes.on_invalidated(*page, next);
-        }
-        let is_invalid = |entry: Entry| entry.state == State::Invalid;
-        for range in self.pages.regions.coalesce(invalidated, is_invalid) {
-            self.context.view.set_access(range, Access::None);
-        }
-    }
-
     /// Moves the homes of pages to their sole writers.
     pub(super) fn migrate_homes(&mut self, moved: &[Home]) -> Result<(), Error> {
         let mut invalidated = Vec::new();
@@ -109,4 +59,22 @@ impl<V: View> Weak<'_, V> {
         self.context.view.set_access_each(invalidated, Access::None);
         Ok(())
     }
+}
+
+/// Returns the pages whose sole writer asked to become their home.
+pub(super) fn home_migrations(
+    written: &[WriteNotice],
+    wanted: impl Iterator<Item = (Rank, PageRange)>,
+) -> Vec<Home> {
+    let is_sole = |(page, rank): &(PageNumber, Rank)| {
+        let after = written.partition_point(|written| written.range.first <= *page);
+        let writer = after.checked_sub(1).map(|at| written[at]);
+        writer.is_some_and(|writer| {
+            page.0 - writer.range.first.0 < writer.range.count && writer.sole_writer == Some(*rank)
+        })
+    };
+    let pages = wanted.flat_map(|(rank, range)| range.pages().map(move |page| (page, rank)));
+    let mut moved: Vec<(PageNumber, Rank)> = pages.filter(is_sole).collect();
+    moved.sort_unstable();
+    state::compact_homes(moved)
 }

@@ -8,27 +8,27 @@ use plurix_wire::PageNumber;
 use rustc_hash::FxHashMap;
 
 /// Number of pages in a cluster. Must be a power of two.
-pub(super) const CLUSTER_PAGES: u32 = 16;
+pub(in crate::team) const CLUSTER_PAGES: u32 = 16;
 /// Number of misses in a cluster that trigger no prefetch.
 const MISS_THRESHOLD: u8 = 2;
 
 /// Miss counts per cluster since the last barrier. The `Debug` output is empty so that the model
 /// checker ignores this state.
 #[derive(Clone, Default)]
-pub(super) struct SpatialPrefetcher {
+pub(in crate::team) struct SpatialPrefetcher {
     misses: FxHashMap<u32, u8>,
 }
 
 impl SpatialPrefetcher {
     /// Records a miss and returns whether to prefetch the rest of its cluster.
-    pub(super) fn record_miss(&mut self, page: PageNumber) -> bool {
+    pub(in crate::team) fn record_miss(&mut self, page: PageNumber) -> bool {
         let misses = self.misses.entry(page.0 / CLUSTER_PAGES).or_default();
         *misses = misses.saturating_add(1);
         *misses > MISS_THRESHOLD
     }
 
     /// Clears the counts at a barrier, where the access pattern may change.
-    pub(super) fn reset(&mut self) {
+    pub(in crate::team) fn reset(&mut self) {
         self.misses.clear();
     }
 }

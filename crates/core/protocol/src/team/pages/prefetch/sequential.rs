@@ -10,14 +10,14 @@ use plurix_wire::message::PageRange;
 const MAX_STREAMS: usize = 16;
 
 /// Window size from which a stream of stores is expected to continue.
-pub(super) const MIN_STREAM_PAGES: u32 = 4;
+pub(in crate::team) const MIN_STREAM_PAGES: u32 = 4;
 
 /// The positions of the most recent streams.
 ///
 /// The `Debug` output is empty because the model checker compares stations by that output, and it
 /// runs with prefetching disabled.
 #[derive(Clone, Default)]
-pub(super) struct SequentialPrefetcher {
+pub(in crate::team) struct SequentialPrefetcher {
     streams: [Stream; MAX_STREAMS],
     /// Index of the stream to replace next.
     oldest: usize,
@@ -39,7 +39,7 @@ impl SequentialPrefetcher {
     ///
     /// Two adjacent misses are not enough to prefetch, because a scan of every other block may end
     /// one row next to where it starts the following row.
-    pub(super) fn window(&self, page: PageNumber, max_pages: u32) -> u32 {
+    pub(in crate::team) fn window(&self, page: PageNumber, max_pages: u32) -> u32 {
         let stream = self.streams.iter().find(|stream| stream.continues(page));
         stream
             .filter(|stream| stream.is_confirmed)
@@ -48,7 +48,7 @@ impl SequentialPrefetcher {
     }
 
     /// Records that `range` was requested.
-    pub(super) fn record_request(&mut self, range: PageRange) {
+    pub(in crate::team) fn record_request(&mut self, range: PageRange) {
         let continued = self.streams.iter().position(|s| s.continues(range.first));
         let at = continued.unwrap_or(self.oldest);
         if continued.is_none() {
