@@ -23,35 +23,16 @@ use std::collections::VecDeque;
 
 use plurix_wire::{PageNumber, SyncId};
 
+use super::{NoDebug, Settings};
 use crate::{Span, Time};
-
-/// Ratio of the maximum window duration to the minimum.
-const MAX_TO_MIN_RATIO: u64 = 32;
-/// Number of times that the lock rate is sampled during a window of minimum duration.
-const SAMPLES_PER_WINDOW: u64 = 20;
-/// A station is lock-intensive if it acquires a lock at least once per this interval. Waiting for
-/// each lock would take longer than that.
-const BUSY_LOCK_INTERVAL: Span = Span::from_micros(12);
-/// A lock, or a page lost to another station in this phase, counts as contended if a worker waits
-/// for it after computing for less than this since its previous wait.
-const CONTENTION_INTERVAL: Span = Span::from_micros(200);
-/// Number of distinct contended resources that starts a window. Stations that pass a single word
-/// back and forth stay below it, because a window would only delay them.
-const CONTENTION_THRESHOLD: usize = 8;
-/// Estimated duration of one wait for a remote lock or page.
-const TYPICAL_WAIT: Span = Span::from_micros(25);
-/// The window duration adapts to lie between this multiple of its total wait time and the square of
-/// this multiple.
-const WORK_TO_WAIT_RATIO: u64 = 5;
-/// A worker that waits longer than this is assumed to wait for a station that needs something held
-/// here.
-const DEADLOCK_TIMEOUT: Span = Span::from_micros(200);
 
 /// Decides when this station defers remote requests for its locks and pages.
 #[derive(Debug, Clone)]
 pub(super) struct HoldWindow {
-    /// Upper bound on the window duration. Zero disables hold windows.
-    max_duration: Span,
+    settings: NoDebug<Settings>,
+    min_duration: Span,
+    /// The time between two samples of the lock rate.
+    sample_interval: Span,
     /// Duration of the next window.
     duration: Span,
     state: State,
@@ -78,6 +59,10 @@ pub(super) struct HoldWindow {
     wait_count: u64,
     /// Number of locks that local workers are waiting for.
     pub(super) awaited_locks: u32,
+    /// Number of sequential pages that local workers are waiting for.
+    pub(super) awaited_pages: u64,
+    /// When an awaited page last arrived.
+    pub(super) last_page_arrival: Time,
 }
 
 /// A resource that stations contend for.
@@ -96,10 +81,13 @@ enum State {
 }
 
 impl HoldWindow {
-    pub(super) fn new(max_duration: Span) -> Self {
+    pub(super) fn new(settings: &Settings) -> Self {
+        let min_duration = Span(settings.max_hold_window.0 / settings.hold_window_ratio);
         Self {
-            max_duration,
-            duration: Span(max_duration.0 / MAX_TO_MIN_RATIO),
+            settings: NoDebug(settings.clone()),
+            min_duration,
+            sample_interval: Span(min_duration.0 / settings.lock_rate_samples),
+            duration: min_duration,
             state: State::Yielding(Time(0)),
             next_check: Time(u64::MAX),
             last_lock: None,
@@ -113,11 +101,13 @@ impl HoldWindow {
             wait_started: Time(0),
             wait_count: 0,
             awaited_locks: 0,
+            awaited_pages: 0,
+            last_page_arrival: Time(0),
         }
     }
 
     pub(super) fn is_enabled(&self) -> bool {
-        self.max_duration > Span(0)
+        self.settings.max_hold_window > Span(0)
     }
 
     /// Records that a worker acquired `lock`.
@@ -140,16 +130,19 @@ impl HoldWindow {
         self.last_acquired = now;
     }
 
-    /// Records that a worker waits for a resource that another station has taken. `worked` is the
-    /// time since an awaited page last arrived.
-    pub(super) fn on_contention(&mut self, resource: Resource, worked: Span) {
+    /// Records that the [wait](Self::on_wait) that has just started is for a resource that another
+    /// station has taken.
+    pub(super) fn on_contention(&mut self, resource: Resource) {
         if !self.is_enabled() {
             return;
         }
-        if worked.min(self.wait_started.since(self.last_acquired)) >= CONTENTION_INTERVAL {
+        let worked = self
+            .wait_started
+            .since(self.last_acquired.max(self.last_page_arrival));
+        if worked >= self.settings.contention_interval {
             self.contended.pop_front();
         } else if !self.contended.contains(&resource) {
-            if self.contended.len() == CONTENTION_THRESHOLD {
+            if self.contended.len() == self.settings.contention_threshold {
                 self.contended.pop_front();
             }
             self.contended.push_back(resource);
@@ -161,7 +154,7 @@ impl HoldWindow {
     pub(super) fn reset_contention(&mut self) {
         self.contended.clear();
         if std::mem::take(&mut self.is_for_pages) {
-            self.duration = Span(self.max_duration.0 / MAX_TO_MIN_RATIO);
+            self.duration = self.min_duration;
         }
     }
 
@@ -181,13 +174,15 @@ impl HoldWindow {
     }
 
     /// Returns whether to defer a remote request for a local lock or page. No window starts while a
-    /// local worker `is_waiting`, because two stations that wait for each other would each hold
+    /// local worker is waiting, because two stations that wait for each other would each hold
     /// what the other needs.
     ///
     /// Several stations may have windows for pages concurrently. A station that has to wait then
     /// keeps deferring only if it `has_priority` over the requester.
-    pub(super) fn should_defer(&mut self, now: Time, is_waiting: bool, has_priority: bool) -> bool {
+    pub(super) fn should_defer(&mut self, now: Time, has_priority: bool) -> bool {
         self.sample_lock_rate(now);
+        let is_waiting = self.awaited_pages > 0 || self.awaited_locks > 0;
+        let is_contended = self.contended.len() == self.settings.contention_threshold;
         match self.state {
             State::Holding(until)
                 if now >= until || !self.is_lock_intensive && !self.is_for_pages =>
@@ -200,13 +195,11 @@ impl HoldWindow {
             State::Yielding(until) if now >= until && self.is_lock_intensive && !is_waiting => {
                 self.begin(now)
             }
-            State::Yielding(until)
-                if now >= until && self.contended.len() == CONTENTION_THRESHOLD && !is_waiting =>
-            {
+            State::Yielding(until) if now >= until && is_contended && !is_waiting => {
                 if std::mem::take(&mut self.is_for_pages) {
                     // The previous window was too short, perhaps because the worker was descheduled
                     // during it.
-                    self.duration = Span((2 * self.duration.0).min(self.max_duration.0));
+                    self.duration = Span(2 * self.duration.0).min(self.settings.max_hold_window);
                 }
                 self.begin(now);
                 self.is_for_pages = self
@@ -219,11 +212,11 @@ impl HoldWindow {
         let State::Holding(until) = self.state else {
             return false;
         };
-        self.next_check = until.min(now + self.sample_interval());
+        self.next_check = until.min(now + self.sample_interval);
         if self.is_for_pages && is_waiting && self.awaited_locks == 0 {
             return has_priority;
         }
-        let deadline = self.wait_started + DEADLOCK_TIMEOUT;
+        let deadline = self.wait_started + self.settings.max_holding_wait;
         if is_waiting && now < deadline {
             self.next_check = self.next_check.min(deadline);
         }
@@ -238,9 +231,9 @@ impl HoldWindow {
             self.wait_count = 0;
             // Exclude the startup cost from the first sample.
             (self.last_sample, self.is_lock_intensive) =
-                ((now + self.sample_interval(), self.lock_switches), true);
+                ((now + self.sample_interval, self.lock_switches), true);
             self.is_for_pages = false;
-            self.next_check = now + self.sample_interval();
+            self.next_check = now + self.sample_interval;
         }
     }
 
@@ -259,34 +252,31 @@ impl HoldWindow {
     /// still hold deferred locks.
     pub(super) fn schedule_check(&mut self, now: Time, has_deferred_locks: bool) {
         self.next_check = match has_deferred_locks {
-            true => now + self.sample_interval(),
+            true => now + self.sample_interval,
             false => Time(u64::MAX),
         };
     }
 
     /// Adjusts the duration of the next window to the time spent waiting in this one.
     fn adapt_duration(&mut self) {
-        let waited = self.wait_count * TYPICAL_WAIT.0;
-        if waited * WORK_TO_WAIT_RATIO > self.duration.0 {
-            self.duration = Span((2 * self.duration.0).min(self.max_duration.0));
-        } else if waited * WORK_TO_WAIT_RATIO * WORK_TO_WAIT_RATIO < self.duration.0 {
-            self.duration = Span((self.duration.0 / 2).max(self.max_duration.0 / MAX_TO_MIN_RATIO));
+        let ratio = self.settings.work_to_wait_ratio;
+        let waited = self.wait_count.saturating_mul(self.settings.typical_wait.0);
+        if waited.saturating_mul(ratio) > self.duration.0 {
+            self.duration = Span(2 * self.duration.0).min(self.settings.max_hold_window);
+        } else if waited * ratio * ratio < self.duration.0 {
+            self.duration = Span(self.duration.0 / 2).max(self.min_duration);
         }
-    }
-
-    fn sample_interval(&self) -> Span {
-        Span(self.max_duration.0 / MAX_TO_MIN_RATIO / SAMPLES_PER_WINDOW)
     }
 
     fn sample_lock_rate(&mut self, now: Time) {
         let (at, before) = self.last_sample;
         let span = now.since(at);
-        if self.is_enabled() && span >= self.sample_interval() {
+        if self.is_enabled() && span >= self.sample_interval {
             let lock_switches = self.lock_switches - before;
             // Any acquisition counts during a window, because it may start with many page fetches.
             self.is_lock_intensive = match self.is_active() {
                 true => lock_switches > 0,
-                false => lock_switches * BUSY_LOCK_INTERVAL.0 >= span.0,
+                false => lock_switches.saturating_mul(self.settings.busy_lock_interval.0) >= span.0,
             };
             self.last_sample = (now, self.lock_switches);
         }

@@ -13,7 +13,8 @@
 //! to roll back when another station fails.
 //!
 //! The `pages` module defines the interface of a page protocol and is the place to add a
-//! consistency model. Synchronization and checkpointing are the same for all models.
+//! consistency model. Synchronization and checkpointing are the same for all models. [`Settings`]
+//! holds the tuning parameters of all of them.
 //!
 //! A membership epoch of a team ends when any of its stations fails. The heap then rolls back to
 //! the latest checkpoint, and the next epoch resumes from there. Connections never span epochs, so
@@ -24,11 +25,14 @@ mod checkpoint;
 mod hold_window;
 pub mod liveness;
 pub mod message_log;
+mod no_debug;
 mod pages;
+mod settings;
 mod snoop_framing;
 mod sync;
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{SnoopMessage, ToPeer, WeakMessage};
@@ -45,10 +49,12 @@ pub use checkpoint::{
 };
 use hold_window::HoldWindow;
 use message_log::{MessageLogging, ReplayGuard};
+use no_debug::NoDebug;
 pub use pages::{
-    Access, Consistency, PAGE_TABLE_COUNTERS, PageTable, Placement, Region, Settings, Sharing, View,
+    Access, Consistency, PAGE_TABLE_COUNTERS, PageTable, Placement, Region, Sharing, View,
 };
-use pages::{HostSharedPages, PageProtocol as _, SequentialPages, WeakPages};
+use pages::{PageStatistics, Protocols, Regions};
+pub use settings::{InvalidSetting, Settings};
 pub use snoop_framing::SnoopFraming;
 use sync::Synchronizer;
 pub use sync::{Contributions, Ticket};
@@ -111,10 +117,9 @@ pub enum Error {
 pub struct Peer<V> {
     context: Context<V>,
     sync: Synchronizer,
-    weak: WeakPages,
-    sequential: SequentialPages,
-    /// Replaces `weak` and `sequential` when all stations share the memory of one host.
-    host_shared: Option<HostSharedPages>,
+    protocols: Protocols,
+    /// The regions of all protocols.
+    regions: Regions<()>,
     /// Page messages that belong to the next interval, which has not started on this station yet.
     early_messages: Vec<(Rank, ToPeer)>,
     /// Stations that have finished and will send no more requests.
@@ -128,6 +133,10 @@ pub struct Peer<V> {
 struct Context<V> {
     rank: Rank,
     size: u16,
+    settings: NoDebug<Settings>,
+    /// `Some` if all stations share the memory of one host.
+    host_page_table: Option<Arc<dyn PageTable>>,
+    statistics: NoDebug<PageStatistics>,
     interval: Interval,
     /// The time of the driver's latest tick.
     now: Time,
@@ -143,14 +152,10 @@ struct Context<V> {
 
 impl<V> Context<V> {
     /// Returns whether the hold window defers a remote request. `requester` is `Some` for page
-    /// requests, and `is_waiting` is whether a local worker is waiting for a page.
-    fn should_defer(&mut self, is_waiting: bool, requester: Option<Rank>) -> bool {
-        let is_waiting = is_waiting || self.hold_window.awaited_locks > 0;
+    /// requests.
+    fn should_defer(&mut self, requester: Option<Rank>) -> bool {
         let has_priority = requester.is_some_and(|requester| self.rank < requester);
-        !self.is_at_barrier
-            && self
-                .hold_window
-                .should_defer(self.now, is_waiting, has_priority)
+        !self.is_at_barrier && self.hold_window.should_defer(self.now, has_priority)
     }
 
     fn send(&mut self, rank: Rank, message: impl Into<ToPeer>) {
@@ -167,27 +172,31 @@ impl<V: View> Peer<V> {
     /// Creates the station `rank` of a team of `size` stations. `view` is its page memory.
     ///
     /// # Panics
-    /// If `rank` is not less than `size`.
+    /// If `rank` is not less than `size`, or if `settings` are [invalid](Settings::validate).
     #[must_use]
     pub fn new(rank: Rank, size: u16, settings: Settings, view: V) -> Self {
         assert!(rank.0 < size, "{rank} is out of range for a team of {size}");
+        assert_eq!(settings.validate(), Ok(()));
+        let context = Context {
+            rank,
+            size,
+            hold_window: HoldWindow::new(&settings),
+            settings: NoDebug(settings),
+            host_page_table: None,
+            statistics: NoDebug::default(),
+            interval: Interval(0),
+            now: Time(0),
+            is_at_barrier: false,
+            checkpoint: CheckpointState::default(),
+            view: ReplayGuard::new(view),
+            loopback: VecDeque::new(),
+            commands: VecDeque::new(),
+        };
         Self {
-            context: Context {
-                rank,
-                size,
-                interval: Interval(0),
-                now: Time(0),
-                is_at_barrier: false,
-                hold_window: HoldWindow::new(settings.max_hold_window),
-                checkpoint: CheckpointState::default(),
-                view: ReplayGuard::new(view),
-                loopback: VecDeque::new(),
-                commands: VecDeque::new(),
-            },
+            protocols: Protocols::new(&context),
+            regions: Regions::new(rank, size),
+            context,
             sync: Synchronizer::new(rank, size),
-            weak: WeakPages::new(rank, size, settings.clone()),
-            sequential: SequentialPages::new(rank, size, settings),
-            host_shared: None,
             early_messages: Vec::new(),
             departed: RankSet::default(),
             message_logging: None,
@@ -200,6 +209,9 @@ impl<V: View> Peer<V> {
         let Context {
             rank,
             size,
+            settings,
+            host_page_table: _,
+            statistics,
             interval,
             now: _,
             is_at_barrier,
@@ -209,18 +221,15 @@ impl<V: View> Peer<V> {
             loopback,
             commands,
         } = &mut self.context;
-        let settings = self.weak.settings().clone();
+        *statistics = NoDebug::default();
         (*interval, *is_at_barrier) = (Interval(0), false);
-        (*hold_window, *checkpoint) = (
-            HoldWindow::new(settings.max_hold_window),
-            CheckpointState::default(),
-        );
+        (*hold_window, *checkpoint) = (HoldWindow::new(settings), CheckpointState::default());
         view.reset_pages();
         loopback.clear();
         commands.clear();
         self.sync = Synchronizer::new(*rank, *size);
-        self.weak = WeakPages::new(*rank, *size, settings.clone());
-        self.sequential = SequentialPages::new(*rank, *size, settings);
+        self.regions = Regions::new(*rank, *size);
+        self.protocols = Protocols::new(&self.context);
         self.message_logging
             .iter_mut()
             .for_each(|it| it.reset_progress());
@@ -256,8 +265,7 @@ impl<V: View> Peer<V> {
     #[must_use]
     pub fn has_deferred_work(&self) -> bool {
         self.sync.has_deferred_messages()
-            || self.weak.has_queued_prefetches()
-            || self.sequential.has_deferred_requests()
+            || self.protocols.states().any(|it| it.has_deferred_work())
     }
 
     /// Returns the next command for the driver.
@@ -307,7 +315,7 @@ impl<V: View> Peer<V> {
     /// that interval starts here, because the barrier in between may be a checkpoint, which must
     /// not include later changes.
     fn dispatch(&mut self, from: Rank, message: ToPeer) -> Result<(), Error> {
-        if !self.weak().is_valid(&message) || !self.sequential().is_valid(&message) {
+        if !self.all_protocols(|it| it.is_valid(&message)) {
             return Err(Error::Violation(from, "page or rank out of range"));
         }
         let interval = message.interval().unwrap_or(self.context.interval);
@@ -326,14 +334,6 @@ impl<V: View> Peer<V> {
             }
         }
         match message {
-            ToPeer::Weak(message) => {
-                self.weak().handle(from, message)?;
-                self.resume_deferred()
-            }
-            ToPeer::Sequential(message) => {
-                self.sequential().handle(from, message)?;
-                self.resume_deferred()
-            }
             ToPeer::FromCoordinator(message) if from == COORDINATOR => {
                 self.handle_coordinator_message(message)
             }
@@ -362,6 +362,10 @@ impl<V: View> Peer<V> {
                 from,
                 "unexpected datagram control message",
             )),
+            page_message => {
+                self.try_each_protocol(|it| it.handle(from, &page_message))?;
+                self.resume_deferred()
+            }
         }
     }
 }

@@ -37,7 +37,6 @@ use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, S
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CommitNumber, PageNumber};
 
-use super::pages::PageProtocol as _;
 use super::{Command, Context, Peer, View};
 use crate::page_set::PageSet;
 pub use chain::CheckpointChain;
@@ -67,6 +66,12 @@ impl CheckpointState {
     /// Includes an owned page in the next checkpoint.
     pub(super) fn mark_dirty(&mut self, page: PageNumber) {
         self.dirty.insert(page);
+    }
+
+    /// Adds pages to the shard of the checkpoint that is starting, and returns their number.
+    pub(super) fn add_to_shard(&mut self, pages: &PageSet) -> u64 {
+        self.pending.extend(pages);
+        pages.len()
     }
 
     /// Must be called before owned pages are modified. Saves those that are still pending, and
@@ -133,8 +138,8 @@ impl<V: View> Peer<V> {
         if self.context.checkpoint.barrier != Some(barrier) {
             return None;
         }
-        if let Some(mut host_shared) = self.host_shared() {
-            return Some(host_shared.collect(max_pages));
+        if let Some(collected) = self.find_in_protocols(|it| it.collect(max_pages)) {
+            return Some(collected);
         }
         let Context {
             checkpoint, view, ..
@@ -143,38 +148,26 @@ impl<V: View> Peer<V> {
     }
 
     /// Starts a checkpoint at the barrier that has just opened.
-    pub(super) fn begin_checkpoint(&mut self, mut begin_checkpoint: CheckpointBarrier) {
-        let is_cumulative = matches!(begin_checkpoint.base, CheckpointBase::Cumulative(_));
-        // With host-shared memory, no single station knows whether all pages are loaded.
-        let is_host_shared = self.host_shared.is_some();
-        let has_unloaded_pages = is_host_shared
-            || self.weak().has_unloaded_pages()
-            || self.sequential().has_unloaded_pages();
-        if is_cumulative && !(self.context.checkpoint.is_restored && has_unloaded_pages) {
-            begin_checkpoint.base = CheckpointBase::Cumulative(CommitNumber(0));
+    pub(super) fn begin_checkpoint(&mut self, mut barrier: CheckpointBarrier) {
+        let is_cumulative = matches!(barrier.base, CheckpointBase::Cumulative(_));
+        let needs_base = self.context.checkpoint.is_restored
+            && !self.all_protocols(|it| !it.has_unloaded_pages());
+        if is_cumulative && !needs_base {
+            barrier.base = CheckpointBase::Cumulative(CommitNumber(0));
         }
         let dirty = std::mem::take(&mut self.context.checkpoint.dirty);
         let dirty = (!is_cumulative).then_some(&dirty);
-        let mut pending = self.weak().begin_checkpoint(dirty);
-        self.sequential()
-            .begin_checkpoint(dirty)
-            .iter()
-            .for_each(|page| {
-                pending.insert(page);
-            });
-        let host_shared = self
-            .host_shared()
-            .map(|mut host_shared| host_shared.begin_checkpoint(is_cumulative));
-        let pages = pending.len() + host_shared.unwrap_or(0);
+        self.context.checkpoint.pending = PageSet::default();
+        let mut pages = 0;
+        self.each_protocol(|it| pages += it.begin_checkpoint(dirty));
         let checkpoint = &mut self.context.checkpoint;
-        checkpoint.pending = pending;
         checkpoint.cursor = PageNumber(0);
         checkpoint.saved.clear();
-        checkpoint.barrier = Some(begin_checkpoint);
+        checkpoint.barrier = Some(barrier);
         let coordinator = self.sync.coordinator.as_mut();
         let sync_state = coordinator.map(|coordinator| coordinator.take_checkpoint_state());
         let command = Command::Checkpoint {
-            barrier: begin_checkpoint,
+            barrier,
             pages,
             sync_state,
         };

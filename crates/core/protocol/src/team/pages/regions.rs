@@ -3,35 +3,29 @@
 use plurix_wire::message::PageRange;
 use plurix_wire::{PageNumber, Rank};
 
-use super::stat_counter::StatCounter;
 use super::{Placement, Region};
 use crate::page_set::PageSet;
+use crate::team::Settings;
 
 /// Number of consecutive pages of a first-touch region that have the same manager, so that a
-/// request for a range usually involves only one manager.
+/// request for a range usually involves only one manager. All stations must agree on it.
 const MANAGER_CHUNK_PAGES: u32 = 256;
-/// Maximum gap that is bridged when protection changes are coalesced. Reapplying the protection of
-/// this many pages is cheaper than a separate call.
-const MAX_GAP_PAGES: u32 = 64;
 
 /// A set of disjoint regions with an entry of type `E` for each page.
-#[derive(Debug, Clone, Default, Hash)]
-pub(super) struct Regions<E> {
+#[derive(Debug, Clone, Default)]
+pub(in crate::team) struct Regions<E> {
     pub(super) rank: Rank,
     pub(super) size: u16,
     /// Sorted by first page.
     regions: Vec<(Region, Vec<E>)>,
-    /// For each region, the number of pages for which write notices or invalidations were received.
-    invalidations: Vec<StatCounter>,
 }
 
 impl<E: Copy> Regions<E> {
-    pub(super) fn new(rank: Rank, size: u16) -> Self {
+    pub(in crate::team) fn new(rank: Rank, size: u16) -> Self {
         Self {
             rank,
             size,
             regions: Vec::new(),
-            invalidations: Vec::new(),
         }
     }
 
@@ -48,20 +42,6 @@ impl<E: Copy> Regions<E> {
             .regions
             .partition_point(|(other, _)| other.range.first < region.range.first);
         self.regions.insert(index, (region, entries));
-        self.invalidations.insert(index, StatCounter::default());
-    }
-
-    /// Counts a write notice or an invalidation for `range`.
-    pub(super) fn count_invalidations(&mut self, range: PageRange) {
-        if let Some((region, _)) = self.index(range.first) {
-            self.invalidations[region].add(range.count);
-        }
-    }
-
-    /// Returns each region with its [invalidation count](Self::count_invalidations).
-    pub(super) fn invalidation_counts(&self) -> impl Iterator<Item = (PageRange, u64)> {
-        let regions = self.regions.iter().map(|(region, _)| region.range);
-        regions.zip(self.invalidations.iter().map(|count| count.0))
     }
 
     /// Returns whether `region` is non-empty, well formed, and overlaps no existing region.
@@ -160,8 +140,7 @@ impl<E: Copy> Regions<E> {
         self.aligned_block(page, 1)
     }
 
-    /// Returns the block that contains `page`, enlarged to at least `min_pages`, which must be a
-    /// power of two.
+    /// Returns the block that contains `page`, enlarged to at least `min_pages`.
     pub(super) fn aligned_block(&self, page: PageNumber, min_pages: u32) -> PageRange {
         let Some(region) = self.region(page) else {
             return page.into();
@@ -197,15 +176,17 @@ impl<E: Copy> Regions<E> {
     pub(super) fn coalesce(
         &self,
         pages: Vec<PageNumber>,
+        settings: &Settings,
         has_target_access: impl Fn(E) -> bool,
     ) -> Vec<PageRange> {
         let has_target_access = |page| self.get(PageNumber(page)).is_some_and(&has_target_access);
+        let max_gap = settings.max_protection_gap;
         let mut ranges: Vec<PageRange> = Vec::new();
         for range in PageRange::coalesce(pages) {
             let end = range.first.0 + (range.count - 1);
             match ranges.last_mut() {
                 Some(last)
-                    if range.first.0 - last.first.0 - last.count <= MAX_GAP_PAGES
+                    if range.first.0 - last.first.0 - last.count <= max_gap
                         && (last.first.0 + last.count..range.first.0).all(has_target_access) =>
                 {
                     last.count = end - last.first.0 + 1;

@@ -6,7 +6,6 @@ use plurix_wire::message::team_checkpoint::BarrierKind;
 use plurix_wire::mutant::{self, Mutant};
 
 use super::{DeferredMessage, Determinants, Peer, Synchronizer};
-use crate::team::pages::{PageProtocol as _, ReleaseProtocol as _};
 use crate::team::{COORDINATOR, Command, Error, View};
 
 /// The data that each rank contributed to a barrier.
@@ -76,16 +75,18 @@ impl<V: View> Peer<V> {
         if !is_draining {
             return;
         }
-        let quiescent = [self.weak().quiesce(), self.sequential().quiesce()];
-        if quiescent != [true; 2] || is_setting_flag && !mutant::triggers(Mutant::LateFlag) {
+        let mut is_quiescent = true;
+        self.each_protocol(|it| is_quiescent &= it.quiesce());
+        if !is_quiescent || is_setting_flag && !mutant::triggers(Mutant::LateFlag) {
             return;
         }
         self.send_determinants();
-        let weak = self.weak().arrive();
         let state = &mut self.sync.barrier.state;
-        if let BarrierState::Draining(arrive) = std::mem::replace(state, BarrierState::Arrived) {
-            let arrive = ToCoordinator::Arrive(Arrive { weak, ..arrive });
-            self.context.send(COORDINATOR, arrive);
+        if let BarrierState::Draining(mut arrive) = std::mem::replace(state, BarrierState::Arrived)
+        {
+            self.each_protocol(|it| it.arrive(&mut arrive));
+            self.context
+                .send(COORDINATOR, ToCoordinator::Arrive(arrive));
         }
     }
 
@@ -96,14 +97,14 @@ impl<V: View> Peer<V> {
     }
 
     /// Handles the coordinator's message that all stations have arrived.
-    pub(super) fn on_barrier_release(&mut self, on_barrier_release: Release) -> Result<(), Error> {
+    pub(super) fn on_barrier_release(&mut self, release: Release) -> Result<(), Error> {
         let barrier = &mut self.sync.barrier;
         let is_expected = barrier.state == BarrierState::Arrived && barrier.release.is_none();
-        if !is_expected || on_barrier_release.interval != self.context.interval {
+        if !is_expected || release.interval != self.context.interval {
             return Err(Error::Violation(COORDINATOR, "unexpected barrier release"));
         }
-        let is_checkpoint = on_barrier_release.checkpoint.is_some();
-        barrier.release = Some(on_barrier_release);
+        let is_checkpoint = release.checkpoint.is_some();
+        barrier.release = Some(release);
         if is_checkpoint && self.context.rank == COORDINATOR {
             self.context.commands.push_back(Command::OpenBarrier);
             return Ok(());
@@ -119,16 +120,15 @@ impl<V: View> Peer<V> {
 
     /// Passes the barrier if it has been released and all expected diffs have arrived.
     pub(super) fn try_pass(&mut self) -> Result<(), Error> {
-        let Some(release) = self.sync.barrier.release.take() else {
+        let Some(mut release) = self.sync.barrier.release.take() else {
             return Ok(());
         };
-        if !self.weak().can_pass(&release.weak) && !mutant::triggers(Mutant::OpenEarly) {
+        if !self.all_protocols(|it| it.can_pass(&release)) && !mutant::triggers(Mutant::OpenEarly) {
             self.sync.barrier.release = Some(release);
             return Ok(());
         }
-        self.weak().pass(&release.weak)?;
-        self.sequential().apply_invalidations();
-        self.sync.barrier.contributions = release.contributions;
+        self.try_each_protocol(|it| it.pass(&release))?;
+        self.sync.barrier.contributions = std::mem::take(&mut release.contributions);
         self.sync.determinants = Determinants::default();
         self.log_barrier();
         self.sync.barrier.state = BarrierState::Running;
@@ -137,7 +137,7 @@ impl<V: View> Peer<V> {
             self.begin_checkpoint(checkpoint);
         }
         self.context.interval = self.context.interval.next();
-        self.weak().begin_interval(&release.weak)?;
+        self.try_each_protocol(|it| it.begin_interval(&release))?;
         for (from, message) in std::mem::take(&mut self.early_messages) {
             self.dispatch(from, message)?;
         }

@@ -122,10 +122,7 @@ impl<V: View> Peer<V> {
             self.lock(id).token = Token::Requested;
             self.context.hold_window.awaited_locks += 1;
             self.context.hold_window.on_wait(self.context.now);
-            let worked = self.context.now.since(self.sequential.last_arrival());
-            self.context
-                .hold_window
-                .on_contention(Resource::Lock(id), worked);
+            self.context.hold_window.on_contention(Resource::Lock(id));
             self.context.send(COORDINATOR, ToCoordinator::Acquire(id));
             self.drain_loopback()?;
         }
@@ -186,9 +183,7 @@ impl<V: View> Peer<V> {
         if lock.is_revoked {
             return Err(Error::Violation(COORDINATOR, "duplicate lock revocation"));
         }
-        let is_deferred = self
-            .context
-            .should_defer(self.sequential.is_awaiting_page(), None);
+        let is_deferred = self.context.should_defer(None);
         let wanted = self.lock(id);
         (wanted.is_revoked, wanted.is_deferred) = (true, is_deferred);
         if is_deferred {
@@ -233,11 +228,7 @@ impl<V: View> Peer<V> {
     /// Returns the deferred locks if the hold window has ended.
     pub(in crate::team) fn poll_hold_window(&mut self) {
         let is_due = self.context.now >= self.context.hold_window.next_check();
-        if is_due
-            && !self
-                .context
-                .should_defer(self.sequential.is_awaiting_page(), None)
-        {
+        if is_due && !self.context.should_defer(None) {
             self.return_deferred_locks();
         }
     }

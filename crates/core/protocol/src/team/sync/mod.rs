@@ -22,7 +22,6 @@ use plurix_wire::message::peer::{FromCoordinator, ToCoordinator};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{Rank, SyncId};
 
-use super::pages::ReleaseProtocol as _;
 use super::{COORDINATOR, Error, Peer, View};
 use barrier::Barrier;
 pub use barrier::Contributions;
@@ -103,39 +102,38 @@ impl<V: View> Peer<V> {
 
     /// Performs the acquire for a lock grant or a flag. `written` holds its write notices.
     fn apply_write_notices(&mut self, written: &[PageRange]) {
-        self.weak().acquire(written);
-        self.sequential().apply_invalidations();
+        self.each_protocol(|it| it.acquire(written));
     }
 
     /// Releases the program's stores, and sends a message to the coordinator once they are visible.
     fn release_then_send(&mut self, deferred: DeferredMessage) {
-        self.weak().release();
+        self.each_protocol(|it| it.release());
         self.sync.deferred.push(deferred);
         self.send_deferred();
     }
 
     fn send_deferred(&mut self) {
-        let is_visible = self.weak().is_released() && self.sequential().all_invalidations_acked();
-        if self.sync.deferred.is_empty() || !is_visible {
+        if self.sync.deferred.is_empty() || !self.is_flushed() {
             return;
         }
         if !mutant::triggers(Mutant::LateDeterminant) {
             self.send_determinants();
         }
         for deferred in std::mem::take(&mut self.sync.deferred) {
-            let written = self.weak().take_write_notices();
+            let mut write_notices = Vec::new();
+            self.each_protocol(|it| write_notices.append(&mut it.take_write_notices()));
             let message = match deferred {
                 DeferredMessage::ReturnLocks(locks) => {
                     self.sync.locks.mark_returned(&locks);
                     ToCoordinator::ReturnLocks {
                         locks,
-                        write_notices: written,
+                        write_notices,
                     }
                 }
                 DeferredMessage::SetFlag(flag, value) => ToCoordinator::SetFlag {
                     flag,
                     value,
-                    write_notices: written,
+                    write_notices,
                 },
             };
             self.context.send(COORDINATOR, message);

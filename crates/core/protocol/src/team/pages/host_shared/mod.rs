@@ -28,52 +28,33 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 
+use plurix_wire::PageNumber;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
 use plurix_wire::mutant::{self, Mutant};
-use plurix_wire::{PageNumber, Rank};
 use rustc_hash::FxHashMap;
 
-use super::super::{Command, Context, Error};
+use super::super::{Command, Context, Error, NoDebug};
 use super::prefetch::SequentialPrefetcher;
 use super::regions::Regions;
-use super::{Access, Region, Settings, View};
+use super::{Access, Bound, Consistency, PageProtocol, ProtocolState, Region, View};
+use crate::Time;
 use crate::page_set::PageSet;
 use crate::team::checkpoint::copy_pages;
-use crate::{Span, Time};
 use table::{Counter, PageState, counter, reset_counters};
 pub use table::{PAGE_TABLE_COUNTERS, PageTable};
 
-/// Polling interval while another station is loading or copying a page.
-const RETRY_INTERVAL: Span = Span::from_micros(20);
-/// Number of neighboring pages that a fault also unprotects, provided that this does not enlarge
-/// the next checkpoint. The extra cost is negligible.
-const FAULT_AROUND_PAGES: u32 = 64;
-/// Maximum number of pages that a sequential write fault makes writable. They enter the next
-/// checkpoint even if they are never written.
-const MAX_WRITE_AHEAD: u32 = 64;
-
-/// Size of the chunks in which non-sequential write faults are counted.
-const DENSITY_CHUNK_PAGES: u32 = 512;
-/// Number of write faults in a chunk for each extra page that the next fault makes writable. This
-/// keeps the checkpoint small when writes are sparse.
-const FAULTS_PER_EXTRA_PAGE: u32 = 4;
-
 /// The host-shared page protocol: its state, borrowed together with the station's context.
-pub(in crate::team) struct HostShared<'a, V> {
-    pub(in crate::team) pages: &'a mut HostSharedPages,
-    pub(in crate::team) context: &'a mut Context<V>,
-}
+type HostShared<'a, V> = Bound<'a, HostSharedPages, V>;
 
 /// A station's state for host-shared pages.
 #[derive(Debug, Clone)]
-pub(in crate::team) struct HostSharedPages {
+pub(super) struct HostSharedPages {
     table: Arc<dyn PageTable>,
-    settings: Settings,
     /// The local program's access to each page.
     regions: Regions<Access>,
-    read_streams: SequentialPrefetcher,
-    write_streams: SequentialPrefetcher,
+    read_streams: NoDebug<SequentialPrefetcher>,
+    write_streams: NoDebug<SequentialPrefetcher>,
     /// Number of write faults in each chunk since the last checkpoint barrier.
     write_faults: FxHashMap<u32, u32>,
     /// The checkpoint epoch: one more than the number of checkpoint barriers so far.
@@ -86,7 +67,7 @@ pub(in crate::team) struct HostSharedPages {
     total_written: u64,
     checkpoint: Checkpoint,
     /// When blocked accesses should be retried.
-    pub(super) retry_at: Time,
+    retry_at: Time,
 }
 
 /// The checkpoint that started the current epoch.
@@ -105,19 +86,13 @@ struct Checkpoint {
     saved: VecDeque<Pages>,
 }
 
-impl HostSharedPages {
-    pub(in crate::team) fn new(
-        rank: Rank,
-        size: u16,
-        settings: Settings,
-        table: Arc<dyn PageTable>,
-    ) -> Self {
-        Self {
-            table,
-            settings,
-            regions: Regions::new(rank, size),
-            read_streams: SequentialPrefetcher::default(),
-            write_streams: SequentialPrefetcher::default(),
+impl ProtocolState for HostSharedPages {
+    fn new<V>(context: &Context<V>) -> Option<Self> {
+        Some(Self {
+            table: context.host_page_table.clone()?,
+            regions: Regions::new(context.rank, context.size),
+            read_streams: NoDebug::default(),
+            write_streams: NoDebug::default(),
             write_faults: FxHashMap::default(),
             epoch: 1,
             written: PageSet::default(),
@@ -125,24 +100,19 @@ impl HostSharedPages {
             total_written: 0,
             checkpoint: Checkpoint::default(),
             retry_at: Time(u64::MAX),
-        }
+        })
     }
 
-    pub(super) fn is_disjoint(&self, region: &Region) -> bool {
-        self.regions.is_disjoint(region)
+    fn needs_clock(&self) -> bool {
+        true
     }
 
-    pub(super) fn add_region(&mut self, region: Region) {
-        self.regions.add(region, |_, _| Access::None);
+    fn next_timeout(&self) -> Time {
+        self.retry_at
     }
+}
 
-    /// Clears the retry timer once it has expired.
-    pub(super) fn tick(&mut self, now: Time) {
-        if now >= self.retry_at {
-            self.retry_at = Time(u64::MAX);
-        }
-    }
-
+impl HostSharedPages {
     fn state(&self, page: PageNumber) -> PageState {
         PageState::from_word(self.table.page(page).load(Acquire))
     }
@@ -179,14 +149,30 @@ impl HostSharedPages {
     }
 }
 
-impl<V: View> HostShared<'_, V> {
-    /// Handles a page fault and returns whether the access can proceed. If not, the caller retries
-    /// after the retry interval or when pages have been loaded.
-    pub(in crate::team) fn access(
-        &mut self,
-        page: PageNumber,
-        access: Access,
-    ) -> Result<bool, Error> {
+impl<V: View> PageProtocol for HostShared<'_, V> {
+    /// Host-shared pages replace all other protocols.
+    fn claims(&self, _: Consistency) -> bool {
+        true
+    }
+
+    fn add_region(&mut self, region: Region) -> bool {
+        let is_supported = matches!(
+            region.consistency,
+            Consistency::Weak | Consistency::TotalStoreOrder
+        );
+        if is_supported {
+            self.pages.regions.add(region, |_, _| Access::None);
+        }
+        is_supported
+    }
+
+    fn tick(&mut self) {
+        if self.context.now >= self.pages.retry_at {
+            self.pages.retry_at = Time(u64::MAX);
+        }
+    }
+
+    fn access(&mut self, page: PageNumber, access: Access) -> Result<bool, Error> {
         let current = self.pages.regions.get(page).ok_or(Error::NoRegion(page))?;
         let is_ready = current >= access
             || match access {
@@ -194,16 +180,12 @@ impl<V: View> HostShared<'_, V> {
                 Access::None | Access::Read => self.make_readable(page),
             };
         if !is_ready {
-            self.pages.retry_at = self.context.now + RETRY_INTERVAL;
+            self.pages.retry_at = self.context.now + self.context.settings.retry_interval;
         }
         Ok(is_ready)
     }
 
-    pub(in crate::team) fn access_range(
-        &mut self,
-        range: PageRange,
-        access: Access,
-    ) -> Result<bool, Error> {
+    fn access_range(&mut self, range: PageRange, access: Access) -> Result<bool, Error> {
         let mut is_ready = true;
         for page in range.pages() {
             is_ready &= self.access(page, access)?;
@@ -211,6 +193,108 @@ impl<V: View> HostShared<'_, V> {
         Ok(is_ready)
     }
 
+    fn on_pages_loaded(&mut self, pages: &Pages) -> Result<(), Error> {
+        let is_loading = |page: &PageNumber| {
+            self.pages.regions.get(*page).is_some() && self.pages.state(*page) == PageState::Loading
+        };
+        let arrived: Vec<PageNumber> = pages.range.pages().filter(is_loading).collect();
+        for range in PageRange::coalesce(arrived) {
+            record_access(&mut self.pages.regions, range, Access::Read);
+            self.context
+                .view
+                .install(range, pages.bytes_of(range), Access::Read);
+            for page in range.pages() {
+                self.pages
+                    .table
+                    .page(page)
+                    .store(PageState::Unchanged.to_word(), Release);
+            }
+        }
+        Ok(())
+    }
+
+    /// No station gets here before all stations have stopped writing, and none writes again before
+    /// it has been here.
+    fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> u64 {
+        let is_cumulative = dirty.is_none();
+        let pages = &mut *self.pages;
+        let written = std::mem::take(&mut pages.written);
+        pages.write_faults.clear();
+        pages.ever_written.extend(&written);
+        let is_read_only = |current: Access| current == Access::Read;
+        for page in written.iter() {
+            record_access(&mut pages.regions, page.into(), Access::Read);
+        }
+        for range in pages.regions.coalesce(
+            written.iter().collect(),
+            &self.context.settings,
+            is_read_only,
+        ) {
+            self.context.view.set_access(range, Access::Read);
+        }
+        let epoch_count = |kind| counter(&*pages.table, pages.epoch, kind).load(Acquire);
+        pages.total_written += epoch_count(Counter::FirstWritten);
+        pages.checkpoint = Checkpoint {
+            is_cumulative,
+            count: match is_cumulative {
+                true => pages.total_written,
+                false => epoch_count(Counter::Written),
+            },
+            pages: match is_cumulative {
+                true => pages.ever_written.clone(),
+                false => written,
+            },
+            ..Checkpoint::default()
+        };
+        pages.epoch += 1;
+        reset_counters(&*pages.table, pages.epoch + 1);
+        pages.checkpoint.pages.len()
+    }
+
+    /// The result may be empty although more pages follow later.
+    fn collect(&mut self, max_pages: usize) -> Option<(Vec<Pages>, bool)> {
+        let pages = &mut *self.pages;
+        let mut chunks = Vec::new();
+        let mut remaining = max_pages;
+        while remaining > 0
+            && let Some(saved) = pages.checkpoint.saved.pop_front()
+        {
+            remaining = remaining.saturating_sub(saved.range.count as usize);
+            chunks.push(saved);
+        }
+        let next = pages
+            .checkpoint
+            .pages
+            .iter_from(pages.checkpoint.cursor)
+            .take(remaining);
+        let next: Vec<PageNumber> = next.collect();
+        for page in &next {
+            pages.checkpoint.pages.remove(*page);
+            pages.checkpoint.cursor = *page;
+        }
+        let copying = PageState::Copying(pages.epoch);
+        let try_claim = |page: &PageNumber| {
+            let page_state = pages.state(*page);
+            pages.needs_copy(page_state) && pages.transition(*page, page_state, copying)
+        };
+        let claimed: Vec<PageNumber> = next.into_iter().filter(try_claim).collect();
+        chunks.extend(copy_pages(claimed.iter().copied(), &self.context.view));
+        for page in claimed {
+            pages.increment(Counter::Copied);
+            let copied = PageState::Copied(pages.epoch).to_word();
+            pages.table.page(page).store(copied, Release);
+        }
+        let is_shard_done = pages.checkpoint.saved.is_empty() && pages.checkpoint.pages.is_empty();
+        Some((chunks, is_shard_done && pages.is_checkpoint_copied()))
+    }
+
+    /// No single station knows whether all pages are loaded.
+    fn has_unloaded_pages(&self) -> bool {
+        true
+    }
+}
+
+impl<V: View> HostShared<'_, V> {
     /// Makes `page` and its already initialized neighbors readable. Returns `false` if the page is
     /// still being loaded.
     fn make_readable(&mut self, page: PageNumber) -> bool {
@@ -228,7 +312,10 @@ impl<V: View> HostShared<'_, V> {
             _ => {}
         }
         self.unprotect_dirty_neighbors(page);
-        let around = self.pages.regions.aligned_block(page, FAULT_AROUND_PAGES);
+        let around = self
+            .pages
+            .regions
+            .aligned_block(page, self.context.settings.fault_around_pages);
         let is_available = |at: &PageNumber| {
             let is_protected = self.pages.regions.get(*at) == Some(Access::None);
             let has_memory = !matches!(
@@ -281,7 +368,7 @@ impl<V: View> HostShared<'_, V> {
         };
         let around = pages
             .regions
-            .aligned_block(page, FAULT_AROUND_PAGES)
+            .aligned_block(page, self.context.settings.fault_around_pages)
             .pages();
         let stored: Vec<PageNumber> = around.filter(is_stored).collect();
         for page in &stored {
@@ -293,16 +380,17 @@ impl<V: View> HostShared<'_, V> {
     /// Predicts the next writes: the following pages for a sequential stream, or the surrounding
     /// pages if the chunk has had many write faults.
     fn predict_writes(&mut self, page: PageNumber) -> PageRange {
-        let window = self.pages.write_streams.window(page, MAX_WRITE_AHEAD);
+        let settings = &self.context.settings;
+        let window = self.pages.write_streams.write_window(page, settings);
         let streamed = self.pages.regions.range_while(page, window, |_| true);
         self.pages.write_streams.record_request(streamed);
         let faults = self
             .pages
             .write_faults
-            .entry(page.0 / DENSITY_CHUNK_PAGES)
+            .entry(page.0 / settings.dense_chunk_pages)
             .or_default();
         *faults += 1;
-        let size = (*faults / FAULTS_PER_EXTRA_PAGE).min(DENSITY_CHUNK_PAGES);
+        let size = (*faults / settings.faults_per_extra_page).min(settings.dense_chunk_pages);
         match size > streamed.count {
             true => self
                 .pages
@@ -373,8 +461,8 @@ impl<V: View> HostShared<'_, V> {
 
     /// Requests an untouched page from the checkpoint, with read-ahead for sequential access.
     fn load(&mut self, first: PageNumber) {
-        let max_pages = self.pages.settings.read_ahead;
-        let window = self.pages.read_streams.window(first, max_pages);
+        let settings = &self.context.settings;
+        let window = self.pages.read_streams.read_window(first, settings);
         let range = self
             .pages
             .regions
@@ -390,101 +478,6 @@ impl<V: View> HostShared<'_, V> {
             let chunks = range.chunks(SERVED_PAGES_MAX);
             self.context.commands.extend(chunks.map(Command::Load));
         }
-    }
-
-    /// Installs pages loaded from the checkpoint.
-    pub(in crate::team) fn on_pages_loaded(&mut self, pages: &Pages) {
-        let is_loading = |page: &PageNumber| {
-            self.pages.regions.get(*page).is_some() && self.pages.state(*page) == PageState::Loading
-        };
-        let arrived: Vec<PageNumber> = pages.range.pages().filter(is_loading).collect();
-        for range in PageRange::coalesce(arrived) {
-            record_access(&mut self.pages.regions, range, Access::Read);
-            self.context
-                .view
-                .install(range, pages.bytes_of(range), Access::Read);
-            for page in range.pages() {
-                self.pages
-                    .table
-                    .page(page)
-                    .store(PageState::Unchanged.to_word(), Release);
-            }
-        }
-    }
-
-    /// Starts a cumulative or incremental checkpoint, and returns the number of pages that this
-    /// station will collect. No station gets here before all stations have stopped writing, and
-    /// none writes again before it has been here.
-    pub(in crate::team) fn begin_checkpoint(&mut self, is_cumulative: bool) -> u64 {
-        let pages = &mut *self.pages;
-        let written = std::mem::take(&mut pages.written);
-        pages.write_faults.clear();
-        pages.ever_written.extend(&written);
-        let is_read_only = |current: Access| current == Access::Read;
-        for page in written.iter() {
-            record_access(&mut pages.regions, page.into(), Access::Read);
-        }
-        for range in pages
-            .regions
-            .coalesce(written.iter().collect(), is_read_only)
-        {
-            self.context.view.set_access(range, Access::Read);
-        }
-        let epoch_count = |kind| counter(&*pages.table, pages.epoch, kind).load(Acquire);
-        pages.total_written += epoch_count(Counter::FirstWritten);
-        pages.checkpoint = Checkpoint {
-            is_cumulative,
-            count: match is_cumulative {
-                true => pages.total_written,
-                false => epoch_count(Counter::Written),
-            },
-            pages: match is_cumulative {
-                true => pages.ever_written.clone(),
-                false => written,
-            },
-            ..Checkpoint::default()
-        };
-        pages.epoch += 1;
-        reset_counters(&*pages.table, pages.epoch + 1);
-        pages.checkpoint.pages.len()
-    }
-
-    /// Returns the next pages of the shard, about `max_pages` of them, and whether they are the
-    /// last. The result may be empty although more pages follow later.
-    pub(in crate::team) fn collect(&mut self, max_pages: usize) -> (Vec<Pages>, bool) {
-        let pages = &mut *self.pages;
-        let mut chunks = Vec::new();
-        let mut remaining = max_pages;
-        while remaining > 0
-            && let Some(saved) = pages.checkpoint.saved.pop_front()
-        {
-            remaining = remaining.saturating_sub(saved.range.count as usize);
-            chunks.push(saved);
-        }
-        let next = pages
-            .checkpoint
-            .pages
-            .iter_from(pages.checkpoint.cursor)
-            .take(remaining);
-        let next: Vec<PageNumber> = next.collect();
-        for page in &next {
-            pages.checkpoint.pages.remove(*page);
-            pages.checkpoint.cursor = *page;
-        }
-        let copying = PageState::Copying(pages.epoch);
-        let try_claim = |page: &PageNumber| {
-            let page_state = pages.state(*page);
-            pages.needs_copy(page_state) && pages.transition(*page, page_state, copying)
-        };
-        let claimed: Vec<PageNumber> = next.into_iter().filter(try_claim).collect();
-        chunks.extend(copy_pages(claimed.iter().copied(), &self.context.view));
-        for page in claimed {
-            pages.increment(Counter::Copied);
-            let copied = PageState::Copied(pages.epoch).to_word();
-            pages.table.page(page).store(copied, Release);
-        }
-        let is_shard_done = pages.checkpoint.saved.is_empty() && pages.checkpoint.pages.is_empty();
-        (chunks, is_shard_done && pages.is_checkpoint_copied())
     }
 }
 

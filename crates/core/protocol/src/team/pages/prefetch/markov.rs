@@ -8,23 +8,18 @@
 //!    Transactions on Computers 44(5), 1995. The faulting instruction is unknown here, so strides
 //!    are detected among the most recent pages.
 
-use std::fmt;
-
 use plurix_wire::PageNumber;
 use rustc_hash::FxHashMap;
 
-/// Maximum number of pages prefetched per miss.
-const MAX_PREFETCH: u32 = 64;
-/// Maximum number of pages prefetched by stride. It is lower because the end of a row is unknown.
-const MAX_STRIDE_PREFETCH: u32 = 32;
+use crate::team::Settings;
+
 /// Number of recent pages searched for a stride, since other access patterns may be interleaved
 /// with it.
 const HISTORY_LEN: usize = 8;
 /// Number of strides remembered, since a program may traverse both rows and columns.
 const TRACKED_STRIDES: usize = 4;
 
-/// Predicts a station's next misses from its earlier ones. The `Debug` output is empty so that the
-/// model checker ignores this state.
+/// Predicts a station's next misses from its earlier ones.
 #[derive(Clone, Default)]
 pub(in crate::team) struct MarkovPrefetcher {
     /// The miss that followed each page, and whether that prediction was wrong last time.
@@ -59,6 +54,7 @@ impl MarkovPrefetcher {
     pub(in crate::team) fn predict(
         &mut self,
         miss: Miss,
+        settings: &Settings,
         allows_stride: impl FnOnce(PageNumber) -> bool,
     ) -> Vec<PageNumber> {
         let Miss {
@@ -67,7 +63,7 @@ impl MarkovPrefetcher {
         if max_pages <= 1 {
             return Vec::new();
         }
-        let stride = match miss.is_isolated {
+        let stride = match miss.is_isolated && settings.max_stride_pages > 0 {
             true => self.detect_stride(page).filter(|stride| {
                 let before = page.0.wrapping_sub(*stride);
                 allows_stride(PageNumber(before))
@@ -75,14 +71,15 @@ impl MarkovPrefetcher {
             false => None,
         };
         let was_predicted = self.last.map(|last| self.update_successor(last, page));
-        self.count = match was_predicted {
-            Some(true) => (2 * self.count).clamp(2, MAX_PREFETCH.min(max_pages)),
+        let depth = match was_predicted {
+            Some(true) => (2 * self.count).clamp(2, max_pages),
             Some(false) => 1,
             None => (self.count / 2).max(1),
         };
+        self.count = depth.min(settings.max_markov_pages);
         let count = match stride {
             Some(stride) => self
-                .grow_stride_window(stride)
+                .grow_stride_window(stride, settings.max_stride_pages)
                 .max(self.count)
                 .min(max_pages),
             None => self.count,
@@ -95,7 +92,7 @@ impl MarkovPrefetcher {
         while (ahead.len() as u32) < count {
             let learned = self.successors.get(&last).map(|(next, _)| *next);
             let by_stride = || stride.map(|stride| PageNumber(last.0.wrapping_add(stride)));
-            let Some(next) = learned.or_else(by_stride) else {
+            let Some(next) = learned.filter(|_| self.count > 0).or_else(by_stride) else {
                 break;
             };
             last = next;
@@ -122,10 +119,10 @@ impl MarkovPrefetcher {
     }
 
     /// Returns the prefetch depth for `stride`, which doubles each time the stride recurs.
-    fn grow_stride_window(&mut self, stride: u32) -> u32 {
+    fn grow_stride_window(&mut self, stride: u32, max_pages: u32) -> u32 {
         let index = self.strides.iter().position(|(known, _)| *known == stride);
         let count = index.map_or(1, |index| self.strides[index].1);
-        let count = (2 * count).min(MAX_STRIDE_PREFETCH);
+        let count = (2 * count).min(max_pages);
         // Move the stride to the front.
         self.strides[..=index.unwrap_or(TRACKED_STRIDES - 1)].rotate_right(1);
         self.strides[0] = (stride, count);
@@ -158,12 +155,6 @@ impl MarkovPrefetcher {
     }
 }
 
-impl fmt::Debug for MarkovPrefetcher {
-    fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -174,7 +165,7 @@ mod tests {
         for page in sequence.iter().copied().map(PageNumber) {
             if !cached.contains(&page) {
                 misses += 1;
-                cached.extend(prefetcher.predict(isolated_miss(page, 256), |_| true));
+                cached.extend(predict(prefetcher, page, 256));
             }
         }
         misses
@@ -185,12 +176,13 @@ mod tests {
         at * at * 13 % 10_007
     }
 
-    fn isolated_miss(page: PageNumber, max_pages: u32) -> Miss {
-        Miss {
+    fn predict(prefetcher: &mut MarkovPrefetcher, page: PageNumber, limit: u32) -> Vec<PageNumber> {
+        let miss = Miss {
             page,
-            max_pages,
+            max_pages: limit,
             is_isolated: true,
-        }
+        };
+        prefetcher.predict(miss, &Settings::default(), |_| true)
     }
 
     #[test]
@@ -227,10 +219,7 @@ mod tests {
         let mut prefetcher = MarkovPrefetcher::default();
         for _ in 0..3 {
             for page in 0..5 {
-                assert_eq!(
-                    prefetcher.predict(isolated_miss(PageNumber(page * 2), 1), |_| true),
-                    []
-                );
+                assert_eq!(predict(&mut prefetcher, PageNumber(page * 2), 1), []);
             }
         }
     }

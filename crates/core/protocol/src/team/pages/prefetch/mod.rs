@@ -12,5 +12,5 @@ mod sequential;
 mod spatial;
 
 pub(super) use markov::{MarkovPrefetcher, Miss};
-pub(super) use sequential::{MIN_STREAM_PAGES, SequentialPrefetcher};
-pub(super) use spatial::{CLUSTER_PAGES, SpatialPrefetcher};
+pub(super) use sequential::SequentialPrefetcher;
+pub(super) use spatial::SpatialPrefetcher;

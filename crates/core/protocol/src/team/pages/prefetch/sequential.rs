@@ -1,21 +1,15 @@
 //! Sequential prefetcher. Detects streams of misses on consecutive pages, such as a worker scanning
 //! an array, and grows the request size for each stream.
 
-use std::fmt;
-
 use plurix_wire::PageNumber;
 use plurix_wire::message::PageRange;
+
+use crate::team::Settings;
 
 /// Number of streams tracked concurrently.
 const MAX_STREAMS: usize = 16;
 
-/// Window size from which a stream of stores is expected to continue.
-pub(in crate::team) const MIN_STREAM_PAGES: u32 = 4;
-
 /// The positions of the most recent streams.
-///
-/// The `Debug` output is empty because the model checker compares stations by that output, and it
-/// runs with prefetching disabled.
 #[derive(Clone, Default)]
 pub(in crate::team) struct SequentialPrefetcher {
     streams: [Stream; MAX_STREAMS],
@@ -34,12 +28,25 @@ struct Stream {
 }
 
 impl SequentialPrefetcher {
+    /// Returns the [window](Self::window) for a stream of loads.
+    pub(in crate::team) fn read_window(&self, page: PageNumber, settings: &Settings) -> u32 {
+        self.window(page, settings.read_ahead.min(settings.max_stream_pages))
+    }
+
+    /// Returns the [window](Self::window) for a stream of stores.
+    pub(in crate::team) fn write_window(&self, page: PageNumber, settings: &Settings) -> u32 {
+        self.window(
+            page,
+            settings.max_write_ahead.min(settings.max_stream_pages),
+        )
+    }
+
     /// Returns the number of pages to request from `page` on: twice the previous request if `page`
     /// continues a confirmed stream, otherwise one.
     ///
     /// Two adjacent misses are not enough to prefetch, because a scan of every other block may end
     /// one row next to where it starts the following row.
-    pub(in crate::team) fn window(&self, page: PageNumber, max_pages: u32) -> u32 {
+    fn window(&self, page: PageNumber, max_pages: u32) -> u32 {
         let stream = self.streams.iter().find(|stream| stream.continues(page));
         stream
             .filter(|stream| stream.is_confirmed)
@@ -59,12 +66,6 @@ impl SequentialPrefetcher {
             count: range.count,
             is_confirmed: continued.is_some(),
         };
-    }
-}
-
-impl fmt::Debug for SequentialPrefetcher {
-    fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Ok(())
     }
 }
 

@@ -2,18 +2,12 @@
 //! eventually touches most pages of the tree. After a few misses in a cluster of pages, the next
 //! miss fetches the rest of the cluster.
 
-use std::fmt;
-
 use plurix_wire::PageNumber;
 use rustc_hash::FxHashMap;
 
-/// Number of pages in a cluster. Must be a power of two.
-pub(in crate::team) const CLUSTER_PAGES: u32 = 16;
-/// Number of misses in a cluster that trigger no prefetch.
-const MISS_THRESHOLD: u8 = 2;
+use crate::team::Settings;
 
-/// Miss counts per cluster since the last barrier. The `Debug` output is empty so that the model
-/// checker ignores this state.
+/// Miss counts per cluster since the last barrier.
 #[derive(Clone, Default)]
 pub(in crate::team) struct SpatialPrefetcher {
     misses: FxHashMap<u32, u8>,
@@ -21,21 +15,18 @@ pub(in crate::team) struct SpatialPrefetcher {
 
 impl SpatialPrefetcher {
     /// Records a miss and returns whether to prefetch the rest of its cluster.
-    pub(in crate::team) fn record_miss(&mut self, page: PageNumber) -> bool {
-        let misses = self.misses.entry(page.0 / CLUSTER_PAGES).or_default();
+    pub(in crate::team) fn record_miss(&mut self, page: PageNumber, settings: &Settings) -> bool {
+        let misses = self
+            .misses
+            .entry(page.0 / settings.cluster_pages)
+            .or_default();
         *misses = misses.saturating_add(1);
-        *misses > MISS_THRESHOLD
+        *misses > settings.cluster_miss_threshold
     }
 
     /// Clears the counts at a barrier, where the access pattern may change.
     pub(in crate::team) fn reset(&mut self) {
         self.misses.clear();
-    }
-}
-
-impl fmt::Debug for SpatialPrefetcher {
-    fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Ok(())
     }
 }
 
@@ -46,12 +37,12 @@ mod tests {
     #[test]
     fn third_miss_in_a_cluster_prefetches_the_rest() {
         let mut prefetcher = SpatialPrefetcher::default();
-        let mut is_dense = |page| prefetcher.record_miss(PageNumber(page));
+        let mut is_dense = |page| prefetcher.record_miss(PageNumber(page), &Settings::default());
         assert_eq!(
             [3, 40, 14, 90, 7].map(&mut is_dense),
             [false, false, false, false, true]
         );
         prefetcher.reset();
-        assert!(!prefetcher.record_miss(PageNumber(7)));
+        assert!(!prefetcher.record_miss(PageNumber(7), &Settings::default()));
     }
 }

@@ -42,20 +42,15 @@ impl<V: View> Sequential<'_, V> {
     pub(super) fn delay_invalidation(&mut self, range: PageRange) {
         let delayed = &mut self.pages.delayed;
         if delayed.pages.is_empty() {
-            delayed.deadline = self.context.now + self.pages.settings.invalidation_delay;
+            delayed.deadline = self.context.now + self.context.settings.invalidation_delay;
             self.pages.next_check = self.pages.next_check.min(delayed.deadline);
         }
         delayed.pages.extend(range.pages());
     }
 
-    /// Returns whether all invalidations for this station's stores have been acknowledged.
-    pub(in crate::team) fn all_invalidations_acked(&self) -> bool {
-        self.pages.unacked_invalidations == 0
-    }
-
     /// Applies all delayed invalidations, so that the program observes the corresponding remote
     /// stores.
-    pub(in crate::team) fn apply_invalidations(&mut self) {
+    pub(super) fn apply_invalidations(&mut self) {
         if self.pages.delayed.pages.is_empty() {
             return;
         }

@@ -6,57 +6,19 @@ use plurix_wire::message::peer::{PageRequest, SERVED_PAGES_MAX, SequentialMessag
 use plurix_wire::{PageNumber, RankSet};
 
 use super::state::{Entry, State};
-use super::{Access, Error, PageProtocol as _, PendingWrite, Sequential, View};
+use super::{Access, PageProtocol as _, PendingWrite, Sequential, View};
 use crate::team::Command;
 use crate::team::pages::copyset::group_by_copyset;
-use crate::team::pages::prefetch::{CLUSTER_PAGES, MIN_STREAM_PAGES, Miss};
-
-/// Maximum number of pages acquired ahead of a sequential write stream. Other stations may be using
-/// those pages.
-const MAX_WRITE_AHEAD: u32 = 64;
+use crate::team::pages::prefetch::Miss;
 
 impl<V: View> Sequential<'_, V> {
-    pub(in crate::team) fn access_range(
-        &mut self,
-        range: PageRange,
-        access: Access,
-    ) -> Result<bool, Error> {
-        let mut is_ready = true;
-        for page in range.pages() {
-            is_ready &= self.access(page, access)?;
-            if !is_ready && self.pages.in_flight >= u64::from(self.pages.settings.max_in_flight) {
-                return Ok(false);
-            }
-        }
-        Ok(is_ready)
-    }
-
-    pub(in crate::team) fn prefetch(&mut self, range: PageRange) {
-        let mut rest = range;
-        while let Some(entry) = self.pages.regions.get(rest.first)
-            && rest.count > 0
-            && self.pages.in_flight < u64::from(self.pages.settings.max_in_flight)
-        {
-            let capacity = u64::from(self.pages.settings.max_in_flight) - self.pages.in_flight;
-            let max_pages = u64::from(rest.count).min(capacity) as u32;
-            let requested = match needs_request(entry, Access::Read) {
-                true => self.request_range(rest.first, max_pages, Access::Read),
-                false => 1,
-            };
-            rest = PageRange::new(
-                PageNumber(rest.first.0.wrapping_add(requested)),
-                rest.count - requested,
-            );
-        }
-    }
-
     /// Initializes an untouched page, with read-ahead for sequential access. Pages are loaded from
     /// the checkpoint if the team resumed from one, and are zero otherwise.
     pub(super) fn initialize(&mut self, first: PageNumber, access: Access) {
         let window = self
             .pages
             .read_streams
-            .window(first, self.pages.settings.read_ahead);
+            .read_window(first, &self.context.settings);
         let max_pages = window.max(self.pages.regions.block(first).count);
         let is_untouched = |entry: Entry| entry.state == State::Untouched;
         let range = self
@@ -85,12 +47,13 @@ impl<V: View> Sequential<'_, V> {
 
     /// Requests the block that contains `page`, and the pages that the prefetchers predict.
     pub(super) fn request_page(&mut self, page: PageNumber, access: Access) {
+        let settings = &self.context.settings;
         let access = match access {
             Access::Write => {
                 self.pages.migratory.on_write_fault(page);
                 access
             }
-            _ if self.pages.migratory.on_read_fault(page) => Access::Write,
+            _ if self.pages.migratory.on_read_fault(page, settings) => Access::Write,
             _ => access,
         };
         let block = self.pages.regions.block(page);
@@ -98,13 +61,14 @@ impl<V: View> Sequential<'_, V> {
             true => block.first,
             false => page,
         };
-        let ahead = self.pages.settings.read_ahead;
+        let ahead = settings.read_ahead;
         let window = match access {
             Access::Write => self
                 .pages
                 .write_streams
-                .window(first, ahead.min(MAX_WRITE_AHEAD)),
-            Access::None | Access::Read => self.pages.read_streams.window(first, ahead),
+                .write_window(first, settings)
+                .min(ahead),
+            Access::None | Access::Read => self.pages.read_streams.read_window(first, settings),
         };
         self.request_range(first, window.max(block.count), access);
         if needs_request(*self.pages.entry(page), access) {
@@ -114,7 +78,7 @@ impl<V: View> Sequential<'_, V> {
         }
         // During a hold window this station needs most of the pages that the others used, and they
         // do not need them until the window ends.
-        let is_dense = ahead > 1 && self.pages.spatial.record_miss(page);
+        let is_dense = ahead > 1 && self.pages.spatial.record_miss(page, &self.context.settings);
         if self.context.hold_window.is_for_locks() || is_dense && access == Access::Read {
             self.request_neighbors(page, access, |_| true);
         } else if is_dense || self.context.hold_window.is_active() {
@@ -130,7 +94,8 @@ impl<V: View> Sequential<'_, V> {
             };
             let regions = &self.pages.regions;
             let is_remote = |page| regions.get(page).is_some_and(|it| !it.state.is_owned());
-            for next in self.pages.read_predictor.predict(miss, is_remote) {
+            let settings = &self.context.settings;
+            for next in self.pages.read_predictor.predict(miss, settings, is_remote) {
                 self.prefetch(next.into());
             }
         }
@@ -138,7 +103,8 @@ impl<V: View> Sequential<'_, V> {
 
     /// Requests the missing pages around `page` that pass `filter`.
     fn request_neighbors(&mut self, page: PageNumber, access: Access, filter: fn(Entry) -> bool) {
-        let around = self.pages.regions.aligned_block(page, CLUSTER_PAGES);
+        let cluster_pages = self.context.settings.cluster_pages;
+        let around = self.pages.regions.aligned_block(page, cluster_pages);
         let should_request = |page: &PageNumber| {
             let entry = self.pages.regions.get(*page);
             entry.is_some_and(|entry| needs_request(entry, access) && filter(entry))
@@ -161,7 +127,12 @@ impl<V: View> Sequential<'_, V> {
 
     /// Requests up to `max_pages` starting at the missing page `first`, and returns the number
     /// requested.
-    fn request_range(&mut self, first: PageNumber, max_pages: u32, access: Access) -> u32 {
+    pub(super) fn request_range(
+        &mut self,
+        first: PageNumber,
+        max_pages: u32,
+        access: Access,
+    ) -> u32 {
         let owner = self.pages.entry(first).owner;
         let range = self.pages.regions.range_while(first, max_pages, |entry| {
             needs_request(entry, access) && entry.owner == owner
@@ -198,14 +169,13 @@ impl<V: View> Sequential<'_, V> {
     /// only once the stream is established, because other stations may be reading them.
     pub(super) fn upgrade(&mut self, page: PageNumber) {
         let mut range = self.pages.regions.block(page);
-        let window = self
-            .pages
-            .write_streams
-            .window(range.first, MAX_WRITE_AHEAD);
+        let settings = &self.context.settings;
+        let window = self.pages.write_streams.write_window(range.first, settings);
+        let is_established = window >= settings.min_write_stream_pages;
         let is_next = |page: &PageNumber| {
             let entry = self.pages.regions.get(*page);
             let is_here = entry.is_some_and(|entry| entry.state.is_resident());
-            is_here && (window >= MIN_STREAM_PAGES || !self.pages.copysets.has_copies(*page))
+            is_here && (is_established || !self.pages.copysets.has_copies(*page))
         };
         let following = PageRange::new(range.first, window).pages();
         let following = following.skip(range.count as usize).take_while(is_next);
@@ -228,12 +198,17 @@ impl<V: View> Sequential<'_, V> {
     /// On a blocking write fault, also requests write access to the pages that followed `page` last
     /// time.
     pub(super) fn prefetch_for_write(&mut self, page: PageNumber) {
+        let settings = &self.context.settings;
         let miss = Miss {
             page,
-            max_pages: self.pages.settings.read_ahead.min(MAX_WRITE_AHEAD),
+            max_pages: settings.read_ahead.min(settings.max_write_ahead),
             is_isolated: false,
         };
-        for next in self.pages.write_predictor.predict(miss, |_| false) {
+        for next in self
+            .pages
+            .write_predictor
+            .predict(miss, settings, |_| false)
+        {
             let entry = self.pages.regions.get(next);
             match entry.filter(|entry| entry.requested == Access::None) {
                 Some(entry) if entry.state == State::Shared => {
@@ -283,6 +258,6 @@ impl<V: View> Sequential<'_, V> {
 }
 
 /// Returns whether a remote page lacks `access` and has no outstanding request.
-fn needs_request(entry: Entry, access: Access) -> bool {
+pub(super) fn needs_request(entry: Entry, access: Access) -> bool {
     entry.requested == Access::None && !entry.state.is_owned() && entry.state.access() < access
 }

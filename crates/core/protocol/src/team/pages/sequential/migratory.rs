@@ -6,41 +6,36 @@
 //! migratory sharing", ISCA 1993. That protocol classifies each memory block, whereas this one
 //! classifies a station's current phase.
 
-use std::fmt;
-
 use plurix_wire::PageNumber;
+
+use crate::team::Settings;
 
 /// Number of recent read faults that are monitored for a subsequent write.
 const SAMPLE_SIZE: usize = 4;
-/// Confidence from which a read fault is predicted to be followed by a write.
-const CONFIDENCE_THRESHOLD: i8 = 3;
-/// One in this many read faults requests only a copy, to check that the prediction still holds.
-const PROBE_INTERVAL: u8 = 8;
 
-/// Predicts whether a read fault will be followed by a write. The `Debug` output is empty so that
-/// the model checker ignores this state.
+/// Predicts whether a read fault will be followed by a write.
 #[derive(Clone, Default)]
 pub(super) struct MigratoryDetector {
     /// The most recently requested copies, and whether each was then written.
     samples: [Option<(PageNumber, bool)>; SAMPLE_SIZE],
     oldest: usize,
     /// Rises when a sampled page was written, and falls when it was not.
-    confidence: i8,
+    confidence: u8,
     read_faults: u8,
 }
 
 impl MigratoryDetector {
     /// Records a read fault and returns whether to request ownership instead of a copy.
-    pub(super) fn on_read_fault(&mut self, page: PageNumber) -> bool {
-        self.read_faults = (self.read_faults + 1) % PROBE_INTERVAL;
-        if self.confidence >= CONFIDENCE_THRESHOLD && self.read_faults != 0 {
+    pub(super) fn on_read_fault(&mut self, page: PageNumber, settings: &Settings) -> bool {
+        self.read_faults = (self.read_faults + 1) % settings.migratory_probe_interval;
+        if self.confidence >= settings.migratory_threshold && self.read_faults != 0 {
             return true;
         }
         let before = self.samples[self.oldest].replace((page, false));
         self.oldest = (self.oldest + 1) % SAMPLE_SIZE;
         self.confidence = match before {
-            Some((_, true)) => (self.confidence + 1).min(CONFIDENCE_THRESHOLD + 1),
-            Some((_, false)) => (self.confidence - 2).max(0),
+            Some((_, true)) => (self.confidence + 1).min(settings.migratory_threshold + 1),
+            Some((_, false)) => self.confidence.saturating_sub(2),
             None => self.confidence,
         };
         false
@@ -59,12 +54,6 @@ impl MigratoryDetector {
     }
 }
 
-impl fmt::Debug for MigratoryDetector {
-    fn fmt(&self, _: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Ok(())
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -76,7 +65,7 @@ mod tests {
         writes: bool,
     ) -> usize {
         let requests = pages.map(PageNumber).filter(|page| {
-            let is_owned = detector.on_read_fault(*page);
+            let is_owned = detector.on_read_fault(*page, &Settings::default());
             if writes && !is_owned {
                 detector.on_write_fault(*page);
             }

@@ -31,58 +31,50 @@ mod state;
 mod update_push;
 
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::{Grant, GrantContent, Pages, SequentialMessage, ToPeer};
+use plurix_wire::message::peer::{Grant, GrantContent, Pages, Release, SequentialMessage, ToPeer};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{PageNumber, Rank, RankSet};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::super::{Context, Error};
+use super::super::{Context, Error, NoDebug};
 use super::copyset::Copysets;
 use super::prefetch::{MarkovPrefetcher, SequentialPrefetcher, SpatialPrefetcher};
 use super::regions::Regions;
-use super::stat_counter::StatCounter;
-use super::{Access, PageProtocol, Region, Settings, Sharing, View};
+use super::{Access, Bound, Consistency, PageProtocol, ProtocolState, Region, Sharing, View};
 use crate::page_set::PageSet;
 use crate::team::hold_window::Resource;
 use crate::{Span, Time};
 use delayed_invalidation::DelayedInvalidations;
+use fault::needs_request;
 use migratory::MigratoryDetector;
 use serve::RemoteRequest;
 use state::{Entry, State};
 use update_push::PushPredictor;
 
-/// After a worker wakes up, its page is retained for [`Settings::page_hold_time`] divided by this
-/// value, so that the access can complete.
-const USE_TIME_DIVISOR: u64 = 20;
-
 /// The sequential consistency protocol: its state, borrowed together with the station's context.
-pub(in crate::team) struct Sequential<'a, V> {
-    pub(in crate::team) pages: &'a mut SequentialPages,
-    pub(in crate::team) context: &'a mut Context<V>,
-}
+type Sequential<'a, V> = Bound<'a, SequentialPages, V>;
 
 /// A station's state for sequential and total-store-order pages.
-#[derive(Debug, Clone)]
-pub(in crate::team) struct SequentialPages {
-    settings: Settings,
+#[derive(Debug, Clone, Default)]
+pub(super) struct SequentialPages {
     regions: Regions<Entry>,
     /// Copysets of the pages that this station owns.
     copysets: Copysets,
     /// Predicts non-sequential read faults.
-    read_predictor: MarkovPrefetcher,
+    read_predictor: NoDebug<MarkovPrefetcher>,
     /// Predicts write faults that have to wait for other stations.
-    write_predictor: MarkovPrefetcher,
+    write_predictor: NoDebug<MarkovPrefetcher>,
     /// Detects reads that are followed by a write.
-    migratory: MigratoryDetector,
+    migratory: NoDebug<MigratoryDetector>,
     /// Detects unordered misses that are close together.
-    spatial: SpatialPrefetcher,
+    spatial: NoDebug<SpatialPrefetcher>,
     /// Predicts the copies that other stations need after a barrier.
     pushes: PushPredictor,
     /// Pages that other stations have taken since the last barrier. Faults on many of them indicate
     /// contention.
     lost_pages: FxHashSet<PageNumber>,
-    read_streams: SequentialPrefetcher,
-    write_streams: SequentialPrefetcher,
+    read_streams: NoDebug<SequentialPrefetcher>,
+    write_streams: NoDebug<SequentialPrefetcher>,
     /// Number of pages with an outstanding request.
     in_flight: u64,
     /// Outstanding requests for write access.
@@ -93,16 +85,10 @@ pub(in crate::team) struct SequentialPages {
     unacked_invalidations: u64,
     /// Remote requests that cannot be served yet.
     deferred: Vec<RemoteRequest>,
-    /// Number of pages that local workers are waiting for.
-    awaited: u64,
-    /// When an awaited page last arrived.
-    last_arrival: Time,
     /// Maximum time for which a contended page is retained while workers wait for other pages.
     retention_timeout: Span,
     /// When deferred requests and delayed invalidations must be reconsidered.
-    pub(super) next_check: Time,
-    /// Number of pages received from other stations.
-    pub(super) fetched: StatCounter,
+    next_check: Time,
 }
 
 /// Progress of a request for write access to a page.
@@ -114,79 +100,38 @@ struct PendingWrite {
     acked: RankSet,
 }
 
-impl SequentialPages {
-    pub(in crate::team) fn new(rank: Rank, size: u16, settings: Settings) -> Self {
-        Self {
-            settings,
-            regions: Regions::new(rank, size),
-            copysets: Copysets::default(),
-            read_predictor: MarkovPrefetcher::default(),
-            write_predictor: MarkovPrefetcher::default(),
-            migratory: MigratoryDetector::default(),
-            spatial: SpatialPrefetcher::default(),
-            pushes: PushPredictor::default(),
-            lost_pages: FxHashSet::default(),
-            read_streams: SequentialPrefetcher::default(),
-            write_streams: SequentialPrefetcher::default(),
-            in_flight: 0,
-            pending_writes: FxHashMap::default(),
-            delayed: DelayedInvalidations::default(),
-            unacked_invalidations: 0,
-            deferred: Vec::new(),
-            awaited: 0,
-            last_arrival: Time(0),
-            retention_timeout: serve::MIN_RETENTION,
+impl ProtocolState for SequentialPages {
+    fn new<V>(context: &Context<V>) -> Option<Self> {
+        Some(Self {
+            regions: Regions::new(context.rank, context.size),
+            retention_timeout: context.settings.min_retention,
             next_check: Time(u64::MAX),
-            fetched: StatCounter::default(),
-        }
+            ..Self::default()
+        })
     }
 
-    pub(in crate::team) fn has_deferred_requests(&self) -> bool {
+    fn needs_clock(&self) -> bool {
+        !self.regions.is_empty()
+    }
+
+    fn next_timeout(&self) -> Time {
+        self.next_check
+    }
+
+    fn has_deferred_work(&self) -> bool {
         !self.deferred.is_empty()
     }
 
-    /// Returns whether a local worker is waiting for a sequential page.
-    pub(in crate::team) fn is_awaiting_page(&self) -> bool {
-        self.awaited > 0
-    }
-
-    /// Returns when an awaited page last arrived.
-    pub(in crate::team) fn last_arrival(&self) -> Time {
-        self.last_arrival
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.regions.is_empty()
-    }
-
-    pub(super) fn contains(&self, page: PageNumber) -> bool {
-        self.regions.region(page).is_some()
-    }
-
-    /// Returns the number of invalidated pages for each region.
-    pub(super) fn invalidation_counts(&self) -> impl Iterator<Item = (PageRange, u64)> {
-        self.regions.invalidation_counts()
-    }
-
-    pub(super) fn is_disjoint(&self, region: &Region) -> bool {
-        self.regions.is_disjoint(region)
-    }
-
-    pub(super) fn add_region(&mut self, region: Region) {
-        let own_rank = self.regions.rank;
-        self.regions.add(region, |initial_rank, manager| {
-            Entry::new(initial_rank.unwrap_or(manager), own_rank)
-        });
-    }
-
-    pub(super) fn sharing(&self, page: PageNumber) -> Option<Sharing> {
+    fn sharing(&self, page: PageNumber) -> Option<Sharing> {
         let entry = self.regions.get(page)?;
         entry.state.is_owned().then(|| Sharing {
             is_exclusive: entry.state == State::Exclusive,
             copyset: self.copysets.get(page),
         })
     }
+}
 
+impl SequentialPages {
     /// Returns the entry of `page`, which must be in a sequential region.
     fn entry(&mut self, page: PageNumber) -> &mut Entry {
         let entry = self.regions.get_mut(page);
@@ -199,32 +144,26 @@ impl SequentialPages {
             .for_each(|page| self.entry(page).state = state);
     }
 
-    /// Completes the outstanding request for `page`.
-    fn complete_request(&mut self, page: PageNumber, now: Time) {
-        self.in_flight -= 1;
-        self.entry(page).requested = Access::None;
-        self.wake(page, now);
-    }
-
-    /// Ends the wait for `page`, and retains the page until the worker has had time to retry its
-    /// access.
-    fn wake(&mut self, page: PageNumber, now: Time) {
-        let timeout = self.settings.wake_up_timeout;
-        let entry = self.entry(page);
-        if std::mem::take(&mut entry.is_awaited) {
-            entry.retain_until = now + timeout;
-            self.awaited -= 1;
-            self.last_arrival = now;
-        }
-    }
-
     fn is_valid_rank(&self, rank: Rank) -> bool {
         rank.0 < self.regions.size
     }
 }
 
 impl<V: View> PageProtocol for Sequential<'_, V> {
-    type Message = SequentialMessage;
+    fn claims(&self, model: Consistency) -> bool {
+        matches!(
+            model,
+            Consistency::Sequential | Consistency::TotalStoreOrder
+        )
+    }
+
+    fn add_region(&mut self, region: Region) -> bool {
+        let own_rank = self.context.rank;
+        self.pages.regions.add(region, |initial_rank, manager| {
+            Entry::new(initial_rank.unwrap_or(manager), own_rank)
+        });
+        true
+    }
 
     fn is_valid(&self, message: &ToPeer) -> bool {
         let ToPeer::Sequential(message) = message else {
@@ -263,35 +202,65 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
                 self.prefetch_for_write(page);
             }
         }
-        let (now, hold) = (self.context.now, self.pages.settings.page_hold_time);
+        let (now, settings) = (self.context.now, &self.context.settings);
         let entry = self.pages.entry(page);
         let is_ready = entry.state.access() >= access;
         if is_ready {
-            let until = now + Span(hold.0 / USE_TIME_DIVISOR);
+            let until = now + Span(settings.page_hold_time.0 / settings.use_time_divisor);
             entry.retain_until = until;
             if !self.pages.deferred.is_empty() {
                 // The worker is running now, so deferred requests need not wait beyond `until`.
                 self.pages.next_check = self.pages.next_check.min(until);
             }
         } else if !std::mem::replace(&mut entry.is_awaited, true) {
-            self.pages.awaited += 1;
+            self.context.hold_window.awaited_pages += 1;
             self.context.hold_window.on_wait(now);
             if self.pages.lost_pages.contains(&page) {
-                let worked = now.since(self.pages.last_arrival);
-                self.context
-                    .hold_window
-                    .on_contention(Resource::Page(page), worked);
+                self.context.hold_window.on_contention(Resource::Page(page));
             }
         }
         Ok(is_ready)
     }
 
-    fn handle(&mut self, from: Rank, message: SequentialMessage) -> Result<(), Error> {
-        match message {
+    fn access_range(&mut self, range: PageRange, access: Access) -> Result<bool, Error> {
+        let mut is_ready = true;
+        for page in range.pages() {
+            is_ready &= self.access(page, access)?;
+            if !is_ready && self.pages.in_flight >= u64::from(self.context.settings.max_in_flight) {
+                return Ok(false);
+            }
+        }
+        Ok(is_ready)
+    }
+
+    fn prefetch(&mut self, range: PageRange) {
+        let mut rest = range;
+        while let Some(entry) = self.pages.regions.get(rest.first)
+            && rest.count > 0
+            && self.pages.in_flight < u64::from(self.context.settings.max_in_flight)
+        {
+            let capacity = u64::from(self.context.settings.max_in_flight) - self.pages.in_flight;
+            let max_pages = u64::from(rest.count).min(capacity) as u32;
+            let requested = match needs_request(entry, Access::Read) {
+                true => self.request_range(rest.first, max_pages, Access::Read),
+                false => 1,
+            };
+            rest = PageRange::new(
+                PageNumber(rest.first.0.wrapping_add(requested)),
+                rest.count - requested,
+            );
+        }
+    }
+
+    fn handle(&mut self, from: Rank, message: &ToPeer) -> Result<(), Error> {
+        let ToPeer::Sequential(message) = message else {
+            return Ok(());
+        };
+        match *message {
             SequentialMessage::Request(request) => self.serve(RemoteRequest::Fetch(request)),
-            SequentialMessage::ReadCopies(pages) => self.on_copies(from, &pages)?,
-            SequentialMessage::Push(pages) => self.on_pushed_copies(from, &pages)?,
-            SequentialMessage::Grant(grant) => self.on_grant(from, &grant)?,
+            SequentialMessage::ReadCopies(ref pages) => self.on_copies(from, pages)?,
+            SequentialMessage::Push(ref pages) => self.on_pushed_copies(from, pages)?,
+            SequentialMessage::Grant(ref grant) => self.on_grant(from, grant)?,
             SequentialMessage::Invalidate { range, new_owner } => {
                 let is_copy = |page| self.pages.entry(page).state == State::Copy;
                 if !range.pages().all(is_copy) {
@@ -317,13 +286,36 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
         for range in PageRange::coalesce(arrived) {
             self.pages.set_all(range.pages(), State::Shared);
             for page in range.pages() {
-                self.pages.wake(page, self.context.now);
+                self.wake(page);
             }
             self.context
                 .view
                 .install(range, pages.bytes_of(range), Access::Read);
         }
         self.retry_deferred();
+        Ok(())
+    }
+
+    fn tick(&mut self) {
+        if self.context.now >= self.pages.next_check {
+            self.retry_deferred();
+        }
+    }
+
+    fn is_released(&self) -> bool {
+        self.pages.unacked_invalidations == 0
+    }
+
+    fn acquire(&mut self, _: &[PageRange]) {
+        self.apply_invalidations();
+    }
+
+    fn refresh_range(&mut self, _: PageRange) {
+        self.apply_invalidations();
+    }
+
+    fn pass(&mut self, _: &Release) -> Result<(), Error> {
+        self.apply_invalidations();
         Ok(())
     }
 
@@ -335,14 +327,14 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
         self.pages.lost_pages.clear();
         self.context.hold_window.reset_contention();
         self.retry_deferred();
-        let is_quiescent = self.pages.in_flight == 0 && self.all_invalidations_acked();
+        let is_quiescent = self.pages.in_flight == 0 && self.is_released();
         if is_quiescent {
             self.push_copies();
         }
         is_quiescent
     }
 
-    fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> PageSet {
+    fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> u64 {
         let pages = &mut *self.pages;
         let shard = pages
             .regions
@@ -351,10 +343,11 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
         let exclusive: Vec<PageNumber> = shard.iter().filter(is_exclusive).collect();
         pages.set_all(exclusive.iter().copied(), State::Shared);
         let is_read_only = |entry: Entry| entry.state.access() == Access::Read;
-        for range in pages.regions.coalesce(exclusive, is_read_only) {
+        let settings = &self.context.settings;
+        for range in pages.regions.coalesce(exclusive, settings, is_read_only) {
             self.context.view.set_access(range, Access::Read);
         }
-        shard
+        self.context.checkpoint.add_to_shard(&shard)
     }
 
     fn has_unloaded_pages(&self) -> bool {
@@ -364,6 +357,24 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
 }
 
 impl<V: View> Sequential<'_, V> {
+    /// Completes the outstanding request for `page`.
+    fn complete_request(&mut self, page: PageNumber) {
+        self.pages.in_flight -= 1;
+        self.pages.entry(page).requested = Access::None;
+        self.wake(page);
+    }
+
+    /// Ends the wait for `page`, and retains the page until the worker has had time to retry its
+    /// access.
+    fn wake(&mut self, page: PageNumber) {
+        let entry = self.pages.entry(page);
+        if std::mem::take(&mut entry.is_awaited) {
+            entry.retain_until = self.context.now + self.context.settings.wake_up_timeout;
+            self.context.hold_window.awaited_pages -= 1;
+            self.context.hold_window.last_page_arrival = self.context.now;
+        }
+    }
+
     /// Installs requested copies. Some may already be present because they were also pushed.
     fn on_copies(&mut self, from: Rank, pages: &Pages) -> Result<(), Error> {
         self.apply_invalidations();
@@ -379,7 +390,7 @@ impl<V: View> Sequential<'_, V> {
                 }
             }
             (entry.state, entry.owner) = (State::Copy, from);
-            self.pages.complete_request(page, self.context.now);
+            self.complete_request(page);
         }
         for range in PageRange::coalesce(missing) {
             self.install_copies(range, pages);
@@ -402,14 +413,14 @@ impl<V: View> Sequential<'_, V> {
             if entry.requested == Access::None {
                 entry.owner = from;
             }
-            self.pages.wake(page, self.context.now);
+            self.wake(page);
         }
         self.install_copies(pages.range, pages);
         Ok(())
     }
 
     fn install_copies(&mut self, range: PageRange, pages: &Pages) {
-        self.pages.fetched.add(range.count);
+        self.context.statistics.fetched += u64::from(range.count);
         self.context
             .view
             .install(range, pages.bytes_of(range), Access::Read);
@@ -444,14 +455,14 @@ impl<V: View> Sequential<'_, V> {
             if *content == GrantContent::Untouched {
                 entry.state = State::Untouched;
                 self.pages.pending_writes.remove(&page);
-                self.pages.complete_request(page, self.context.now);
+                self.complete_request(page);
             } else {
                 entry.state = State::Shared;
                 self.pages.pending_writes.entry(page).or_default().copyset = Some(copyset.clone());
             }
         }
         if *content == GrantContent::Attached {
-            self.pages.fetched.add(pages.range.count);
+            self.context.statistics.fetched += u64::from(pages.range.count);
             let access = match copyset.is_empty() {
                 true => Access::Write,
                 false => Access::Read,
@@ -503,7 +514,7 @@ impl<V: View> Sequential<'_, V> {
         }
         for page in &ready {
             self.pages.pending_writes.remove(page);
-            self.pages.complete_request(*page, self.context.now);
+            self.complete_request(*page);
         }
         self.make_writable(ready);
     }

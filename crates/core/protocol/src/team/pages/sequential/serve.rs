@@ -10,32 +10,13 @@
 //! which prevents deadlock.
 
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::{
-    Grant, GrantContent, PageRequest, Pages, SERVED_PAGES_MAX, SequentialMessage,
-};
+use plurix_wire::message::peer::{Grant, GrantContent, PageRequest, Pages, SequentialMessage};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{PageNumber, Rank, RankSet};
 
 use super::state::State;
-use super::{Access, Sequential, View};
+use super::{Access, PageProtocol as _, Sequential, View};
 use crate::{Span, Time};
-
-/// Maximum number of pages per reply. Splitting a long range lets the receiver install the first
-/// pages while the next are being copied.
-const PAGES_PER_REPLY: u32 = 64;
-const _: () = assert!(PAGES_PER_REPLY <= SERVED_PAGES_MAX);
-/// Number of consecutive losses of a page, while a worker waits, after which the page is retained
-/// against a higher rank.
-const MAX_LOSSES: u8 = 4;
-/// Number of consecutive losses after which a page is retained even against a lower rank, to
-/// prevent starvation.
-const MAX_LOSSES_TO_LOWER_RANK: u8 = 64;
-/// Initial time limit for retaining a contended page. The limit doubles whenever it proves too
-/// short.
-pub(super) const MIN_RETENTION: Span = Span::from_millis(20);
-const MAX_RETENTION: Span = Span::from_millis(1000);
-/// Additional retention time per rank, so that two stations do not time out simultaneously.
-const RETENTION_PER_RANK: Span = Span::from_millis(10);
 
 /// A request from another station, which may have to be deferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -87,7 +68,7 @@ impl RemoteRequest {
 
 impl<V: View> Sequential<'_, V> {
     /// Retries the deferred requests, and applies delayed invalidations that are due.
-    pub(in crate::team) fn retry_deferred(&mut self) {
+    pub(super) fn retry_deferred(&mut self) {
         self.pages.next_check = Time(u64::MAX);
         self.poll_invalidations();
         for request in std::mem::take(&mut self.pages.deferred) {
@@ -96,15 +77,15 @@ impl<V: View> Sequential<'_, V> {
     }
 
     /// Serves as much of `request` as possible and defers the rest.
-    pub(super) fn serve(&mut self, serve: RemoteRequest) {
-        let pages = serve.range().pages();
+    pub(super) fn serve(&mut self, request: RemoteRequest) {
+        let pages = request.range().pages();
         let dispositions: Vec<(PageNumber, Disposition)> = pages
-            .map(|page| (page, self.disposition(page, serve)))
+            .map(|page| (page, self.disposition(page, request)))
             .collect();
         for group in dispositions.chunk_by(|one, other| one.1 == other.1) {
             let (first, action) = &group[0];
             let range = PageRange::new(*first, group.len() as u32);
-            match (serve.with_range(range), action) {
+            match (request.with_range(range), action) {
                 (deferred, Disposition::Defer) => self.pages.deferred.push(deferred),
                 (RemoteRequest::Fetch(fetch), Disposition::Forward(owner)) => {
                     self.forward(fetch, *owner)
@@ -137,7 +118,7 @@ impl<V: View> Sequential<'_, V> {
         let reduces_access = fetch.is_write || entry.state == State::Exclusive;
         match entry.state {
             _ if is_in_transit => Disposition::Defer,
-            state if state.is_owned() && !self.all_invalidations_acked() => Disposition::Defer,
+            state if state.is_owned() && !self.is_released() => Disposition::Defer,
             State::Invalid | State::Copy => Disposition::Forward(entry.owner),
             // The page arrived for a worker that has not run yet. Without this delay, two stations
             // could pass it back and forth forever.
@@ -170,32 +151,27 @@ impl<V: View> Sequential<'_, V> {
     /// `request`. Otherwise counts the loss of the page.
     fn should_retain(&mut self, page: PageNumber, request: RemoteRequest) -> bool {
         let (own_rank, other, now) = (self.context.rank, request.requester(), self.context.now);
-        if self
-            .context
-            .should_defer(self.pages.awaited > 0, Some(other))
-        {
+        if self.context.should_defer(Some(other)) {
             self.pages.next_check = self
                 .pages
                 .next_check
                 .min(self.context.hold_window.next_check());
             return true;
         }
-        let (awaited, last_arrival) = (self.pages.awaited, self.pages.last_arrival);
-        let (hold, timeout) = (
-            self.pages.settings.page_hold_time,
-            self.pages.retention_timeout,
-        );
+        let (window, settings) = (&self.context.hold_window, &self.context.settings);
+        let (awaited, last_arrival) = (window.awaited_pages, window.last_page_arrival);
+        let timeout = self.pages.retention_timeout;
         let entry = self.pages.entry(page);
-        let is_starving = entry.losses >= MAX_LOSSES_TO_LOWER_RANK
-            || entry.losses >= MAX_LOSSES && own_rank < other;
+        let is_starving = entry.losses >= settings.max_losses_to_lower_rank
+            || entry.losses >= settings.max_losses && own_rank < other;
         let mut until = entry.retain_until;
         if is_starving && (awaited == 0 || last_arrival > until) {
             // The awaited page appears to have arrived, so the worker gets one last short hold.
-            until = until.max(last_arrival + hold);
+            until = until.max(last_arrival + settings.page_hold_time);
             (entry.retain_until, entry.losses) = (until, 0);
-            self.pages.retention_timeout = MIN_RETENTION;
+            self.pages.retention_timeout = settings.min_retention;
         } else if is_starving {
-            until = until + timeout + Span(RETENTION_PER_RANK.0 * u64::from(own_rank.0));
+            until = until + timeout + Span(settings.retention_per_rank.0 * u64::from(own_rank.0));
         }
         if until > now && !self.context.is_at_barrier {
             self.pages.next_check = self.pages.next_check.min(until);
@@ -207,7 +183,7 @@ impl<V: View> Sequential<'_, V> {
             _ => entry.losses.saturating_add(1),
         };
         if is_starving && awaited > 0 {
-            self.pages.retention_timeout = Span(2 * timeout.0).min(MAX_RETENTION);
+            self.pages.retention_timeout = Span(2 * timeout.0).min(settings.max_retention);
         }
         false
     }
@@ -229,7 +205,7 @@ impl<V: View> Sequential<'_, V> {
         // Write-protect the pages before copying them.
         self.pages.set_all(fetch.range.pages(), State::Shared);
         self.context.view.set_access(fetch.range, Access::Read);
-        for range in fetch.range.chunks(PAGES_PER_REPLY) {
+        for range in fetch.range.chunks(self.context.settings.pages_per_reply) {
             for page in range.pages() {
                 if !mutant::triggers(Mutant::ForgetReader) {
                     self.pages.copysets.add(page, fetch.requester);
@@ -247,7 +223,7 @@ impl<V: View> Sequential<'_, V> {
         if content != GrantContent::Untouched {
             self.context.view.set_access(fetch.range, Access::Read);
         }
-        for range in fetch.range.chunks(PAGES_PER_REPLY) {
+        for range in fetch.range.chunks(self.context.settings.pages_per_reply) {
             let bytes = match content {
                 GrantContent::Attached => self.context.view.copy_range(range),
                 GrantContent::Untouched | GrantContent::Cached => Default::default(),
@@ -286,8 +262,8 @@ impl<V: View> Sequential<'_, V> {
         new_owner: Rank,
     ) {
         for holder in copyset.iter() {
-            let drop = SequentialMessage::Invalidate { range, new_owner };
-            self.context.send(holder, drop);
+            let message = SequentialMessage::Invalidate { range, new_owner };
+            self.context.send(holder, message);
         }
     }
 
@@ -296,7 +272,7 @@ impl<V: View> Sequential<'_, V> {
             let entry = self.pages.entry(page);
             (entry.state, entry.owner) = (State::Invalid, new_owner);
         }
-        self.pages.regions.count_invalidations(range);
+        self.context.statistics.count_invalidations(range);
         if self.pages.is_tso(range.first) {
             self.delay_invalidation(range);
         } else if !mutant::triggers(Mutant::KeepCopy) {

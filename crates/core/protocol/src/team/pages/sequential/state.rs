@@ -53,7 +53,7 @@ impl State {
 }
 
 /// The page table entry of a sequential page.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) struct Entry {
     pub(super) state: State,
     /// The access for which a request is outstanding.
@@ -79,12 +79,8 @@ impl Entry {
                 true => State::Untouched,
                 false => State::Invalid,
             },
-            requested: Access::None,
-            is_awaited: false,
-            was_owned: false,
-            losses: 0,
             owner,
-            retain_until: Time(0),
+            ..Self::default()
         }
     }
 }

@@ -25,13 +25,9 @@ use rustc_hash::FxHashMap;
 
 use super::state::State;
 use super::{Sequential, View};
+use crate::team::Settings;
 use crate::team::pages::copyset::group_by_copyset;
 
-/// A page that is requested within this many barriers of its invalidation is assumed to be needed
-/// in every iteration.
-const MAX_REUSE_DISTANCE: u64 = 4;
-/// Factor by which the number of pushes grows each time that the prediction is confirmed.
-const GROWTH_FACTOR: u8 = 4;
 /// Maximum number of pages pushed per barrier. All of them are copied in one go.
 const MAX_PUSHED_PAGES: usize = 1024;
 
@@ -71,21 +67,22 @@ impl PushPredictor {
         }
     }
 
-    /// Records a remote request for a copy of `page`, which starts up to `max_pushes` pushes.
-    pub(super) fn on_fetch(&mut self, page: PageNumber, now: Interval, max_pushes: u8) {
+    /// Records a remote request for a copy of `page`, which may start pushes.
+    pub(super) fn on_fetch(&mut self, page: PageNumber, now: Interval, settings: &Settings) {
         let Some(pattern) = self.patterns.get_mut(&page) else {
             return;
         };
         let distance = now.0.wrapping_sub(pattern.invalidated_at.0);
         let is_same_distance = distance == u64::from(pattern.distance);
+        let grown = pattern.budget.saturating_mul(settings.push_growth_factor);
         pattern.budget = match pattern.remaining {
-            _ if !(1..=MAX_REUSE_DISTANCE).contains(&distance) => 0,
-            0 if is_same_distance => pattern.budget.saturating_mul(GROWTH_FACTOR).max(1),
+            _ if distance == 0 || distance > u64::from(settings.sequential_reuse_distance) => 0,
+            0 if is_same_distance => grown.max(1),
             // Another reader has requested the same page.
             _ if is_same_distance => return,
             _ => 1,
         };
-        pattern.budget = pattern.budget.min(max_pushes);
+        pattern.budget = pattern.budget.min(settings.max_pushes);
         (pattern.distance, pattern.remaining) = (distance as u8, pattern.budget);
     }
 
@@ -113,9 +110,9 @@ impl PushPredictor {
 impl<V: View> Sequential<'_, V> {
     /// Records that a request for copies is being served.
     pub(super) fn record_fetch(&mut self, request: PageRequest) {
-        let (now, max_pushes) = (self.context.interval, self.pages.settings.max_pushes);
+        let (now, settings) = (self.context.interval, &self.context.settings);
         for page in request.range.pages() {
-            self.pages.pushes.on_fetch(page, now, max_pushes);
+            self.pages.pushes.on_fetch(page, now, settings);
         }
     }
 

@@ -8,36 +8,11 @@ use plurix_wire::{PageNumber, Rank};
 use super::state::{Entry, State};
 use super::{Access, Error, PageProtocol as _, View, Weak};
 use crate::team::Command;
-use crate::team::pages::prefetch::{MIN_STREAM_PAGES, Miss};
-
-/// Maximum number of pages that one write fault makes writable.
-const MAX_WRITE_AHEAD: u32 = 64;
-/// Maximum number of ranges in the prefetch queue.
-const MAX_QUEUED_PREFETCHES: usize = 4096;
+use crate::team::pages::prefetch::Miss;
 
 impl<V: View> Weak<'_, V> {
-    pub(in crate::team) fn access_range(
-        &mut self,
-        range: PageRange,
-        access: Access,
-    ) -> Result<bool, Error> {
-        let remaining = self.request_missing(range);
-        let mut is_ready = remaining.count == 0;
-        for page in range.pages().take((range.count - remaining.count) as usize) {
-            is_ready &= self.access(page, access)?;
-        }
-        Ok(is_ready)
-    }
-
-    pub(in crate::team) fn prefetch(&mut self, range: PageRange) {
-        if self.pages.prefetch_queue.len() < MAX_QUEUED_PREFETCHES {
-            self.pages.prefetch_queue.push_back(range);
-            self.issue_prefetches();
-        }
-    }
-
     /// Requests queued prefetches until the in-flight limit is reached.
-    fn issue_prefetches(&mut self) {
+    pub(super) fn issue_prefetches(&mut self) {
         while let Some(range) = self.pages.prefetch_queue.pop_front() {
             let remaining = self.request_missing(range);
             if remaining.count > 0 {
@@ -48,12 +23,12 @@ impl<V: View> Weak<'_, V> {
 
     /// Requests the missing pages of `range` until the in-flight limit is reached, and returns the
     /// rest of the range.
-    fn request_missing(&mut self, range: PageRange) -> PageRange {
+    pub(super) fn request_missing(&mut self, range: PageRange) -> PageRange {
         let PageRange {
             mut first,
             mut count,
         } = range;
-        let limit = u64::from(self.pages.settings.max_in_flight);
+        let limit = u64::from(self.context.settings.max_in_flight);
         while count > 0 && self.pages.in_flight < limit {
             let capacity = u64::from(count).min(limit - self.pages.in_flight) as u32;
             let requested = match self.pages.regions.has_state(first, State::Invalid) {
@@ -77,7 +52,7 @@ impl<V: View> Weak<'_, V> {
         let window = self
             .pages
             .read_streams
-            .window(first, self.pages.settings.read_ahead);
+            .read_window(first, &self.context.settings);
         self.request_range(first, window.max(block.count));
         if self.pages.regions.has_state(page, State::Invalid) {
             // The range stopped short of `page`, at a page that is present or has a different home.
@@ -85,7 +60,7 @@ impl<V: View> Weak<'_, V> {
         }
         let miss = Miss {
             page,
-            max_pages: self.pages.settings.read_ahead,
+            max_pages: self.context.settings.read_ahead,
             is_isolated: window == 1,
         };
         // The first station to request a page becomes its home. Follow strides only through pages
@@ -95,7 +70,8 @@ impl<V: View> Weak<'_, V> {
             let home = regions.get(page).and_then(Entry::home);
             home.is_some_and(|home| home != own_rank)
         };
-        for next in self.pages.predictor.predict(miss, is_remote) {
+        let settings = &self.context.settings;
+        for next in self.pages.predictor.predict(miss, settings, is_remote) {
             self.prefetch(next.into());
         }
     }
@@ -176,7 +152,7 @@ impl<V: View> Weak<'_, V> {
             }
         }
         self.pages.in_flight -= u64::from(pages.range.count);
-        self.pages.fetched.add(pages.range.count);
+        self.context.statistics.fetched += u64::from(pages.range.count);
         self.install(arrived, pages, State::Clean);
         self.issue_prefetches();
         Ok(())
@@ -198,7 +174,7 @@ impl<V: View> Weak<'_, V> {
         let window = self
             .pages
             .read_streams
-            .window(first, self.pages.settings.read_ahead);
+            .read_window(first, &self.context.settings);
         let limit = window.max(self.pages.regions.block(first).count);
         let is_untouched = |entry: Entry| entry.state == State::Untouched;
         let range = self.pages.regions.range_while(first, limit, is_untouched);
@@ -261,7 +237,8 @@ impl<V: View> Weak<'_, V> {
             self.pages.regions.set(page, next);
         }
         let is_writable = |entry: Entry| matches!(entry.state, State::Exclusive | State::Written);
-        for range in self.pages.regions.coalesce(unprotected, is_writable) {
+        let (regions, settings) = (&self.pages.regions, &self.context.settings);
+        for range in regions.coalesce(unprotected, settings, is_writable) {
             self.context.view.set_access(range, Access::Write);
         }
     }
@@ -270,21 +247,20 @@ impl<V: View> Weak<'_, V> {
     /// with remote copies are included only once the stream is established, because they cause
     /// write notices.
     fn extend_write_range(&mut self, block: PageRange) -> PageRange {
-        let window = self
-            .pages
-            .write_streams
-            .window(block.first, MAX_WRITE_AHEAD);
+        let settings = &self.context.settings;
+        let window = self.pages.write_streams.write_window(block.first, settings);
+        let is_established = window >= settings.min_write_stream_pages;
         let following = PageRange::new(block.first, window).pages();
         let is_next = |page: &PageNumber| {
             self.pages.regions.has_state(*page, State::Exclusive)
                 || self.pages.regions.has_state(*page, State::Shared)
-                    && (window >= MIN_STREAM_PAGES || !self.pages.copysets.has_copies(*page))
+                    && (is_established || !self.pages.copysets.has_copies(*page))
         };
         let following = following.skip(block.count as usize).take_while(is_next);
         let mut range = PageRange::new(block.first, block.count + following.count() as u32);
         // The stream passes through exclusive pages without faulting.
         let end = range.first.0.saturating_add(range.count);
-        let candidates = (end..end.saturating_add(MAX_WRITE_AHEAD)).map(PageNumber);
+        let candidates = (end..end.saturating_add(settings.max_write_ahead)).map(PageNumber);
         let is_exclusive =
             |page: &PageNumber| self.pages.regions.has_state(*page, State::Exclusive);
         range.count += candidates.take_while(is_exclusive).count() as u32;
@@ -294,10 +270,10 @@ impl<V: View> Weak<'_, V> {
 
     fn fetch_from(&mut self, home: Rank, range: PageRange) {
         let interval = self.context.interval;
-        let (pushes, limit) = (&mut self.pages.pushes, self.pages.settings.max_pushes);
+        let (pushes, settings) = (&mut self.pages.pushes, &self.context.settings);
         let pages = range.pages();
         let subscriptions: Vec<(PageNumber, Subscription)> = pages
-            .map(|page| (page, pushes.on_local_fetch(page, interval, limit)))
+            .map(|page| (page, pushes.on_local_fetch(page, interval, settings)))
             .collect();
         for group in subscriptions.chunk_by(|one, other| one.1 == other.1) {
             let (first, subscription) = group[0];

@@ -38,15 +38,14 @@ use std::collections::VecDeque;
 
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{
-    FromCoordinator, Pages, ToCoordinator, ToPeer, WeakArrival, WeakMessage, WeakRelease,
+    Arrive, FromCoordinator, Pages, Release, ToCoordinator, ToPeer, WeakArrival, WeakMessage,
 };
 use plurix_wire::{PageNumber, Rank};
 
-use super::super::{Context, Error};
+use super::super::{Context, Error, NoDebug};
 use super::copyset::Copysets;
 use super::prefetch::{MarkovPrefetcher, SequentialPrefetcher};
-use super::stat_counter::StatCounter;
-use super::{Access, PageProtocol, Region, ReleaseProtocol, Settings, Sharing, View};
+use super::{Access, Bound, Consistency, PageProtocol, ProtocolState, Region, Sharing, View};
 use crate::page_set::PageSet;
 use state::{Entry, State, WeakRegions};
 use twin_diff::{FlushState, HomeAccess};
@@ -54,21 +53,17 @@ use update_push::Pushes;
 pub(in crate::team) use write_notices::WriteNotices;
 
 /// The weak consistency protocol: its state, borrowed together with the station's context.
-pub(in crate::team) struct Weak<'a, V> {
-    pub(in crate::team) pages: &'a mut WeakPages,
-    pub(in crate::team) context: &'a mut Context<V>,
-}
+type Weak<'a, V> = Bound<'a, WeakPages, V>;
 
 /// A station's state for weak pages.
 #[derive(Debug, Clone, Default)]
-pub(in crate::team) struct WeakPages {
-    settings: Settings,
+pub(super) struct WeakPages {
     regions: WeakRegions,
     copysets: Copysets,
     /// Predicts non-sequential misses.
-    predictor: MarkovPrefetcher,
-    read_streams: SequentialPrefetcher,
-    write_streams: SequentialPrefetcher,
+    predictor: NoDebug<MarkovPrefetcher>,
+    read_streams: NoDebug<SequentialPrefetcher>,
+    write_streams: NoDebug<SequentialPrefetcher>,
     flush: FlushState,
     pushes: Pushes,
     /// Number of pages whose home or contents have been requested and have not arrived.
@@ -78,52 +73,32 @@ pub(in crate::team) struct WeakPages {
     /// Remote fetches of pages whose home assignment has not arrived yet, or that are being loaded
     /// from the checkpoint.
     deferred_fetches: Vec<(Rank, PageRange)>,
-    /// Number of pages received from other stations.
-    pub(super) fetched: StatCounter,
 }
 
-impl WeakPages {
-    pub(in crate::team) fn new(rank: Rank, size: u16, settings: Settings) -> Self {
-        Self {
-            settings,
-            regions: WeakRegions::new(rank, size),
-            flush: FlushState::new(size),
+impl ProtocolState for WeakPages {
+    fn new<V>(context: &Context<V>) -> Option<Self> {
+        Some(Self {
+            regions: WeakRegions::new(context.rank, context.size),
+            flush: FlushState::new(context.size),
             ..Self::default()
-        }
+        })
     }
 
-    pub(in crate::team) fn settings(&self) -> &Settings {
-        &self.settings
-    }
-
-    /// Returns whether the next reply will trigger further prefetch requests.
-    pub(in crate::team) fn has_queued_prefetches(&self) -> bool {
+    /// The next reply triggers the queued prefetches.
+    fn has_deferred_work(&self) -> bool {
         !self.prefetch_queue.is_empty()
     }
 
-    /// Returns, for each region, the number of pages for which write notices were received.
-    pub(super) fn invalidation_counts(&self) -> impl Iterator<Item = (PageRange, u64)> {
-        self.regions.invalidation_counts()
-    }
-
-    pub(super) fn is_disjoint(&self, region: &Region) -> bool {
-        self.regions.is_disjoint(region)
-    }
-
-    pub(super) fn add_region(&mut self, region: Region) {
-        let own_rank = self.regions.rank;
-        self.regions
-            .add(region, |home, _| Entry::new(home, own_rank));
-    }
-
-    pub(super) fn sharing(&self, page: PageNumber) -> Option<Sharing> {
+    fn sharing(&self, page: PageNumber) -> Option<Sharing> {
         let entry = self.regions.get(page)?;
         entry.state.is_home().then(|| Sharing {
             is_exclusive: entry.state == State::Exclusive,
             copyset: self.copysets.get(page),
         })
     }
+}
 
+impl WeakPages {
     /// Returns the entry of a page that a message from `from` refers to.
     fn entry(&self, from: Rank, page: PageNumber) -> Result<Entry, Error> {
         let entry = self.regions.get(page);
@@ -132,7 +107,17 @@ impl WeakPages {
 }
 
 impl<V: View> PageProtocol for Weak<'_, V> {
-    type Message = WeakMessage;
+    fn claims(&self, model: Consistency) -> bool {
+        model == Consistency::Weak
+    }
+
+    fn add_region(&mut self, region: Region) -> bool {
+        let own_rank = self.context.rank;
+        self.pages
+            .regions
+            .add(region, |home, _| Entry::new(home, own_rank));
+        true
+    }
 
     fn is_valid(&self, message: &ToPeer) -> bool {
         match message {
@@ -170,12 +155,7 @@ impl<V: View> PageProtocol for Weak<'_, V> {
                     ..
                 },
             ) => self.pages.are_valid_ranges(written),
-            ToPeer::ToCoordinator(_) | ToPeer::FromCoordinator(_) => true,
-            ToPeer::Sequential(_)
-            | ToPeer::Snoop(_)
-            | ToPeer::Leave
-            | ToPeer::Abort
-            | ToPeer::Heartbeat => true,
+            _ => true,
         }
     }
 
@@ -205,10 +185,35 @@ impl<V: View> PageProtocol for Weak<'_, V> {
         }
     }
 
-    fn handle(&mut self, from: Rank, message: WeakMessage) -> Result<(), Error> {
-        match message {
+    fn access_range(&mut self, range: PageRange, access: Access) -> Result<bool, Error> {
+        let remaining = self.request_missing(range);
+        let mut is_ready = remaining.count == 0;
+        for page in range.pages().take((range.count - remaining.count) as usize) {
+            is_ready &= self.access(page, access)?;
+        }
+        Ok(is_ready)
+    }
+
+    fn prefetch(&mut self, range: PageRange) {
+        if self.pages.prefetch_queue.len() < self.context.settings.max_queued_prefetches {
+            self.pages.prefetch_queue.push_back(range);
+            self.issue_prefetches();
+        }
+    }
+
+    fn flush_range(&mut self, range: PageRange) {
+        let is_selected =
+            |page: PageNumber| page >= range.first && page.0 - range.first.0 < range.count;
+        self.flush(HomeAccess::ReadOnly, is_selected);
+    }
+
+    fn handle(&mut self, from: Rank, message: &ToPeer) -> Result<(), Error> {
+        let ToPeer::Weak(message) = message else {
+            return Ok(());
+        };
+        match *message {
             WeakMessage::Claim { range, .. } => self.on_claim(from, range),
-            WeakMessage::Claimed(homes) => self.on_homes_assigned(from, &homes),
+            WeakMessage::Claimed(ref homes) => self.on_homes_assigned(from, homes),
             WeakMessage::Fetch {
                 range,
                 subscription,
@@ -217,8 +222,8 @@ impl<V: View> PageProtocol for Weak<'_, V> {
                 self.pages.pushes.on_remote_fetch(from, range, subscription);
                 self.on_fetch(from, range)
             }
-            WeakMessage::Pages { pages, .. } => self.on_pages(from, &pages),
-            WeakMessage::Diffs(diffs) => self.on_diffs(from, &diffs),
+            WeakMessage::Pages { ref pages, .. } => self.on_pages(from, pages),
+            WeakMessage::Diffs(ref diffs) => self.on_diffs(from, diffs),
             WeakMessage::DiffAck(count) => self.pages.flush.on_diffs_acked(from, count),
         }
     }
@@ -236,17 +241,17 @@ impl<V: View> PageProtocol for Weak<'_, V> {
         self.pages.in_flight == 0
     }
 
-    fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> PageSet {
+    fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> u64 {
         let regions = &mut self.pages.regions;
         let shard = regions.checkpoint_shard(dirty, |entry| entry.state.is_resident());
         let is_exclusive = |page: &PageNumber| regions.has_state(*page, State::Exclusive);
         let exclusive: Vec<PageNumber> = shard.iter().filter(is_exclusive).collect();
         regions.set_all(exclusive.iter().copied(), State::Shared);
         let is_read_only = |entry: Entry| matches!(entry.state, State::Shared | State::Clean);
-        for range in regions.coalesce(exclusive, is_read_only) {
+        for range in regions.coalesce(exclusive, &self.context.settings, is_read_only) {
             self.context.view.set_access(range, Access::Read);
         }
-        shard
+        self.context.checkpoint.add_to_shard(&shard)
     }
 
     fn has_unloaded_pages(&self) -> bool {
@@ -256,11 +261,6 @@ impl<V: View> PageProtocol for Weak<'_, V> {
         };
         self.pages.regions.entries().any(is_unloaded)
     }
-}
-
-impl<V: View> ReleaseProtocol for Weak<'_, V> {
-    type Arrival = WeakArrival;
-    type Release = WeakRelease;
 
     fn release(&mut self) {
         self.flush(HomeAccess::ReadOnly, |_| true);
@@ -275,36 +275,41 @@ impl<V: View> ReleaseProtocol for Weak<'_, V> {
     }
 
     fn acquire(&mut self, written: &[PageRange]) {
-        written
-            .iter()
-            .for_each(|range| self.pages.regions.count_invalidations(*range));
+        for range in written {
+            self.context.statistics.count_invalidations(*range);
+        }
         self.invalidate(written);
     }
 
-    fn arrive(&mut self) -> WeakArrival {
+    fn refresh_range(&mut self, range: PageRange) {
+        self.invalidate(&[range]);
+    }
+
+    fn arrive(&mut self, arrival: &mut Arrive) {
         self.flush(HomeAccess::Writable, |_| true);
         let written = self.pages.flush.take_write_notices();
         let wants_home = |page: &PageNumber| {
-            self.pages.regions.has_state(*page, State::Clean)
+            self.context.settings.migrate_homes
+                && self.pages.regions.has_state(*page, State::Clean)
                 && self.pages.flush.sole_writer.contains(page)
         };
-        WeakArrival {
+        arrival.weak = WeakArrival {
             migration_requests: PageRange::coalesce(written.iter().copied().filter(wants_home)),
             write_notices: PageRange::coalesce(written),
             diffs_sent: self.pages.flush.sent.clone(),
-        }
+        };
     }
 
-    fn can_pass(&self, release: &WeakRelease) -> bool {
-        self.pages.flush.has_received(&release.diffs_expected)
+    fn can_pass(&self, release: &Release) -> bool {
+        self.pages.flush.has_received(&release.weak.diffs_expected)
     }
 
-    fn pass(&mut self, release: &WeakRelease) -> Result<(), Error> {
-        self.apply_barrier_notices(&release.write_notices);
-        self.migrate_homes(&release.migrations)
+    fn pass(&mut self, release: &Release) -> Result<(), Error> {
+        self.apply_barrier_notices(&release.weak.write_notices);
+        self.migrate_homes(&release.weak.migrations)
     }
 
-    fn begin_interval(&mut self, release: &WeakRelease) -> Result<(), Error> {
-        self.push(&release.write_notices)
+    fn begin_interval(&mut self, release: &Release) -> Result<(), Error> {
+        self.push(&release.weak.write_notices)
     }
 }

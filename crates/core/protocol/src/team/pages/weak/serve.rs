@@ -3,18 +3,13 @@
 
 use bytes::Bytes;
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::{DiffBatch, Home, Pages, SERVED_PAGES_MAX, WeakMessage};
+use plurix_wire::message::peer::{DiffBatch, Home, Pages, WeakMessage};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{PageNumber, Rank};
 
 use super::state::{self, Entry, State};
 use super::{Access, Error, View, Weak};
 use crate::team::MAX_EARLY_MESSAGES;
-
-/// Maximum number of pages per reply. Splitting a long range lets the receiver install the first
-/// pages while the next are being copied, and keeps each batch in the CPU cache.
-const PAGES_PER_REPLY: u32 = 64;
-const _: () = assert!(PAGES_PER_REPLY <= SERVED_PAGES_MAX);
 
 impl<V: View> Weak<'_, V> {
     /// Makes the requester the home of those pages in `range` that have none, and replies with all
@@ -111,10 +106,8 @@ impl<V: View> Weak<'_, V> {
         while remaining > 0 {
             let untouched = self.pages.regions.has_state(page, State::Untouched);
             let is_same_kind = |entry: Entry| (entry.state == State::Untouched) == untouched;
-            let range =
-                self.pages
-                    .regions
-                    .range_while(page, remaining.min(PAGES_PER_REPLY), is_same_kind);
+            let limit = remaining.min(self.context.settings.pages_per_reply);
+            let range = self.pages.regions.range_while(page, limit, is_same_kind);
             for page in range.pages() {
                 if !mutant::triggers(Mutant::ForgetReader) {
                     self.pages.copysets.add(page, from);
@@ -136,8 +129,8 @@ impl<V: View> Weak<'_, V> {
     }
 
     /// Applies remote diffs to home pages and acknowledges them.
-    pub(super) fn on_diffs(&mut self, from: Rank, on_diffs: &DiffBatch) -> Result<(), Error> {
-        for diff in on_diffs.diffs.pages() {
+    pub(super) fn on_diffs(&mut self, from: Rank, batch: &DiffBatch) -> Result<(), Error> {
+        for diff in batch.diffs.pages() {
             let page = diff.page();
             match self.pages.entry(from, page)?.state {
                 State::Untouched if !self.context.checkpoint.is_restored => {

@@ -3,7 +3,6 @@
 //! copies.
 
 use plurix_wire::diff::DiffsBuilder;
-use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{DiffBatch, WeakMessage};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{PageNumber, Rank};
@@ -130,12 +129,6 @@ impl<V: View> Weak<'_, V> {
         self.pages.flush.write_notices.extend(home_pages);
     }
 
-    pub(in crate::team) fn flush_range(&mut self, range: PageRange) {
-        let is_selected =
-            |page: PageNumber| page >= range.first && page.0 - range.first.0 < range.count;
-        self.flush(HomeAccess::ReadOnly, is_selected);
-    }
-
     /// Sends the diffs of dirty copies to their homes, which makes the copies clean.
     fn send_diffs(&mut self, pages: &[PageNumber]) {
         self.context
@@ -154,7 +147,7 @@ impl<V: View> Weak<'_, V> {
                 self.pages.flush.write_notices.push(page);
             }
             self.pages.regions.set(page, State::Clean);
-            if builder.encoded_bytes() >= self.pages.settings.diff_batch_bytes {
+            if builder.encoded_bytes() >= self.context.settings.diff_batch_bytes {
                 let full = std::mem::take(builder);
                 self.send_to(home, full);
             }

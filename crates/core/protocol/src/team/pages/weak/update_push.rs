@@ -35,15 +35,11 @@ use rustc_hash::FxHashMap;
 
 use super::state::{Entry, State};
 use super::{Error, View, Weak};
+use crate::team::Settings;
 
 /// Maximum number of pages pushed to one station per barrier. All of them are copied in one go.
+/// This is not a setting, because a reader and a home must agree on it.
 const MAX_PUSHED_PAGES: usize = 1024;
-/// A page that is fetched within this many barriers of its invalidation is assumed to be needed in
-/// every iteration.
-const MAX_REUSE_DISTANCE: u64 = 3;
-
-/// Factor by which a subscription grows when it is renewed after expiring.
-const GROWTH_FACTOR: u8 = 4;
 
 /// A station's push subscriptions, both as a reader and as a home.
 #[derive(Debug, Clone, Default)]
@@ -106,14 +102,17 @@ impl PushSchedule {
 impl ReadPattern {
     /// Returns the subscription to send with a fetch. A fetch during an active subscription means
     /// that the access pattern has changed, so the count restarts at one.
-    fn subscribe(&mut self, now: Interval, max_pushes: u8) -> Subscription {
+    fn subscribe(&mut self, now: Interval, settings: &Settings) -> Subscription {
         let distance = now.0.wrapping_sub(self.invalidated_at.0);
-        let times = match distance {
-            ..=MAX_REUSE_DISTANCE if self.schedule.subscription.pushes > 0 => 1,
-            ..=MAX_REUSE_DISTANCE => self.times.saturating_mul(GROWTH_FACTOR).max(1),
-            _ => 0,
+        let times = match self.schedule.subscription.pushes {
+            _ if distance > u64::from(settings.weak_reuse_distance) => 0,
+            0 => self
+                .times
+                .saturating_mul(settings.push_growth_factor)
+                .max(1),
+            _ => 1,
         };
-        self.times = times.min(max_pushes);
+        self.times = times.min(settings.max_pushes);
         let subscription = match self.times {
             0 => Subscription::default(),
             times => Subscription {
@@ -132,18 +131,15 @@ impl Pushes {
         self.patterns.entry(page).or_default().invalidated_at = now;
     }
 
-    /// Records a fetch by this station, and returns the subscription to send with it, for up to
-    /// `max_pushes`.
+    /// Records a fetch by this station, and returns the subscription to send with it.
     pub(super) fn on_local_fetch(
         &mut self,
         page: PageNumber,
         interval: Interval,
-        max_pushes: u8,
+        settings: &Settings,
     ) -> Subscription {
         let pattern = self.patterns.get_mut(&page);
-        pattern.map_or_else(Subscription::default, |it| {
-            it.subscribe(interval, max_pushes)
-        })
+        pattern.map_or_else(Subscription::default, |it| it.subscribe(interval, settings))
     }
 
     /// Replaces the subscription of `to` for the home pages in `range`.
@@ -218,7 +214,7 @@ impl Pushes {
 impl<V: View> Weak<'_, V> {
     /// Sends the pushes that are due at the start of an interval, and marks the incoming ones as
     /// requested. `written` holds the write notices of the barrier.
-    pub(in crate::team) fn push(&mut self, written: &[WriteNotice]) -> Result<(), Error> {
+    pub(super) fn push(&mut self, written: &[WriteNotice]) -> Result<(), Error> {
         let (own_rank, now) = (self.context.rank, self.context.interval);
         let pushes = &mut self.pages.pushes;
         for WriteNotice {

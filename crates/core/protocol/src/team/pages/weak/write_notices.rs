@@ -119,7 +119,7 @@ impl<V: View> Weak<'_, V> {
         {
             let is_own_write = *sole == Some(self.context.rank);
             if !is_own_write {
-                self.pages.regions.count_invalidations(*range);
+                self.context.statistics.count_invalidations(*range);
             }
             for page in range.pages() {
                 sole_writer.remove(&page);
@@ -151,14 +151,15 @@ impl<V: View> Weak<'_, V> {
             self.pages.pushes.on_invalidated(*page, next);
         }
         let is_invalid = |entry: Entry| entry.state == State::Invalid;
-        for range in self.pages.regions.coalesce(invalidated, is_invalid) {
+        let (regions, settings) = (&self.pages.regions, &self.context.settings);
+        for range in regions.coalesce(invalidated, settings, is_invalid) {
             self.context.view.set_access(range, Access::None);
         }
     }
 
     /// Invalidates the local copies of the ascending ranges in `written`. Local writes to them are
     /// flushed first.
-    pub(in crate::team) fn invalidate(&mut self, written: &[PageRange]) {
+    pub(super) fn invalidate(&mut self, written: &[PageRange]) {
         let pages = || written.iter().flat_map(|range| range.pages());
         let is_dirty = |page: &PageNumber| self.pages.regions.has_state(*page, State::Dirty);
         let unflushed: FxHashSet<PageNumber> = pages().filter(is_dirty).collect();
