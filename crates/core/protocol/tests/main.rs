@@ -17,4 +17,5 @@ mod snoop_framing;
 mod team;
 mod team_checkpoint_leader;
 mod team_checkpoint_stations;
+mod team_settings;
 mod watches;
