@@ -7,11 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 
 use plurix_protocol::team::message_log::{Event, EventResult, MessageLog, ReplayAction};
+use plurix_wire::SyncId;
 use plurix_wire::message::peer::DeterminantLog;
 
 use crate::error::Result;
 use crate::team::TeamError;
 use crate::team::engine::{Core, Engine, ParkedWorkers};
+use crate::team::statistics::wait_time::WaitClock;
+use crate::team::worker::Synchronizer;
 
 /// Maximum total size of the determinants that all stations exchange, which must fit in one
 /// message.
@@ -90,11 +93,12 @@ fn replay_next(
     }
 }
 
-/// A worker's handle to its station's message log.
+/// Synchronizes a worker through its station's message log, and records its writes there.
 pub(crate) struct Recorder<'t> {
     engine: &'t Engine,
     parked: &'t ParkedWorkers,
     worker: usize,
+    waits: WaitClock<'t>,
     /// Set once a racy access has been logged in the current phase.
     has_raced: AtomicBool,
     /// Limits the worker to one outstanding request, even if several threads share it.
@@ -102,39 +106,29 @@ pub(crate) struct Recorder<'t> {
 }
 
 impl<'t> Recorder<'t> {
-    pub(crate) fn new(engine: &'t Engine, parked: &'t ParkedWorkers, worker: usize) -> Self {
-        let has_raced = AtomicBool::new(false);
+    pub(crate) fn new(
+        engine: &'t Engine,
+        parked: &'t ParkedWorkers,
+        worker: usize,
+        waits: WaitClock<'t>,
+    ) -> Self {
         Self {
             engine,
             parked,
             worker,
-            has_raced,
+            waits,
+            has_raced: AtomicBool::new(false),
             request_lock: Mutex::default(),
         }
     }
 
-    /// Replays the log of a worker that is starting. Returns the first phase that it must compute.
-    pub(crate) fn catch_up(&self) -> Result<u64> {
-        let mut advance = |core: &mut Core| {
-            if !core.peer.is_replaying(self.worker) {
-                return Ok(Some(Some(core.peer.phase())));
-            }
-            Ok(replay_next(core, &self.parked.local_workers, self.worker)?.then_some(None))
-        };
-        loop {
-            if let Some(phase) = self.engine.wait_for_worker(&mut advance)? {
-                return Ok(phase);
-            }
-        }
-    }
-
-    /// Records that the worker has mutably borrowed this byte range.
-    pub(crate) fn record_borrow(&self, range: Range<u64>) {
-        self.parked.borrows(self.worker).add(range);
+    /// Like [`perform`](Self::perform), but counts the time as wait time.
+    fn wait_for(&self, event: Event) -> Result<EventResult> {
+        self.waits.time(|| self.perform(event))
     }
 
     /// Performs and logs a synchronization operation, and waits for its result.
-    pub(crate) fn perform(&self, event: Event) -> Result<EventResult> {
+    fn perform(&self, event: Event) -> Result<EventResult> {
         if matches!(event, Event::Barrier { ends_phase, .. } if ends_phase) {
             self.has_raced.store(false, Ordering::Relaxed);
         }
@@ -159,17 +153,71 @@ impl<'t> Recorder<'t> {
         })?;
         Ok(response.expect("the wait ends only with a response"))
     }
+}
 
-    /// Records that the worker is about to make a racy access, which cannot be replayed.
-    pub(crate) fn record_race(&self) -> Result<()> {
+impl Synchronizer for Recorder<'_> {
+    fn lock(&self, lock: u32) -> Result<()> {
+        self.wait_for(Event::Lock(SyncId(lock))).map(drop)
+    }
+
+    fn unlock(&self, lock: u32) {
+        let _ = self.perform(Event::Unlock(SyncId(lock)));
+    }
+
+    fn barrier(&self, bytes: &[u8], next_phase: Option<u64>) -> Result<Vec<u8>> {
+        let barrier = Event::Barrier {
+            contribution: bytes.to_vec().into(),
+            ends_phase: next_phase.is_some(),
+        };
+        match self.wait_for(barrier)? {
+            EventResult::Gathered(contributions) => Ok(contributions),
+            _ => unreachable!("a barrier returns the contributions"),
+        }
+    }
+
+    fn set_flag(&self, flag: u32, value: u64) -> Result<()> {
+        self.perform(Event::SetFlag(SyncId(flag), value)).map(drop)
+    }
+
+    fn wait_flag(&self, flag: u32, min_value: u64) -> Result<()> {
+        self.wait_for(Event::WaitFlag(SyncId(flag), min_value))
+            .map(drop)
+    }
+
+    fn fetch_add(&self, counter: u32, value: u64) -> Result<u64> {
+        match self.perform(Event::Add(SyncId(counter), value))? {
+            EventResult::PreviousValue(before) => Ok(before),
+            _ => unreachable!("a counter operation returns the previous value"),
+        }
+    }
+
+    fn on_write(&self, range: Range<u64>) {
+        self.parked.borrows(self.worker).add(range);
+    }
+
+    /// A phase with a racy access cannot be replayed.
+    fn on_racy_access(&self) -> Result<()> {
         match self.has_raced.swap(true, Ordering::Relaxed) {
             true => Ok(()),
             false => self.perform(Event::Race).map(drop),
         }
     }
 
-    /// Returns whether the log is nearly full, and so needs a checkpoint soon.
-    pub(crate) fn is_nearly_full(&self) -> bool {
+    fn first_phase(&self, _: u64) -> Result<u64> {
+        let mut advance = |core: &mut Core| {
+            if !core.peer.is_replaying(self.worker) {
+                return Ok(Some(Some(core.peer.phase())));
+            }
+            Ok(replay_next(core, &self.parked.local_workers, self.worker)?.then_some(None))
+        };
+        loop {
+            if let Some(phase) = self.engine.wait_for_worker(&mut advance)? {
+                return Ok(phase);
+            }
+        }
+    }
+
+    fn wants_checkpoint(&self) -> bool {
         self.engine.with(|core| {
             core.peer
                 .message_log()

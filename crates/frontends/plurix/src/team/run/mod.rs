@@ -25,10 +25,9 @@ use super::membership::{Membership, is_recoverable};
 use super::record::fingerprint::Fingerprint;
 use super::record::lifecycle;
 use super::recovery::checkpoint::CheckpointPolicy;
-use super::recovery::message_logging::Recorder;
 use super::statistics::reporter::{Reporter, Totals};
 use super::statistics::wait_time::{WaitClock, WaitTimes, ns};
-use super::worker::{CurrentSection, Memory, PageBackend};
+use super::worker::{CurrentSection, Memory, PageBackend, select_synchronizer};
 use super::{Program, Setup, TeamError, TeamOptions, Worker, record, statistics, transactional};
 use crate::error::{Error, ErrorKind, OrCorrupt as _, Result};
 use crate::session::Options;
@@ -325,6 +324,7 @@ fn run_workers(
     let (team, program, engine) = (member.team, member.program, &**member.engine);
     let (count, local_workers) = (team.total_workers(), member.local_workers());
     let (is_mixed, parked) = (member.is_mixed, member.parked.clone());
+    let parked = parked.as_deref();
     let handle = engine.with(|core| core.peer.view().handle());
     let waits = WaitTimes::new(local_workers.len());
     let totals = || {
@@ -345,17 +345,14 @@ fn run_workers(
         first_phase,
     };
     let work = |index, waits: WaitClock<'_>| {
+        let sync = select_synchronizer(engine, parked, (index, count), &local_workers, waits);
         let pages = PageBackend {
             engine,
             view: handle.clone(),
-            local_index: index - local_workers.start,
-            local_count: local_workers.len(),
+            sync: &*sync,
             waits,
             waits_for_checkpoints: team.checkpoints.is_some_and(CheckpointPolicy::is_blocking),
             section: is_mixed.then(CurrentSection::default),
-            recorder: parked
-                .as_deref()
-                .map(|parked| Recorder::new(engine, parked, index)),
         };
         let worker = Worker {
             index,

@@ -38,7 +38,7 @@ pub(crate) fn run_phases(
     first: u64,
     phases: &AtomicU64,
 ) -> Result<OutputHandle> {
-    for phase in worker.first_phase(first)?.. {
+    for phase in worker.sync().first_phase(first)?.. {
         let outcome = program.phase(worker, phase)?;
         if !worker.end_phase(phase, matches!(outcome, Phase::Done(_)))? {
             return Err(TeamError::CollectiveMismatch.into());

@@ -73,6 +73,14 @@ impl WaitTimes {
 }
 
 impl WaitClock<'_> {
+    /// Runs `wait`, and counts its duration as wait time.
+    pub(in crate::team) fn time<R>(&self, wait: impl FnOnce() -> R) -> R {
+        self.start();
+        let result = wait();
+        self.stop();
+        result
+    }
+
     /// Marks the start of a wait.
     pub(crate) fn start(&self) {
         let computed = self.origin.elapsed().saturating_sub(self.waited());

@@ -9,6 +9,7 @@ use super::side_session::SideSession;
 use crate::error::Result;
 use crate::team::TeamError;
 use crate::team::statistics::wait_time::WaitClock;
+use crate::team::worker::Synchronizer;
 use crate::transaction::Slices;
 
 /// The transaction of a running phase, or of an atomic section. An atomic section has no side
@@ -46,15 +47,6 @@ impl<'t> PhaseTransaction<'t> {
         }
     }
 
-    /// Contributes `bytes` to a barrier. Returns the contributions of all workers, concatenated.
-    pub(in crate::team) fn barrier(&self, bytes: &[u8]) -> Result<Vec<u8>> {
-        let mut side = self.side_before_writes()?;
-        self.waits.start();
-        let all = side.barrier(bytes);
-        self.waits.stop();
-        all
-    }
-
     /// Runs `body` in its own transaction. `body` must return the [`PhaseTransaction`] that it is
     /// given.
     pub(in crate::team) fn atomic_section<R: FromBytes + IntoBytes + Immutable>(
@@ -72,20 +64,30 @@ impl<'t> PhaseTransaction<'t> {
             result
         })
     }
+}
 
-    pub(in crate::team) fn set_flag(&self, flag: u32, value: u64) -> Result<()> {
+impl Synchronizer for PhaseTransaction<'_> {
+    fn lock(&self, _: u32) -> Result<()> {
+        Err(TeamError::UnsupportedInTransactions("lock").into())
+    }
+
+    fn unlock(&self, _: u32) {}
+
+    fn barrier(&self, bytes: &[u8], _: Option<u64>) -> Result<Vec<u8>> {
+        let mut side = self.side_before_writes()?;
+        self.waits.time(|| side.barrier(bytes))
+    }
+
+    fn set_flag(&self, flag: u32, value: u64) -> Result<()> {
         self.side_before_writes()?.set_flag(flag, value)
     }
 
-    pub(in crate::team) fn wait_flag(&self, flag: u32, min_value: u64) -> Result<()> {
+    fn wait_flag(&self, flag: u32, min_value: u64) -> Result<()> {
         let mut side = self.side_before_writes()?;
-        self.waits.start();
-        let result = side.wait_flag(flag, min_value);
-        self.waits.stop();
-        result
+        self.waits.time(|| side.wait_flag(flag, min_value))
     }
 
-    pub(in crate::team) fn fetch_add(&self, counter: u32, value: u64) -> Result<u64> {
+    fn fetch_add(&self, counter: u32, value: u64) -> Result<u64> {
         self.side()?.fetch_add(counter, value)
     }
 }

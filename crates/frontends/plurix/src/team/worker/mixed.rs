@@ -50,7 +50,7 @@ impl PageBackend<'_> {
         let Some(section) = &self.section else {
             return body();
         };
-        self.lock(SECTION_LOCK)?;
+        self.sync.lock(SECTION_LOCK)?;
         *section.undo_log() = Some(UndoLog::new());
         let result = body();
         let undo_log = section.undo_log().take().filter(|_| result.is_err());
@@ -58,7 +58,7 @@ impl PageBackend<'_> {
             let page = self.write::<u8>(page.offset(), PAGE_BYTES);
             page.map(|mut page| page.copy_from_slice(bytes))
         });
-        self.unlock(SECTION_LOCK);
+        self.sync.unlock(SECTION_LOCK);
         undone.and(result)
     }
 

@@ -1,14 +1,17 @@
 //! The [`Worker`] API: work partitioning, access to regions, and synchronization.
 
+mod barrier;
+mod locks;
 mod mixed;
 mod pages;
+mod sync;
 mod threads;
 
-use std::ops::{Deref, DerefMut, Range};
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use plurix_memory::{Access, Cell, Exclusive, LockWord, Number, Shared, ViewHandle};
+use plurix_memory::{Access, Cell, Exclusive, Number, Shared, ViewHandle};
 use plurix_protocol::team::Consistency;
 
 use zerocopy::{FromBytes, Immutable, IntoBytes};
@@ -21,8 +24,10 @@ use super::transactional::PhaseTransaction;
 use crate::error::{Error, ErrorKind, Result};
 use crate::plain::Plain;
 use crate::transaction::Slices;
+pub use locks::LockGuard;
 pub(super) use mixed::CurrentSection;
 pub(super) use pages::PageBackend;
+pub(super) use sync::{Synchronizer, select_synchronizer};
 pub(super) use threads::{ThreadBackend, ThreadSync};
 
 /// One worker of a team. It runs on one thread of one station.
@@ -63,6 +68,14 @@ enum Backing<'w, 't> {
 }
 
 impl<'t> Worker<'t> {
+    pub(super) fn sync(&self) -> &dyn Synchronizer {
+        match &self.memory {
+            Memory::Pages(pages) => pages.sync,
+            Memory::Heap(phase) => phase,
+            Memory::Threads(threads) => threads,
+        }
+    }
+
     fn backing<T: Plain>(&self, region: Region<T>) -> Result<Backing<'_, 't>> {
         Ok(match &self.memory {
             Memory::Pages(pages) if region.consistency() == Consistency::Transactional => {
@@ -242,7 +255,7 @@ impl<'t> Worker<'t> {
             let (offset, count) = locate(region, &range)?;
             self.trace(Event::Write(offset, bytes_of::<T>(count)));
             if let Memory::Pages(pages) = &self.memory {
-                pages.note_write(offset, bytes_of::<T>(count));
+                pages.sync.on_write(offset..offset + bytes_of::<T>(count));
             }
             self.prefault(region, &range, Access::Write)?;
             return Ok(view.store_from(offset, from.as_bytes())?);
@@ -313,172 +326,26 @@ impl<'t> Worker<'t> {
     /// Sets a team-wide flag to the maximum of `value` and its current value. The program chooses
     /// the flag numbers, and all flags start at zero.
     pub fn set_flag(&mut self, flag: u32, value: u64) -> Result<()> {
-        match &self.memory {
-            Memory::Pages(pages) => pages.set_flag(flag, value),
-            Memory::Heap(phase) => phase.set_flag(flag, value),
-            Memory::Threads(threads) => {
-                threads.set_flag(flag, value);
-                Ok(())
-            }
-        }
+        self.sync().set_flag(flag, value)
     }
 
     /// Waits until `flag` is at least `min_value`. The writes that preceded the matching
     /// [`set_flag`](Self::set_flag) are then visible.
     pub fn wait_flag(&mut self, flag: u32, min_value: u64) -> Result<()> {
-        match &self.memory {
-            Memory::Pages(pages) => pages.wait_flag(flag, min_value),
-            Memory::Heap(phase) => phase.wait_flag(flag, min_value),
-            Memory::Threads(threads) => threads.wait_flag(flag, min_value),
-        }
-    }
-
-    /// Runs a barrier, and returns the `value` that worker `from` passed.
-    pub fn broadcast<T: Plain>(&mut self, from: usize, value: T) -> Result<T> {
-        let values = self.gather(value)?;
-        Ok(*values.get(from).ok_or(TeamError::CollectiveMismatch)?)
-    }
-
-    /// Waits until all workers have reached this barrier. All writes made before the barrier are
-    /// then visible to every worker.
-    pub fn barrier(&mut self) -> Result<()> {
-        self.barrier_with(&[], None).map(drop)
-    }
-
-    /// Runs a barrier, and combines the values of all workers with `fold`. Values are folded in
-    /// worker order, so every worker gets the same deterministic result.
-    pub fn reduce<T: Plain>(&mut self, value: T, fold: impl Fn(T, T) -> T) -> Result<T> {
-        let values = self.gather(value)?;
-        let result = values.into_iter().reduce(fold);
-        Ok(result.expect("a team has at least one worker"))
-    }
-
-    /// Runs a barrier, and returns the values of all workers in worker order.
-    pub fn gather<T: Plain>(&mut self, value: T) -> Result<Vec<T>> {
-        self.gather_at(value, None)
-    }
-
-    /// Returns the first phase that this worker must compute when the team resumes at
-    /// `checkpoint_phase`. If the station has logged later phases, this call replays them first.
-    pub(super) fn first_phase(&self, checkpoint_phase: u64) -> Result<u64> {
-        match &self.memory {
-            Memory::Pages(PageBackend {
-                recorder: Some(recorder),
-                ..
-            }) => recorder.catch_up(),
-            _ => Ok(checkpoint_phase),
-        }
-    }
-
-    /// Runs the barrier at the end of a phase, which may become a checkpoint barrier unless the
-    /// phase was the last. Returns whether all workers agree on `is_done`.
-    pub(super) fn end_phase(&mut self, phase: u64, is_done: bool) -> Result<bool> {
-        const IS_DONE: u64 = 1;
-        const WANTS_CHECKPOINT: u64 = 2;
-        let next_phase = (!is_done).then_some(phase + 1);
-        let mut status = if is_done { IS_DONE } else { 0 };
-        if matches!(&self.memory, Memory::Pages(pages) if pages.wants_checkpoint()) {
-            status |= WANTS_CHECKPOINT;
-        }
-        let all = self.gather_at(status, next_phase)?;
-        if let Memory::Pages(pages) = &self.memory {
-            pages.wait_for_checkpoint()?;
-            if all.iter().any(|status| status & WANTS_CHECKPOINT != 0) {
-                pages.engine.with(|core| core.checkpoints.request_early());
-            }
-        }
-        Ok(all.iter().all(|it| it & IS_DONE == status & IS_DONE))
-    }
-
-    fn gather_at<T: Plain>(&mut self, value: T, next_phase: Option<u64>) -> Result<Vec<T>> {
-        const { assert!(size_of::<T>() > 0, "cannot gather a zero-sized type") };
-        let contributions = self.barrier_with(value.as_bytes(), next_phase)?;
-        let values: Vec<T> = contributions
-            .chunks(size_of::<T>())
-            .filter_map(|bytes| T::read_from_bytes(bytes).ok())
-            .collect();
-        if values.len() == self.count {
-            Ok(values)
-        } else {
-            Err(TeamError::CollectiveMismatch.into())
-        }
-    }
-
-    fn barrier_with(&mut self, bytes: &[u8], next_phase: Option<u64>) -> Result<Vec<u8>> {
-        match &self.memory {
-            Memory::Pages(pages) => pages.barrier((self.index, self.count), bytes, next_phase),
-            Memory::Heap(phase) => phase.barrier(bytes),
-            Memory::Threads(threads) => {
-                threads.trace(match next_phase {
-                    Some(_) => Event::EndPhase,
-                    None => Event::Barrier,
-                });
-                threads.barrier(bytes)
-            }
-        }
-    }
-
-    /// Acquires a team-wide lock, which is held until the guard is dropped. The writes of all
-    /// previous holders are then visible. The program chooses the lock numbers.
-    ///
-    /// # Errors
-    /// [`TeamError::UnsupportedInTransactions`] in a transactional team. Use
-    /// [`atomically`](Self::atomically) there. [`TeamError::ReservedLock`] for `u32::MAX` in a team
-    /// that mixes transactional and other regions.
-    pub fn lock(&mut self, lock: u32) -> Result<LockGuard<'_, 't>> {
-        match &self.memory {
-            Memory::Pages(pages) => {
-                pages.check_lock_number(lock)?;
-                pages.lock(lock)?;
-            }
-            Memory::Heap(_) => return Err(TeamError::UnsupportedInTransactions("lock").into()),
-            Memory::Threads(threads) => threads.lock(lock)?,
-        }
-        Ok(LockGuard { worker: self, lock })
-    }
-
-    /// Like [`lock`](Self::lock), but without a guard, for language bindings. Unlock with
-    /// [`release`](Self::release).
-    pub fn acquire(&mut self, lock: u32) -> Result<()> {
-        self.lock(lock).map(std::mem::forget)
-    }
-
-    /// Releases a lock that this worker took with [`acquire`](Self::acquire).
-    ///
-    /// # Panics
-    /// If no worker of this station holds the lock.
-    pub fn release(&mut self, lock: u32) {
-        drop(LockGuard { worker: self, lock });
-    }
-
-    /// Like [`acquire`](Self::acquire), for a lock that is stored as a word in the team's memory
-    /// and is therefore part of its checkpoints. Returns `false` and does nothing unless the
-    /// stations [share host memory](super::TeamOptions::share_host_memory). Unlock with
-    /// [`LockWord::unlock`].
-    pub fn acquire_word(&mut self, word: &LockWord) -> Result<bool> {
-        match &self.memory {
-            Memory::Pages(pages) => pages.lock_word(word),
-            Memory::Heap(_) | Memory::Threads(_) => Ok(false),
-        }
+        self.sync().wait_flag(flag, min_value)
     }
 
     /// Returns whether all stations of the team map the same host memory.
     #[must_use]
     pub fn shares_host_memory(&self) -> bool {
-        match &self.memory {
-            Memory::Pages(pages) => pages.engine.host_memory.get().is_some(),
-            Memory::Heap(_) | Memory::Threads(_) => false,
-        }
+        matches!(&self.memory, Memory::Pages(pages) if pages.engine.host_memory.get().is_some())
     }
 
     /// Returns whether a checkpoint would be taken if the phase ended now, for programs that must
     /// prepare for checkpoints. Always `false` on stations other than rank 0.
     #[must_use]
     pub fn checkpoint_due(&self) -> bool {
-        match &self.memory {
-            Memory::Pages(pages) => pages.checkpoint_due(),
-            Memory::Heap(_) | Memory::Threads(_) => false,
-        }
+        matches!(&self.memory, Memory::Pages(pages) if pages.engine.is_checkpoint_due())
     }
 
     /// Runs `section` atomically with respect to other workers.
@@ -539,11 +406,7 @@ impl<'t> Worker<'t> {
     /// make other workers' writes visible. The program chooses the counter numbers, and all
     /// counters start at zero.
     pub fn fetch_add(&self, counter: u32, value: u64) -> Result<u64> {
-        match &self.memory {
-            Memory::Pages(pages) => pages.fetch_add(counter, value),
-            Memory::Heap(phase) => phase.fetch_add(counter, value),
-            Memory::Threads(threads) => Ok(threads.fetch_add(counter, value)),
-        }
+        self.sync().fetch_add(counter, value)
     }
 }
 
@@ -557,36 +420,6 @@ fn locate<T: Plain>(region: Region<T>, range: &Range<usize>) -> Result<(u64, usi
         let (start, end, len) = (range.start, range.end, region.len());
         ErrorKind::OutOfRegion { start, end, len }.into()
     })
-}
-
-/// A held team-wide lock, which is released on drop. The guard dereferences to the [`Worker`].
-pub struct LockGuard<'w, 't> {
-    worker: &'w mut Worker<'t>,
-    lock: u32,
-}
-
-impl<'t> Deref for LockGuard<'_, 't> {
-    type Target = Worker<'t>;
-
-    fn deref(&self) -> &Worker<'t> {
-        self.worker
-    }
-}
-
-impl DerefMut for LockGuard<'_, '_> {
-    fn deref_mut(&mut self) -> &mut Self::Target {
-        self.worker
-    }
-}
-
-impl Drop for LockGuard<'_, '_> {
-    fn drop(&mut self) {
-        match &self.worker.memory {
-            Memory::Pages(pages) => pages.unlock(self.lock),
-            Memory::Threads(threads) => threads.unlock(self.lock),
-            Memory::Heap(_) => {}
-        }
-    }
 }
 
 /// Returns whether regions of this model allow racy accesses.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use plurix_memory::ViewHandle;
 
 use super::super::TeamError;
+use super::Synchronizer;
 use crate::error::Result;
 use crate::team::statistics::wait_time::WaitClock;
 use crate::team::threads::trace::{Event, TraceSink, discard_cpu_time};
@@ -118,15 +119,15 @@ impl ThreadBackend<'_> {
 
     /// Waits until `condition` holds, and counts the time as wait time.
     fn wait(&self, condition: impl FnMut(&mut State) -> bool) -> Result<()> {
-        self.waits.start();
-        self.sync.wait(condition)?;
-        self.waits.stop();
+        self.waits.time(|| self.sync.wait(condition))?;
         self.end_sync();
         Ok(())
     }
+}
 
-    /// Contributes `bytes` to a barrier. Returns the contributions of all workers, concatenated.
-    pub(super) fn barrier(&self, bytes: &[u8]) -> Result<Vec<u8>> {
+impl Synchronizer for ThreadBackend<'_> {
+    fn barrier(&self, bytes: &[u8], next_phase: Option<u64>) -> Result<Vec<u8>> {
+        self.trace(next_phase.map_or(Event::Barrier, |_| Event::EndPhase));
         let sync = self.sync;
         let before = sync.generation.load(Ordering::Acquire);
         self.waits.start();
@@ -142,11 +143,7 @@ impl ThreadBackend<'_> {
         drop(state);
         let is_released = || sync.generation.load(Ordering::Acquire) > before;
         // Do not spin while tracing, so that the recorded CPU time is only the program's.
-        let mut spins = 0..if self.sink.is_none() {
-            BARRIER_SPINS
-        } else {
-            0
-        };
+        let mut spins = 0..self.sink.map_or(BARRIER_SPINS, |_| 0);
         while !is_released() && spins.next().is_some() {
             hint::spin_loop();
         }
@@ -157,36 +154,37 @@ impl ThreadBackend<'_> {
         Ok(gathered.to_vec())
     }
 
-    pub(super) fn lock(&self, lock: u32) -> Result<()> {
+    fn lock(&self, lock: u32) -> Result<()> {
         self.trace(Event::Lock(lock));
         self.wait(|state| state.locked.insert(lock))
     }
 
-    pub(super) fn unlock(&self, lock: u32) {
+    fn unlock(&self, lock: u32) {
         self.trace(Event::Unlock(lock));
         self.sync.state().locked.remove(&lock);
         self.sync.changed.notify_all();
         self.end_sync();
     }
 
-    pub(super) fn set_flag(&self, flag: u32, value: u64) {
+    fn set_flag(&self, flag: u32, value: u64) -> Result<()> {
         self.trace(Event::SetFlag(flag, value));
         let mut state = self.sync.state();
         let current = state.flags.entry(flag).or_default();
         *current = value.max(*current);
         self.sync.changed.notify_all();
         self.end_sync();
+        Ok(())
     }
 
-    pub(super) fn wait_flag(&self, flag: u32, min_value: u64) -> Result<()> {
+    fn wait_flag(&self, flag: u32, min_value: u64) -> Result<()> {
         self.trace(Event::WaitFlag(flag, min_value));
         self.wait(|state| state.flags.get(&flag).copied().unwrap_or(0) >= min_value)
     }
 
-    pub(super) fn fetch_add(&self, counter: u32, value: u64) -> u64 {
+    fn fetch_add(&self, counter: u32, value: u64) -> Result<u64> {
         self.trace(Event::FetchAdd(counter, value));
         let mut state = self.sync.state();
         let current = state.counters.entry(counter).or_default();
-        std::mem::replace(current, current.wrapping_add(value))
+        Ok(std::mem::replace(current, current.wrapping_add(value)))
     }
 }

@@ -1,0 +1,76 @@
+//! A worker's team-wide locks.
+
+use std::ops::{Deref, DerefMut};
+
+use plurix_memory::LockWord;
+
+use super::{Memory, Worker};
+use crate::error::Result;
+
+impl<'t> Worker<'t> {
+    /// Acquires a team-wide lock, which is held until the guard is dropped. The writes of all
+    /// previous holders are then visible. The program chooses the lock numbers.
+    ///
+    /// # Errors
+    /// [`TeamError::UnsupportedInTransactions`] in a transactional team. Use
+    /// [`atomically`](Self::atomically) there. [`TeamError::ReservedLock`] for `u32::MAX` in a team
+    /// that mixes transactional and other regions.
+    ///
+    /// [`TeamError::UnsupportedInTransactions`]: crate::team::TeamError::UnsupportedInTransactions
+    /// [`TeamError::ReservedLock`]: crate::team::TeamError::ReservedLock
+    pub fn lock(&mut self, lock: u32) -> Result<LockGuard<'_, 't>> {
+        if let Memory::Pages(pages) = &self.memory {
+            pages.check_lock_number(lock)?;
+        }
+        self.sync().lock(lock)?;
+        Ok(LockGuard { worker: self, lock })
+    }
+
+    /// Like [`lock`](Self::lock), but without a guard, for language bindings. Unlock with
+    /// [`release`](Self::release).
+    pub fn acquire(&mut self, lock: u32) -> Result<()> {
+        self.lock(lock).map(std::mem::forget)
+    }
+
+    /// Releases a lock that this worker took with [`acquire`](Self::acquire).
+    ///
+    /// # Panics
+    /// If no worker of this station holds the lock.
+    pub fn release(&mut self, lock: u32) {
+        drop(LockGuard { worker: self, lock });
+    }
+
+    /// Like [`acquire`](Self::acquire), for a lock that is stored as a word in the team's memory
+    /// and is therefore part of its checkpoints. Returns `false` and does nothing unless the
+    /// stations [share host memory](crate::team::TeamOptions::share_host_memory). Unlock with
+    /// [`LockWord::unlock`].
+    pub fn acquire_word(&mut self, word: &LockWord) -> Result<bool> {
+        self.sync().lock_word(word)
+    }
+}
+
+/// A held team-wide lock, which is released on drop. The guard dereferences to the [`Worker`].
+pub struct LockGuard<'w, 't> {
+    worker: &'w mut Worker<'t>,
+    lock: u32,
+}
+
+impl<'t> Deref for LockGuard<'_, 't> {
+    type Target = Worker<'t>;
+
+    fn deref(&self) -> &Worker<'t> {
+        self.worker
+    }
+}
+
+impl DerefMut for LockGuard<'_, '_> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        self.worker
+    }
+}
+
+impl Drop for LockGuard<'_, '_> {
+    fn drop(&mut self) {
+        self.worker.sync().unlock(self.lock);
+    }
+}
