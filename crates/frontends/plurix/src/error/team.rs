@@ -4,7 +4,7 @@ use std::io;
 use std::sync::Arc;
 
 use plurix_net::{Address, ConnectError, NetError};
-use plurix_protocol::team::Error as ProtocolError;
+use plurix_protocol::team::{Error as ProtocolError, InvalidSetting};
 use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::message::team_checkpoint::TeamCheckpointError;
 use plurix_wire::{CommitNumber, Consistency, Rank};
@@ -17,6 +17,9 @@ pub enum TeamError {
     /// The team does not have 1 to 64 stations and at least one worker.
     #[error("invalid team size: expected 1 to {TEAM_SIZE_MAX} stations and at least 1 worker")]
     InvalidSize,
+    /// A [tuning parameter](crate::team::TeamOptions::tuning) is outside its valid range.
+    #[error(transparent)]
+    InvalidSetting(InvalidSetting),
     /// A team with this name already exists and has a different number of stations.
     #[error(
         "the team already exists with {found} stations, not {requested}; use another team name"

@@ -73,8 +73,8 @@ use std::time::Duration;
 
 pub use plurix_memory::{Cell, FixedAddresses, LockWord, Mechanism, Number};
 use plurix_net::Address;
-use plurix_protocol::team::Settings;
-pub use plurix_protocol::team::{Consistency, Placement};
+pub use plurix_protocol::Span;
+pub use plurix_protocol::team::{Consistency, InvalidSetting, Placement, Settings};
 use plurix_wire::{HEAP_BYTES_MAX, PAGE_BYTES};
 
 pub use crate::error::TeamError;
@@ -285,8 +285,9 @@ pub struct TeamOptions {
     /// [sequential](Consistency::Sequential) or [`message_logging`](Self::message_logging) is set.
     /// Default: off.
     pub share_host_memory: bool,
-    /// Maximum number of pages to prefetch when a worker accesses pages sequentially.
-    pub read_ahead: u32,
+    /// Tuning parameters of the page and lock protocols, with a switch for each heuristic. A
+    /// transactional team does not use these protocols.
+    pub tuning: Settings,
     /// Overrides the consistency model of every region.
     pub consistency: Option<Consistency>,
     /// Overrides the [block size](RegionOptions::block_size) of every region, in bytes.
@@ -352,7 +353,7 @@ impl TeamOptions {
             join_timeout: Duration::from_secs(30),
             shm_transport: true,
             share_host_memory: false,
-            read_ahead: Settings::default().read_ahead,
+            tuning: Settings::default(),
             consistency: None,
             block_size: None,
             checkpoints: None,

@@ -375,6 +375,9 @@ fn invalid_or_incomplete_team_is_rejected() {
     };
     let none = TeamOptions::new("none").stations(0);
     assert!(matches!(run(&none), TeamError::InvalidSize));
+    let mut mistuned = TeamOptions::new("mistuned");
+    mistuned.tuning.cluster_pages = 0;
+    assert!(matches!(run(&mistuned), TeamError::InvalidSetting(_)));
     let mut incomplete = TeamOptions::new("alone").stations(2);
     incomplete.join_timeout = Duration::from_millis(50);
     assert!(matches!(run(&incomplete), TeamError::JoinTimeout(_)));

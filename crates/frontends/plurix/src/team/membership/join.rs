@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use plurix_memory::{Error as MemoryError, View};
 use plurix_net::datagrams::digest;
 use plurix_net::{Address, Listener, MAX_TIMEOUT};
-use plurix_protocol::team::{CheckpointClientSettings, Peer, Settings};
+use plurix_protocol::team::{CheckpointClientSettings, Peer};
 use plurix_wire::{Incarnation, Rank, Snooping};
 
 use super::mesh::MeshBuilder;
@@ -147,11 +147,7 @@ pub(crate) fn create_engine(
     // Reserve memory first, so that peers do not wait for a station that is going to fail.
     let view = reserve_view(station, team, unmap_thread)?;
     let (resources, epoch) = connect(station, team, endpoint)?;
-    let settings = Settings {
-        read_ahead: team.read_ahead,
-        ..Settings::default()
-    };
-    let peer = Peer::new(Rank(epoch.rank), epoch.size(), settings, view);
+    let peer = Peer::new(Rank(epoch.rank), epoch.size(), team.tuning.clone(), view);
     let engine = Engine::new(peer, resources, team.spin).map_err(ErrorKind::system)?;
     engine.with(|core| core.on_failure = team.on_failure);
     Ok((engine, epoch))

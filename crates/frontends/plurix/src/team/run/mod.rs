@@ -153,6 +153,7 @@ impl Station {
         if team.stations == 0 || team.stations > TEAM_SIZE_MAX || team.workers == 0 {
             return Err(TeamError::InvalidSize.into());
         }
+        team.tuning.validate().map_err(TeamError::InvalidSetting)?;
         let fingerprint = Fingerprint::of::<P>(self, team)?;
         let run = lifecycle::enter(self, team, fingerprint)?;
         let program = TypedProgram::new(program);

@@ -55,7 +55,7 @@ fn team_options(name: &str, transport: Transport) -> TeamOptions {
     // Stations on one host use a Unix socket by default, regardless of how they joined the cluster.
     options.listen = (transport == Transport::Tcp).then(|| Address::Tcp("127.0.0.1:0".to_owned()));
     options.spin = SPIN;
-    options.read_ahead = 1;
+    options.tuning.read_ahead = 1;
     options
 }
 
