@@ -2,8 +2,8 @@
 //!
 //! When the application accesses a protected page, it receives a signal. When the kernel does, the
 //! system call just fails with `EFAULT`, which safe code such as `file.write_all(&slice)` does not
-//! expect. A program that invokes [`interpose_libc_io`](crate::interpose_libc_io) overrides the libc
-//! symbols, also for the standard library, with functions that fault in the buffer's pages:
+//! expect. A program that invokes [`interpose_libc_io`](crate::interpose_libc_io) overrides the
+//! libc symbols, also for the standard library, with functions that fault in the buffer's pages:
 //!
 //! - *Output* (`write`, `send`): the call is tried first. It has no effect if it fails with
 //!   `EFAULT`, so the pages are then faulted in and the call is retried.

@@ -1,5 +1,5 @@
-//! Safe wrappers for the operating system facilities that need unsafe code. This crate depends on no
-//! other part of Plurix.
+//! Safe wrappers for the operating system facilities that need unsafe code. This crate depends on
+//! no other part of Plurix.
 //!
 //! - [`MappedFile`]: a memory-mapped segment of a page server's write-ahead log.
 //! - [`Rings`]: shared-memory ring buffers between two processes on one host.
