@@ -102,8 +102,8 @@ pub enum TeamError {
     /// this station from the cluster.
     #[error("the page server rejected the team's checkpoint request: {0}")]
     CheckpointLost(TeamCheckpointError),
-    /// Replaying the [message logs](crate::team::TeamOptions::message_logging) does not reach the state of
-    /// this station's workers. The team re-forms and the workers roll back.
+    /// Replaying the [message logs](crate::team::TeamOptions::message_logging) does not reach the
+    /// state of this station's workers. The team re-forms and the workers roll back.
     #[error("the message logs do not reach the state of this station's workers, so they roll back")]
     ReplayIncomplete,
     /// The page server has evicted this team's checkpoint record in favor of those of newer teams.

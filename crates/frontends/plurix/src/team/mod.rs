@@ -334,8 +334,8 @@ pub struct TeamOptions {
     /// Print a notice to standard error when this station resumes an unfinished run. Default: on.
     pub announce_resume: bool,
     /// Keep the team in the heap after it has finished, until [`remove`] is called. A station that
-    /// arrives late then gets [`TeamError::Finished`]. By default the last station to leave removes the
-    /// team, and a station that arrives later starts a new run.
+    /// arrives late then gets [`TeamError::Finished`]. By default the last station to leave removes
+    /// the team, and a station that arrives later starts a new run.
     pub retain: bool,
 }
 

@@ -2,8 +2,8 @@
 //!
 //! Normally the workers are aborted: they continue on invalid memory until their next library call
 //! returns the error. If a peer failed and this station has a complete [message
-//! log](plurix_protocol::team::message_log), they are suspended instead, and park at their next memory
-//! access or synchronization operation.
+//! log](plurix_protocol::team::message_log), they are suspended instead, and park at their next
+//! memory access or synchronization operation.
 //!
 //! ```text
 //!   running ──fail──► suspended ──begin_epoch──► log replay ──► running

@@ -77,10 +77,10 @@ const WORKERS: &str = "PLURIX_WORKERS";
 /// regardless: before the call, in phases, and after the call.
 ///
 /// # Errors
-/// The error that a phase returned, in the process where it did. [`TeamError::InputMismatch`] if the
-/// processes built different programs. [`TeamError::Launch`] for a second call in a job, or an
-/// invalid environment. Failures of processes, hosts and connections are not returned: they
-/// restart the process.
+/// The error that a phase returned, in the process where it did. [`TeamError::InputMismatch`] if
+/// the processes built different programs. [`TeamError::Launch`] for a second call in a job, or an
+/// invalid environment. Failures of processes, hosts and connections are not returned: they restart
+/// the process.
 ///
 /// # Panics
 /// If a phase panics.

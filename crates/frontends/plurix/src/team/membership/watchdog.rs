@@ -67,7 +67,8 @@ impl Warnings {
         Ok(())
     }
 
-    /// Replaces the warning. `overdue` is the age of the last checkpoint if the next one is overdue.
+    /// Replaces the warning. `overdue` is the age of the last checkpoint if the next one is
+    /// overdue.
     pub(crate) fn set(&mut self, warning: Option<String>, overdue: Option<Duration>) {
         let health = TeamHealth {
             warning: warning.map(|text| format!("team {}: {text}", self.team)),

@@ -144,8 +144,8 @@ fn find_rank(
     Ok((record, incarnations, rank, own_rank.is_some()))
 }
 
-/// Fails unless the transaction belongs to `incarnation`. A station that was declared failed rejoins
-/// the cluster as a new incarnation, which must not continue the work of the old one.
+/// Fails unless the transaction belongs to `incarnation`. A station that was declared failed
+/// rejoins the cluster as a new incarnation, which must not continue the work of the old one.
 pub(super) fn fence(tx: &Transaction<'_>, incarnation: Incarnation) -> Result<()> {
     if tx.incarnation() == incarnation {
         Ok(())

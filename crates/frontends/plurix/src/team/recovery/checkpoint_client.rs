@@ -116,7 +116,8 @@ pub(crate) struct CheckpointConnector {
 
 impl CheckpointConnector {
     fn connect(&self) -> Result<(Connection, Liveness), ConnectError> {
-        // Read first: if the leader changes during the attempt, this connection may be to the old one.
+        // Read first: if the leader changes during the attempt, this connection may be to the old
+        // one.
         let term = self.session.view().term;
         let client = Client {
             credentials: &self.credentials,

@@ -24,7 +24,8 @@ const DETERMINANT_BYTES_MAX: u64 = 16 << 20;
 /// this, with or without a log. The team resumes at `checkpoint_phase`.
 ///
 /// # Errors
-/// [`TeamError::ReplayIncomplete`] if the logs are insufficient for the suspended workers to resume.
+/// [`TeamError::ReplayIncomplete`] if the logs are insufficient for the suspended workers to
+/// resume.
 pub(crate) fn exchange_determinants(
     engine: &Engine,
     checkpoint_phase: u64,

@@ -140,10 +140,10 @@ impl Station {
     /// Like [`run_team`](Self::run_team), but also calls `finish` to store results in the heap.
     ///
     /// `finish` runs in the transaction that marks the team as finished, before any station leaves.
-    /// If a station fails after the last barrier and its replacement gets [`TeamError::Finished`], some
-    /// station has therefore stored its results. If none has, the team runs the program again. This
-    /// requires [`TeamOptions::retain`]: otherwise a station that arrives after the end starts a
-    /// new run.
+    /// If a station fails after the last barrier and its replacement gets [`TeamError::Finished`],
+    /// some station has therefore stored its results. If none has, the team runs the program again.
+    /// This requires [`TeamOptions::retain`]: otherwise a station that arrives after the end starts
+    /// a new run.
     pub fn run_team_and_finish<P: Program>(
         &mut self,
         team: &TeamOptions,

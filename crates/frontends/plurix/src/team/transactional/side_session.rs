@@ -179,8 +179,8 @@ impl LocalWorkers {
     /// Waits until `check` returns a value.
     ///
     /// # Errors
-    /// [`TeamError::JoinTimeout`] if the awaited worker has no live station for longer than the join
-    /// timeout; [`ProtocolError::Aborted`] if a station has aborted the team.
+    /// [`TeamError::JoinTimeout`] if the awaited worker has no live station for longer than the
+    /// join timeout; [`ProtocolError::Aborted`] if a station has aborted the team.
     pub(super) fn wait<R>(
         &self,
         station: &mut Station,
