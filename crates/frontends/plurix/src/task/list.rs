@@ -164,7 +164,7 @@ mod tests {
         let claimed = list(station).into_iter().map(|one| one.state);
         let claimed: Vec<_> = claimed.filter(|state| *state != waiting).collect();
         let expected = TaskState::Claimed {
-            incarnation: incarnation,
+            incarnation,
             is_alive: true,
             since: before,
             claims: 1,

@@ -196,7 +196,7 @@ impl RegionRecord {
 
     /// Returns the region as the page protocols describe it. A transactional region of a mixed team
     /// consists of weak pages.
-    pub(super) fn to_protocol(&self) -> protocol::Region {
+    pub(super) fn to_protocol(self) -> protocol::Region {
         protocol::Region {
             consistency: match self.consistency() {
                 Consistency::Transactional => Consistency::Weak,
