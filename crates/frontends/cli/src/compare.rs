@@ -241,9 +241,9 @@ impl Runner {
         let total = u64::from(plan.repetitions) * plan.round(0).len() as u64;
         let mut done = 0;
         for round in 0..plan.repetitions {
-            for cell in &plan.round(round) {
-                if journal.find(round, cell).is_none() {
-                    let outcome = self.run_cell(plan, journal, round, cell)?;
+            for config in &plan.round(round) {
+                if journal.find(round, config).is_none() {
+                    let outcome = self.run_once(plan, journal, round, config)?;
                     if self.is_stopped.load(Ordering::Acquire) {
                         return Ok(false);
                     }
@@ -256,34 +256,30 @@ impl Runner {
         Ok(true)
     }
 
-    fn run_cell(
+    fn run_once(
         &self,
         plan: &Plan,
         journal: &Journal,
         round: u32,
-        cell: &Configuration,
+        config: &Configuration,
     ) -> anyhow::Result<Outcome> {
-        let failure_free = journal.find(round, &cell.without_failures());
+        let failure_free = journal.find(round, &config.without_failures());
         let mut arguments =
-            cell.arguments(failure_free.map_or(0.0, |it| it.work_s), plan.seed, round);
-        let expected = journal.checksum(&cell.program);
+            config.arguments(failure_free.map_or(0.0, |it| it.work_s), plan.seed, round);
+        let expected = journal.checksum(&config.program);
         arguments.extend(expected.map(|_| "--no-verify".to_owned()));
-        let interval = cell
+        let interval = config
             .checkpoints
             .as_ref()
             .and_then(|it| parse_duration(&it.interval).ok());
         let outcome = Outcome::new(
             round,
-            cell,
+            config,
             interval.unwrap_or_default().as_secs_f64(),
             &arguments,
         );
-        let result = self.run(
-            arguments
-                .iter()
-                .map(String::as_str)
-                .chain([RUN_TIMEOUT_ARG]),
-        )?;
+        let words = arguments.iter().map(String::as_str);
+        let result = self.run(words.chain([RUN_TIMEOUT_ARG]))?;
         Ok(outcome.with_result(result, expected))
     }
 
@@ -339,30 +335,21 @@ impl Runner {
         let trace = directory.path().join("trace");
         let out = format!("--out={}", trace.display());
         let count = format!("--workers={}", case.stations);
-        let program_args = std::iter::once(&*case.program).chain(arguments.split_whitespace());
-        let record = ["trace", "record", &out, "--json"];
-        if let Err(reason) = self.run(record.into_iter().chain(program_args).chain([&*count]))? {
+        let run_trace = |words: &[&str]| self.run([&["trace"], words, &["--json"]].concat());
+        let mut record = vec!["record", &out, &case.program, &count];
+        record.extend(arguments.split_whitespace());
+        if let Err(reason) = run_trace(&record)? {
             return Ok(Err(reason));
         }
         let checkpoints = format!("--checkpoints={CHECKPOINTS}");
         let failures = format!("--failures={FAILURES}");
         let trace = trace.to_string_lossy();
-        let network = LOCAL_NETWORK_ARGS
-            .into_iter()
-            .filter(|_| case.is_single_host);
-        let speeds = self.run(
-            ["trace", "simulate", &trace, "--json"]
-                .into_iter()
-                .chain(network),
-        )?;
-        let estimates = self.run([
-            "trace",
-            "estimate",
-            &trace,
-            &checkpoints,
-            &failures,
-            "--json",
-        ])?;
+        let mut simulate = vec!["simulate", &trace];
+        if case.is_single_host {
+            simulate.extend(LOCAL_NETWORK_ARGS);
+        }
+        let speeds = run_trace(&simulate)?;
+        let estimates = run_trace(&["estimate", &trace, &checkpoints, &failures])?;
         Ok(json_field(speeds, "speeds").and_then(|speeds| {
             Ok(Simulation {
                 speeds,

@@ -88,9 +88,9 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         [] => output::print_line(format_args!("{} holds no backup", options.from)),
         _ => print(rows),
     })?;
-    let broken = rows.iter().filter(|row| !row.problems.is_empty()).count();
-    if options.verify && broken > 0 {
-        anyhow::bail!("{broken} of {} backups cannot be restored", rows.len());
+    let damaged = rows.iter().filter(|row| !row.problems.is_empty()).count();
+    if options.verify && damaged > 0 {
+        anyhow::bail!("{damaged} of {} backups cannot be restored", rows.len());
     }
     if let (true, Err(error)) = (options.list && !rows.is_empty(), default) {
         output::eprint_line(format_args!("warning: {error}"));
@@ -131,7 +131,7 @@ struct Row<'a> {
     #[serde(skip)]
     checkpoint: u64,
     age_ms: Option<u64>,
-    /// `complete` if all objects exist, `verified` if they were also read, or `broken`.
+    /// `complete` if all objects exist, `verified` if they were also read, or `damaged`.
     state: &'static str,
     problems: &'a [String],
     /// Whether `restore` chooses this backup when no option selects one.

@@ -2,33 +2,22 @@
 
 use std::time::Duration;
 
-use clap::Args;
 use plurix::Status;
 use serde::Serialize;
 
 use crate::checkpoint::{age_ms, describe_checkpoint};
-use crate::client::args::ConnectArgs;
+use crate::client::args::QueryArgs;
 use crate::units::{format_bytes, format_duration};
 use crate::{Exit, members, output, table};
 
-const EXAMPLES: &str = "\
+pub(crate) const EXAMPLES: &str = "\
 Examples:
   plurix status --join 127.0.0.1:7700
   plurix status --join node-1:7700 --keys keys --json | jq .stations";
 
 const PAGE_BYTES: u64 = 4096;
 
-#[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct Options {
-    #[command(flatten)]
-    server: ConnectArgs,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-}
-
-pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
+pub(crate) fn run(options: &QueryArgs) -> anyhow::Result<Exit> {
     let credentials = options.server.credentials()?;
     let status = plurix::status(&options.server.address, credentials)?;
     let output = Output {

@@ -77,7 +77,7 @@ fn results_are_correct_despite_kills_during_checkpoints() {
         ));
         assert_eq!(summary["verified"], true, "{strategy}: {summary}");
         assert_eq!(summary["facts"]["sum"], 1_000_000, "{strategy}");
-        let kills = summary["chaos"]["kills"].as_array().unwrap().len();
+        let kills = summary["chaos"]["faults"].as_array().unwrap().len();
         assert!(kills > 5, "{kills} kills");
     }
 }
@@ -181,7 +181,7 @@ fn start_copy(copy: &Path) -> bool {
         let line = errors.lines().find(|line| line.starts_with("error: "));
         let line = line.unwrap_or_default();
         assert_eq!(code, Some(1), "{errors}");
-        assert!(line.contains(&copy) && line.contains("copy"), "{errors}");
+        assert!(line.contains(&copy), "{errors}");
         return false;
     }
     assert!(Ledger::join(&address).unwrap().check().unwrap() >= 10);

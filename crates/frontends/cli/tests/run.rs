@@ -39,8 +39,8 @@ fn bank_preserves_total_despite_kills() {
 fn message_logging_spares_survivors_from_recomputing() {
     for model in ["weak", "sequential"] {
         let summary = json(&format!(
-            "run jacobi --side 300 --iterations 4000 --stations 3 --model {model} --message-logging --checkpoint-interval 300ms --json --timeout 60s \
-             --kill 2@600ms"
+            "run jacobi --side 300 --iterations 4000 --stations 3 --model {model} --message-logging \
+             --checkpoint-interval 300ms --json --timeout 60s --kill 2@600ms"
         ));
         assert_eq!(summary["verified"], true, "{summary}");
         let kept = summary["facts"]["phases not repeated"].as_u64();
@@ -54,7 +54,8 @@ fn invalidate_mode_rolls_back_and_finishes_correctly() {
     let heap = dir.path().join("heap");
     let run = |extra_args: &str| {
         json(&format!(
-            "run bank --stations 2 --transfers 1000 --coherence invalidate --checkpoint-interval 50ms --json --timeout 60s {extra_args}"
+            "run bank --stations 2 --transfers 1000 --coherence invalidate --checkpoint-interval 50ms \
+             --json --timeout 60s {extra_args}"
         ))
     };
     let independent = run("--station-checkpoints independent --kill 1@100ms");
@@ -150,7 +151,7 @@ fn killed_station_restarts_with_same_number() {
 }
 
 #[test]
-fn kill_scheduled_after_end_is_reported_as_missed() {
+fn kill_scheduled_after_end_is_reported_as_skipped() {
     let summary = json("run bank --stations 1 --transfers 10 --json --kill 1@59min");
     assert_eq!(
         (

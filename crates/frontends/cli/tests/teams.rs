@@ -34,13 +34,13 @@ fn jacobi_resumes_from_last_checkpoint() {
     assert_eq!(expected["facts"]["checkpoints"], 0);
     let mut resumed = 0;
     for extra_args in [
-        "--stations 2 --checkpoint-interval 20ms --kill 1@200ms",
-        "--stations 2 --checkpoint-interval 20ms --kill 2@150ms --checkpoint blocking",
-        "--stations 2 --checkpoint-interval 20ms --kill 2@200ms --kill server@100ms --checkpoint log",
-        "--stations 3 --checkpoint-interval 20ms --kill 1@150ms --kill 3@250ms --on-failure shrink",
-        "--stations 2 --workers 2 --checkpoint-interval 20ms --kill 2@200ms --on-failure shrink",
+        "--stations 2 --kill 1@200ms",
+        "--stations 2 --kill 2@150ms --checkpoint blocking",
+        "--stations 2 --kill 2@200ms --kill server@100ms --checkpoint log",
+        "--stations 3 --kill 1@150ms --kill 3@250ms --on-failure shrink",
+        "--stations 2 --workers 2 --kill 2@200ms --on-failure shrink",
     ] {
-        let run = json(&format!("{line} {extra_args}"));
+        let run = json(&format!("{line} --checkpoint-interval 20ms {extra_args}"));
         assert_eq!(run["verified"], true, "{extra_args}: {run}");
         let found = &run["facts"]["checksum"];
         assert_eq!(found, &expected["facts"]["checksum"], "{extra_args}: {run}");

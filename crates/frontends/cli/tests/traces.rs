@@ -117,7 +117,8 @@ fn trace_is_simulated_on_1000_stations() {
     );
 
     let many = json(&format!(
-        "trace simulate {trace} --stations 1000 --model sequential --checkpoint blocking --checkpoint-interval 1ms --json"
+        "trace simulate {trace} --stations 1000 --model sequential --checkpoint blocking \
+         --checkpoint-interval 1ms --json"
     ));
     assert_eq!([&many["stations"], &many["recorded_workers"]], [1000, 4]);
     let speed = &many["speeds"][0];
@@ -159,11 +160,15 @@ fn rollback_cost_is_estimated_for_100_stations() {
     assert_eq!(found["stations"], 100);
     let estimate = |at: usize, field: &str| found["estimates"][at][field].as_f64().unwrap();
     let [coordinated, independent, induced, logged] = [0, 1, 2, 3];
-    assert_eq!(estimate(coordinated, "stations_back"), 100.0, "{found}");
+    assert_eq!(
+        estimate(coordinated, "stations_rolled_back"),
+        100.0,
+        "{found}"
+    );
     // The extent of the cascading rollback depends on the recorded timing.
     assert!(estimate(independent, "work_lost") > 1.0, "{found}");
-    assert_eq!(estimate(induced, "to_the_beginning"), 0.0, "{found}");
-    assert_eq!(estimate(logged, "stations_back"), 1.0, "{found}");
+    assert_eq!(estimate(induced, "restart_fraction"), 0.0, "{found}");
+    assert_eq!(estimate(logged, "stations_rolled_back"), 1.0, "{found}");
     assert!(text(&format!("trace estimate {trace}")).contains("100 stations"));
 
     let missing = output("trace estimate /nowhere/trace");

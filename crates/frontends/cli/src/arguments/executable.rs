@@ -1,6 +1,6 @@
-//! Lets `plurix run` take an executable in place of a built-in app.
+//! Lets `plurix run` take an executable instead of a built-in app.
 //!
-//! As with `mpirun`, Plurix's options come first, and everything after the executable belongs to it.
+//! As with `mpirun`, Plurix's options come first, and all later arguments belong to the executable.
 //!
 //! ```text
 //!   plurix run --stations 4 ./fft -p4    ──►    plurix run program --stations 4 -- ./fft -p4

@@ -18,8 +18,8 @@ pub(super) const GROUPS: [(&str, &str); 5] = [
 ];
 
 /// The options that `plurix run -h` shows.
-const COMMON_RUN_OPTIONS: &str = "stations page-servers hosts hostfile dir checkpoint-interval \
-    on-failure kill backup-to timeout json quiet verbose";
+const COMMON_RUN_OPTIONS: &str =
+    "stations page-servers hosts dir checkpoint-interval on-failure kill json quiet verbose";
 
 const HEADING: Style = Style::new().bold().underline();
 const NAME: Style = Style::new().bold();
@@ -48,22 +48,25 @@ pub(super) fn group_commands(cli: Command) -> Command {
 
 /// Makes the help of `run` fit on one screen: only the names of the apps, and only the first
 /// sentence of the common options.
-pub(super) fn shorten_run(run: Command) -> Command {
+pub(super) fn shorten_run(cli: Command) -> Command {
     let shorten = |option: Arg| {
         let mut common = COMMON_RUN_OPTIONS.split(' ');
         let is_common = common.any(|name| Some(name) == option.get_long());
         let help = option.get_help().unwrap_or_default().to_string();
         let sentence = help.split(". ").next().unwrap_or_default().to_owned();
+        // A longer line would make clap put every description on a line of its own.
+        let option = match option.get_long() {
+            Some("checkpoint-interval") => option.value_name("TIME"),
+            _ => option,
+        };
         option.hide_short_help(!is_common).help(sentence)
     };
     let apps = Workload::names().join(" ");
-    run.mut_args(shorten)
-        .help_template(template(&format!(
-            "{HEADING}Apps:{HEADING:#}\n  {apps}\n\n"
-        )))
-        .after_help(
-            "Example: plurix run --stations 4 ./fft -m20 -p4\n\
-             See 'plurix run --help' for all options, and 'plurix run program -h' for --model and \
-             --workers.",
-        )
+    let apps = format!("{HEADING}Apps:{HEADING:#}\n  {apps}\n\n");
+    let hint = "Example: plurix run --stations 4 ./fft -m20 -p4\n\
+        See 'plurix run --help' for all options, and 'plurix run program -h' for --model.";
+    cli.mut_args(shorten).mut_subcommand("run", |run| {
+        let run = run.mut_args(shorten).after_help(hint);
+        run.help_template(template(&apps))
+    })
 }

@@ -15,6 +15,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{ArgMatches, CommandFactory, FromArgMatches, Parser, Subcommand};
 use plurix::net::Address;
 
+use crate::client::args::QueryArgs;
 use crate::logging::LogArgs;
 use crate::{
     EXIT_USAGE, checkpoint, compare, inspect, jobs, keys, members, output, page_server, restore,
@@ -49,7 +50,8 @@ pub(crate) enum Command {
     /// Start a cluster on this machine or on several hosts, and run a program on it.
     #[command(
         after_help = run::EXAMPLES,
-        override_usage = "plurix run [OPTIONS] <PATH> [ARGUMENTS]...\n       plurix run [OPTIONS] <APP> [APP OPTIONS]",
+        override_usage = "plurix run [OPTIONS] <PATH> [ARGUMENTS]...\n       \
+                          plurix run [OPTIONS] <APP> [APP OPTIONS]",
         subcommand_value_name = "APP",
         subcommand_help_heading = "Apps"
     )]
@@ -64,7 +66,8 @@ pub(crate) enum Command {
     /// Run a station, a compute process that executes tasks and jobs.
     Station(station::Options),
     /// Show the status of a page server and its stations.
-    Status(status::Options),
+    #[command(after_help = status::EXAMPLES)]
+    Status(QueryArgs),
     /// Show live statistics of stations and teams.
     Top(top::Options),
     /// Show the roots, pages and transaction conflicts of a heap.
@@ -92,7 +95,8 @@ pub(crate) enum Command {
     /// Submit an executable as a job and print the job number.
     Submit(jobs::SubmitOptions),
     /// List jobs and their states.
-    Jobs(jobs::JobsOptions),
+    #[command(after_help = jobs::LIST_EXAMPLES)]
+    Jobs(QueryArgs),
     /// Print the output of a job.
     Logs(jobs::LogsOptions),
     /// Cancel a running job.
@@ -138,8 +142,8 @@ pub(crate) fn parse(
     let mut cli = definition();
     let mut arguments: Vec<OsString> = arguments.into_iter().collect();
     executable::insert_program_subcommand(&cli, &mut arguments);
-    if arguments.iter().any(|word| word == "-h") {
-        cli = cli.mut_subcommand("run", help::shorten_run);
+    if arguments.ends_with(&["run".into(), "-h".into()]) {
+        cli = help::shorten_run(cli);
     }
     let parsed = cli.try_get_matches_from(arguments).and_then(|mut matches| {
         let parsed = Arguments::from_arg_matches(&matches)?;
@@ -226,7 +230,8 @@ mod tests {
 
     #[test]
     fn run_forwards_member_options() {
-        let line = "plurix run --log info --checkpoint-interval 64MiB bank --preload --keys k --restore --stations 3";
+        let line =
+            "plurix run --log info --checkpoint-interval 64MiB bank --preload --keys k --restore";
         let forwarded = run::options::ForwardedArgs::from_matches(&parse_line(line).2);
         assert_eq!(
             forwarded.settings,

@@ -75,7 +75,7 @@ fn wrap(text: &str) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Lists `options`, with a link in place of each complete group of `shared`.
+/// Lists `options`, with a link instead of each complete group of `shared`.
 fn list(mut options: Vec<String>, shared: &[Shared]) -> String {
     for (heading, group) in shared {
         if group.iter().all(|option| options.contains(option)) {

@@ -1,30 +1,19 @@
 //! `plurix jobs`: lists the jobs in a heap and their states.
 
-use clap::Args;
 use plurix_jobs::{Job, State, list};
 use serde_json::{Value, json};
 
 use super::join_observer;
-use crate::client::args::ConnectArgs;
+use crate::client::args::QueryArgs;
 use crate::table;
 use crate::units::format_duration;
 use crate::{Exit, output};
 
-const EXAMPLES: &str = "\
+pub(crate) const EXAMPLES: &str = "\
 Example:
   plurix jobs --join node-1:7700 --json";
 
-#[derive(Debug, Args)]
-#[command(after_help = EXAMPLES)]
-pub(crate) struct JobsOptions {
-    #[command(flatten)]
-    server: ConnectArgs,
-    /// Print JSON.
-    #[arg(long)]
-    json: bool,
-}
-
-pub(crate) fn list_jobs(options: &JobsOptions) -> anyhow::Result<Exit> {
+pub(crate) fn list_jobs(options: &QueryArgs) -> anyhow::Result<Exit> {
     let jobs = list(&mut join_observer(&options.server)?)?;
     if options.json {
         let all: Vec<Value> = jobs.iter().map(as_json).collect();

@@ -6,7 +6,7 @@ mod logs;
 mod submit;
 
 pub(crate) use cancel::{CancelOptions, cancel};
-pub(crate) use listing::{JobsOptions, list_jobs};
+pub(crate) use listing::{EXAMPLES as LIST_EXAMPLES, list_jobs};
 pub(crate) use logs::{LogsOptions, logs};
 pub(crate) use submit::{SubmitOptions, submit};
 

@@ -27,7 +27,7 @@ const ITERATIONS: [u64; 5] = [200, 1_000, 5_000, 25_000, 125_000];
 /// Runs a team, starts `fault` in the middle of it, and then calls `recover`. The result is
 /// compared with that of a serial run.
 fn run_team(
-    (model, logging): (Consistency, bool),
+    (model, message_logging): (Consistency, bool),
     fault: impl Fn(&mut Cluster),
     recover: impl Fn(&mut Cluster),
 ) -> Option<Report> {
@@ -35,7 +35,7 @@ fn run_team(
         let mut cluster = Cluster::start(1)?;
         let team = TeamArguments {
             model,
-            message_logging: logging,
+            message_logging,
             ..TeamArguments::default()
         };
         let program = JacobiOptions {

@@ -76,14 +76,14 @@ impl ChaosOptions {
         };
         if interval < MIN_INTERVAL {
             return Err(UsageError(format!(
-                "--chaos-interval {}: expected at least {}, because processes cannot recover faster",
+                "--chaos-interval {}: expected at least {}, so that processes can recover",
                 format_duration(interval),
                 format_duration(MIN_INTERVAL)
             )));
         }
         if duration < interval {
             return Err(UsageError(format!(
-                "--chaos {}: too short for one fault every {}; increase it or reduce --chaos-interval",
+                "--chaos {}: too short for one fault every {}; reduce --chaos-interval",
                 format_duration(duration),
                 format_duration(interval)
             )));
