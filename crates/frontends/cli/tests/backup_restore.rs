@@ -166,7 +166,7 @@ fn latest_backup_reflects_rollback() {
     let dir = tempfile::tempdir().unwrap();
     let (heap, restored) = ["heap", "again"].map(|name| dir.path().join(name)).into();
     let location = location(dir.path());
-    let options = format!("--backup-to {location} --backup-interval 20ms");
+    let options = format!("--checkpoint-interval 60min --backup-to {location}");
     let (server, address) = Member::server(&heap, &options);
     for changes in [10, 20] {
         Ledger::join(&address).unwrap().change_until(changes);

@@ -325,7 +325,7 @@ fn usage_errors_suggest_a_fix() {
         Value::Array(vec![])
     );
     let none = output(&format!("checkpoint show --dir {}", empty.dir()));
-    assert_fails(&none, 1, &["no checkpoints yet", "checkpoint now"]);
+    assert_fails(&none, 1, &["no checkpoint yet", "checkpoint now"]);
     drop(server);
     let gone = output(&format!("checkpoint now --join unix:{missing}.socket"));
     assert_fails(&gone, 1, &["nowhere.socket"]);

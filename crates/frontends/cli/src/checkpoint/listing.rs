@@ -63,7 +63,7 @@ pub(crate) fn print_table<'a>(checkpoints: impl IntoIterator<Item = &'a Checkpoi
             calendar::format_age(age(status)),
         ]
     });
-    let header = "id|position|strategy|pages|changed|snooped|compacted|size|duration|age";
+    let header = "id|commit|strategy|pages|changed|snooped|moved|size|time|age";
     table::print(header, rows);
 }
 
