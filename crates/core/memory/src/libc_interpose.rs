@@ -67,11 +67,9 @@ pub unsafe fn system_call(
     }
     let mut result = call();
     for _ in 0..RETRIES_MAX {
+        let is_view_fault = result < 0 && is_possible_view_fault();
         // SAFETY: guaranteed by the caller.
-        if result >= 0
-            || !is_possible_view_fault()
-            || !unsafe { prefault_buffers(direction, buffers) }
-        {
+        if !is_view_fault || !unsafe { prefault_buffers(direction, buffers) } {
             break;
         }
         result = call();

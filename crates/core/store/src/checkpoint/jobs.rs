@@ -213,7 +213,7 @@ fn build_checkpoint(
     let now = files.directory().now();
     Checkpoint {
         id,
-        stamp: stamp,
+        stamp,
         origin: Origin::Taken(strategy),
         taken_at_ms: now.as_millis() as u64,
         duration_us: now.saturating_sub(started_at).as_micros() as u64,

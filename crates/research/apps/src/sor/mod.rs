@@ -9,9 +9,12 @@
 //!         row i + 1    B R B R B R         black, row i    B B B
 //! ```
 //!
-//! A *half grid* stores one color in row-major order, with point (i, j) at index j / 2 of its row. If the side length is odd, the shorter rows end with a padding element that is always 0.
+//! A *half grid* stores one color in row-major order, with point (i, j) at index j / 2 of its row.
+//! If the side length is odd, the shorter rows end with a padding element that is always 0.
 //!
-//! An iteration has one phase per color, each followed by a barrier. A worker updates the points in its rows, and reads the other color in those rows and in two halo rows. The result is bit-identical for any number of workers.
+//! An iteration has one phase per color, each followed by a barrier. A worker updates the points in
+//! its rows, and reads the other color in those rows and in two halo rows. The result is bit-
+//! identical for any number of workers.
 //!
 //! [`kernel`] contains the stencil.
 
