@@ -371,7 +371,7 @@ impl World {
         }
     }
 
-    /// Returns the last commit that would survive a power loss.
+    /// Returns the last commit that would survive a power failure.
     fn durable(&self) -> CommitNumber {
         match self.settings.durability {
             Durability::Memory => self.durable,

@@ -78,10 +78,10 @@ impl Log {
         CommitNumber(self.newest())
     }
 
-    /// Simulates a power loss, after which `retained` selects how many records survive.
+    /// Simulates a power failure. `retained` selects the number of surviving records.
     ///
     /// In memory mode, any record may be lost, so a new generation must follow. In durable mode,
-    /// only unsynced records are lost, which no station has seen.
+    /// only unsynced records can be lost, and no station has seen those.
     pub(super) fn lose_power(&mut self, retained: u8, durability: Durability) {
         let minimum = match durability {
             Durability::Memory => 0,

@@ -1,5 +1,5 @@
-//! Runs the C programs in `crates/frontends/capi/tests/programs` on stations, with and without kills, and
-//! compares their output with that of a pthreads build of the same source.
+//! Runs the C programs in `crates/frontends/capi/tests/programs` on stations, with and without
+//! kills, and compares their output with that of a pthreads build of the same source.
 
 mod jobs;
 mod speed;

@@ -60,8 +60,8 @@ const CASES: [Case; 14] = [
 
 /// Maximum acceptable slowdown factor with a checkpoint at every barrier.
 const MAX_CHECKPOINT_SLOWDOWN: f64 = 1.05;
-/// Arguments of the `workload` program for iterations of about 25, 100 and 250 ms. It shares 100 MB and
-/// modifies 1% of the pages per iteration.
+/// Arguments of the `workload` program for iterations of about 25, 100 and 250 ms. It shares 100 MB
+/// and modifies 1% of the pages per iteration.
 const CHECKPOINT_WORKLOADS: [&str; 3] = ["2 25600 120 15", "2 25600 45 70", "2 25600 21 200"];
 /// A checkpoint interval short enough to trigger a checkpoint at every barrier.
 const CHECKPOINT_EVERY_BARRIER: &str = "--checkpoint-interval=10ms";

@@ -1,6 +1,5 @@
-//! The commit token gives priority to a station whose commits are rejected repeatedly. It is
-//! granted to one station at a time in request order, and delays other stations by at most its
-//! lease.
+//! The priority token favors a station whose commits are rejected repeatedly. It is granted to one
+//! station at a time in request order, and delays other stations by at most its lease.
 use plurix_protocol::Span;
 use plurix_protocol::station::Outcome;
 use plurix_wire::CommitNumber;

@@ -193,7 +193,7 @@ pub struct StartupInfo {
     pub replayed_records: u64,
     /// Time taken to replay the WAL.
     pub replay_time: Duration,
-    /// Description of the incomplete WAL tail that was truncated after a power loss, if any.
+    /// Description of the incomplete WAL tail that was truncated after a power failure, if any.
     pub torn_tail: Option<String>,
     /// Whether acknowledged commits may have been lost. If so, all stations start over in a new
     /// generation.

@@ -284,7 +284,8 @@ fn power_failure_during_repair_does_not_change_result() {
         });
         let reference = clone_machine(&machine);
         let (_, intact) = read(&reference, 2).expect("a torn tail is recoverable");
-        // The last few operations remove segments, and the many before them zero words.
+        // Interrupt recovery at different points. Its last few disk operations remove segments, and
+        // the earlier ones zero the torn tail.
         for steps_early in (0..8).chain([100, 500, 900]) {
             let machine = clone_machine(&machine);
             machine.kill_after(reference.steps().saturating_sub(steps_early));

@@ -75,7 +75,7 @@ fn background_sync_covers_retired_segments_and_wakes_caller() {
         let directory = directory();
         let (wake, woken) = std::sync::mpsc::channel();
         let disk = RealDisk::new(directory.path().join("s")).on_done(move || {
-            // The receiver may be gone by the time the store is dropped.
+            // The receiver may be disconnected by the time the store is dropped.
             let _ = wake.send(());
         });
         let OpenStore { mut store, .. } =

@@ -105,7 +105,7 @@ mutants! {
     StaleLatest = "stale-latest", one in 2;
     /// A station that starts to wait for a change ignores changes that are already queued.
     LoseWakeUp = "lose-wake-up", one in 1;
-    /// Other stations' commits do not wait for the holder of the commit token.
+    /// Other stations' commits do not wait for the holder of the priority token.
     SkipToken = "skip-token", one in 1;
     /// A WAL record is accepted despite a checksum mismatch.
     IgnoreChecksum = "ignore-checksum", one in 1;

@@ -73,7 +73,8 @@ pub(crate) fn report(error: &plurix::Error) -> i32 {
         | ErrorKind::NotRun
         | ErrorKind::RolledBack { .. }
         | ErrorKind::Refused(SessionRejection::UnknownIncarnation) => EXIT_RESTART,
-        // The slot's previous worker has outlived its station, and the job continues with it.
+        // The slot's previous worker process outlived its station and still holds the station ID.
+        // The job continues with that process.
         ErrorKind::Refused(SessionRejection::StationTaken(_)) => EXIT_RESTART,
         _ => EXIT_RETRY,
     }

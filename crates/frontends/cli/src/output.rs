@@ -57,7 +57,7 @@ fn write_all(queue: &Receiver<Line>) {
         match line {
             Line::Stdout(text) => write_stdout(text),
             Line::Stderr(text) => write_stderr(text),
-            // The receiver is gone if the flush has timed out.
+            // The receiver has been dropped if the flush has timed out.
             Line::Flush(written) => drop(written.send(())),
         }
         let dropped = BACKGROUND

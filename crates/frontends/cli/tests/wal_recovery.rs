@@ -1,4 +1,4 @@
-//! Tests a page server's recovery of its WAL after a crash, a power loss or corruption.
+//! Tests a page server's recovery of its WAL after a crash, a power failure or corruption.
 use std::fs;
 use std::path::{Path, PathBuf};
 
@@ -67,7 +67,8 @@ impl CrashedHeap {
         fs::write(self.segment(), log).unwrap();
     }
 
-    /// Changes the boot ID recorded for the last term, so that the next start assumes a power loss.
+    /// Changes the boot ID recorded for the last term, so that the next start assumes a power
+    /// failure.
     fn simulate_power_loss(&self) {
         let file = self.heap().join("cluster");
         let mut identity = fs::read(&file).unwrap();
@@ -166,7 +167,7 @@ fn losing_unsynced_commits_rolls_back_all_stations() {
     let crashed = CrashedHeap::new("memory");
     let heap = crashed.heap();
     let address = format!("unix:{}.socket", heap.display());
-    // This station stands for one on another host, which survives the power loss.
+    // This station stands for one on another host, which survives the power failure.
     let (server, _) = Member::server(&heap, "");
     let (station, ready) = Member::start_ready(&format!("station --join {address}"));
     let old = ready["incarnation"].as_u64().unwrap();

@@ -17,7 +17,7 @@ use crate::record::{directory, record};
 pub(crate) const ACTIVE: &str = "programs/active";
 pub(crate) const RETAINED: &str = "programs/retained";
 const BLOCKS: &str = "programs/blocks";
-/// Bytes written by one transaction; well below what a commit may carry.
+/// Number of bytes written per transaction, well below the maximum commit size.
 pub(crate) const PIECE_BYTES: usize = 1 << 20;
 
 /// A finished job that has not expired.
@@ -188,7 +188,8 @@ impl Block {
         self.owner != 0 && tx.is_alive(Incarnation(self.owner))
     }
 
-    /// Fails if the station has lost the session that reserved the block, which may be freed by now.
+    /// Fails if the station has lost the session that reserved the block, which may be freed by
+    /// now.
     pub(crate) fn check_owner(self, tx: &Transaction<'_>) -> Result<()> {
         if self.owner != tx.incarnation().0 {
             return Err(ErrorKind::NotRun.into());

@@ -168,7 +168,8 @@ impl Launcher {
             output_tail: &exit.output_tail,
         };
         match finish(station, number, &job_exit) {
-            // The worker failed while this host was cut off, and the job has continued elsewhere.
+            // The worker failed while this host was partitioned, and the job has continued
+            // elsewhere.
             Err(error) if matches!(error.kind(), ErrorKind::Team(_)) => Ok(()),
             finished => finished.map(drop),
         }

@@ -26,7 +26,7 @@ const STALL: Span = Span::from_millis(10_000);
 pub(crate) struct Observed {
     pub(crate) acknowledged: BTreeSet<(CommitId, CommitNumber)>,
     pub(crate) rejected: BTreeSet<CommitId>,
-    /// The incarnations that were removed, including removals that a power loss erased from the
+    /// The incarnations that were removed, including removals that a power failure erased from the
     /// WAL.
     pub(crate) ended: BTreeSet<Incarnation>,
 }

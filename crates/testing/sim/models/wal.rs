@@ -13,7 +13,7 @@ use crate::memory::Cell;
 #[derive(Debug, Clone, Hash, Default)]
 pub(crate) struct Wal {
     pub(crate) records: Vec<Record>,
-    /// Number of records that survive a power loss.
+    /// Number of records that survive a power failure.
     pub(crate) synced: usize,
     /// The current term. It is persisted before the leader sends any message.
     pub(crate) term: Term,
@@ -32,7 +32,7 @@ impl Wal {
         number_of(&self.records)
     }
 
-    /// Returns the number of the latest commit that survives a power loss.
+    /// Returns the number of the latest commit that survives a power failure.
     pub(crate) fn synced_number(&self) -> CommitNumber {
         number_of(&self.records[..self.synced])
     }

@@ -222,7 +222,8 @@ fn only_short_gaps_in_read_cache_lines_are_filled() {
     }
     heap.overwrite(4096, &[2]).unwrap();
     heap.overwrite(4096 + 2, &[2]).unwrap();
-    // The gap begins in a line that was opened and reaches into one that was only overwritten.
+    // The gap begins in a cache line that was opened and reaches into one that was only
+    // overwritten.
     heap.open::<[u8; 64]>(2 * 4096).unwrap()[62] = 3;
     heap.overwrite(2 * 4096 + 65, &[3]).unwrap();
     assert_eq!(

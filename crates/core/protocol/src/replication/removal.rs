@@ -47,7 +47,7 @@ impl Replica {
         self.refused_removals.get(address)
     }
 
-    /// Returns `None` while the leader is still waiting for acknowledgements.
+    /// Returns `None` while the leader is still waiting for acknowledgments.
     pub(super) fn check_removal(
         &self,
         request: &MembershipRequest,

@@ -1,4 +1,4 @@
-//! The station's view of the commit token, whose holder commits before all other stations.
+//! The station's view of the priority token, whose holder commits before all other stations.
 //!
 //! Only the leader knows whether the token's lease has expired. After expiry, the holder's commit
 //! can be rejected like any other.
@@ -8,7 +8,7 @@ use plurix_wire::message::{Batch, Request, StreamItem};
 use super::{State, Station};
 use crate::Span;
 
-/// The state of the commit token on the current connection.
+/// The state of the priority token on the current connection.
 #[derive(Debug, Clone, Copy, Default, Hash)]
 pub(super) struct CommitToken {
     /// The token has been requested and not yet used or returned.
@@ -36,8 +36,8 @@ impl CommitToken {
 }
 
 impl Station {
-    /// Requests the commit token for a transaction whose last attempt took `attempt`. Does nothing
-    /// unless the session is active.
+    /// Requests the priority token for a transaction whose last attempt took `attempt`. Does
+    /// nothing unless the session is active.
     ///
     /// [`has_token`](Self::has_token) reports the grant. The token is lost if the connection is
     /// lost.
@@ -52,7 +52,7 @@ impl Station {
         }
     }
 
-    /// Returns whether this station holds the commit token, so that its next commit has priority.
+    /// Returns whether this station holds the priority token.
     #[must_use]
     pub fn has_token(&self) -> bool {
         self.token.held

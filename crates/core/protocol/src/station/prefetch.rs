@@ -167,7 +167,7 @@ impl Station {
     /// Returns how many more pages may be requested speculatively.
     fn prefetch_budget(&self) -> u64 {
         let allowance = 2 * self.settings.read_ahead as usize;
-        // Pages installed for a transaction raise the limit only while it runs.
+        // The cache may exceed its size limit by the pages installed for the running transaction.
         let installed = match self.transaction {
             Transaction::None => 0,
             _ => *self.pages_installed,

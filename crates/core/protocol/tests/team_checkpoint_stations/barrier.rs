@@ -58,7 +58,8 @@ fn write_protection_is_coalesced_across_protected_pages() {
     assert_eq!(protection_calls(&[0, 6]), 2);
 }
 
-/// The station is the home of no page, and manages the region's last page.
+/// Initially the station is not the home of any page, but it is the manager of the region's last
+/// page.
 #[test]
 fn home_assigned_after_barrier_does_not_hide_unloaded_page() {
     let region = (257, 1, Placement::FirstTouch);

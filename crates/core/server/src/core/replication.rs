@@ -104,7 +104,8 @@ impl<D: Disk> Core<D> {
         hard_state.is_recovering |= recovered.new_generation.is_some() && !was_synced;
         hard_state.term = hard_state.term.max(Term(store.next_term().0 - 1));
         (hard_state.truncate_to, hard_state.synced) = (None, None);
-        // Save the hard state before the store overwrites the boot id, which reveals a power loss.
+        // Save the hard state before the store overwrites the boot id, which reveals a power
+        // failure.
         store
             .save_hard_state(&hard_state)
             .map_err(AppendError::Identity)?;
@@ -415,7 +416,8 @@ impl<D: Disk> Core<D> {
         Ok(())
     }
 
-    /// Shuts down a replicated server gracefully. After this, a power loss cannot lose any records.
+    /// Shuts down a replicated server gracefully. After this, a power failure cannot lose any
+    /// records.
     pub fn leave(mut self) -> Result<(), ServerError> {
         self.store.sync()?;
         if let Some(mut hard_state) = self.store.hard_state()? {

@@ -302,7 +302,7 @@ impl ReplicaLinks {
             .map_or(CONNECT_TIMEOUT_MIN, |it| it.timeout);
         let attempt = move || {
             let connected = connect_with_timeout(&text, &credentials, Some(cluster), timeout);
-            // The receiver is gone if the server has shut down.
+            // The receiver has been dropped if the server has shut down.
             let _ = dialer.send((text, connected));
             wake(&wake_up);
         };

@@ -228,7 +228,7 @@ impl Bootstrap {
             let (sender, credentials) = (sender.clone(), options.credentials.clone());
             let probe = move || {
                 let result = connect(&server, &credentials, None);
-                // The receiver is gone if another server has already answered.
+                // The receiver has been dropped if another server has already answered.
                 let _ = sender.send((server, result.map(|connected| connected.cluster)));
             };
             let thread = std::thread::Builder::new().name("plurix-dial".to_owned());

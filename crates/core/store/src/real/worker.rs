@@ -27,7 +27,7 @@ impl<J: Send + 'static, O: Send + 'static> Worker<J, O> {
         let (send, outcomes) = channel();
         let thread = thread::Builder::new().name(name.into()).spawn(move || {
             for job in queue {
-                // The receiver may be gone if the store is being dropped.
+                // The receiver may be disconnected if the store is being dropped.
                 let _ = send.send(work(job));
                 done();
             }

@@ -250,13 +250,13 @@ pub enum Request {
     /// Reports that the station is waiting for its cached pages to change. The leader sends the
     /// next change immediately, without batching.
     Watch,
-    /// Requests the commit token after repeated conflicts. The token's holder commits before all
+    /// Requests the priority token after repeated conflicts. The token's holder commits before all
     /// other stations.
     Token {
         /// Duration of the transaction's last attempt, in microseconds.
         attempt_us: u32,
     },
-    /// Releases the commit token without committing.
+    /// Releases the priority token without committing.
     ReturnToken,
     /// Keeps the session alive.
     Heartbeat,

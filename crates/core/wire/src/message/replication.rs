@@ -137,7 +137,8 @@ pub struct Append {
     pub round: u32,
     /// The leader's clock at the time of sending, which the reply echoes.
     pub clock: u64,
-    /// The leader's election timeout in nanoseconds. Its lease relies on followers waiting this long.
+    /// The leader's election timeout in nanoseconds. Its lease relies on followers waiting this
+    /// long.
     pub election_timeout_ns: u64,
     /// The concatenated records, each encoded as if in WAL segment 0.
     #[serde(skip)]

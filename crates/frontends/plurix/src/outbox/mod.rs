@@ -27,7 +27,7 @@
 //!
 //! **Guarantees.** Entries are numbered 1, 2, 3, … in commit order, and are delivered in that order
 //! *at least once*. In both durability modes, an entry is delivered only after its commit would
-//! survive a power loss on the page server's machine. If the deliverer fails after the sink has
+//! survive a power failure on the page server's machine. If the deliverer fails after the sink has
 //! accepted an entry but before the entry is removed, the next deliverer delivers it again with the
 //! same number. A sink that records the number of its last entry can therefore provide
 //! *exactly-once* delivery. [`Journal`] does so, and [`Printer`] comes close.
@@ -80,7 +80,7 @@ pub trait Sink {
     fn accept(&mut self, entry: &Entry) -> io::Result<()>;
 
     /// Called before the accepted entries are removed from the heap. A sink that must survive a
-    /// power loss flushes them to disk here.
+    /// power failure flushes them to disk here.
     ///
     /// # Errors
     /// After an error, the entries accepted since the previous call remain in the outbox.

@@ -9,7 +9,7 @@ use crate::error::{ErrorKind, Result};
 
 impl Station {
     /// The latest commit that this station knows to be durable. It and all earlier commits survive
-    /// a power loss on the page server's machine. In `durable` mode, this includes every
+    /// a power failure on the page server's machine. In `durable` mode, this includes every
     /// acknowledged commit.
     #[must_use]
     pub fn durable(&self) -> CommitNumber {

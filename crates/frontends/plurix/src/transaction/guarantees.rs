@@ -64,8 +64,8 @@ impl Transaction<'_> {
     }
 
     /// Makes this transaction return only after its changes and all earlier commits are on the page
-    /// server's disk. They then survive a power loss, even in `memory` durability mode. A read-only
-    /// transaction waits until everything that it could have read is on disk.
+    /// server's disk. They then survive a power failure, even in `memory` durability mode. A
+    /// read-only transaction waits until everything that it could have read is on disk.
     ///
     /// It costs one round trip and one fsync of the write-ahead log. The page server keeps serving
     /// other stations meanwhile, and requests that arrive during an fsync share the next one (group
@@ -85,7 +85,7 @@ impl Transaction<'_> {
     ///
     /// If the wait fails, because the station is interrupted or the page server is unreachable, the
     /// transaction returns that error. It has then committed in memory, but may not be durable. If
-    /// a power loss has undone it, the error is [`ErrorKind::RolledBack`].
+    /// a power failure has undone it, the error is [`ErrorKind::RolledBack`].
     pub fn durable(&mut self) {
         self.guarantees.is_durable = true;
     }

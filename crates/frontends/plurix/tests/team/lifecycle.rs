@@ -1,4 +1,4 @@
-//! The life cycle of a run: resuming it, running it again, and freeing it.
+//! The lifecycle of a run: resuming it, running it again, and freeing it.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -24,7 +24,7 @@ pub struct Regions {
     digests: Region<Digest>,
 }
 
-/// The samples of a block.
+/// Keys sampled from one block of the input, used to choose the splitters.
 #[plain]
 struct Samples {
     keys: [u64; SAMPLES],

@@ -108,8 +108,8 @@ impl Tasks {
     }
 }
 
-/// Checks that no task completed more often than it was spawned. With `on_shutdown`, also checks that
-/// every task has either completed or failed permanently.
+/// Checks that no task completed more often than it was spawned. With `on_shutdown`, also checks
+/// that every task has either completed or failed permanently.
 fn check(station: &mut Station, env: &Env, at_end: bool) -> Result<()> {
     let table = Tasks::table(station, env)?;
     let counts = env.transaction(station, |recorded| {

@@ -30,7 +30,7 @@ impl Network {
         self.blocks.values().any(|until| *until == Time(u64::MAX))
     }
 
-    /// Until when a partition holds back what arrives at this end of a team link.
+    /// Returns the time until which a partition delays delivery to this end of a team link.
     pub(super) fn blocked_until(&self, now: Time, id: ConnectionId, at: Side) -> Option<Time> {
         let Endpoints::Team(stations) = self.endpoints(id)? else {
             return None;

@@ -47,8 +47,8 @@ pub(crate) fn classify(message: &ToStation) -> Option<Reply> {
     })
 }
 
-/// Returns the expected reply to `join`, and the incarnation that the join ends, if any: that of a
-/// disconnected station with the requested ID.
+/// Returns the expected reply to `join`. If a disconnected station has the requested ID, also
+/// returns that station's incarnation, which the join ends.
 pub(crate) fn expected_join_reply(
     before: &Status,
     join: &Join,

@@ -205,7 +205,7 @@ impl Plan {
             CheckpointStrategy::NonBlocking,
         ]);
         let interval = Span::from_micros(random.log_uniform(1_000..200_000));
-        // A station that keeps losing conflicts needs the commit token, which scripts do not
+        // A station that keeps losing conflicts needs the priority token, which scripts do not
         // request.
         let is_crowded = self.library.is_none() && self.stations > INVALIDATE_STATIONS_MAX;
         if !random.chance(INVALIDATE_PERCENT) || self.scenario.is_some() || is_crowded {

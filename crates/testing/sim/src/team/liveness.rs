@@ -221,7 +221,7 @@ impl World {
         }
         let lane = Lane::Station(station);
         self.note_at(lane, format_args!("leaves the team: {reason}"));
-        // A session may outlive a power loss of the page server. Its team learns of the new
+        // A session may outlive a power failure of the page server. Its team learns of the new
         // generation only with its next checkpoint request, however late that is.
         let generation = self
             .detection(station)

@@ -241,7 +241,8 @@ impl World {
         let epoch = &self.team.epoch;
         let mut workers = epoch.workers.iter();
         let are_done = !epoch.has_ended && workers.all(|worker| worker.state == State::Done);
-        // Heartbeats never stop, and as in the library, a failure after the last barrier is harmless.
+        // Heartbeats never stop, and as in the library, a failure after the last barrier is
+        // harmless.
         if are_done && (self.has_silent_faults() || !self.network.has_team_traffic()) {
             return self.check_team_result().map(|()| true);
         }

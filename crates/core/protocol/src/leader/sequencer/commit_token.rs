@@ -1,4 +1,4 @@
-//! The commit token, which prevents starvation. Under optimistic concurrency control, a stream of
+//! The priority token, which prevents starvation. Under optimistic concurrency control, a stream of
 //! short transactions can abort a long one indefinitely. A station that has aborted too often
 //! requests the token. While it holds the token, other stations' commits wait, so its next attempt
 //! cannot conflict.

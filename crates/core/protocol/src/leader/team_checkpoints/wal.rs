@@ -76,9 +76,9 @@ impl WalWriter {
         self.stalled_since.is_some()
     }
 
-    /// Writes the next batch of the current team checkpoint, or starts on another whose shards are
-    /// complete. Returns the team once its pages are written and space for its commit record is
-    /// reserved.
+    /// Appends the next batch of a team checkpoint to the WAL. If no checkpoint is being written,
+    /// selects one whose shards have all arrived. Returns the team once its pages are written and
+    /// space for its commit record is reserved.
     pub(super) fn write(
         &mut self,
         now: Time,

@@ -142,7 +142,7 @@ pub struct CheckpointClient {
 #[derive(Debug, Clone)]
 struct Shard {
     barrier: CheckpointBarrier,
-    /// `Some` until all pages have been sent.
+    /// The station's checkpoint state. It is `Some` until all pages have been sent.
     state: Option<TeamCheckpointState>,
     /// Whether all pages have been collected.
     is_collected: bool,

@@ -1,10 +1,11 @@
 //! Decides when a station must stop waiting for the other stations of its team.
 //!
-//! The cluster's membership decides who has failed: the leader removes a station whose session
-//! times out, and every other station reacts to that. The one failure that the leader cannot see is
-//! a broken path between two stations that both reach the leader. For that case, links between
-//! hosts carry heartbeats, and a silent peer is probed with a bare TCP connect. The peer's kernel
-//! answers the probe however busy its process is, which distinguishes load from a partition.
+//! Cluster membership determines which stations have failed: the leader removes a station whose
+//! session times out, and every other station reacts to that. The one failure that the leader
+//! cannot see is a broken path between two stations that both reach the leader. For that case,
+//! links between hosts carry heartbeats, and a silent peer is probed with a bare TCP connect. The
+//! peer's kernel answers the probe however busy its process is, which distinguishes load from a
+//! partition.
 //!
 //! ```text
 //!   peer is no longer a member ─────────────────────────────────────────────► PeerFailed
@@ -19,10 +20,11 @@
 //! others: first a host that has lost most of the team, then the higher-numbered host of a pair.
 //!
 //! **Invariants**
-//! 1. A peer is reported as failed only if the membership says so.
+//! 1. A peer is reported as failed only after it has been removed from the membership.
 //! 2. A station excludes itself only after the leader had at least two failure timeouts to remove
 //!    the unreachable peer. A crash of the peer therefore never costs a second host.
-//! 3. While the station is in contact with the leader, every silence ends with a verdict.
+//! 3. While the station is in contact with the leader, every silent link eventually resumes or
+//!    produces a verdict.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -34,13 +36,16 @@ use crate::{Span, Time};
 
 /// Heartbeats per failure timeout on each link between two hosts.
 const HEARTBEATS_PER_TIMEOUT: u64 = 8;
-/// Failure timeouts of silence until a host that reaches less than half of the hosts leaves.
+/// Number of failure timeouts without traffic after which a host leaves if it reaches fewer than
+/// half of the hosts.
 const EXCLUDE_MINORITY: u64 = 2;
-/// Failure timeouts of silence until the higher-numbered of two partitioned hosts leaves.
+/// Number of failure timeouts without traffic after which the higher-numbered of two partitioned
+/// hosts leaves.
 const EXCLUDE_HIGHER: u64 = 3;
-/// Failure timeouts of silence until the lower-numbered host leaves, because the other one has not.
+/// Number of failure timeouts without traffic after which the lower-numbered of two partitioned
+/// hosts leaves, if the other host has not.
 const EXCLUDE_LOWER: u64 = 5;
-/// Failure timeouts of silence until the link to a reachable peer is replaced.
+/// Number of failure timeouts without traffic after which the link to a reachable peer is replaced.
 const STALLED: u64 = 8;
 
 /// One station of the team.

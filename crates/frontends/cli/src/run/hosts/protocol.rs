@@ -125,7 +125,7 @@ impl Job {
         }
     }
 
-    /// Whether a majority of the page servers is on hosts for which `counts` holds.
+    /// Returns whether the hosts that satisfy `counts` have a quorum of the page servers.
     pub(super) fn has_quorum(&self, counts: impl Fn(&str) -> bool) -> bool {
         let servers = self.servers.iter();
         let counted = servers.filter(|it| counts(&self.hosts[it.host])).count();

@@ -365,7 +365,7 @@ impl Remote {
         mut should_abort: impl FnMut() -> bool,
     ) -> Vec<String> {
         let is_up = |host: &Host| host.state == State::Up;
-        // A launcher that is cut off must not queue a request that later stops a healthy job.
+        // A partitioned launcher must not queue a request that later stops a healthy job.
         let is_cut_off = 2 * self.hosts.iter().filter(|it| is_up(it)).count() <= self.hosts.len();
         let mut unconfirmed = Vec::new();
         for host in &mut self.hosts {

@@ -240,8 +240,8 @@ impl Startup<'_> {
         Ok(connection)
     }
 
-    /// Excludes the hosts that are not up, and fails unless most hosts remain. Requiring a
-    /// majority keeps a launcher that is cut off from starting a second copy of a running job.
+    /// Excludes the hosts that are not up, and fails unless most hosts remain. Requiring a majority
+    /// keeps a partitioned launcher from starting a second copy of a running job.
     fn exclude_lost(&mut self) -> anyhow::Result<()> {
         let lost = self.remote.hosts.iter().filter(|it| it.state != State::Up);
         let lost = lost.map(|host| format!("host {}: {}", host.name, host.problem));

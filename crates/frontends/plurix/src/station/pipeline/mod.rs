@@ -114,8 +114,8 @@ impl Station {
     /// Waits until every submitted transaction has committed or failed.
     ///
     /// # Errors
-    /// The first error, since the previous call, of a submission whose handle was dropped. An abort
-    /// by a closure is returned only if there is no other error.
+    /// Returns the first error since the previous `flush` among the submissions whose handles were
+    /// dropped. Other errors take precedence over a closure's abort.
     pub fn flush(&mut self) -> Result<()> {
         while !self.pipeline.is_empty() {
             self.progress();

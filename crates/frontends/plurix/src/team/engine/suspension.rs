@@ -165,7 +165,7 @@ impl Core {
             .for_each(|parked| parked.set_paused(false));
     }
 
-    /// Returns the place to park if the workers are suspended.
+    /// Returns the location at which to park if the workers are suspended.
     fn parked_workers(&self) -> Option<Arc<ParkedWorkers>> {
         let are_aborted = self.failure.is_some() && !self.is_suspended;
         let parked = self.parked.as_ref();

@@ -77,7 +77,7 @@ const WORKERS: &str = "PLURIX_WORKERS";
 /// regardless: before the call, in phases, and after the call.
 ///
 /// # Errors
-/// The error that a phase returned, in the process where it did. [`TeamError::InputMismatch`] if
+/// A phase's error is returned in the process that ran the phase. [`TeamError::InputMismatch`] if
 /// the processes built different programs. [`TeamError::Launch`] for a second call in a job, or an
 /// invalid environment. Failures of processes, hosts and connections are not returned: they restart
 /// the process.
@@ -169,7 +169,7 @@ impl<P: Program> Finished<P> {
                     // The receiver waits for this reply.
                     let _ = reply.send(read.map(|()| values));
                 };
-                // If worker 0 is gone, so is the sender of the reply.
+                // If worker 0 has exited, the reply's sender has been dropped.
                 let _ = self.requests.send(Box::new(read));
                 let gone = |_| Err(TeamError::WorkerFailed.into());
                 values.recv().unwrap_or_else(gone)

@@ -1,4 +1,4 @@
-//! The life cycle of one run of a team: admission of stations, their departure, and removal of the
+//! The lifecycle of one run of a team: admission of stations, their departure, and removal of the
 //! run from the heap.
 //!
 //! ```text

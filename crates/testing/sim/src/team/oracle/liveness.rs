@@ -104,7 +104,7 @@ impl Liveness {
     }
 
     /// Checks the outcome of a checkpoint that began at `start`. The first one after a fault may
-    /// fail, because that is how a station learns that an acknowledgement was lost.
+    /// fail, because that is how a station learns that an acknowledgment was lost.
     pub(crate) fn checkpoint_ended(
         &mut self,
         start: Time,

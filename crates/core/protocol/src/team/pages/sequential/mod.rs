@@ -19,8 +19,8 @@
 //!    the invalidation. Under total store order, [stale copies](delayed_invalidation) may remain
 //!    readable, but never writable.
 //! 2. A page has exactly one owner, or its ownership is in transit in exactly one message.
-//! 3. When all workers of a team wait at a barrier, only [pushed copies](update_push) are in flight, so
-//!    each page belongs to one station's checkpoint shard.
+//! 3. When all workers of a team wait at a barrier, only [pushed copies](update_push) are in
+//!    flight, so each page belongs to one station's checkpoint shard.
 //! 4. A page that a worker has waited for is retained long enough for that worker to make progress.
 
 mod delayed_invalidation;

@@ -36,8 +36,8 @@ pub(super) fn newest(dir: &Path) -> anyhow::Result<Option<Replica>> {
             Err(error) => failure = Some((path, error)),
         }
     }
-    // A host that was cut off may still hold its replica. If most are in use, the job is running
-    // under other host names, and opening one of them fails with that reason.
+    // A partitioned host may still hold its replica. If most are in use, the job is running under
+    // other host names, and opening one of them fails with that reason.
     let is_free = |replica: &Replica| lock(&dir.join(&replica.name)).is_some();
     let free: Vec<_> = replicas.iter().filter(|it| is_free(it)).cloned().collect();
     if 2 * free.len() > replicas.len() {
