@@ -171,7 +171,7 @@ fn futex_wait(_: &AtomicU32, _: u32, _: Duration) {
 }
 
 #[cfg(not(all(target_os = "linux", not(miri))))]
-fn wake(_: &AtomicU32, _: u32) {}
+fn futex_wake(_: &AtomicU32, _: u32) {}
 
 impl PageTable for HostMemory {
     fn page(&self, page: PageNumber) -> &AtomicU32 {
