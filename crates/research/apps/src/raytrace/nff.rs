@@ -154,7 +154,7 @@ impl<'a, I: Iterator<Item = (usize, &'a str)>> Parser<'a, I> {
             color,
             ambient: 0.0,
             diffuse,
-            specular: specular,
+            specular,
             shininess: shine,
             reflection: specular,
             transmission,
