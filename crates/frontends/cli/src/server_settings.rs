@@ -185,12 +185,11 @@ const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 const SIZE_MODE_INTERVAL: Duration = Duration::from_secs(3600);
 
 fn parse_interval(text: &str) -> Result<CheckpointInterval, String> {
-    if let Ok(bytes) = parse_bytes(text)
-        && !text.chars().all(|c| c.is_ascii_digit())
-    {
-        return match bytes {
+    // `5m` is five minutes and `5M` is five megabytes, although both parsers accept both.
+    if text.ends_with(char::is_uppercase) {
+        return match parse_bytes(text)? {
             0 => Err("expected a size of at least one page".to_owned()),
-            _ => Ok(CheckpointInterval::ChangedBytes(bytes)),
+            bytes => Ok(CheckpointInterval::ChangedBytes(bytes)),
         };
     }
     let interval = parse_duration(text)

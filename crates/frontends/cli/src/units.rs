@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
+use bytesize::ByteSize;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 
-const BINARY_UNITS: [(&str, u32); 5] =
-    [("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40), ("B", 0)];
+const BINARY_UNITS: [(&str, u32); 4] = [("TiB", 40), ("GiB", 30), ("MiB", 20), ("KiB", 10)];
 
 /// Upper bound for parsed durations. It is effectively infinite, but adding it to an `Instant`
 /// cannot overflow.
@@ -26,39 +26,28 @@ where
     })
 }
 
-/// Parses a size such as `1TiB`, `64MiB`, or a plain number of bytes.
-pub(crate) fn parse_bytes(text: &str) -> Result<u64, String> {
-    let invalid = || format!("invalid size '{text}': expected a value such as 64MiB, 1TiB or 4096");
-    let (number, shift) = BINARY_UNITS
-        .iter()
-        .find_map(|(unit, shift)| Some((text.strip_suffix(unit)?, *shift)))
-        .unwrap_or((text, 0));
-    let number: u64 = number.trim_end().parse().map_err(|_| invalid())?;
-    number
-        .checked_mul(1 << shift)
-        .ok_or_else(|| format!("size {text} does not fit in 64 bits"))
+/// Parses a size such as `1TiB`, `1.5GB`, or a plain number of bytes.
+pub(crate) fn parse_bytes(text: &str) -> Result<u64, &'static str> {
+    match text.parse() {
+        // `ByteSize` saturates on overflow.
+        Ok(ByteSize(u64::MAX)) => Err("expected a size below 16EiB"),
+        Ok(ByteSize(bytes)) => Ok(bytes),
+        Err(_) => Err("expected a size such as 64MiB, 1TiB or 4096"),
+    }
 }
 
-/// Parses a duration such as `300ms`, `1.5s` or `2min`.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let invalid = || format!("invalid time '{text}': expected a value such as 300ms, 1.5s or 2min");
-    let units = [("ms", 1e-3), ("us", 1e-6), ("min", 60.0), ("s", 1.0)];
-    let (number, seconds) = units
-        .iter()
-        .find_map(|(unit, seconds)| Some((text.strip_suffix(unit)?, *seconds)))
-        .ok_or_else(invalid)?;
-    let number: f64 = number.trim_end().parse().map_err(|_| invalid())?;
-    let time = Duration::try_from_secs_f64(number * seconds).map_err(|_| invalid())?;
+/// Parses a duration such as `300ms`, `1.5s` or `1h30min`.
+pub(crate) fn parse_duration(text: &str) -> Result<Duration, &'static str> {
+    // `humantime` requires a digit before the decimal point.
+    let zero = if text.starts_with('.') { "0" } else { "" };
+    let time = humantime::parse_duration(&format!("{zero}{text}"));
+    let time = time.map_err(|_| "expected a time such as 300ms, 1.5s or 2min")?;
     Ok(time.min(DURATION_MAX))
 }
 
 /// Formats a size, such as `64 MiB`, `1.5 GiB` or `100 B`.
 pub(crate) fn format_bytes(bytes: u64) -> String {
-    let unit = BINARY_UNITS[..4]
-        .iter()
-        .rev()
-        .find(|(_, shift)| bytes >> shift > 0);
-    match unit {
+    match BINARY_UNITS.iter().find(|(_, shift)| bytes >> shift > 0) {
         None => format!("{bytes} B"),
         Some((unit, shift)) if bytes.trailing_zeros() >= *shift => {
             format!("{} {unit}", bytes >> shift)
@@ -96,10 +85,12 @@ mod tests {
             ("64MiB", 64 << 20),
             ("100B", 100),
             ("7", 7),
+            ("1.5GiB", 3 << 29),
+            ("1TB", 1_000_000_000_000),
         ] {
             assert_eq!(parse_bytes(text), Ok(bytes), "{text}");
         }
-        for text in ["", "MiB", "1.5GiB", "-1", "1TB", "99999999TiB"] {
+        for text in ["", "MiB", "-1", "1s", "99999999TiB"] {
             assert!(parse_bytes(text).is_err(), "{text}");
         }
         assert_eq!(format_bytes(3 << 29), "1.5 GiB");
@@ -108,14 +99,19 @@ mod tests {
 
     #[test]
     fn durations_are_parsed_and_formatted() {
-        for (text, ms) in [("300ms", 300), ("1.5s", 1500), ("2min", 120_000), ("0s", 0)] {
+        for (text, ms) in [
+            ("300ms", 300),
+            ("1.5s", 1500),
+            ("2min", 120_000),
+            (".5s", 500),
+        ] {
             assert_eq!(
                 parse_duration(text),
                 Ok(Duration::from_millis(ms)),
                 "{text}"
             );
         }
-        for text in ["", "s", "5", "-1s", "1h", "infs", "NaNs"] {
+        for text in ["", "s", "5", "-1s", "1MiB", "infs", "NaNs"] {
             assert!(parse_duration(text).is_err(), "{text}");
         }
         let longest = parse_duration("9999999999999999999s").unwrap();

@@ -138,11 +138,11 @@ pub fn submit_with(
         let found = workers as u64;
         return Err(JobError::WorkerCount { found });
     }
-    let memory_bytes = submission.memory_bytes.next_multiple_of(CHUNK_BYTES as u64);
-    if !(CHUNK_BYTES as u64..=MEMORY_BYTES_MAX).contains(&memory_bytes) {
+    if !(1..=MEMORY_BYTES_MAX).contains(&submission.memory_bytes) {
         let found = submission.memory_bytes;
         return Err(JobError::MemorySize { found });
     }
+    let memory_bytes = submission.memory_bytes.next_multiple_of(CHUNK_BYTES as u64);
     let file_error = |source| JobError::File {
         path: submission.path.clone(),
         source,

@@ -81,7 +81,7 @@ impl Keys {
         }
         let chain = files::certificates(&machine)?;
         let certificate = Certificate::from_der(&chain[0])
-            .ok_or_else(|| KeysError::malformed(&machine, "the certificate is malformed"))?;
+            .map_err(|error| KeysError::malformed(&machine, error))?;
         files::check_permissions(&key)?;
         let private_key = files::read(&key)?;
         let private_key = PrivateKeyDer::from_pem_slice(&private_key)

@@ -10,6 +10,7 @@ use std::ffi::OsString;
 use std::io::{self, Write};
 use std::path::PathBuf;
 
+use bytesize::ByteSize;
 use plurix::team::{CheckpointPolicy, Consistency};
 use plurix::{Ptr, Station, Transaction, plain};
 use plurix_apps::team::Placement;
@@ -22,7 +23,7 @@ use plurix_jobs::{
 use inputs::Inputs;
 
 pub(crate) const NAME: &str = "program";
-const DEFAULT_MEMORY_BYTES: u64 = 2 << 30;
+const DEFAULT_MEMORY: ByteSize = ByteSize::gib(2);
 const EXAMPLES: &str = "\
 Examples:
   plurix run --stations 4 ./fft -m20 -p4
@@ -69,23 +70,8 @@ pub(crate) struct StartOptions {
     pub(crate) workers: Option<u16>,
     /// C only: maximum size of the malloc arena, and separately of the G_MALLOC arena [default:
     /// 2GiB]
-    #[arg(long, value_name = "SIZE", value_parser = parse_size)]
-    pub(crate) memory: Option<u64>,
-}
-
-fn parse_size(text: &str) -> Result<u64, String> {
-    let invalid = || format!("invalid size '{text}': expected a value such as 512MiB or 4GiB");
-    let end = text
-        .find(|c: char| !c.is_ascii_digit())
-        .ok_or_else(invalid)?;
-    let number: u64 = text[..end].parse().map_err(|_| invalid())?;
-    let shift = match &text[end..] {
-        "KiB" => 10,
-        "MiB" => 20,
-        "GiB" => 30,
-        _ => return Err(invalid()),
-    };
-    number.checked_mul(1 << shift).ok_or_else(invalid)
+    #[arg(long, value_name = "SIZE")]
+    pub(crate) memory: Option<ByteSize>,
 }
 
 impl StartOptions {
@@ -128,7 +114,7 @@ impl StartOptions {
             directory,
             input: stdin::read_all().map_err(AppError::file("standard input"))?,
             workers: self.workers.unwrap_or(stations),
-            memory_bytes: self.memory.unwrap_or(DEFAULT_MEMORY_BYTES),
+            memory_bytes: self.memory.unwrap_or(DEFAULT_MEMORY).as_u64(),
             models: [
                 self.variables.unwrap_or(DEFAULT_MODELS[0]),
                 self.model.unwrap_or(DEFAULT_MODELS[1]),

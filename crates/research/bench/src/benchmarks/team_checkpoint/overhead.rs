@@ -83,7 +83,7 @@ impl Workload {
             format!("--iterations={}", self.iterations),
             "--no-verify".to_owned(),
             format!("--checkpoint={strategy}"),
-            format!("--checkpoint-interval={}us", self.interval_s * 1e6),
+            format!("--checkpoint-interval={:.0}us", self.interval_s * 1e6),
         ];
         let summary = plurix_cli::run_with_summary(program, &arguments, 2)?;
         let fact = |name: &str| {
