@@ -13,6 +13,7 @@ mod arguments;
 mod backup;
 mod checkpoint;
 mod client;
+#[cfg(feature = "research")]
 mod compare;
 mod executable;
 mod inspect;
@@ -37,6 +38,7 @@ mod tasks;
 mod timeline;
 mod timestamp;
 mod top;
+#[cfg(feature = "research")]
 mod trace;
 mod units;
 mod witness;
@@ -112,8 +114,14 @@ fn main() -> ExitCode {
         Command::Keys(options) => keys::run(&options),
         Command::Members(options) => members::run(&options),
         Command::Witness(options) => witness::run(&options),
+        #[cfg(feature = "research")]
         Command::Trace(command) => trace::run(command, &matches),
+        #[cfg(feature = "research")]
         Command::Compare(options) => compare::run(&options),
+        #[cfg(not(feature = "research"))]
+        Command::Omitted { .. } => Err(anyhow::anyhow!(
+            "this build omits the research commands; rebuild with --features research"
+        )),
         Command::Shutdown(options) => shutdown::run(&options),
         Command::Submit(options) => jobs::submit(&options),
         Command::Jobs(options) => jobs::list_jobs(&options),

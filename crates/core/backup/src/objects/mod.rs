@@ -1,6 +1,7 @@
 //! Object storage backends: named objects that are written and read whole.
 
 mod directory;
+#[cfg(feature = "s3")]
 mod s3;
 
 use std::collections::BTreeMap;
@@ -39,6 +40,12 @@ impl Target {
         let location = location.clone();
         let objects: Arc<dyn ObjectStore> = match &location {
             Location::Directory(path) => Arc::new(directory::DirectoryStore::new(path, timeout)),
+            #[cfg(not(feature = "s3"))]
+            Location::S3 { .. } => {
+                let source = io::Error::other("this build omits S3; rebuild with --features s3");
+                return Err(BackupError::Location { location, source });
+            }
+            #[cfg(feature = "s3")]
             Location::S3 { bucket, prefix } => {
                 match s3::Bucket::from_environment(bucket, prefix, timeout) {
                     Ok(bucket) => Arc::new(bucket),

@@ -18,8 +18,8 @@ use plurix::net::Address;
 use crate::client::args::QueryArgs;
 use crate::logging::LogArgs;
 use crate::{
-    EXIT_USAGE, checkpoint, compare, inspect, jobs, keys, members, output, page_server, restore,
-    run, shutdown, station, status, tasks, top, trace, witness,
+    EXIT_USAGE, checkpoint, inspect, jobs, keys, members, output, page_server, restore, run,
+    shutdown, station, status, tasks, top, witness,
 };
 
 const EXAMPLES: &str = "\
@@ -86,10 +86,19 @@ pub(crate) enum Command {
     /// Run a voting-only member that stores no pages.
     Witness(witness::Options),
     /// Benchmark consistency models and checkpoint strategies, and write a report.
-    Compare(compare::Options),
+    #[cfg(feature = "research")]
+    Compare(crate::compare::Options),
     /// Record memory accesses, and replay them on a real or simulated cluster.
     #[command(subcommand)]
-    Trace(trace::Command),
+    #[cfg(feature = "research")]
+    Trace(crate::trace::Command),
+    /// Omitted from this build; rebuild with --features research.
+    #[cfg(not(feature = "research"))]
+    #[command(name = "trace", alias = "compare")]
+    Omitted {
+        #[arg(allow_hyphen_values = true, hide = true)]
+        _arguments: Vec<OsString>,
+    },
     /// Shut down a page server and its stations gracefully.
     Shutdown(shutdown::Options),
     /// Submit an executable as a job and print the job number.
