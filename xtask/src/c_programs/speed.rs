@@ -64,7 +64,7 @@ const MAX_CHECKPOINT_SLOWDOWN: f64 = 1.05;
 /// and modifies 1% of the pages per iteration.
 const CHECKPOINT_WORKLOADS: [&str; 3] = ["2 25600 120 15", "2 25600 45 70", "2 25600 21 200"];
 /// A checkpoint interval short enough to trigger a checkpoint at every barrier.
-const CHECKPOINT_EVERY_BARRIER: &str = "--checkpoint-interval=10ms";
+const CHECKPOINT_EVERY_BARRIER: &str = "--team-checkpoint-interval=10ms";
 /// Target time from a worker's failure until all workers have resumed, in milliseconds.
 const MAX_RECOVERY_MS: f64 = 100.0;
 

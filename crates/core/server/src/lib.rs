@@ -104,12 +104,9 @@ pub enum ServerError {
     /// The heap size is not a multiple of the page size, or is out of range.
     #[error("invalid heap size of {0} bytes: expected a multiple of 4096 from 1 MiB to 16 TiB")]
     InvalidHeapSize(u64),
-    /// Invalidate mode was combined with options that it does not support.
-    #[error(
-        "invalidate mode requires a single page server, memory durability, and a checkpoint \
-         strategy that collects pages"
-    )]
-    InvalidateUnsupported,
+    /// Two options cannot be combined. The message names them by their command-line spelling.
+    #[error("{0}")]
+    IncompatibleOptions(&'static str),
     /// Snooping on the traffic between stations could not be started.
     #[error("{context}: {source}")]
     Snooping {
@@ -118,12 +115,6 @@ pub enum ServerError {
         /// The underlying I/O error.
         source: io::Error,
     },
-    /// Snooping would send pages unencrypted in a cluster that has keys or a secret.
-    #[error(
-        "snooping makes stations send pages unencrypted, but the cluster has keys or a secret; \
-         remove those, or allow plaintext connections"
-    )]
-    InsecureSnooping,
     /// This server could not be identified in the list of page server addresses.
     #[error(
         "cannot identify this server in the list of page servers; make it listen on the address \
@@ -403,7 +394,7 @@ fn leader_settings(options: &ServerOptions, heap_bytes: u64) -> Settings {
     let mut settings = Settings::new(heap_bytes, options.durability);
     settings.version_store_bytes_max = options.version_store_bytes;
     settings.coherence = options.coherence;
-    settings.station_checkpoints = options.station_checkpoints;
+    settings.station_checkpoints = options.station_checkpoints.unwrap_or_default();
     settings.snooping = options.snooping;
     settings.snooped_pages_max = options.snooped_bytes / plurix_wire::PAGE_BYTES;
     settings.token_lease_max = options.token_lease_max.into_span();

@@ -56,8 +56,8 @@ pub struct ServerOptions {
     /// [`Coherence::Invalidate`] requires a standalone page server in memory mode, and a checkpoint
     /// strategy that collects pages.
     pub coherence: Coherence,
-    /// When stations write back their dirty pages in invalidate mode.
-    pub station_checkpoints: StationCheckpoints,
+    /// When stations write back their dirty pages in invalidate mode. Default: induced.
+    pub station_checkpoints: Option<StationCheckpoints>,
     /// How the server snoops on pages that the stations of a team exchange. Snooped pages need not
     /// be uploaded for a team checkpoint.
     ///
@@ -125,7 +125,7 @@ impl ServerOptions {
             credentials: Credentials::default(),
             durability: Durability::default(),
             coherence: Coherence::default(),
-            station_checkpoints: StationCheckpoints::default(),
+            station_checkpoints: None,
             snooping: Snooping::Off,
             snooped_interface: None,
             snooped_bytes: 256 << 20,
@@ -148,20 +148,43 @@ impl ServerOptions {
         }
     }
 
-    /// Rejects unsupported combinations of options.
-    pub(super) fn validate(&self) -> Result<(), ServerError> {
+    /// Rejects unsupported combinations of options. Opening a page server does this too.
+    ///
+    /// # Errors
+    /// [`ServerError::IncompatibleOptions`].
+    pub fn validate(&self) -> Result<(), ServerError> {
         let is_authenticated = self.credentials.keys.is_some() || self.credentials.secret.is_some();
-        if self.snooping != Snooping::Off && is_authenticated && !self.credentials.insecure_plain {
-            return Err(ServerError::InsecureSnooping);
-        }
+        let is_protected = is_authenticated && !self.credentials.insecure_plain;
+        let invalidates = self.coherence == Coherence::Invalidate;
         let strategy = self.checkpoint.map(|checkpoint| checkpoint.strategy);
-        let can_roll_back = self.servers.is_empty()
-            && self.durability == Durability::Memory
-            && strategy.is_some_and(CheckpointStrategy::collects_pages);
-        match self.coherence {
-            Coherence::Invalidate if !can_roll_back => Err(ServerError::InvalidateUnsupported),
-            _ => Ok(()),
-        }
+        let message = if self.snooping != Snooping::Off && is_protected {
+            "--snoop sends pages unencrypted, but the cluster has --keys or a secret; remove those, \
+             or add --insecure-plain"
+        } else if self.station_checkpoints.is_some() && !invalidates {
+            "--station-checkpoints requires --coherence invalidate, because stations otherwise \
+             hold no dirty pages"
+        } else if invalidates && !self.servers.is_empty() {
+            "--coherence invalidate requires one page server (--page-servers, --peers), because \
+             followers would receive only checkpoints"
+        } else if invalidates && self.durability != Durability::Memory {
+            "--coherence invalidate requires --durability memory, because a commit is durable only \
+             once it is in a checkpoint"
+        } else if invalidates && !strategy.is_some_and(CheckpointStrategy::collects_pages) {
+            "--coherence invalidate requires --checkpoint nonblocking or blocking, because the \
+             write-ahead log holds no page data"
+        } else if self.servers.len() > 1 && strategy.is_none() {
+            "--checkpoint none requires one page server (--page-servers, --peers), because a \
+             rejoining page server needs a checkpoint from its peers"
+        } else if self.servers.len() > 1 && strategy == Some(CheckpointStrategy::Blocking) {
+            "--checkpoint blocking requires one page server (--page-servers, --peers), because \
+             commits cannot wait for the disks of all replicas"
+        } else if !self.servers.is_empty() && self.restore.is_some() {
+            "--restore requires one page server (--page-servers, --peers); restore on one of them \
+             first, with --force-new-cluster instead of --peers"
+        } else {
+            return Ok(());
+        };
+        Err(ServerError::IncompatibleOptions(message))
     }
 }
 

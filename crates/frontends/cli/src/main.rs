@@ -45,6 +45,8 @@ mod witness;
 
 use std::process::ExitCode;
 
+use plurix_apps::AppError;
+
 use arguments::{Command, man_and_completions};
 
 // The built-in sort reads its input file directly into a region.
@@ -64,6 +66,12 @@ enum Exit {
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 struct UsageError(String);
+
+impl UsageError {
+    fn new(message: impl ToString) -> Self {
+        Self(message.to_string())
+    }
+}
 
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> Self {
@@ -101,7 +109,7 @@ fn main() -> ExitCode {
     let exit = match command {
         Command::Run { app, options } => run::run(app, *options, &matches),
         Command::Agent(options) => run::hosts::agent::run(&options),
-        Command::PageServer(options) => page_server::run(&options),
+        Command::PageServer(options) => page_server::run(&options, &matches),
         Command::Station(options) => station::run(&options),
         Command::Status(options) => status::run(&options),
         Command::Top(options) => top::run(&options),
@@ -132,7 +140,8 @@ fn main() -> ExitCode {
         Ok(exit) => exit.into(),
         Err(error) => {
             output::eprint_line(format_args!("error: {}", format_error_chain(&error)));
-            if error.is::<UsageError>() {
+            if error.is::<UsageError>() || matches!(error.downcast_ref(), Some(AppError::Usage(_)))
+            {
                 ExitCode::from(EXIT_USAGE)
             } else if is_fatal(&error) {
                 ExitCode::from(EXIT_FATAL)

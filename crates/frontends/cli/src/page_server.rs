@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context;
-use clap::Args;
+use clap::{ArgMatches, Args};
 use plurix::net::Address;
 use plurix::{PageServer, ServerError, ServerOptions, StopHandle};
 use plurix_backup::BackupAgent;
@@ -87,7 +87,7 @@ pub(crate) struct Options {
     settings: ServerSettings,
 }
 
-pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
+pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exit> {
     // Use SIGTERM, so that the log is marked clean. An unclean log forces a rollback if the machine
     // loses power before the next start.
     options.supervised.exit_with_supervisor(Signal::TERM)?;
@@ -100,16 +100,10 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<Exit> {
         ([], false) => vec![PageServer::own_address(&config.servers).map_err(with_option_hint)?],
         (given, _) => given.to_vec(),
     };
-    options.settings.check_servers(config.servers.len())?;
-    if !config.servers.is_empty() && options.restore.point().is_some() {
-        let text = "--restore is not supported with --peers; restore on one page server first, \
-                    with --force-new-cluster instead of --peers";
-        return Err(UsageError(text.to_owned()).into());
-    }
-    options.settings.apply(&mut config)?;
     config.restore = options.restore.point();
     config.force_standalone = options.force_new_cluster;
     config.address.clone_from(&options.advertised);
+    options.settings.resolve(&mut config, matches)?;
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(Lane::Server(0), timeline)?;
     let served = serve(config, &reporter, options);
@@ -191,9 +185,6 @@ fn report_if_waiting(servers: &[Address], reporter: &Reporter) -> anyhow::Result
 fn with_option_hint(error: ServerError) -> anyhow::Error {
     match error {
         ServerError::OwnAddressUnknown => UsageError(format!("--peers: {error}")).into(),
-        ServerError::InsecureSnooping => {
-            UsageError(format!("--snoop: {error} (--insecure-plain)")).into()
-        }
         ServerError::ReplicatedHeap => anyhow::anyhow!("{error} (--peers, --force-new-cluster)"),
         error => error.into(),
     }

@@ -4,9 +4,9 @@ use std::net::{Ipv4Addr, SocketAddrV4};
 use std::time::Duration;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
-use clap::{Args, ValueEnum};
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, ValueEnum};
 use plurix::net::Credentials;
-use plurix::team::CheckpointPolicy;
 use plurix::{
     CheckpointOptions, CheckpointStrategy, Coherence, Compression, Durability, ServerOptions,
     Snooping, StationCheckpoints, UdpAddress,
@@ -58,15 +58,14 @@ pub(crate) struct ServerSettings {
     /// When a station writes back its dirty pages with `--coherence invalidate`. `induced`: all of
     /// them before another station reads any, so that its failure rolls no other station back.
     /// `independent`: each page on demand; if the station fails after others have read part of its
-    /// lost commits, all stations roll back to the newest checkpoint.
+    /// lost commits, all stations roll back to the newest checkpoint [default: induced].
     #[arg(
         long,
         global = true,
         value_name = "POLICY",
-        default_value_t,
         value_parser = one_of(StationCheckpoints::ALL, StationCheckpoints::name)
     )]
-    pub(crate) station_checkpoints: StationCheckpoints,
+    station_checkpoints: Option<StationCheckpoints>,
     /// Snoop on the pages that a team's stations exchange, so that team checkpoints upload only the
     /// remaining pages. `multicast[=GROUP:PORT]`: stations send pages to a multicast group.
     /// `capture[=INTERFACE]`: the page server captures unicast packets, which requires root or
@@ -102,7 +101,7 @@ pub(crate) struct ServerSettings {
     /// Interval between checkpoints: a time such as 1s or 5min, or an amount of changed pages such
     /// as 256MiB. No checkpoint is taken if nothing has changed.
     #[arg(long, global = true, value_name = "TIME|SIZE", default_value = "1s", value_parser = parse_interval)]
-    checkpoint_interval: CheckpointInterval,
+    pub(crate) checkpoint_interval: CheckpointInterval,
     /// Number of checkpoints to retain, from 2 to 1000. The heap can be rolled back to any of them.
     #[arg(long, global = true, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u32).range(2..=1000))]
     keep_checkpoints: u32,
@@ -120,9 +119,10 @@ pub(crate) struct ServerSettings {
     /// Declare a station failed after it has sent nothing for this long.
     #[arg(long, global = true, value_name = "TIME", default_value = "2s", value_parser = parse_timeout)]
     failure_timeout: Duration,
-    /// Elect a new leader after the leading page server has sent nothing for this long.
-    #[arg(long, global = true, value_name = "TIME", default_value = "600ms", value_parser = parse_timeout)]
-    election_timeout: Duration,
+    /// Elect a new leader after the leading page server has sent nothing for this long [default:
+    /// 600ms].
+    #[arg(long, global = true, value_name = "TIME", value_parser = parse_timeout)]
+    election_timeout: Option<Duration>,
 }
 
 /// Default multicast group for snooping. The address is administratively scoped (RFC 2365).
@@ -177,10 +177,10 @@ pub(crate) enum CheckpointInterval {
     ChangedBytes(u64),
 }
 
+/// The ids of the options that only apply with `--backup-to`.
+const BACKUP_TUNING: [&str; 3] = ["backup_interval", "backup_keep", "backup_timeout"];
 /// Minimum checkpoint interval. A shorter one would leave no time for other work.
 const MIN_INTERVAL: Duration = Duration::from_millis(10);
-/// Default of `--checkpoint-interval`.
-const DEFAULT_INTERVAL: Duration = Duration::from_secs(1);
 /// Time limit between checkpoints when the interval is given as a size.
 const SIZE_MODE_INTERVAL: Duration = Duration::from_secs(3600);
 
@@ -216,8 +216,13 @@ impl ServerSettings {
         self.security.load_credentials()
     }
 
-    /// Copies these settings into `options`.
-    pub(crate) fn apply(&self, options: &mut ServerOptions) -> anyhow::Result<()> {
+    /// Copies these settings into `options`, whose list of servers must be set, and rejects
+    /// unsupported combinations. `matches` are those that the settings were parsed from.
+    pub(crate) fn resolve(
+        &self,
+        options: &mut ServerOptions,
+        matches: &ArgMatches,
+    ) -> anyhow::Result<()> {
         options.credentials = self.credentials()?;
         options.durability = self.durability.durability();
         options.coherence = self.coherence;
@@ -231,13 +236,39 @@ impl ServerSettings {
         options.backlog_bytes = usize::try_from(self.backlog_bytes)?;
         options.segment_bytes = self.segment_bytes;
         options.failure_timeout = self.failure_timeout;
-        options.election_timeout = self.election_timeout;
+        options.election_timeout = self.election_timeout.unwrap_or(options.election_timeout);
         options.checkpoint = self.checkpoint_options();
         options.keep_checkpoints = self.keep_checkpoints as usize;
         options.compression = self.compress;
         options.cache_bytes = self.cache_bytes.unwrap_or(u64::MAX);
         options.preload = self.preload;
-        Ok(())
+        options.validate().map_err(UsageError::new)?;
+        self.check_servers(options.servers.len())?;
+
+        // `ServerOptions` cannot tell whether the user has set one of the remaining options.
+        let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
+        let message = if options.checkpoint.is_none() && is_given("checkpoint_interval") {
+            "--checkpoint-interval cannot be combined with --checkpoint none; remove one of them"
+        } else if !self.is_snooping() && is_given("snoop_bytes") {
+            "--snoop-bytes requires --snoop"
+        } else if !is_given("backup_to") && BACKUP_TUNING.into_iter().any(is_given) {
+            "--backup-interval, --backup-keep and --backup-timeout require --backup-to"
+        } else {
+            return Ok(());
+        };
+        Err(UsageError::new(message).into())
+    }
+
+    /// Rejects the options that need replication if there is at most one page server.
+    pub(crate) fn check_servers(&self, count: usize) -> Result<(), UsageError> {
+        let option = match count {
+            0 | 1 if self.durability.needs_replication() => "--durability replicated",
+            0 | 1 if self.election_timeout.is_some() => "--election-timeout",
+            _ => return Ok(()),
+        };
+        Err(UsageError(format!(
+            "{option} requires several page servers; use --page-servers 3 or --peers"
+        )))
     }
 
     fn checkpoint_options(&self) -> Option<CheckpointOptions> {
@@ -259,75 +290,5 @@ impl ServerSettings {
     /// Whether `--snoop` is on.
     pub(crate) fn is_snooping(&self) -> bool {
         self.snoop.mode != Snooping::Off
-    }
-
-    /// Returns whether the checkpoint interval is shorter than the default.
-    pub(crate) fn has_short_interval(&self) -> bool {
-        matches!(self.checkpoint_interval, CheckpointInterval::Time(interval) if interval < DEFAULT_INTERVAL)
-    }
-
-    /// Checks that the durability, coherence and checkpoint options are supported with `count` page
-    /// servers.
-    pub(crate) fn check_servers(&self, count: usize) -> Result<(), UsageError> {
-        if count <= 1 && self.durability.needs_replication() {
-            let text = "--durability replicated requires several page servers; use \
-                        --page-servers 3 or --peers";
-            return Err(UsageError(text.to_owned()));
-        }
-        if self.coherence == Coherence::Invalidate {
-            self.check_invalidate(count)?;
-        }
-        let reason = match self.checkpoint.0 {
-            None => "a rejoining page server needs a checkpoint from its peers",
-            Some(CheckpointStrategy::Blocking) => "commits cannot wait for all replicas' disks",
-            Some(_) => return Ok(()),
-        };
-        let name = self.checkpoint.0.map_or(NONE, CheckpointStrategy::name);
-        match count {
-            0 | 1 => Ok(()),
-            _ => Err(UsageError(format!(
-                "--checkpoint {name} requires a single page server, because {reason}; use \
-                 nonblocking, log or independent"
-            ))),
-        }
-    }
-
-    /// Checks the options for invalidate mode, which must be able to roll back to a checkpoint when
-    /// a station fails with unsaved commits.
-    fn check_invalidate(&self, servers: usize) -> Result<(), UsageError> {
-        let reason = match (self.durability.durability(), self.checkpoint.0) {
-            _ if servers > 1 => {
-                "requires a single page server, because followers would receive only checkpoints"
-            }
-            (Durability::Durable, _) => {
-                "guarantees durability only up to the newest checkpoint; omit --durability or use \
-                 --coherence update"
-            }
-            (_, Some(CheckpointStrategy::Blocking | CheckpointStrategy::NonBlocking)) => {
-                return Ok(());
-            }
-            (_, _) => {
-                "requires --checkpoint nonblocking or blocking, because the log holds no page data"
-            }
-        };
-        Err(UsageError(format!("--coherence invalidate {reason}")))
-    }
-
-    /// Returns the checkpoint policy for teams, or `None` if checkpoints are disabled. Teams use
-    /// the page server's interval. It must be a time, because no station knows how much the whole
-    /// team has changed.
-    pub(crate) fn team_checkpoint_policy(&self) -> Result<Option<CheckpointPolicy>, UsageError> {
-        let Some(options) = self.checkpoint_options() else {
-            return Ok(None);
-        };
-        match self.checkpoint_interval {
-            CheckpointInterval::Time(interval) => Ok(Some(
-                CheckpointPolicy::every(interval).strategy(options.strategy),
-            )),
-            CheckpointInterval::ChangedBytes(bytes) => Err(UsageError(format!(
-                "--checkpoint-interval {bytes}B: teams require a time such as 1s; use --checkpoint \
-                 none to disable their checkpoints"
-            ))),
-        }
     }
 }

@@ -13,7 +13,7 @@ repetitions = 2
 programs = [{ name = "jacobi", arguments = "--side 100 --iterations 200" }]
 models = ["weak", "transactional"]
 stations = [2]
-checkpoints = ["log"]
+checkpoints = ["nonblocking"]
 intervals = ["20ms"]
 single_failure = true
 simulated_stations = [8]

@@ -26,6 +26,7 @@ mod launcher;
 mod limits;
 mod members;
 mod multi_host;
+mod option_compatibility;
 mod outbox;
 mod raytrace_scenes;
 mod replica_offload;

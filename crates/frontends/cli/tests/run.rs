@@ -79,17 +79,6 @@ fn invalidate_mode_rolls_back_and_finishes_correctly() {
         heap.display()
     ));
     assert_eq!(again["facts"]["transfers"], summary["facts"]["transfers"]);
-    for wrong in [
-        "--durability durable",
-        "--checkpoint log",
-        "--page-servers 3",
-    ] {
-        assert_fails(
-            &output(&format!("run bank --coherence invalidate {wrong}")),
-            2,
-            &["--coherence invalidate"],
-        );
-    }
 }
 
 #[test]

@@ -261,9 +261,9 @@ fn an_interrupted_job_is_resumed_only_with_the_same_input() {
 
 #[test]
 fn unsupported_executables_and_options_are_refused() {
-    let run = run("--memory 1GiB", "1", "");
+    let run = run("--memory 1TiB", "1", "");
     assert!(
-        run.code == Some(1) && run.stderr.contains("--memory"),
+        run.code == Some(2) && run.stderr.contains("--memory"),
         "{}",
         run.stderr
     );

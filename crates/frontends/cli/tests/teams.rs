@@ -36,7 +36,7 @@ fn jacobi_resumes_from_last_checkpoint() {
     for extra_args in [
         "--stations 2 --kill 1@200ms",
         "--stations 2 --kill 2@150ms --checkpoint blocking",
-        "--stations 2 --kill 2@200ms --kill server@100ms --checkpoint log",
+        "--stations 2 --kill 2@200ms --kill server@100ms",
         "--stations 3 --kill 1@150ms --kill 3@250ms --on-failure shrink",
         "--stations 2 --workers 2 --kill 2@200ms --on-failure shrink",
     ] {
@@ -123,9 +123,6 @@ fn rerun_of_finished_job_reports_stored_result() {
 
 #[test]
 fn invalid_team_options_are_rejected_up_front() {
-    assert_fails(&output("run jacobi --stations 65"), 1, &["64", "65"]);
     assert_fails(&output("run jacobi --side 2"), 1, &["2 for --side", "3 to"]);
     assert_fails(&output("run jacobi --workers 0"), 2, &["workers"]);
-    let by_size = output("run jacobi --checkpoint-interval 64KiB");
-    assert_fails(&by_size, 2, &["65536B", "require a time"]);
 }

@@ -152,6 +152,9 @@ pub enum AppError {
     /// The program's input or output is invalid.
     #[error("{0}")]
     Input(String),
+    /// An option does not apply to the program.
+    #[error("{0}")]
+    Usage(&'static str),
     /// A file could not be read or written.
     #[error("{path}: {source}")]
     File {

@@ -85,13 +85,23 @@ impl AppCommand {
         }
     }
 
-    /// Returns whether the application runs as a team, and therefore uses team checkpoints.
+    /// Returns the configuration of the application's team, or `None` if it runs as tasks.
     #[must_use]
-    pub fn uses_team(&self) -> bool {
+    pub fn team(&self) -> Option<TeamArguments> {
         match self {
-            Self::Raytrace(options) => options.model.is_some(),
-            Self::Wordcount(_) | Self::Bank(_) => false,
-            _ => true,
+            Self::Wordcount(_) | Self::Bank(_) => None,
+            Self::Raytrace(options) => options.model.map(TeamArguments::with_model),
+            Self::Jacobi(options) => Some(options.team),
+            Self::Sor(options) => Some(options.team),
+            Self::Matmul(options) => Some(options.team),
+            Self::Tsp(options) => Some(options.team),
+            Self::Sort(options) => Some(options.team),
+            Self::Lu(options) => Some(options.team),
+            Self::Fft(options) => Some(options.team),
+            Self::Radix(options) => Some(options.team),
+            Self::Barnes(options) => Some(options.team),
+            Self::Water(options) => Some(options.team),
+            Self::Replay(options) => Some(options.team),
         }
     }
 
@@ -108,16 +118,12 @@ impl AppCommand {
 
     /// Builds the application for `placement`, performing all validation that does not need a heap.
     pub fn into_app(self, placement: Placement) -> Result<Box<dyn App>, AppError> {
+        let team = self.team();
         Ok(match self {
             Self::Raytrace(options) => {
-                let model = options.model;
                 let raytrace = raytrace::Raytrace::new(options)?;
-                let Some(model) = model else {
+                let Some(arguments) = team else {
                     return Ok(Box::new(raytrace));
-                };
-                let arguments = TeamArguments {
-                    model,
-                    ..TeamArguments::default()
                 };
                 Box::new(TeamApp::new(raytrace.team_program(), arguments, placement)?)
             }

@@ -68,14 +68,15 @@ fn look_up(table: &[(&str, &'static str)], name: &str) -> Option<&'static str> {
 }
 
 impl Configuration {
-    /// Returns whether the combination can be run. In invalidate mode the WAL has no page data to
-    /// build checkpoints from, and a run with periodic failures but no checkpoints would never
-    /// finish.
+    /// Returns whether the combination can be run. Only in the transactional model does the WAL
+    /// have page data to build checkpoints from. A single station has no traffic to snoop on, and a
+    /// run with periodic failures but no checkpoints would never finish.
     pub(crate) fn is_supported(&self) -> bool {
         let has_pages = PAGE_MODELS.contains(&self.model.as_str());
         let has_checkpoints = match self.checkpoints.as_ref().map(|it| it.strategy.as_str()) {
             None => !matches!(self.faults, Faults::Periodic(_)),
-            Some("log" | "independent") => look_up(&INVALIDATE_MODELS, &self.model).is_none(),
+            Some("log" | "independent") => self.model == "transactional",
+            Some("snooping") if self.stations == 1 => false,
             Some(strategy) => has_pages || look_up(&NONBLOCKING_VARIANTS, strategy).is_none(),
         };
         has_checkpoints && (has_pages || self.block_size_kib.is_none())

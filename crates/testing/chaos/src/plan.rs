@@ -275,9 +275,9 @@ fn checkpoint_options(random: &mut Random, servers: usize) -> Vec<String> {
     let compress = random.pick(&["none", "lz4", "zstd"]);
     let mut options = vec![
         format!("--checkpoint={strategy}"),
-        format!("--checkpoint-interval={interval}"),
         format!("--compress={compress}"),
     ];
+    options.extend((strategy != "none").then(|| format!("--checkpoint-interval={interval}")));
     let cache = random.pick(&[None, Some("128KiB"), Some("1MiB")]);
     options.extend(cache.map(|bytes| format!("--cache-bytes={bytes}")));
     options

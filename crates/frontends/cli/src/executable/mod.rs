@@ -62,7 +62,7 @@ pub(crate) struct StartOptions {
     #[arg(long, value_name = "MODEL")]
     pub(crate) variables: Option<Consistency>,
     /// Disable host-shared memory: workers on the same host exchange pages as if each ran on a
-    /// separate host
+    /// separate host. Implied by --model and --variables
     #[arg(long)]
     pub(crate) no_shared_memory: bool,
     /// Number of worker processes [default: one per station, or more if the program creates more]
@@ -81,7 +81,7 @@ impl StartOptions {
             [self.model, self.variables].contains(&Some(Consistency::Transactional));
         let text = match language {
             Language::C if is_transactional => {
-                "a C program cannot use the transactional model; choose tso, weak or sequential"
+                "--model and --variables of a C program must be tso, weak or sequential"
             }
             Language::Rust if self.variables.is_some() || self.memory.is_some() => {
                 "--variables and --memory apply only to C programs; a Rust program allocates its \
@@ -89,7 +89,7 @@ impl StartOptions {
             }
             _ => return Ok(()),
         };
-        Err(AppError::Input(text.to_owned()))
+        Err(AppError::Usage(text))
     }
 
     /// Builds the job submission for `command`, capturing this process's environment, working
@@ -120,7 +120,8 @@ impl StartOptions {
                 self.model.unwrap_or(DEFAULT_MODELS[1]),
             ],
             rust_model: self.model.filter(|_| language == Language::Rust),
-            no_shared_memory: self.no_shared_memory,
+            // In host-shared memory, the hardware's model would replace the requested one.
+            no_shared_memory: self.no_shared_memory || self.model.or(self.variables).is_some(),
             checkpoints,
         })
     }

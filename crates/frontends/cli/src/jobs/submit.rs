@@ -1,15 +1,16 @@
 //! `plurix submit`: stores an executable in the heap as a job for the stations to run.
 
 use std::ffi::OsString;
+use std::time::Duration;
 
 use clap::Args;
-use plurix::team::CheckpointPolicy;
+use plurix::team::{CheckpointPolicy, Consistency, TeamOptions};
 
 use super::join_observer;
 use crate::client::args::ConnectArgs;
 use crate::executable::StartOptions;
 use crate::units::parse_duration;
-use crate::{Exit, output};
+use crate::{Exit, UsageError, output};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -25,9 +26,9 @@ pub(crate) struct SubmitOptions {
     server: ConnectArgs,
     #[command(flatten)]
     start: StartOptions,
-    /// Interval between the job's checkpoints.
-    #[arg(long, value_name = "TIME", default_value = "1s", value_parser = parse_duration)]
-    checkpoint_interval: std::time::Duration,
+    /// Interval between the job's checkpoints [default: 1s].
+    #[arg(long, value_name = "TIME", value_parser = parse_duration)]
+    checkpoint_interval: Option<Duration>,
     /// Print the job number as JSON.
     #[arg(long)]
     json: bool,
@@ -37,12 +38,17 @@ pub(crate) struct SubmitOptions {
 }
 
 pub(crate) fn submit(options: &SubmitOptions) -> anyhow::Result<Exit> {
-    let checkpoints = Some(CheckpointPolicy::every(options.checkpoint_interval));
+    let mut team = TeamOptions::new("");
+    team.consistency = options.start.model;
+    let needs_checkpoints = team.consistency != Some(Consistency::Transactional);
+    let default = needs_checkpoints.then_some(Duration::from_secs(1));
+    team.checkpoints = (options.checkpoint_interval.or(default)).map(CheckpointPolicy::every);
+    team.validate().map_err(UsageError::new)?;
     let mut station = join_observer(&options.server)?;
     let stations = station.members().clamp(1, 64) as u16;
     let submission = options
         .start
-        .submission(&options.command, stations, checkpoints)?;
+        .submission(&options.command, stations, team.checkpoints)?;
     let number = plurix_jobs::submit(&mut station, &submission)?;
     match options.json {
         true => output::print_line(serde_json::json!({ "number": number })),

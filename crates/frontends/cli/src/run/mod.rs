@@ -17,6 +17,7 @@ mod chaos;
 mod chaos_report;
 mod checkpoint_stats;
 mod clock;
+mod config;
 mod coordinator;
 mod event;
 pub(crate) mod hosts;
@@ -36,12 +37,9 @@ mod timeline_recorder;
 mod workload;
 
 use clap::ArgMatches;
-use plurix_apps::team::Placement;
 
-use crate::{Exit, UsageError, output};
-use chaos::RECOVERY_TAIL;
-use hosts::Hosts;
-use kill_spec::{MemberId, Victim};
+use crate::{Exit, output};
+use config::Config;
 pub(crate) use options::Options;
 use supervisor::{Outcome, Supervisor};
 pub(crate) use workload::Workload;
@@ -75,7 +73,7 @@ Exit codes: 0 success, 1 failure or wrong result, 2 usage error, 130 interrupted
 
 /// Runs `app` on a new cluster. `matches` are those that `options` were parsed from.
 pub(crate) fn run(
-    mut app: Workload,
+    app: Workload,
     mut options: Options,
     matches: &ArgMatches,
 ) -> anyhow::Result<Exit> {
@@ -83,33 +81,8 @@ pub(crate) fn run(
     options.app_name = app.name();
     options.verbose |= !matches!(app, Workload::Program(_));
     let has_summary = options.verbose || options.chaos.duration().is_some();
-    let hosts = Hosts::resolve(&mut options)?;
-    check_servers(&options)?;
-    options.restore.check(options.dir.as_deref())?;
-    let chaos = options
-        .chaos
-        .schedule(options.stations, options.page_servers)?;
-    if let (Some(time), Workload::BuiltIn(app)) = (options.chaos.duration(), &mut app) {
-        app.set_default_duration(time + RECOVERY_TAIL);
-    }
-    let placement = Placement {
-        stations: options.stations,
-        checkpoints: match app.uses_team() {
-            true => options.settings.team_checkpoint_policy()?,
-            false => None,
-        },
-        shrink_on_failure: options.shrinks_on_failure(),
-    };
     let json = options.json;
-    if let Workload::Program(program) = &mut app {
-        program.keeps_output = json;
-        // A job changes the heap through team checkpoints, which go straight to the write-ahead
-        // log, so frequent heap checkpoints gain nothing.
-        options
-            .forwarded
-            .drop_short_checkpoint_interval(&options.settings);
-    }
-    let app = app.into_app(placement)?;
+    let Config { app, hosts, chaos } = config::resolve(app, &mut options, matches)?;
     let outcome = Supervisor::start(options, chaos, hosts)?.supervise(app)?;
     match outcome {
         Outcome::Interrupted => Ok(Exit::Interrupted),
@@ -130,38 +103,4 @@ pub(crate) fn run(
             })
         }
     }
-}
-
-/// Checks that every `--kill` target exists, and that the options are supported with this number of
-/// page servers.
-fn check_servers(options: &Options) -> Result<(), UsageError> {
-    let (stations, servers) = (options.stations, options.page_servers);
-    for kill in &options.kill {
-        let available = match kill.target {
-            Victim::Member(MemberId::Station(number)) if !(1..=stations).contains(&number) => {
-                format!("stations 1 to {stations}")
-            }
-            Victim::Member(MemberId::Server(0)) if servers > 1 => {
-                format!("{servers} page servers; use leader, or server1 to server{servers}")
-            }
-            Victim::Member(MemberId::Server(number))
-                if number > 0 && (servers == 1 || number > servers) =>
-            {
-                match servers {
-                    1 => "one page server; use server".to_owned(),
-                    _ => format!("page servers server1 to server{servers}"),
-                }
-            }
-            _ => continue,
-        };
-        return Err(UsageError(format!(
-            "--kill {kill}: the run has {available}"
-        )));
-    }
-    if servers > 1 && options.listen.is_some() {
-        let text =
-            "--listen requires a single page server; use --hosts, or start the servers manually";
-        return Err(UsageError(text.to_owned()));
-    }
-    options.settings.check_servers(servers as usize)
 }

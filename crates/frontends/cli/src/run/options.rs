@@ -65,6 +65,10 @@ pub(crate) struct Options {
     /// [default: no limit].
     #[arg(long, global = true, value_name = "SIZE", value_parser = parse_bytes)]
     pub(super) station_cache_bytes: Option<u64>,
+    /// Interval between the checkpoints of a team or an executable, if it should differ from that
+    /// of the page server [default: as --checkpoint-interval].
+    #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
+    pub(super) team_checkpoint_interval: Option<Duration>,
     /// Abort the run after this time.
     #[arg(long, global = true, value_name = "TIME", value_parser = parse_duration)]
     pub(super) timeout: Option<Duration>,
@@ -157,19 +161,6 @@ impl ForwardedArgs {
             security: explicit_args::<SecurityArgs>(matches),
             restore: explicit_args::<RestoreArgs>(matches),
             logging: explicit_args::<LogArgs>(matches),
-        }
-    }
-
-    /// Stops forwarding a checkpoint interval that is shorter than the default, so that the page
-    /// servers use the default.
-    pub(super) fn drop_short_checkpoint_interval(&mut self, settings: &ServerSettings) {
-        if settings.has_short_interval() {
-            let is_interval = |option: &OsString| {
-                option
-                    .to_string_lossy()
-                    .starts_with("--checkpoint-interval=")
-            };
-            self.settings.retain(|option| !is_interval(option));
         }
     }
 }

@@ -1,6 +1,6 @@
 //! What `plurix run` runs: a built-in application, or an executable of the user.
 
-use plurix_apps::team::Placement;
+use plurix_apps::team::{Placement, TeamArguments};
 use plurix_apps::{App, AppCommand, AppError};
 
 use crate::executable::{self, JobApp};
@@ -26,11 +26,13 @@ impl Workload {
         }
     }
 
-    /// Returns whether the workload runs as a team, and therefore uses team checkpoints.
-    pub(crate) fn uses_team(&self) -> bool {
+    /// Returns the configuration of the workload's team, or `None` if it runs as tasks.
+    pub(crate) fn team(&self) -> Option<TeamArguments> {
         match self {
-            Self::BuiltIn(app) => app.uses_team(),
-            Self::Program(_) => true,
+            Self::BuiltIn(app) => app.team(),
+            Self::Program(options) => Some(TeamArguments::with_model(
+                options.start.model.unwrap_or_default(),
+            )),
         }
     }
 

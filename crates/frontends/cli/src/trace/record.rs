@@ -20,7 +20,7 @@ use crate::{EXIT_INTERRUPTED, Exit, UsageError, output, signals};
 const EXAMPLES: &str = "\
 Examples:
   plurix trace record jacobi --side 500 --workers 4 --out trace
-  plurix trace replay trace --stations 4 --model sequential --checkpoint log
+  plurix trace replay trace --stations 4 --model sequential --checkpoint blocking
       Replay the recorded accesses without the program
   plurix trace simulate trace
   plurix trace estimate trace

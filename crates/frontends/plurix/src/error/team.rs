@@ -20,6 +20,10 @@ pub enum TeamError {
     /// A [tuning parameter](crate::team::TeamOptions::tuning) is outside its valid range.
     #[error(transparent)]
     InvalidSetting(InvalidSetting),
+    /// Two [`TeamOptions`](crate::team::TeamOptions) cannot be combined. The message names them by
+    /// their command-line spelling.
+    #[error("{0}")]
+    IncompatibleOptions(&'static str),
     /// A team with this name already exists and has a different number of stations.
     #[error(
         "the team already exists with {found} stations, not {requested}; use another team name"

@@ -75,6 +75,7 @@ pub use plurix_memory::{Cell, FixedAddresses, LockWord, Mechanism, Number};
 use plurix_net::Address;
 pub use plurix_protocol::Span;
 pub use plurix_protocol::team::{Consistency, InvalidSetting, Placement, Settings};
+use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::{HEAP_BYTES_MAX, PAGE_BYTES};
 
 pub use crate::error::TeamError;
@@ -280,10 +281,11 @@ pub struct TeamOptions {
     /// Connect stations on the same host through shared-memory rings instead of sockets. Default:
     /// on.
     pub shm_transport: bool,
-    /// If all stations are on one host, map the same physical memory into all of them, so that
-    /// stores are visible immediately and no pages are sent. Ignored if a region is
-    /// [sequential](Consistency::Sequential) or [`message_logging`](Self::message_logging) is set.
-    /// Default: off.
+    /// Allows the team to map the same physical memory into all stations, so that stores are
+    /// visible immediately and no pages are sent. The team does so while all stations are on one
+    /// host, unless a region is [sequential](Consistency::Sequential). Cannot be combined with
+    /// [`consistency`](Self::consistency) or [`message_logging`](Self::message_logging). Default:
+    /// off.
     pub share_host_memory: bool,
     /// Tuning parameters of the page and lock protocols, with a switch for each heuristic. A
     /// transactional team does not use these protocols.
@@ -304,8 +306,7 @@ pub struct TeamOptions {
     /// given the same inputs. A mutably borrowed slice is logged as written in its entirety, so no
     /// other worker may write to it during the borrow. Surviving workers still roll back to a phase
     /// in which they made a racy access (cells, `publish` or `refresh`) or in which the log
-    /// overflowed. With [`shrink_on_failure`](Self::shrink_on_failure), workers that stay on their
-    /// station restart their current phase.
+    /// overflowed. Cannot be combined with [`shrink_on_failure`](Self::shrink_on_failure).
     pub message_logging: Option<u64>,
     /// Exit the process if its workers have not stopped this long after a station failure, so that
     /// a supervisor can restart it. After a failure, workers continue on invalid memory until the
@@ -367,6 +368,43 @@ impl TeamOptions {
             announce_resume: true,
             retain: false,
         }
+    }
+
+    /// Rejects invalid values and unsupported combinations. Running a team does this too.
+    ///
+    /// # Errors
+    /// [`TeamError::InvalidSize`], [`TeamError::InvalidSetting`] or
+    /// [`TeamError::IncompatibleOptions`].
+    pub fn validate(&self) -> Result<(), TeamError> {
+        if self.stations == 0 || self.stations > TEAM_SIZE_MAX || self.workers == 0 {
+            return Err(TeamError::InvalidSize);
+        }
+        self.tuning.validate().map_err(TeamError::InvalidSetting)?;
+        let is_transactional = self.consistency == Some(Consistency::Transactional);
+        let is_logging = self.message_logging.is_some();
+        let strategy = self.checkpoints.map(|policy| policy.strategy);
+        let message = if is_transactional && is_logging {
+            "--message-logging cannot be combined with --model transactional, in which surviving \
+             stations never roll back; remove one of them"
+        } else if is_transactional && self.block_size.is_some() {
+            "--block-size cannot be combined with --model transactional, which fetches single \
+             pages; remove one of them"
+        } else if is_transactional && strategy.is_some() {
+            "team checkpoints (--team-checkpoint-interval, or --checkpoint-interval of submit) \
+             cannot be combined with --model transactional, which commits every phase"
+        } else if strategy.is_some_and(|strategy| !strategy.collects_pages()) {
+            "--checkpoint log and independent require --model transactional, because other models \
+             do not write to the write-ahead log; use nonblocking or blocking"
+        } else if is_logging && self.shrink_on_failure {
+            "--message-logging cannot be combined with --on-failure shrink, which restarts the \
+             surviving workers; remove one of them"
+        } else if self.share_host_memory && (is_logging || self.consistency.is_some()) {
+            "share_host_memory cannot be combined with message_logging or consistency, which \
+             require stations to exchange pages; remove one of them"
+        } else {
+            return Ok(());
+        };
+        Err(TeamError::IncompatibleOptions(message))
     }
 
     fn total_workers(&self) -> usize {

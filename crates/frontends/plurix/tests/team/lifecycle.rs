@@ -171,6 +171,8 @@ fn finished_teams_run_again_and_free_all_their_memory() {
     for (consistency, shared) in models {
         let mut team = checkpointed("again", 2);
         team.consistency = consistency;
+        team.checkpoints
+            .take_if(|_| consistency == Some(Transactional));
         for phases in [4, 2] {
             let program = Count {
                 shared,

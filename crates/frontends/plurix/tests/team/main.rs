@@ -378,6 +378,9 @@ fn invalid_or_incomplete_team_is_rejected() {
     let mut mistuned = TeamOptions::new("mistuned");
     mistuned.tuning.cluster_pages = 0;
     assert!(matches!(run(&mistuned), TeamError::InvalidSetting(_)));
+    let mut logged = TeamOptions::new("logged");
+    (logged.share_host_memory, logged.message_logging) = (true, Some(1 << 20));
+    assert!(matches!(run(&logged), TeamError::IncompatibleOptions(_)));
     let mut incomplete = TeamOptions::new("alone").stations(2);
     incomplete.join_timeout = Duration::from_millis(50);
     assert!(matches!(run(&incomplete), TeamError::JoinTimeout(_)));

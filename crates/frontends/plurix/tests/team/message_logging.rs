@@ -22,8 +22,7 @@ const MODELS: [Consistency; 3] = [
 /// A flag that is never set.
 const UNSET_FLAG: u32 = 1;
 
-/// Runs all stations of a team. A station that its program interrupts is replaced, unless
-/// `shrink_on_failure` is set.
+/// Runs all stations of a team. A station that its program interrupts is replaced.
 fn run_with_replacement<P: Program>(
     options: &TeamOptions,
     program: impl Fn(Interrupt) -> P + Sync,
@@ -39,15 +38,12 @@ fn run_with_replacement<P: Program>(
         loop {
             match run_station() {
                 Err(error) if !matches!(error.kind(), ErrorKind::Interrupted) => panic!("{error}"),
-                Err(_) if !options.shrink_on_failure => {}
-                result => return result.ok(),
+                Err(_) => {}
+                Ok(report) => return report,
             }
         }
     };
     on_each_station(options, run_until_done)
-        .into_iter()
-        .flatten()
-        .collect()
 }
 
 /// Simulates a failure of this worker's station.
@@ -399,15 +395,4 @@ fn log_overflow_causes_reexecution_but_correct_results() {
     options.message_logging = Some(20_000);
     let phase_starts = run_hash_chain(options, failures(&[(0, LATE_TICKET)]));
     assert_eq!([phase_starts[&(0, 5)], phase_starts[&(3, 5)]], [1, 2]);
-}
-
-#[test]
-fn shrinking_recovery_preserves_survivors_finished_phases() {
-    let mut options = logging_team("chain", 3, Consistency::Weak);
-    options.shrink_on_failure = true;
-    let phase_starts = run_hash_chain(options, failures(&[(2, LATE_TICKET)]));
-    for ((phase, worker), times) in phase_starts {
-        let is_reexecuted = phase == 3 || phase < 3 && worker / 2 == 1;
-        assert_eq!(times > 1, is_reexecuted, "worker {worker} in phase {phase}");
-    }
 }

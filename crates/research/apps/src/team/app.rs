@@ -24,8 +24,6 @@ use super::{Placement, TeamAppArgs, TeamArguments};
 use crate::app::{App, AppError, Progress, Report, Validate, Validated};
 use crate::run_record;
 
-/// Maximum number of stations in a team.
-const MAX_STATIONS: u16 = 64;
 /// How long a team waits for missing stations. Deliberately long: the supervisor replaces failed
 /// stations much sooner or aborts the run.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(600);
@@ -172,13 +170,8 @@ impl<P: TeamProgram> TeamApp<P> {
         placement: Placement,
     ) -> std::result::Result<Self, AppError> {
         let stations = u16::try_from(placement.stations).unwrap_or(u16::MAX);
-        if stations == 0 || stations > MAX_STATIONS {
-            return Err(AppError::Input(format!(
-                "{} needs 1 to {MAX_STATIONS} stations, but --stations is {}",
-                P::NAME,
-                placement.stations
-            )));
-        }
+        let size = TeamOptions::new(P::NAME).stations(stations);
+        size.validate().map_err(plurix::Error::from)?;
         Ok(Self {
             program,
             stations,

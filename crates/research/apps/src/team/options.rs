@@ -35,6 +35,17 @@ fn parse_block_size(text: &str) -> Result<u8, &'static str> {
         .ok_or("expected 4KiB, 8KiB, 16KiB, 32KiB or 64KiB")
 }
 
+impl TeamArguments {
+    /// Returns the default options with the consistency model `model`.
+    #[must_use]
+    pub fn with_model(model: Consistency) -> Self {
+        Self {
+            model,
+            ..Self::default()
+        }
+    }
+}
+
 impl Default for TeamArguments {
     fn default() -> Self {
         Self {

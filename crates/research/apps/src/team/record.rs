@@ -128,7 +128,8 @@ impl TeamRecord {
     /// Returns the team's checkpoint policy, or `None` if checkpoints are disabled.
     pub(super) fn checkpoint_policy(&self) -> Option<CheckpointPolicy> {
         let policy = CheckpointPolicy::every(Duration::from_nanos(self.checkpoint_interval_ns));
-        (self.checkpoint_interval_ns > 0).then(|| {
+        // Records from earlier versions have an interval for transactional teams too.
+        (self.checkpoint_interval_ns > 0 && self.model() != Consistency::Transactional).then(|| {
             policy.strategy(match self.blocking_checkpoints {
                 0 => CheckpointStrategy::NonBlocking,
                 _ => CheckpointStrategy::Blocking,

@@ -26,9 +26,7 @@ pub(crate) fn negotiate(
     regions: &[RegionRecord],
 ) -> Result<()> {
     let mut models = regions.iter().map(RegionRecord::consistency);
-    // Message logging requires every page transfer to go through the protocol.
-    let is_wanted = team.share_host_memory && team.message_logging.is_none();
-    if !is_wanted || models.any(|model| model == Consistency::Sequential) {
+    if !team.share_host_memory || models.any(|model| model == Consistency::Sequential) {
         return Ok(());
     }
     let (bytes, is_local) = engine.with(|core| (core.peer.view().len(), core.all_peers_local()));

@@ -235,12 +235,7 @@ impl<'t> Membership<'t> {
 
 impl Supervisor for Membership<'_> {
     fn on_start(&mut self, waker: Weak<Sender<()>>) {
-        // Shrinking moves workers between stations, and a suspended thread cannot move.
-        if let Some(parked) = self
-            .parked
-            .as_ref()
-            .filter(|_| !self.team.shrink_on_failure)
-        {
+        if let Some(parked) = &self.parked {
             self.engine.enable_suspension(parked, waker);
         }
     }

@@ -18,7 +18,7 @@ pub struct CheckpointPolicy {
     /// Minimum time between two checkpoints. Checkpoints are taken only at the end of a phase.
     pub interval: Duration,
     /// With [`CheckpointStrategy::Blocking`], workers wait until the checkpoint is on disk. With
-    /// any other strategy they continue to compute.
+    /// [`CheckpointStrategy::NonBlocking`], they continue to compute. Teams support no others.
     pub strategy: CheckpointStrategy,
 }
 

@@ -14,7 +14,6 @@ use plurix_memory::{Access, FaultHandler, Mechanism, with_fault_stack};
 use plurix_net::Address;
 use plurix_protocol::team::Consistency;
 use plurix_protocol::team::message_log::MessageLog;
-use plurix_wire::message::peer::TEAM_SIZE_MAX;
 use plurix_wire::{PageNumber, Rank, TeamId};
 use tracing::warn;
 
@@ -150,10 +149,7 @@ impl Station {
         program: &P,
         mut finish: impl FnMut(&mut Transaction<'_>, &Report<P::Output>) -> Result<()>,
     ) -> Result<Report<P::Output>> {
-        if team.stations == 0 || team.stations > TEAM_SIZE_MAX || team.workers == 0 {
-            return Err(TeamError::InvalidSize.into());
-        }
-        team.tuning.validate().map_err(TeamError::InvalidSetting)?;
+        team.validate()?;
         let fingerprint = Fingerprint::of::<P>(self, team)?;
         let run = lifecycle::enter(self, team, fingerprint)?;
         let program = TypedProgram::new(program);

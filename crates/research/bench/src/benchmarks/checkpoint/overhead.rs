@@ -70,9 +70,6 @@ fn run_seconds(
         arguments.push(format!("--out={}", picture.display()));
     }
     let strategy = strategy.map_or("none", CheckpointStrategy::name);
-    arguments.extend([
-        format!("--checkpoint={strategy}"),
-        "--checkpoint-interval=1s".to_owned(),
-    ]);
+    arguments.push(format!("--checkpoint={strategy}"));
     plurix_cli::run(program, &arguments, 2)
 }

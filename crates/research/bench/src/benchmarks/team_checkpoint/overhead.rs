@@ -76,15 +76,17 @@ impl Workload {
 
     /// Runs the workload. Returns its run time in seconds and the number of checkpoints.
     fn run(&self, program: &Path, strategy: Option<CheckpointStrategy>) -> Result<[f64; 2]> {
+        let interval =
+            strategy.map(|_| format!("--checkpoint-interval={:.0}us", self.interval_s * 1e6));
         let strategy = strategy.map_or("none", CheckpointStrategy::name);
-        let arguments = [
+        let mut arguments = vec![
             "jacobi".to_owned(),
             format!("--side={}", self.side),
             format!("--iterations={}", self.iterations),
             "--no-verify".to_owned(),
             format!("--checkpoint={strategy}"),
-            format!("--checkpoint-interval={:.0}us", self.interval_s * 1e6),
         ];
+        arguments.extend(interval);
         let summary = plurix_cli::run_with_summary(program, &arguments, 2)?;
         let fact = |name: &str| {
             summary["facts"][name]

@@ -1,0 +1,164 @@
+//! Turns the options of `plurix run` into an effective configuration, before any process starts.
+//!
+//! An explicit option either takes effect or is rejected. Only defaults adapt to other options.
+//! Rules that also apply to library users are in [`ServerOptions::validate`] and
+//! [`TeamOptions::validate`]. `docs/guide/reference/compatibility.md` lists all rules.
+
+use std::path::PathBuf;
+
+use clap::ArgMatches;
+use plurix::ServerOptions;
+use plurix::net::Address;
+use plurix::team::{CheckpointPolicy, Consistency, TeamError, TeamOptions};
+use plurix_apps::App;
+use plurix_apps::team::{Placement, TeamArguments};
+
+use super::chaos::{ChaosSchedule, RECOVERY_TAIL};
+use super::hosts::Hosts;
+use super::kill_spec::{MemberId, Victim};
+use super::options::Options;
+use super::workload::Workload;
+use crate::UsageError;
+use crate::server_settings::CheckpointInterval;
+
+/// The validated configuration of a run.
+pub(super) struct Config {
+    pub(super) app: Box<dyn App>,
+    /// `None` for a run on this machine.
+    pub(super) hosts: Option<Hosts>,
+    pub(super) chaos: Option<ChaosSchedule>,
+}
+
+/// Fills in the defaults that depend on other options, and rejects unsupported combinations.
+pub(super) fn resolve(
+    mut app: Workload,
+    options: &mut Options,
+    matches: &ArgMatches,
+) -> anyhow::Result<Config> {
+    let hosts = Hosts::resolve(options)?;
+    check_kill_targets(options)?;
+    let chaos = (options.chaos).schedule(options.stations, options.page_servers)?;
+    if let (Some(time), Workload::BuiltIn(app)) = (options.chaos.duration(), &mut app) {
+        app.set_default_duration(time + RECOVERY_TAIL);
+    }
+
+    // The addresses are not known yet, and validation needs only their number.
+    let placeholder = Address::Unix(PathBuf::new());
+    let mut server = ServerOptions::new("", placeholder.clone());
+    if options.page_servers > 1 {
+        server.servers = vec![placeholder; options.page_servers as usize];
+    }
+    server.restore = options.restore.point();
+    options.settings.resolve(&mut server, matches)?;
+    options.restore.check(options.dir.as_deref())?;
+
+    let mut placement = Placement::new(options.stations);
+    placement.shrink_on_failure = options.shrinks_on_failure();
+    let (team, snoops) = (app.team(), options.settings.is_snooping());
+    let is_executable = matches!(app, Workload::Program(_));
+    let mut team_size = options.stations as u16;
+    if let Workload::Program(program) = &mut app {
+        program.keeps_output = options.json;
+        // Workers that share memory send no pages to snoop on.
+        program.start.no_shared_memory |= snoops;
+        // By default there is a station on every host, which may be more than a job can use.
+        if program.start.workers.is_some() || !options.forwarded.has_stations {
+            team_size = program.start.workers.unwrap_or(1);
+        }
+    }
+    if let Some(team) = team {
+        placement.checkpoints = team_checkpoints(options, &server, team.model)?;
+        check_team(team, team_size, placement)?;
+    }
+
+    let exchanges_pages = team.is_some_and(|team| team.model != Consistency::Transactional);
+    let message = if options.page_servers > 1 && options.listen.is_some() {
+        "--listen requires --page-servers 1; use --hosts, or start the servers manually"
+    } else if options.team_checkpoint_interval.is_some() && placement.checkpoints.is_none() {
+        "--team-checkpoint-interval requires a team and cannot be combined with --checkpoint none"
+    } else if snoops && !exchanges_pages {
+        "--snoop requires a team with --model weak, tso or sequential, because other stations \
+         exchange no pages"
+    } else if snoops && placement.checkpoints.is_none() {
+        "--snoop cannot be combined with --checkpoint none, because only checkpoints use its pages"
+    } else if snoops && options.stations == 1 && !is_executable {
+        "--snoop requires --stations 2 or more, because a single station exchanges no pages"
+    } else if options.station_cache_bytes.is_some() && (exchanges_pages || is_executable) {
+        "--station-cache-bytes does not limit executables or teams with --model weak, tso or \
+         sequential; remove it"
+    } else {
+        let app = app.into_app(placement)?;
+        return Ok(Config { app, hosts, chaos });
+    };
+    Err(UsageError::new(message).into())
+}
+
+/// Returns the team's checkpoint policy, which by default follows that of the page server.
+fn team_checkpoints(
+    options: &Options,
+    server: &ServerOptions,
+    model: Consistency,
+) -> Result<Option<CheckpointPolicy>, UsageError> {
+    let Some(heap) = server.checkpoint else {
+        return Ok(None);
+    };
+    let interval = match (
+        options.team_checkpoint_interval,
+        options.settings.checkpoint_interval,
+    ) {
+        // A transactional team commits to the heap, so the page server's checkpoints cover it.
+        (None, _) if model == Consistency::Transactional => return Ok(None),
+        (Some(interval), _) | (None, CheckpointInterval::Time(interval)) => interval,
+        (None, CheckpointInterval::ChangedBytes(bytes)) => {
+            return Err(UsageError(format!(
+                "--checkpoint-interval {bytes}B cannot apply to a team, because no station knows \
+                 how much the team has changed; use a time, or add --team-checkpoint-interval 1s"
+            )));
+        }
+    };
+    Ok(Some(
+        CheckpointPolicy::every(interval).strategy(heap.strategy),
+    ))
+}
+
+/// Applies the library's rules to the team that the stations will form.
+fn check_team(arguments: TeamArguments, size: u16, placement: Placement) -> Result<(), UsageError> {
+    let mut team = TeamOptions::new("").stations(size);
+    team.consistency = Some(arguments.model);
+    team.block_size = arguments.block_size_kib.map(|kib| usize::from(kib) << 10);
+    team.message_logging = arguments.message_logging.then_some(u64::MAX);
+    team.checkpoints = placement.checkpoints;
+    team.shrink_on_failure = placement.shrink_on_failure;
+    team.validate().map_err(|error| match error {
+        TeamError::InvalidSize => UsageError(format!("--stations {size}: {error}")),
+        error => UsageError::new(error),
+    })
+}
+
+/// Checks that every `--kill` target exists.
+fn check_kill_targets(options: &Options) -> Result<(), UsageError> {
+    let (stations, servers) = (options.stations, options.page_servers);
+    for kill in &options.kill {
+        let available = match kill.target {
+            Victim::Member(MemberId::Station(number)) if !(1..=stations).contains(&number) => {
+                format!("stations 1 to {stations}")
+            }
+            Victim::Member(MemberId::Server(0)) if servers > 1 => {
+                format!("{servers} page servers; use leader, or server1 to server{servers}")
+            }
+            Victim::Member(MemberId::Server(number))
+                if number > 0 && (servers == 1 || number > servers) =>
+            {
+                match servers {
+                    1 => "one page server; use server".to_owned(),
+                    _ => format!("page servers server1 to server{servers}"),
+                }
+            }
+            _ => continue,
+        };
+        return Err(UsageError(format!(
+            "--kill {kill}: the run has {available}"
+        )));
+    }
+    Ok(())
+}

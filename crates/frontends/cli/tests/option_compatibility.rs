@@ -1,0 +1,64 @@
+//! Tests that every combination of options either takes effect or is rejected as a usage error.
+
+use crate::common::{assert_fails, json, output};
+
+/// One command line per row. After the colon are the words that its error must contain.
+const REJECTED: &str = "\
+run jacobi --model transactional --message-logging: --model --message-logging
+run jacobi --model transactional --block-size 8KiB: --model --block-size
+run jacobi --model transactional --team-checkpoint-interval 1s: --model --team-checkpoint-interval
+submit --join unix:x --model transactional --checkpoint-interval 1s ./a: --model --checkpoint-interval
+run jacobi --message-logging --on-failure shrink: --message-logging --on-failure
+run jacobi --checkpoint log: --checkpoint --model
+run --checkpoint independent ./a: --checkpoint --model
+run jacobi --checkpoint-interval 64KiB: --checkpoint-interval --team-checkpoint-interval
+run bank --team-checkpoint-interval 1s: --team-checkpoint-interval team
+run bank --checkpoint none --checkpoint-interval 1s: none --checkpoint-interval
+run bank --snoop multicast: --snoop --model
+run jacobi --snoop multicast --model transactional: --snoop --model
+run jacobi --snoop multicast --checkpoint none: --snoop --checkpoint
+run jacobi --snoop multicast --stations 1: --snoop --stations
+run jacobi --snoop-bytes 1MiB: --snoop-bytes requires
+run jacobi --station-cache-bytes 1MiB: --station-cache-bytes --model
+run --station-cache-bytes 1MiB ./a: --station-cache-bytes executables
+run --message-logging ./a: --message-logging
+run --block-size 8KiB ./a: --block-size
+run --stations 100 ./a: --stations 100 64
+run jacobi --stations 65: --stations 65 64
+run bank --station-checkpoints induced: --station-checkpoints --coherence
+page-server --dir x --station-checkpoints independent: --station-checkpoints --coherence
+run bank --coherence invalidate --durability durable: --coherence --durability
+run bank --coherence invalidate --checkpoint log: --coherence --checkpoint
+run bank --coherence invalidate --page-servers 3: --coherence --page-servers
+run bank --page-servers 3 --checkpoint blocking: --page-servers --checkpoint
+run bank --page-servers 3 --listen unix:x: --page-servers --listen
+run bank --election-timeout 1s: --election-timeout --page-servers
+run bank --backup-keep 2: --backup-keep --backup-to";
+
+#[test]
+fn unsupported_combinations_are_usage_errors_that_name_both_options() {
+    for row in REJECTED.lines() {
+        let (line, words) = row.rsplit_once(": ").unwrap();
+        assert_fails(&output(line), 2, &words.split(' ').collect::<Vec<_>>());
+    }
+}
+
+#[test]
+fn team_checkpoints_adapt_to_the_model_and_follow_their_own_interval() {
+    for (options, has_checkpoints) in [
+        (
+            "--model transactional --checkpoint log --checkpoint-interval 1MiB",
+            false,
+        ),
+        (
+            "--checkpoint-interval 1TiB --team-checkpoint-interval 1ms",
+            true,
+        ),
+    ] {
+        let run = json(&format!(
+            "run jacobi --side 64 --iterations 300 --json {options}"
+        ));
+        assert_eq!(run["verified"], true, "{run}");
+        assert_eq!(run["facts"]["checkpoints"] != 0, has_checkpoints, "{run}");
+    }
+}
