@@ -21,7 +21,7 @@ use crate::shell::{command, run_checked};
 
 /// C files that stay separate archive members, either because they are linked only on demand, or
 /// because their data must be placed among the program's variables.
-const SEPARATE_OBJECTS: [&str; 5] = ["mark", "threads", "processes", "signals", "reading"];
+const SEPARATE_OBJECTS: [&str; 5] = ["mark", "threads", "processes", "signals", "syscalls"];
 /// C files that are merged into `plurix.o`.
 const MERGED_OBJECTS: [&str; 1] = ["files"];
 
@@ -215,7 +215,7 @@ impl Symbols {
         };
         Ok(Self {
             wrapped: read("wrapped.txt")?,
-            separate: read("apart.txt")?,
+            separate: read("separate.txt")?,
             renamed: fs::read_to_string(source.join("renamed.txt"))?,
         })
     }

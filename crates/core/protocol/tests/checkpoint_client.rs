@@ -535,10 +535,10 @@ impl Fixture {
         self.run_commands();
     }
 
-    fn respond(&mut self, respond: TeamCheckpointResponse) {
+    fn respond(&mut self, response: TeamCheckpointResponse) {
         if !self.open_shards.is_empty() {
             self.open_shards.remove(0);
-            receive(&mut self.client, respond);
+            receive(&mut self.client, response);
         }
     }
 

@@ -1,7 +1,6 @@
 //! Tests that drive the leader, station and team state machines directly.
 
 mod checkpoint_client;
-mod commit_token;
 mod discard;
 mod durability;
 mod follower_reads;
@@ -11,6 +10,7 @@ mod invalidate_mode;
 mod leader_and_station;
 mod page_loading;
 mod page_misses;
+mod priority_token;
 mod protocol_violations;
 mod sequential;
 mod snoop_framing;

@@ -197,8 +197,8 @@ impl EventReporter {
 
     /// Reports when WAL space runs out and when it becomes available again, but not the store's
     /// retries in between.
-    pub(super) fn report_log_space(&mut self, report_log_space: &LogSpace, log: &Path) {
-        let event = match report_log_space {
+    pub(super) fn report_log_space(&mut self, space: &LogSpace, log: &Path) {
+        let event = match space {
             LogSpace::DiskFull(error) if !self.is_log_space_low => ServerEvent::LogSpaceLow {
                 log: log.to_owned(),
                 error: Arc::clone(error),

@@ -66,5 +66,5 @@ mod thread_state;
 #[cfg(all(target_os = "linux", target_arch = "x86_64"))]
 mod worker;
 
-// C programs pass shared memory to system calls. `c/reading.c` calls these replacements.
+// C programs pass shared memory to system calls. `c/syscalls.c` calls these replacements.
 plurix::interpose_libc_io!();

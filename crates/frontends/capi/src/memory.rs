@@ -120,8 +120,8 @@ pub(crate) fn control() -> *mut Control {
 }
 
 /// Returns a pointer to the state of a worker slot.
-pub(crate) fn slot_state(layout: Layout, slot_state: usize) -> *mut SlotState {
-    ptr_at(layout.slot(slot_state).start)
+pub(crate) fn slot_state(layout: Layout, index: usize) -> *mut SlotState {
+    ptr_at(layout.slot(index).start)
 }
 
 /// Reads a value from the job's memory.

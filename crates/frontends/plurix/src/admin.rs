@@ -85,7 +85,7 @@ pub fn conflicts(
 ) -> Result<Conflicts> {
     let request = ToLeader::Query(Query::Conflicts { limit, reset });
     match send_request(address, credentials, &request, RESPONSE_TIMEOUT)? {
-        ToStation::QueryResponse(insight) => match *insight {
+        ToStation::QueryResponse(query_response) => match *query_response {
             QueryResponse::Conflicts(conflicts) => Ok(conflicts),
             _ => Err(unexpected_response(address)),
         },
@@ -106,7 +106,7 @@ pub fn page_holders(
         .map(|(first, count)| PageRange::new(plurix_wire::PageNumber(*first), *count));
     let request = ToLeader::Query(Query::Pages(ranges.collect()));
     match send_request(address, credentials, &request, RESPONSE_TIMEOUT)? {
-        ToStation::QueryResponse(insight) => match *insight {
+        ToStation::QueryResponse(query_response) => match *query_response {
             QueryResponse::Pages(ranges) => Ok(ranges),
             _ => Err(unexpected_response(address)),
         },

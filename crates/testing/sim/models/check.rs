@@ -27,17 +27,17 @@ impl Coverage {
         self.0.lock().expect("lock poisoned").insert(scenario);
     }
 
-    pub(crate) fn record_batch(&self, record_batch: &Batch, newest: CommitNumber) {
-        if !record_batch.last {
+    pub(crate) fn record_batch(&self, batch: &Batch, newest: CommitNumber) {
+        if !batch.last {
             self.add(Scenario::MultiBatchGroup);
         }
-        if record_batch
+        if batch
             .items
             .iter()
             .any(|it| matches!(it, StreamItem::CacheLines(_)))
         {
             self.add(Scenario::CacheLineRefresh);
-            if record_batch.last && record_batch.through < newest {
+            if batch.last && batch.through < newest {
                 self.add(Scenario::RefreshAtOldCommit);
             }
         }

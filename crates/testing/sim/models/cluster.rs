@@ -24,7 +24,7 @@ use stateright::{Model, Property};
 use crate::check::{self, Coverage};
 use crate::connection::{Connection, EndState};
 use crate::copy_on_write::Shared;
-use crate::invariants::{self, demand};
+use crate::invariants::{self, require};
 use crate::page_server::Observed;
 use crate::station_process::{Process, Program, ProgramState};
 use crate::wal::Wal;
@@ -378,8 +378,8 @@ impl<P: Program> Cluster<P> {
                 .map(|s| s.get().program.clone())
                 .collect();
             let reached = (setup.goal)(self.log.get(), &programs);
-            demand!(self, reached, invariants::FINAL_STATE);
-            demand!(self, self.is_done(), invariants::TERMINATION);
+            require!(self, reached, invariants::FINAL_STATE);
+            require!(self, self.is_done(), invariants::TERMINATION);
         }
     }
 

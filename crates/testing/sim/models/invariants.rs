@@ -19,11 +19,11 @@ pub(crate) const TERMINATION: &str =
     "every run terminates with all programs done and all remaining stations joined";
 
 /// Records a violation of an invariant in the cluster state unless the condition holds.
-macro_rules! demand {
+macro_rules! require {
     ($cluster:expr, $holds:expr, $rule:expr) => {
         if !$holds {
             $cluster.violation.get_or_insert($rule);
         }
     };
 }
-pub(crate) use demand;
+pub(crate) use require;

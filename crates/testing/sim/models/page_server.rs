@@ -12,7 +12,7 @@ use plurix_wire::{CommitId, CommitNumber, Durability, Incarnation};
 use crate::cluster::{Bug, Cluster, Setup};
 use crate::connection::EndState;
 use crate::copy_on_write::Shared;
-use crate::invariants::{self, demand};
+use crate::invariants::{self, require};
 use crate::station_process::Program;
 use crate::wal::Wal;
 
@@ -58,7 +58,7 @@ impl<P: Program> Cluster<P> {
         let log = self.log.get();
         let mut acknowledged = self.observed.get().acknowledged.iter();
         let is_preserved = acknowledged.all(|(id, number)| log.number_of(*id) == Some(*number));
-        demand!(self, is_preserved, invariants::OUTCOME_MATCHES_WAL);
+        require!(self, is_preserved, invariants::OUTCOME_MATCHES_WAL);
         for conn in &mut self.connections {
             if conn.get().leader_end == EndState::Open {
                 conn.get_mut().close_leader_end(EndState::Lost);
@@ -235,15 +235,15 @@ impl<P: Program> Cluster<P> {
                 let is_member = members.any(|member| member.incarnation == id.incarnation);
                 let twice = log.number_of(*id).is_some();
                 let rejected = observed.rejected.contains(id);
-                demand!(self, dense && is_member, invariants::DENSE_NUMBERS);
-                demand!(self, !twice, invariants::AT_MOST_ONCE);
-                demand!(self, !rejected, invariants::REJECTED_NOT_LOGGED);
+                require!(self, dense && is_member, invariants::DENSE_NUMBERS);
+                require!(self, !twice, invariants::AT_MOST_ONCE);
+                require!(self, !rejected, invariants::REJECTED_NOT_LOGGED);
             }
             Body::Left(incarnation) => {
                 let incarnation = *incarnation;
                 self.observed.get_mut().ended.insert(incarnation);
             }
-            _ => demand!(self, number == log.number(), invariants::DENSE_NUMBERS),
+            _ => require!(self, number == log.number(), invariants::DENSE_NUMBERS),
         }
         self.log.get_mut().records.push(record);
     }
@@ -264,12 +264,12 @@ impl<P: Program> Cluster<P> {
             inject_bug(setup, batch);
         }
         let outcomes_match = self.outcomes_match_wal(connection, &message, log);
-        demand!(
+        require!(
             self,
             revealed <= promised,
             invariants::LOGGED_BEFORE_VISIBLE
         );
-        demand!(self, outcomes_match, invariants::OUTCOME_MATCHES_WAL);
+        require!(self, outcomes_match, invariants::OUTCOME_MATCHES_WAL);
         let Some(conn) = self.connection_mut(connection) else {
             return;
         };

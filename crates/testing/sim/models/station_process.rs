@@ -20,7 +20,7 @@ use plurix_wire::{CommitId, CommitNumber, Durability, Incarnation, PageNumber, S
 use crate::check::Scenario;
 use crate::cluster::{Cluster, Setup};
 use crate::connection::{Connection, EndState};
-use crate::invariants::{self, demand};
+use crate::invariants::{self, require};
 use crate::memory::{Cell, Memory, PageMiss, Tx};
 
 /// The program of a station. Each model defines its own.
@@ -226,10 +226,10 @@ impl<P: Program> Cluster<P> {
         let frame = conn.to_station.pop_front().expect("a frame in flight");
         let process = self.stations[index].get_mut();
         let result = process.station.handle(now, frame);
-        demand!(self, result.is_ok(), invariants::NO_PROTOCOL_ERROR);
+        require!(self, result.is_ok(), invariants::NO_PROTOCOL_ERROR);
         if let State::Rejected(rejection) = self.stations[index].get().station.state() {
             let taken = matches!(rejection, SessionRejection::StationTaken(_));
-            demand!(self, taken, invariants::NO_PROTOCOL_ERROR);
+            require!(self, taken, invariants::NO_PROTOCOL_ERROR);
         }
         self.retry_miss(index);
         self.flush_station(index);
@@ -322,7 +322,7 @@ impl<P: Program> Cluster<P> {
                 .pages
                 .iter()
                 .all(|(page, bytes)| **bytes == log.page(*page, at));
-        demand!(self, same, invariants::CACHE_CONSISTENCY);
+        require!(self, same, invariants::CACHE_CONSISTENCY);
     }
 
     /// Runs the program until it misses a page or requests a commit.
@@ -383,8 +383,8 @@ impl<P: Program> Cluster<P> {
             log.last_commit_of(incarnation)
                 .is_none_or(|last| last <= at)
         });
-        demand!(self, opaque, invariants::OPACITY);
-        demand!(self, no_later_commit, invariants::FENCING);
+        require!(self, opaque, invariants::OPACITY);
+        require!(self, no_later_commit, invariants::FENCING);
     }
 
     /// Reports the outcome of a commit to the program, and checks it against the WAL.
@@ -408,12 +408,12 @@ impl<P: Program> Cluster<P> {
             Outcome::Committed(number) => {
                 let before = CommitNumber(number.0.saturating_sub(1));
                 let serial = reads.iter().all(|(cell, v)| log.value(*cell, before) == *v);
-                demand!(
+                require!(
                     self,
                     logged == Some(number),
                     invariants::OUTCOME_MATCHES_WAL
                 );
-                demand!(self, serial, invariants::SERIALIZABILITY);
+                require!(self, serial, invariants::SERIALIZABILITY);
                 if setup.leader.durability == Durability::Durable {
                     // Only durable mode needs this record, because a process crash loses no WAL
                     // records.
@@ -425,10 +425,10 @@ impl<P: Program> Cluster<P> {
             }
             Outcome::Rejected(_) => {
                 setup.coverage.add(Scenario::CommitRejected);
-                demand!(self, logged.is_none(), invariants::REJECTED_NOT_LOGGED);
+                require!(self, logged.is_none(), invariants::REJECTED_NOT_LOGGED);
                 self.observed.get_mut().rejected.extend(id);
             }
-            Outcome::SessionLost => demand!(self, logged.is_none(), invariants::UNKNOWN_OUTCOME),
+            Outcome::SessionLost => require!(self, logged.is_none(), invariants::UNKNOWN_OUTCOME),
             Outcome::Unknown => {
                 setup.coverage.add(Scenario::OutcomeUnknown);
                 let is_member = log
@@ -437,7 +437,7 @@ impl<P: Program> Cluster<P> {
                     .any(|m| Some(m.incarnation) == incarnation);
                 let has_ended = incarnation
                     .is_some_and(|incarnation| self.observed.get().ended.contains(&incarnation));
-                demand!(self, has_ended || !is_member, invariants::UNKNOWN_OUTCOME);
+                require!(self, has_ended || !is_member, invariants::UNKNOWN_OUTCOME);
             }
         }
         if same_incarnation {

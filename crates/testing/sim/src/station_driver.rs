@@ -20,7 +20,7 @@ use crate::nemesis::Slowdown;
 use crate::network::{Endpoints, Side};
 use crate::oracle::memory_bounds::{self, CacheUsage};
 use crate::oracle::session::SessionTracker;
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 use crate::program::Program;
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
@@ -302,7 +302,7 @@ impl World {
             _ => None,
         };
         point.into_iter().for_each(|point| self.stats.cover(point));
-        demand!(
+        require!(
             point != Some(CoveragePoint::IncarnationUnknown)
                 || incarnation
                     .is_none_or(|known| !self.oracles.rolled_back_incarnations.contains(&known)),
@@ -312,7 +312,7 @@ impl World {
             process.session_tracker = SessionTracker::default();
         }
         let result = process.station.handle(now, message);
-        demand!(
+        require!(
             result.is_ok(),
             "station {index} rejected a message from a correct leader: {result:?}"
         );
@@ -334,7 +334,7 @@ impl World {
         match rejection {
             SessionRejection::ShuttingDown => {}
             SessionRejection::Full(limit) => {
-                demand!(
+                require!(
                     limit == self.plan.leader.stations_max,
                     "the leader reports an incorrect limit of {limit} stations"
                 );
@@ -345,7 +345,7 @@ impl World {
                 let Some(process) = &mut member.process else {
                     return Ok(());
                 };
-                demand!(
+                require!(
                     process.requested_id,
                     "station {index} was denied a station ID that it never requested"
                 );

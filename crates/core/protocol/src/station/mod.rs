@@ -24,7 +24,6 @@
 //!    `Unknown` only if the leader removed this incarnation while the request was in flight.
 
 mod cache;
-mod commit_token;
 mod dirty;
 mod durability;
 mod eviction;
@@ -33,6 +32,7 @@ mod overlay;
 mod pages;
 mod pipeline;
 mod prefetch;
+mod priority_token;
 mod send_queue;
 mod session;
 mod subscriptions;
@@ -43,7 +43,6 @@ use crate::page_set::PageSet;
 use crate::state_hash::Unhashed;
 use crate::{Span, Time};
 use cache::Cache;
-use commit_token::CommitToken;
 use dirty::DirtyPages;
 use follower_reads::FollowerReads;
 pub use pages::{InstallPages, PageMemory};
@@ -58,6 +57,7 @@ use plurix_wire::{
     StationId, StreamSequence, Term, WriteSet,
 };
 use prefetch::ReadAheadWindow;
+use priority_token::PriorityToken;
 use send_queue::{PendingCommit, SendQueue};
 pub use session::StreamError;
 
@@ -186,7 +186,7 @@ pub struct Station {
     /// The commit for which a durability notification is outstanding. The request is repeated in
     /// later sessions.
     durable_request: Option<CommitNumber>,
-    token: CommitToken,
+    token: PriorityToken,
     last_received: Unhashed<Time>,
     last_heartbeat: Unhashed<Time>,
     /// When statistics were last sent to the leader.
@@ -256,7 +256,7 @@ impl Station {
             durable: CommitNumber(0),
             durable_generation: Generation(0),
             durable_request: None,
-            token: CommitToken::default(),
+            token: PriorityToken::default(),
             last_received: Unhashed::default(),
             last_heartbeat: Unhashed::default(),
             last_stats_report: Unhashed::default(),

@@ -301,8 +301,8 @@ impl<'a> RawFile<'a> {
         Ok(page)
     }
 
-    fn decode_error(&self, offset: u64, decode_error: DecodeError) -> CheckpointFileError {
-        match decode_error {
+    fn decode_error(&self, offset: u64, error: DecodeError) -> CheckpointFileError {
+        match error {
             DecodeError::Damaged(reason) => self.damaged(offset, reason),
             DecodeError::NewerVersion(found) => {
                 let (file, supported) = (

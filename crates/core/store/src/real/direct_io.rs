@@ -237,8 +237,8 @@ impl Files for RealFiles {
     }
 }
 
-fn require_pending(require_pending: &mut Option<PendingFile>) -> io::Result<&mut PendingFile> {
-    require_pending
+fn require_pending(pending: &mut Option<PendingFile>) -> io::Result<&mut PendingFile> {
+    pending
         .as_mut()
         .ok_or_else(|| io::Error::other("no file is open for writing"))
 }

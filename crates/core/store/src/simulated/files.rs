@@ -148,8 +148,8 @@ impl Files for SimulatedFiles<'_> {
     }
 }
 
-fn require_pending(require_pending: &Option<String>) -> io::Result<String> {
-    require_pending
+fn require_pending(pending: &Option<String>) -> io::Result<String> {
+    pending
         .clone()
         .ok_or_else(|| io::Error::other("no file is open for writing"))
 }

@@ -59,12 +59,12 @@ impl Reporter {
     }
 
     /// Reports a page server event that has just occurred.
-    pub(crate) fn server_event(&self, server_event: &ServerEvent) {
-        if let Some(span) = MemberEvent::from_server_event(server_event) {
+    pub(crate) fn server_event(&self, event: &ServerEvent) {
+        if let Some(span) = MemberEvent::from_server_event(event) {
             self.report(span);
         }
-        if server_event.is_notable() {
-            self.report(MemberEvent::notice(server_event));
+        if event.is_notable() {
+            self.report(MemberEvent::notice(event));
         }
     }
 

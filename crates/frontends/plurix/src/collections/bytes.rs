@@ -14,7 +14,7 @@ use crate::transaction::Transaction;
 /// Minimum buffer capacity, in bytes.
 const CAPACITY_MIN: u64 = 16;
 /// Name of this structure in corruption errors.
-const WHAT: &str = "string";
+const LABEL: &str = "string";
 
 #[plain]
 struct Header {
@@ -140,7 +140,7 @@ macro_rules! contents {
 
             fn header(self, tx: &Transaction<'_>) -> Result<Header> {
                 let header = *tx.get(self.inner())?;
-                check_fingerprint(header.fingerprint, Self::FINGERPRINT, WHAT)?;
+                check_fingerprint(header.fingerprint, Self::FINGERPRINT, LABEL)?;
                 Ok(header)
             }
         }
@@ -162,7 +162,7 @@ impl HeapBytes {
         if contents.is_empty() {
             return Ok(&mut []);
         }
-        tx.get_mut(contents).or_corrupt(WHAT)
+        tx.get_mut(contents).or_corrupt(LABEL)
     }
 
     /// Appends `bytes`.
@@ -181,7 +181,7 @@ impl HeapString {
     pub fn as_str<'t>(self, tx: &'t Transaction<'_>) -> Result<&'t str> {
         std::str::from_utf8(self.header(tx)?.read(tx)?)
             .ok()
-            .or_corrupt(WHAT)
+            .or_corrupt(LABEL)
     }
 
     /// Appends `text`.
@@ -193,7 +193,7 @@ impl HeapString {
 impl Header {
     fn contents(&self) -> Result<Ptr<[u8]>> {
         if self.length > self.capacity {
-            return Err(corrupt(WHAT));
+            return Err(corrupt(LABEL));
         }
         Ok(Ptr::slice_at(self.at, self.length))
     }
@@ -202,7 +202,7 @@ impl Header {
         if self.length == 0 {
             return Ok(&[]);
         }
-        tx.get(self.contents()?).or_corrupt(WHAT)
+        tx.get(self.contents()?).or_corrupt(LABEL)
     }
 
     fn free_block(&self, tx: &mut Transaction<'_>) -> Result<()> {
@@ -210,7 +210,7 @@ impl Header {
             return Ok(());
         }
         tx.free(Ptr::<[u8]>::slice_at(self.at, self.capacity))
-            .or_corrupt(WHAT)
+            .or_corrupt(LABEL)
     }
 
     /// Keeps the first `kept` bytes, appends `bytes`, and returns the updated header.
@@ -222,7 +222,7 @@ impl Header {
         }
         if !bytes.is_empty() {
             let tail = Ptr::slice_at(self.at.wrapping_add(kept), bytes.len() as u64);
-            tx.set_slice(tail, bytes).or_corrupt(WHAT)?;
+            tx.set_slice(tail, bytes).or_corrupt(LABEL)?;
         }
         self.length = length;
         Ok(self)

@@ -24,7 +24,7 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-const WHAT: &str = "queue";
+const LABEL: &str = "queue";
 /// Target segment size: an allocator size class that is a multiple of the cache line size.
 const SEGMENT_BYTES: usize = 1344;
 /// Minimum number of slots per segment, regardless of the element size.
@@ -141,13 +141,13 @@ impl<T: Plain> HeapQueue<T> {
         } = self.end(tx, self.tail())?;
         if position > 0 && position.is_multiple_of(Self::SLOTS) {
             let new_segment = blocks::allocate_zeroed(tx, Self::BYTES)?;
-            tx.set(Ptr::at(segment), new_segment).or_corrupt(WHAT)?;
+            tx.set(Ptr::at(segment), new_segment).or_corrupt(LABEL)?;
             segment = new_segment;
         }
         let slot = Self::slot(segment, position)?;
-        tx.set(Self::value(slot)?, value).or_corrupt(WHAT)?;
+        tx.set(Self::value(slot)?, value).or_corrupt(LABEL)?;
         tx.set(Ptr::at(slot), slot_marker(position))
-            .or_corrupt(WHAT)?;
+            .or_corrupt(LABEL)?;
         let tail = tx.get_mut(self.tail())?;
         (tail.segment, tail.position) = (segment, position.wrapping_add(1));
         Ok(())
@@ -169,9 +169,9 @@ impl<T: Plain> HeapQueue<T> {
         let Some(found) = Self::find(tx, head.segment, head.position)? else {
             return Ok(None);
         };
-        let value = *tx.get(found.value).or_corrupt(WHAT)?;
+        let value = *tx.get(found.value).or_corrupt(LABEL)?;
         if found.segment != head.segment {
-            blocks::free(tx, head.segment, Self::BYTES, WHAT)?;
+            blocks::free(tx, head.segment, Self::BYTES, LABEL)?;
         }
         let end = tx.get_mut(self.head())?;
         (end.segment, end.position) = (found.segment, head.position.wrapping_add(1));
@@ -244,7 +244,7 @@ impl<T: Plain> HeapQueue<T> {
     pub fn peek<'t>(self, tx: &'t Transaction<'_>) -> Result<Option<&'t T>> {
         let head = self.end(tx, self.head())?;
         let value = Self::find(tx, head.segment, head.position)?.map(|found| found.value);
-        value.map(|at| tx.get(at).or_corrupt(WHAT)).transpose()
+        value.map(|at| tx.get(at).or_corrupt(LABEL)).transpose()
     }
 
     /// Returns whether the queue is empty. Reads one slot, but not the tail.
@@ -255,7 +255,7 @@ impl<T: Plain> HeapQueue<T> {
     /// Returns the number of elements. Reads both ends, so it conflicts with every push and pop.
     pub fn len(self, tx: &Transaction<'_>) -> Result<u64> {
         let (popped, pushed) = (self.popped(tx)?, self.pushed(tx)?);
-        pushed.checked_sub(popped).or_corrupt(WHAT)
+        pushed.checked_sub(popped).or_corrupt(LABEL)
     }
 
     /// Returns the total number of elements ever pushed.
@@ -287,9 +287,9 @@ impl<T: Plain> HeapQueue<T> {
         let mut segment = head.segment;
         let mut remaining = blocks::blocks_max(tx, Self::BYTES);
         while segment != tail.segment {
-            let next = *tx.get(Ptr::<u64>::at(segment)).or_corrupt(WHAT)?;
-            blocks::free(tx, segment, Self::BYTES, WHAT)?;
-            remaining = remaining.checked_sub(1).or_corrupt(WHAT)?;
+            let next = *tx.get(Ptr::<u64>::at(segment)).or_corrupt(LABEL)?;
+            blocks::free(tx, segment, Self::BYTES, LABEL)?;
+            remaining = remaining.checked_sub(1).or_corrupt(LABEL)?;
             segment = next;
         }
         let end = tx.get_mut(self.head())?;
@@ -301,12 +301,12 @@ impl<T: Plain> HeapQueue<T> {
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
         self.clear(tx)?;
         let segment = tx.get(self.tail())?.segment;
-        blocks::free(tx, segment, Self::BYTES, WHAT)?;
+        blocks::free(tx, segment, Self::BYTES, LABEL)?;
         // Clear the fingerprints so that using a stale handle fails.
         for end in [self.head(), self.tail()] {
             *tx.get_mut(end)? = End::new_zeroed();
         }
-        tx.free(self.inner()).or_corrupt(WHAT)
+        tx.free(self.inner()).or_corrupt(LABEL)
     }
 
     /// Returns the slot of element `position` if it is filled. The slot is in `segment` or is the
@@ -315,26 +315,26 @@ impl<T: Plain> HeapQueue<T> {
     fn find(tx: &Transaction<'_>, segment: u64, position: u64) -> Result<Option<FilledSlot<T>>> {
         let mut segment = segment;
         if position > 0 && position.is_multiple_of(Self::SLOTS) {
-            segment = *tx.get(Ptr::<u64>::at(segment)).or_corrupt(WHAT)?;
+            segment = *tx.get(Ptr::<u64>::at(segment)).or_corrupt(LABEL)?;
             if segment == 0 {
                 return Ok(None);
             }
         }
         let slot = Self::slot(segment, position)?;
-        match *tx.get(Ptr::<u64>::at(slot)).or_corrupt(WHAT)? {
+        match *tx.get(Ptr::<u64>::at(slot)).or_corrupt(LABEL)? {
             0 => Ok(None),
             found if found == slot_marker(position) => Ok(Some(FilledSlot {
                 segment,
                 value: Self::value(slot)?,
             })),
-            _ => Err(corrupt(WHAT)),
+            _ => Err(corrupt(LABEL)),
         }
     }
 
     #[inline]
     fn end(self, tx: &Transaction<'_>, end: Ptr<End>) -> Result<End> {
         let end = *tx.get(end)?;
-        check_fingerprint(end.fingerprint, Self::FINGERPRINT, WHAT)?;
+        check_fingerprint(end.fingerprint, Self::FINGERPRINT, LABEL)?;
         Ok(end)
     }
 
@@ -349,12 +349,12 @@ impl<T: Plain> HeapQueue<T> {
     /// Heap offset of the slot of element `position`, which is in `segment`.
     fn slot(segment: u64, position: u64) -> Result<u64> {
         let within = LINE_BYTES as u64 + position % Self::SLOTS * Self::STRIDE as u64;
-        segment.checked_add(within).or_corrupt(WHAT)
+        segment.checked_add(within).or_corrupt(LABEL)
     }
 
     fn value(slot: u64) -> Result<Ptr<T>> {
         let value = slot.checked_add(Self::VALUE_OFFSET as u64);
-        value.map(Ptr::at).or_corrupt(WHAT)
+        value.map(Ptr::at).or_corrupt(LABEL)
     }
 }
 
@@ -379,9 +379,9 @@ impl<'t, T: Plain> QueueIter<'t, '_, T> {
         let Some(found) = HeapQueue::<T>::find(self.tx, self.segment, self.position)? else {
             return Ok(None);
         };
-        self.remaining = self.remaining.checked_sub(1).or_corrupt(WHAT)?;
+        self.remaining = self.remaining.checked_sub(1).or_corrupt(LABEL)?;
         (self.segment, self.position) = (found.segment, self.position.wrapping_add(1));
-        self.tx.get(found.value).map(Some).or_corrupt(WHAT)
+        self.tx.get(found.value).map(Some).or_corrupt(LABEL)
     }
 }
 

@@ -10,7 +10,7 @@ use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
 /// Name of this structure in corruption errors.
-const WHAT: &str = "string";
+const LABEL: &str = "string";
 
 /// An immutable string in the heap, for use as a map key. It occupies 24 bytes in addition to its
 /// contents.
@@ -61,12 +61,12 @@ impl HeapStr {
     pub fn as_str<'t>(&self, tx: &'t Transaction<'_>) -> Result<&'t str> {
         std::str::from_utf8(self.as_bytes(tx)?)
             .ok()
-            .or_corrupt(WHAT)
+            .or_corrupt(LABEL)
     }
 
     /// Frees the string.
     pub fn destroy(self, tx: &mut Transaction<'_>) -> Result<()> {
-        tx.free(self.ptr()).or_corrupt(WHAT)
+        tx.free(self.ptr()).or_corrupt(LABEL)
     }
 
     fn ptr(&self) -> Ptr<[u8]> {
@@ -74,7 +74,7 @@ impl HeapStr {
     }
 
     fn as_bytes<'t>(&self, tx: &'t Transaction<'_>) -> Result<&'t [u8]> {
-        tx.get(self.ptr()).or_corrupt(WHAT)
+        tx.get(self.ptr()).or_corrupt(LABEL)
     }
 }
 

@@ -38,7 +38,7 @@ pub(super) struct Stripe {
 }
 
 /// Name of this structure in corruption errors.
-const WHAT: &str = "counter";
+const LABEL: &str = "counter";
 
 impl Stripes {
     pub(super) const NONE: Self = Self {
@@ -76,7 +76,7 @@ pub(super) fn add(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>, delta: i64) -
         tx.get_mut(stripes)?.groups[at] = group;
     }
     let sum = tx.get_mut(stripe_at(group, stripe % STRIPES_PER_GROUP));
-    let sum = &mut sum.or_corrupt(WHAT)?.sum;
+    let sum = &mut sum.or_corrupt(LABEL)?.sum;
     *sum = sum.wrapping_add(delta);
     Ok(())
 }
@@ -88,7 +88,7 @@ pub(super) fn sum(tx: &Transaction<'_>, stripes: Ptr<Stripes>) -> Result<i64> {
         if group.is_null() {
             continue;
         }
-        let group = tx.get(group).or_corrupt(WHAT)?;
+        let group = tx.get(group).or_corrupt(LABEL)?;
         let stripes = group.stripes.iter();
         sum = stripes.fold(sum, |sum, stripe| sum.wrapping_add(stripe.sum));
     }
@@ -104,7 +104,7 @@ pub(super) fn reset(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>) -> Result<(
             STRIPES_PER_GROUP
         } {
             let stripe = tx.get_mut(stripe_at(group, stripe));
-            stripe.or_corrupt(WHAT)?.sum = 0;
+            stripe.or_corrupt(LABEL)?.sum = 0;
         }
     }
     Ok(())
@@ -114,7 +114,7 @@ pub(super) fn reset(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>) -> Result<(
 pub(super) fn destroy(tx: &mut Transaction<'_>, stripes: Ptr<Stripes>) -> Result<()> {
     for group in tx.get(stripes)?.groups {
         if !group.is_null() {
-            tx.free(group).or_corrupt(WHAT)?;
+            tx.free(group).or_corrupt(LABEL)?;
         }
     }
     Ok(())

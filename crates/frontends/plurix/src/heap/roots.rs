@@ -19,7 +19,7 @@ const BUCKETS: u64 = PAGE_BYTES as u64 / size_of::<Link>() as u64;
 const CHAIN_MAX: usize = 1 << 16;
 
 /// Name of this structure in corruption errors.
-const WHAT: &str = "name directory";
+const LABEL: &str = "name directory";
 pub(super) const ENTRY_BYTES: u64 = size_of::<Entry>() as u64;
 
 /// A link in a bucket's chain, which is null at the end.
@@ -143,13 +143,13 @@ impl Transaction<'_> {
         let mut link = bucket(bucket_of(name));
         for _ in 0..CHAIN_MAX {
             let next = *self.get(link)?;
-            if next.is_null() || self.get(next).or_corrupt(WHAT)?.name()? == name {
+            if next.is_null() || self.get(next).or_corrupt(LABEL)?.name()? == name {
                 return Ok(link);
             }
             // `next` is the first field of an entry.
             link = Ptr::at(next.offset());
         }
-        Err(corrupt(WHAT))
+        Err(corrupt(LABEL))
     }
 }
 
@@ -158,7 +158,7 @@ impl Entry {
         let name = usize::try_from(self.name_bytes).ok();
         let name = name.and_then(|length| self.name.get(..length));
         let name = name.and_then(|name| std::str::from_utf8(name).ok());
-        name.or_corrupt(WHAT)
+        name.or_corrupt(LABEL)
     }
 }
 
@@ -170,10 +170,10 @@ pub(crate) fn roots(tx: &Transaction<'_>) -> Result<Vec<Root>> {
         let mut length = 0;
         while !next.is_null() {
             length += 1;
-            let entry = tx.get(next).or_corrupt(WHAT)?;
+            let entry = tx.get(next).or_corrupt(LABEL)?;
             let name = entry.name()?;
             if length > CHAIN_MAX || bucket_of(name) != index {
-                return Err(corrupt(WHAT));
+                return Err(corrupt(LABEL));
             }
             let (offset, _) =
                 u64::read_from_prefix(&entry.pointer).expect("16 bytes hold an offset");

@@ -39,7 +39,7 @@ impl<D> DriverLock<D> {
 
     /// Runs the callback on the driver if the lock is free. Returns whether the service should keep
     /// polling.
-    pub(crate) fn try_poll(&self, try_poll: impl FnOnce(&mut D) -> bool) -> bool {
+    pub(crate) fn try_poll(&self, poll: impl FnOnce(&mut D) -> bool) -> bool {
         let mut driver = match self.driver.try_lock() {
             Ok(driver) => driver,
             Err(TryLockError::Poisoned(driver)) => driver.into_inner(),
@@ -48,7 +48,7 @@ impl<D> DriverLock<D> {
         };
         // Check the flag while holding the lock. Otherwise a shutdown could complete in between,
         // and polling a station that has left would make it rejoin.
-        !self.stop.is_set() && try_poll(&mut driver)
+        !self.stop.is_set() && poll(&mut driver)
     }
 
     /// Stops all further polling, calls `leave` on the driver, and then calls `wake` so that the

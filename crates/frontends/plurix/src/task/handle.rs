@@ -11,7 +11,7 @@ use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
 /// Name of this structure in corruption errors.
-const WHAT: &str = "task result";
+const LABEL: &str = "task result";
 /// Size of the state word at the start of a result cell, padded to align the value after it.
 const STATE_BYTES: u64 = 16;
 const PENDING: u64 = 0;
@@ -66,14 +66,14 @@ impl Transaction<'_> {
                 // Read the result as bytes so that zero-sized types work too.
                 let bytes = Ptr::<[u8]>::slice_at(spawned.0 + STATE_BYTES, size_of::<O>() as u64);
                 let value = O::read_from_bytes(self.get(bytes)?).ok();
-                value.or_corrupt(WHAT).map(Some)
+                value.or_corrupt(LABEL).map(Some)
             }
             FAILED => Err(ErrorKind::TaskFailed {
                 name: String::new(),
                 reason: "see wait_all for the reason".to_owned(),
             }
             .into()),
-            _ => Err(corrupt(WHAT)),
+            _ => Err(corrupt(LABEL)),
         }
     }
 

@@ -4,7 +4,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use plurix_memory::{AccessError, Exclusive, HeapSlices, Shared as Lent};
+use plurix_memory::{AccessError, Exclusive, HeapSlices, Shared as SharedSlice};
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
 use super::access::fetch;
@@ -53,7 +53,7 @@ impl Transaction<'_> {
 
 impl Slices<'_> {
     /// Borrows `count` values at `offset` for reading.
-    pub(crate) fn read<T: Plain>(&self, offset: u64, count: usize) -> Result<Lent<'_, T>> {
+    pub(crate) fn read<T: Plain>(&self, offset: u64, count: usize) -> Result<SharedSlice<'_, T>> {
         let bytes = count * size_of::<T>();
         self.with_pages(offset, bytes, || self.borrows.slice(offset, count))
     }

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use plurix_sim::oracle::Violation;
 use plurix_wire::{CommitId, CommitNumber};
 
-use super::demand;
 use super::evidence::{History, InitialState};
+use super::require;
 use crate::history::{Access, Attempt, Entry, TransactionKind};
 
 const TASKS_ORACLE: &str = "tasks";
@@ -31,13 +31,13 @@ impl ExactlyOnce {
         number: CommitNumber,
     ) -> Result<(), Violation> {
         if let TransactionKind::Task(task) = attempt.kind {
-            demand!(
+            require!(
                 self.spawned.contains_key(&task),
                 TASKS_ORACLE,
                 "task {task} completed at {number}, but was never spawned"
             );
             let before = self.completed.insert(task, number);
-            demand!(
+            require!(
                 before.is_none(),
                 TASKS_ORACLE,
                 "task {task} completed twice, at {before:?} and {number}"
@@ -60,7 +60,7 @@ impl ExactlyOnce {
             .spawned
             .iter()
             .find(|(task, _)| !self.completed.contains_key(task));
-        demand!(
+        require!(
             pending.is_none(),
             TASKS_ORACLE,
             "task {pending:?} was spawned and never completed, but no tasks are pending"
@@ -78,14 +78,14 @@ impl ExactlyOnce {
         let mut done = BTreeSet::new();
         for entry in &history.entries {
             match entry {
-                Entry::Effect { attempt } => demand!(
+                Entry::Effect { attempt } => require!(
                     done.insert(*attempt),
                     EFFECTS_ORACLE,
                     "the callback of attempt {attempt} in {} ran twice",
                     history.path.display()
                 ),
                 Entry::Corruption { description } => {
-                    demand!(
+                    require!(
                         false,
                         "allocator",
                         "{description} ({})",
@@ -96,7 +96,7 @@ impl ExactlyOnce {
             }
         }
         for (attempt, outcome) in history.outcomes(ids) {
-            demand!(
+            require!(
                 outcome.number().is_some() || !done.contains(&attempt.number),
                 EFFECTS_ORACLE,
                 "the callback of attempt {} in {} ran, but the attempt did not commit",

@@ -19,8 +19,8 @@ use std::ops::Range;
 
 use plurix_sim::oracle::Violation;
 
-use super::demand;
 use super::evidence::History;
+use super::require;
 use crate::history::{Access, Attempt, TransactionKind};
 use crate::tables::LIST_WORDS;
 
@@ -118,7 +118,7 @@ pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
         .flat_map(|(list, values)| values.iter().map(|value| (*list, *value)))
         .collect();
     for (list, value) in &seen {
-        demand!(
+        require!(
             writers.contains_key(&(*list, *value)),
             ORACLE,
             "list {list} contains {value:x}, which was never appended"
@@ -148,7 +148,7 @@ pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
         for (list, value) in &transaction.appends {
             let order = &orders[list];
             let at = order.iter().position(|other| other == value);
-            demand!(
+            require!(
                 at.is_some() || transaction.acked_at.is_none(),
                 ORACLE,
                 "list {list} lost the acknowledged value {value:x}"
@@ -173,7 +173,7 @@ fn version_orders(history: &[Transaction]) -> Result<BTreeMap<u64, Vec<u64>>, Vi
             found.extend(own.filter(|_| transaction.acked_at.is_some()));
             let order = orders.entry(*list).or_default();
             let common = order.iter().zip(&found).take_while(|(a, b)| a == b).count();
-            demand!(
+            require!(
                 common == order.len().min(found.len()),
                 ORACLE,
                 "list {list} was read with both {:x} and {:x} at index {common}",
@@ -281,7 +281,7 @@ impl Graph {
         };
         let members = cycle.iter().rev().filter(|node| **node < self.transactions);
         let members: Vec<_> = members.map(|node| &history[*node]).collect();
-        demand!(false, ORACLE, "dependency cycle: {members:x?}");
+        require!(false, ORACLE, "dependency cycle: {members:x?}");
         Ok(())
     }
 }

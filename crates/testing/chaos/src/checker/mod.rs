@@ -39,7 +39,7 @@ use list_append::ListAppend;
 use wal::WalChecker;
 
 /// Returns a violation unless the condition holds.
-macro_rules! demand {
+macro_rules! require {
     ($condition:expr, $oracle:expr, $($what:tt)+) => {
         if !$condition {
             let what = format_args!($($what)+);
@@ -47,7 +47,7 @@ macro_rules! demand {
         }
     };
 }
-use demand;
+use require;
 
 /// Counts of the items that the checker has verified.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -170,7 +170,7 @@ impl Checker {
         let newest = self.model.newest();
         self.stats.commits = newest.number.0;
         if let Some((number, _)) = later.first_key_value() {
-            demand!(
+            require!(
                 false,
                 "durability",
                 "a worker observed c{number}, but the WAL ends at {newest}"
@@ -333,7 +333,7 @@ fn check_audit(attempt: &Attempt) -> Result<(), Violation> {
     });
     let sum = values.fold(0, u64::wrapping_add);
     let expected = ACCOUNTS as u64 * INITIAL_BALANCE;
-    demand!(
+    require!(
         sum == expected,
         "bank",
         "audit at c{} found a total of {sum}, expected {expected}",

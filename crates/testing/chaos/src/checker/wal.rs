@@ -9,8 +9,8 @@ use plurix_sim::oracle::{CommitPoint, Model, Violation};
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{CommitId, PageNumber, WriteSet};
 
-use super::demand;
 use super::evidence::InitialState;
+use super::require;
 
 /// State of the incremental WAL check.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ impl WalChecker {
     ) -> Result<&'a [Record], Violation> {
         let known = self.checked.len();
         let mismatch = (0..known).find(|index| records.get(*index) != self.checked.get(*index));
-        demand!(
+        require!(
             mismatch.is_none(),
             "durability",
             "WAL record {mismatch:?} has changed since the last check"
@@ -83,7 +83,7 @@ impl WalChecker {
                 let touched = (!is_expected)
                     .then(|| self.workload_overlap(writes))
                     .flatten();
-                demand!(
+                require!(
                     touched.is_none(),
                     "numbering",
                     "{id} modifies {touched:x?} at {}, but no worker requested it",
@@ -91,17 +91,17 @@ impl WalChecker {
                 );
                 self.pages.extend(writes.sections().map(|s| s.page()));
             }
-            Body::TeamCheckpointChunk { team, .. } | Body::TeamCheckpoint { team, .. } => demand!(
+            Body::TeamCheckpointChunk { team, .. } | Body::TeamCheckpoint { team, .. } => require!(
                 false,
                 "numbering",
                 "the WAL contains a checkpoint of {team}, but no worker requested one"
             ),
-            Body::RetainedCommit { id, .. } => demand!(
+            Body::RetainedCommit { id, .. } => require!(
                 false,
                 "numbering",
                 "the station retained the writes of {id}, but invalidate mode is off"
             ),
-            Body::Generation => demand!(
+            Body::Generation => require!(
                 false,
                 "durability",
                 "{} started with a rollback, although only processes failed",

@@ -31,7 +31,7 @@ use plurix_wire::{CommitId, Incarnation, PAGE_BYTES, PageNumber};
 use crate::event_queue::Timer;
 use crate::network::{Endpoints, Side};
 use crate::oracle::session::SessionTracker;
-use crate::oracle::{Attempt, CommitPoint, Violation, demand, opacity};
+use crate::oracle::{Attempt, CommitPoint, Violation, opacity, require};
 use crate::server::CLUSTER;
 use crate::trace::{self, AttemptResult, Lane};
 use crate::world::{Phase, World};
@@ -107,7 +107,7 @@ impl Library {
     /// change.
     fn moved_to_latest(&mut self, at: CommitPoint, id: CommitId) -> Result<(), Violation> {
         let is_same = at.number == self.attempt.at.number || self.attempt.reads.is_empty();
-        demand!(is_same, "the snapshot advanced to {at} after a read");
+        require!(is_same, "the snapshot advanced to {at} after a read");
         self.session_oracle.on_begin(Incarnation(0), at)?;
         self.session_oracle
             .check_latest(at, self.latest_requested_at.unwrap_or(at))?;
@@ -185,7 +185,7 @@ impl World {
         let pause = library.resume();
         let ended = library.coroutine.is_done();
         self.apply_library_effects(index)?;
-        demand!(!ended, "the program of station {index} exited");
+        require!(!ended, "the program of station {index} exited");
         let (span, wakes_on_input) = match pause {
             Some(Pause::Input(span)) => (span, true),
             Some(Pause::Sleep(span)) => (span, false),

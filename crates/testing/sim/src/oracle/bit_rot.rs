@@ -17,7 +17,7 @@ use plurix_store::{OpenError, Recovered, ReplayError, UnreadablePage};
 use plurix_wire::wal_record::Record;
 use plurix_wire::{CheckpointId, PageBytes, PageNumber};
 
-use super::{Violation, demand};
+use super::{Violation, require};
 
 const ORACLE: &str = "bit rot";
 
@@ -72,13 +72,13 @@ pub(crate) fn check(
             return Err(Violation::new(ORACLE, message));
         }
         Err(error) => {
-            demand!(
+            require!(
                 !healthy.redundant_files.contains(file),
                 "a bit flip in the redundant file {file} prevented the start: {error}"
             );
             let error = error.to_string();
             let is_named = |file: &str| error.contains(file);
-            demand!(
+            require!(
                 is_named(file) || before.is_some_and(is_named),
                 "a bit flipped in {file}, but the error does not name that file: {error}"
             );
@@ -86,7 +86,7 @@ pub(crate) fn check(
         }
     };
     if damaged.checkpoint != healthy.checkpoint {
-        demand!(
+        require!(
             damaged
                 .skip_reasons
                 .iter()
@@ -94,23 +94,23 @@ pub(crate) fn check(
             "a bit flipped in {file}, and a checkpoint was skipped silently"
         );
         let last = damaged.recovered.last;
-        demand!(
+        require!(
             last == healthy.recovered.last && damaged.heap == healthy.heap,
             "a bit flipped in {file}, and recovery from an older checkpoint yields a different heap"
         );
         return Ok(true);
     }
-    demand!(
+    require!(
         healthy.records.starts_with(&damaged.records),
         "a bit flipped in {file}, and the loaded records differ from those written"
     );
     let is_complete = damaged.records.len() == healthy.records.len();
-    demand!(
+    require!(
         !is_complete || damaged.heap == healthy.heap,
         "a bit flipped in {file}, and a different heap was loaded"
     );
     let is_reported = damaged.recovered.torn.is_some() && !damaged.recovered.same_boot;
-    demand!(
+    require!(
         is_complete || is_reported,
         "a bit flipped in {file}, and {} of {} records were dropped silently",
         healthy.records.len() - damaged.records.len(),

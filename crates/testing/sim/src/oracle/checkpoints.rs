@@ -9,14 +9,14 @@ use plurix_store::{CheckpointError, RecoveryBase, StoredPages};
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
-use super::{CommitPoint, Model, Violation, demand};
+use super::{CommitPoint, Model, Violation, require};
 
 const ORACLE: &str = "checkpoints";
 
 /// Checks that recovery skipped no checkpoint, unless bits were flipped on the disk.
 pub(crate) fn check_none_skipped(base: &RecoveryBase, has_bit_rot: bool) -> Result<(), Violation> {
     if let Some(skipped) = base.skipped.first() {
-        demand!(
+        require!(
             has_bit_rot,
             "recovery skipped {:?} on a healthy disk: {}",
             skipped.checkpoint,
@@ -43,7 +43,7 @@ pub(crate) fn check_contents(
         };
         let found = found.unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
         let differs = expected.iter().zip(found.iter()).position(|(a, b)| a != b);
-        demand!(
+        require!(
             differs.is_none(),
             "the checkpoint at {at} differs from the log in {page}, first at byte {differs:?}"
         );
@@ -55,7 +55,7 @@ pub(crate) fn check_contents(
 /// active (`may_fail`).
 pub(crate) fn check_failure(error: &CheckpointError, may_fail: bool) -> Result<(), Violation> {
     let is_full = matches!(error, CheckpointError::NoSpace { .. });
-    demand!(
+    require!(
         is_full || may_fail,
         "a checkpoint failed on a healthy disk: {error}"
     );

@@ -9,7 +9,7 @@ use plurix_memory::HeapMemory;
 use plurix_protocol::leader::Leader;
 use plurix_wire::{CommitNumber, PAGE_BYTES, PageBytes, PageNumber};
 
-use super::{Model, Violation, demand};
+use super::{Model, Violation, require};
 
 const ORACLE: &str = "convergence";
 
@@ -23,7 +23,7 @@ pub(crate) fn check_leader(
     heap: Heap<'_>,
     pages: u64,
 ) -> Result<(), Violation> {
-    demand!(
+    require!(
         leader.last_commit() == model.newest().number
             && leader.generation() == model.newest().generation,
         "the leader is at {}{}, the log at {}",
@@ -32,14 +32,14 @@ pub(crate) fn check_leader(
         model.newest()
     );
     let owned = leader.owned_pages().next();
-    demand!(
+    require!(
         owned.is_none(),
         "{owned:?} is still owned by a station long after the last checkpoint was due"
     );
     for page in (0..pages as u32).map(PageNumber) {
         let expected = model.page(page, model.newest());
         let found = heap(page).unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
-        demand!(
+        require!(
             *found == *expected,
             "the leader's page {page} differs from the log's"
         );
@@ -55,19 +55,19 @@ pub(crate) fn check_station(
     held: usize,
     snapshot: CommitNumber,
 ) -> Result<(), Violation> {
-    demand!(
+    require!(
         snapshot == leader.last_commit(),
         "a station is at {snapshot} long after the leader's last commit {}",
         leader.last_commit()
     );
-    demand!(
+    require!(
         memory.present_count() == held,
         "a station has {} pages in memory and holds {held}",
         memory.present_count()
     );
     for page in memory.present_pages() {
         let expected = heap(page).unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
-        demand!(
+        require!(
             memory.page_bytes(page) == Some(&expected),
             "page {page} of a station differs from the leader's"
         );

@@ -16,7 +16,7 @@ use plurix_wire::policy;
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{CheckpointId, CommitNumber, Generation};
 
-use super::{Model, Violation, demand};
+use super::{Model, Violation, require};
 
 const ORACLE: &str = "durability";
 
@@ -52,7 +52,7 @@ impl Durability {
 
     /// Checks that commit `number`, which is being reported to a station as durable, is on disk.
     pub(crate) fn check_reported_durable(&self, number: CommitNumber) -> Result<(), Violation> {
-        demand!(
+        require!(
             number <= self.synced,
             "{number} was reported to be durable, but the log is only synced through {}",
             self.synced
@@ -115,7 +115,7 @@ impl Durability {
             policy::Durability::Memory => model.newest().number,
             policy::Durability::Durable => self.synced,
         };
-        demand!(
+        require!(
             through <= logged,
             "{through} was revealed to a station, but the log only held {logged}"
         );
@@ -140,7 +140,7 @@ impl Durability {
             }
             Termination::PowerCut => self.synced,
         };
-        demand!(
+        require!(
             (min_required..=newest.number).contains(&number),
             "the log ends at {number} after {termination:?}; it must hold {min_required} \
              and was written up to {newest}"
@@ -152,7 +152,7 @@ impl Durability {
                 .is_some_and(|r| r.body == Body::CleanShutdown);
         let needs_new_generation =
             termination == Termination::PowerCut && mode == policy::Durability::Memory && !complete;
-        demand!(
+        require!(
             generation.is_some() || !needs_new_generation,
             "no new generation after {termination:?} in memory mode"
         );
@@ -170,7 +170,7 @@ impl Durability {
         let mut found = 0;
         for record in records.iter().filter(|record| is_leader_record(record)) {
             let appended = self.appended.get(found);
-            demand!(
+            require!(
                 appended == Some(record),
                 "the log has {record:?} where {appended:?} was appended"
             );
@@ -181,7 +181,7 @@ impl Durability {
             Termination::Killed { writing: true } => self.appended.len().saturating_sub(1),
             Termination::PowerCut => 0,
         };
-        demand!(
+        require!(
             found >= min_required,
             "the log has {found} records after {termination:?}, but {} were appended",
             self.appended.len()

@@ -9,7 +9,7 @@ use plurix_protocol::station::{self, Station};
 use plurix_wire::PAGE_BYTES;
 use plurix_wire::message::Status;
 
-use super::{Violation, demand};
+use super::{Violation, require};
 use crate::plan::Plan;
 
 const ORACLE: &str = "bounded memory";
@@ -26,12 +26,12 @@ pub(crate) fn check_leader(leader: &Leader, plan: &Plan) -> Result<(), Violation
     // bytes, and one version per page.
     let commit = 2 * plan.disk.commit_bytes_max + SLACK_BYTES;
     let limit = commit.max(settings.version_store_bytes_max as u64);
-    demand!(
+    require!(
         leader.version_store_bytes() as u64 <= limit,
         "the version store holds {} bytes, but the limit is {limit}",
         leader.version_store_bytes()
     );
-    demand!(
+    require!(
         leader.max_outcome_count() <= settings.outcomes_max,
         "{} commit outcomes are retained for a station, but the limit is {}",
         leader.max_outcome_count(),
@@ -51,13 +51,13 @@ fn check_backlogs(status: &Status, settings: &leader::Settings) -> Result<(), Vi
         + pages * SLACK_BYTES
         + largest_item;
     for station in &status.stations {
-        demand!(
+        require!(
             station.backlog_bytes <= limit,
             "{} bytes are queued for station {}, but the limit is {limit}",
             station.backlog_bytes,
             station.station
         );
-        demand!(
+        require!(
             station.pages <= pages,
             "station {} holds {} pages, but the heap has only {pages}",
             station.station,
@@ -84,7 +84,7 @@ pub(crate) fn check_cache_at_begin(
     settings: &station::Settings,
 ) -> Result<CacheUsage, Violation> {
     let (held, limit) = (station.pages_held(), settings.cache_pages_max);
-    demand!(
+    require!(
         held <= limit,
         "a station begins a transaction with {held} pages, but the limit is {limit}"
     );
@@ -106,7 +106,7 @@ pub(crate) fn check_cache(
         .cache_pages_max
         .max(at_begin.pages)
         .saturating_add(fetched + 2 * settings.read_ahead as usize + 1);
-    demand!(
+    require!(
         pages <= limit,
         "a station has {pages} pages ({fetched} fetched by its transaction), but the limit is \
          {limit}"
@@ -127,11 +127,11 @@ pub(crate) fn check_station(
 ) -> Result<(), Violation> {
     let heap = leader.heap_bytes / PAGE_BYTES as u64;
     let pages = pages as u64;
-    demand!(
+    require!(
         pages <= 2 * heap,
         "a station has {pages} pages, but the heap has only {heap}"
     );
-    demand!(
+    require!(
         station.dirty_pages() * PAGE_BYTES <= settings.queue_bytes_max,
         "a station retains {} dirty pages, but the limit is {} bytes",
         station.dirty_pages(),
@@ -141,7 +141,7 @@ pub(crate) fn check_station(
     let whole = pages * MERGED_BYTES_MAX + version_store;
     let merged = (2 * whole).max(settings.queue_bytes_max as u64);
     let group = leader.backlog_bytes_max as u64 + whole;
-    demand!(
+    require!(
         station.queued_bytes() as u64 <= merged + group,
         "a station with {pages} pages queues {} bytes, but the limit is {}",
         station.queued_bytes(),

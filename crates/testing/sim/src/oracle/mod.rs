@@ -82,14 +82,14 @@ impl Violation {
 }
 
 /// Returns a violation attributed to the module's `ORACLE` unless the condition holds.
-macro_rules! demand {
+macro_rules! require {
     ($condition:expr, $($what:tt)+) => {
         if !$condition {
             return Err($crate::oracle::Violation::new(ORACLE, format_args!($($what)+)));
         }
     };
 }
-pub(crate) use demand;
+pub(crate) use require;
 
 /// The reads and writes of one transaction attempt.
 #[derive(Debug, Clone, Default)]

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{CommitId, Incarnation, StationId, Term, WriteSet};
 
-use super::{Attempt, Model, Violation, demand};
+use super::{Attempt, Model, Violation, require};
 
 const ORACLE: &str = "numbering";
 
@@ -21,13 +21,13 @@ pub fn check_order(model: &Model, record: &Record) -> Result<(), Violation> {
     let (stamp, newest) = (record.stamp, model.newest());
     match &record.body {
         Body::Commit { id, .. } => {
-            demand!(
+            require!(
                 stamp.generation == newest.generation && stamp.number == newest.number.next(),
                 "commit {}{} follows {newest}",
                 stamp.generation,
                 stamp.number
             );
-            demand!(
+            require!(
                 model.number_of(*id).is_none(),
                 "{id} commits twice, at {:?} and {}",
                 model.number_of(*id),
@@ -37,14 +37,14 @@ pub fn check_order(model: &Model, record: &Record) -> Result<(), Violation> {
         Body::Generation => {
             let is_current = stamp.generation == newest.generation && stamp.number == newest.number;
             let raised = stamp.generation > newest.generation && stamp.number <= newest.number;
-            demand!(
+            require!(
                 is_current || raised,
                 "generation {} begins at {} after {newest}",
                 stamp.generation,
                 stamp.number
             );
         }
-        Body::TeamCheckpoint { .. } => demand!(
+        Body::TeamCheckpoint { .. } => require!(
             stamp.generation == newest.generation && stamp.number == newest.number.next(),
             "team checkpoint {}{} follows {newest}",
             stamp.generation,
@@ -80,7 +80,7 @@ impl Numbering {
         writes: &WriteSet,
     ) -> Result<(), Violation> {
         let before = self.requested.insert(id, writes.clone());
-        demand!(
+        require!(
             before.is_none_or(|before| before == *writes),
             "{id} was requested twice with different write sets"
         );
@@ -103,7 +103,7 @@ impl Numbering {
 
     /// Records the start of a term, and checks that terms increase.
     pub fn on_term_begin(&mut self, term: Term) -> Result<(), Violation> {
-        demand!(term > self.term, "term {term} follows {}", self.term);
+        require!(term > self.term, "term {term} follows {}", self.term);
         self.term = term;
         Ok(())
     }
@@ -128,7 +128,7 @@ impl Numbering {
     pub fn on_append(&mut self, model: &Model, record: &Record) -> Result<(), Violation> {
         check_order(model, record)?;
         let stamp = record.stamp;
-        demand!(
+        require!(
             stamp.term == self.term,
             "a record of {} was appended in {}",
             stamp.term,
@@ -136,29 +136,29 @@ impl Numbering {
         );
         match &record.body {
             Body::Commit { id, writes, .. } => {
-                demand!(
+                require!(
                     !self.rejected.contains(id),
                     "{id} commits at {}, but was rejected",
                     stamp.number
                 );
-                demand!(
+                require!(
                     self.requested.get(id) == Some(writes),
                     "{id} commits at {} with writes that were not requested",
                     stamp.number
                 );
-                demand!(
+                require!(
                     self.live_members.contains_key(&id.incarnation),
                     "{id} commits at {} after its incarnation has ended",
                     stamp.number
                 );
             }
             Body::Joined(member) => {
-                demand!(
+                require!(
                     self.incarnations.insert(member.incarnation),
                     "incarnation {} joins twice",
                     member.incarnation
                 );
-                demand!(
+                require!(
                     self.live_members
                         .values()
                         .all(|number| *number != member.station),
@@ -168,7 +168,7 @@ impl Numbering {
                 self.live_members.insert(member.incarnation, member.station);
             }
             Body::Left(incarnation) => {
-                demand!(
+                require!(
                     self.live_members.remove(incarnation).is_some(),
                     "{incarnation} leaves but is not a member"
                 );
@@ -185,7 +185,7 @@ impl Numbering {
         attempt: &Attempt,
     ) -> Result<(), Violation> {
         if let Some(id) = attempt.id {
-            demand!(
+            require!(
                 model.number_of(id).is_none(),
                 "{id} was rejected, but the log has it at {:?}",
                 model.number_of(id)

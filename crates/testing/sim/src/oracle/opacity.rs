@@ -8,7 +8,7 @@ use std::ops::Range;
 use plurix_memory::HeapMemory;
 use plurix_wire::{CACHE_LINE_BYTES, CacheLineNumber, PageNumber};
 
-use super::{Attempt, CommitPoint, Model, Violation, demand};
+use super::{Attempt, CommitPoint, Model, Violation, require};
 
 const ORACLE: &str = "opacity";
 const LINE: u64 = CACHE_LINE_BYTES as u64;
@@ -32,7 +32,7 @@ pub fn check_read(
         line = Some((number, bytes));
         let own = attempt.writes.get(&offset).copied();
         let expected = own.unwrap_or(bytes[within]);
-        demand!(
+        require!(
             *byte == expected,
             "offset {offset:#x} (page {}) is {byte} in an attempt at {}, but the log has \
              {expected}",
@@ -53,7 +53,7 @@ pub(crate) fn check_memory(
         let expected = model.page(page, at);
         let found = memory.page_bytes(page).expect("present");
         let differs = found.iter().zip(&expected[..]).position(|(a, b)| a != b);
-        demand!(
+        require!(
             differs.is_none(),
             "page {page} differs from the log's at {at}, first at byte {}",
             differs.unwrap_or_default()

@@ -7,7 +7,7 @@
 //!
 //! Source: the guarantees in the documentation of `plurix::outbox`.
 
-use super::{Violation, demand};
+use super::{Violation, require};
 
 const ORACLE: &str = "outbox";
 
@@ -19,7 +19,7 @@ impl Outbox {
     /// Checks the delivery of entry `number`, which `value` identifies uniquely.
     pub(crate) fn on_delivery(&mut self, number: u64, value: u64) -> Result<(), Violation> {
         let delivered = self.0.len() as u64;
-        demand!(
+        require!(
             (1..=delivered + 1).contains(&number),
             "entry {number} was delivered when {delivered} entries had been delivered"
         );
@@ -27,7 +27,7 @@ impl Outbox {
             self.0.push(value);
         }
         let before = self.0[number as usize - 1];
-        demand!(
+        require!(
             before == value,
             "entry {number} was delivered as {before:#x}, and again as {value:#x}"
         );
@@ -39,12 +39,12 @@ impl Outbox {
     pub(crate) fn check_complete(&self, pushed: &[u64]) -> Result<(), Violation> {
         let (delivered, count) = (self.0.len(), pushed.len());
         let differs = self.0.iter().zip(pushed).position(|(a, b)| a != b);
-        demand!(
+        require!(
             differs.is_none(),
             "entry {} was delivered and then rolled back",
             differs.unwrap_or(0) + 1
         );
-        demand!(
+        require!(
             delivered == count,
             "{delivered} entries were delivered, but {count} were pushed"
         );

@@ -10,7 +10,7 @@ use std::fmt;
 use plurix_protocol::Span;
 use plurix_protocol::station::State;
 
-use super::{Violation, demand};
+use super::{Violation, require};
 
 const ORACLE: &str = "progress";
 /// Number of events at one virtual time that counts as a livelock.
@@ -21,7 +21,7 @@ pub(crate) fn check_time_advances(
     events_at_instant: u32,
     event: &impl fmt::Debug,
 ) -> Result<(), Violation> {
-    demand!(
+    require!(
         events_at_instant < EVENTS_PER_INSTANT_MAX,
         "livelock at {event:?}: events keep being scheduled without time advancing"
     );
@@ -35,7 +35,7 @@ pub(crate) fn deadlock() -> Violation {
 
 /// Checks that every station has completed `required` commits within `span` after faults ended.
 pub(crate) fn check_commits(done: &[u32], required: u32, span: Span) -> Result<(), Violation> {
-    demand!(
+    require!(
         done.iter().all(|done| *done >= required),
         "{} ms after the faults, the stations have completed {done:?} of {required} commits",
         span.as_millis()
@@ -54,7 +54,7 @@ pub(crate) fn check_idle(
     state: Option<State>,
     is_idle: bool,
 ) -> Result<(), Violation> {
-    demand!(
+    require!(
         state == Some(State::Active) && is_idle,
         "station {index} is {state:?} long after the faults"
     );
@@ -63,7 +63,7 @@ pub(crate) fn check_idle(
 
 /// Checks that a library program has completed its final read of the whole heap.
 pub(crate) fn check_final_read(index: usize, is_done: bool) -> Result<(), Violation> {
-    demand!(
+    require!(
         is_done,
         "station {index} has not completed its final read long after the faults"
     );

@@ -11,7 +11,7 @@ use plurix_store::simulated::SimulatedDisk;
 use plurix_wire::wal_record::Record;
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 
-use super::{Violation, demand};
+use super::{Violation, require};
 
 const ORACLE: &str = "replica";
 
@@ -67,7 +67,7 @@ impl Replica {
             return Err(Violation::new(ORACLE, message));
         }
         let (number, newest) = (self.leader.last_commit(), primary.leader().last_commit());
-        demand!(
+        require!(
             number == newest,
             "replaying the log reaches commit {number}, but the leader is at {newest}"
         );
@@ -76,7 +76,7 @@ impl Replica {
         let mut pages = pages.into_iter();
         let differs =
             pages.find(|page| all(self.leader.page_with(*page, read)) != all(primary.page(*page)));
-        demand!(
+        require!(
             differs.is_none(),
             "replaying the log yields different bytes in {differs:?} at commit {number}"
         );

@@ -6,7 +6,7 @@
 use plurix_wire::Incarnation;
 use plurix_wire::message::{Join, SessionRejection, Status, ToStation, Violation as Breach};
 
-use super::{Violation, demand};
+use super::{Violation, require};
 
 pub(crate) const ORACLE: &str = "rogue clients";
 
@@ -71,7 +71,7 @@ pub(crate) fn expected_join_reply(
 
 /// Checks the leader's reply.
 pub(crate) fn check_reply(expected: Reply, actual: Reply) -> Result<(), Violation> {
-    demand!(
+    require!(
         actual == expected,
         "a rogue client received {actual:?}, expected {expected:?}"
     );
@@ -85,7 +85,7 @@ pub(crate) fn check_others_unaffected(
     after: &Status,
     own: [Option<Incarnation>; 2],
 ) -> Result<(), Violation> {
-    demand!(
+    require!(
         before.commit == after.commit && before.generation == after.generation,
         "a rogue client moved the heap from commit {} to {}",
         before.commit,
@@ -97,7 +97,7 @@ pub(crate) fn check_others_unaffected(
             .stations
             .iter()
             .find(|now| now.incarnation == station.incarnation);
-        demand!(
+        require!(
             is_own || still.is_some_and(|now| now.connected == station.connected),
             "a rogue client's message affected station {}",
             station.station

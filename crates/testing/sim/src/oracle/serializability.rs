@@ -8,7 +8,7 @@
 
 use plurix_wire::{CACHE_LINE_BYTES, CacheLineNumber, CommitNumber};
 
-use super::{Attempt, CommitPoint, Model, Violation, demand};
+use super::{Attempt, CommitPoint, Model, Violation, require};
 
 const ORACLE: &str = "strict serializability";
 
@@ -25,13 +25,13 @@ pub fn check_serial_position(
     attempt: &Attempt,
     at: CommitPoint,
 ) -> Result<(), Violation> {
-    demand!(
+    require!(
         at > attempt.acknowledged_before,
         "commit {at} began after {} was acknowledged",
         attempt.acknowledged_before
     );
     let logged = model.commit(at);
-    demand!(
+    require!(
         logged.is_some_and(|logged| Some(logged.id) == attempt.id),
         "{:?} was acknowledged as {at}, where the log has {:?}",
         attempt.id,
@@ -42,7 +42,7 @@ pub fn check_serial_position(
             range.start / CACHE_LINE_BYTES as u64..=(range.end - 1) / CACHE_LINE_BYTES as u64;
         for line in lines.map(CacheLineNumber) {
             let writer = model.last_writer(line, at);
-            demand!(
+            require!(
                 writer <= attempt.at.number,
                 "commit {at} read {line} at {}, but {writer} wrote it before {at}",
                 attempt.at
@@ -51,7 +51,7 @@ pub fn check_serial_position(
     }
     for (&offset, &byte) in &attempt.writes {
         let found = model.byte(offset, at);
-        demand!(
+        require!(
             found == byte,
             "commit {at} wrote {byte} at offset {offset:#x}, but the log has {found}"
         );
@@ -74,7 +74,7 @@ fn check_no_extra_writes(
         for extent in section.extents() {
             for (index, byte) in extent.bytes.iter().enumerate() {
                 let offset = section.page().offset() + u64::from(extent.offset) + index as u64;
-                demand!(
+                require!(
                     attempt.writes.contains_key(&offset) || model.byte(offset, before) == *byte,
                     "commit {at} changed offset {offset:#x}, which its program did not write"
                 );

@@ -9,7 +9,7 @@
 
 use plurix_wire::{CommitNumber, Generation, Incarnation};
 
-use super::{CommitPoint, Violation, demand};
+use super::{CommitPoint, Violation, require};
 
 const ORACLE: &str = "session";
 
@@ -25,17 +25,17 @@ pub struct SessionTracker {
 impl SessionTracker {
     /// Checks the snapshot at which a transaction begins.
     pub fn on_begin(&mut self, incarnation: Incarnation, at: CommitPoint) -> Result<(), Violation> {
-        demand!(
+        require!(
             at.number >= self.own_commit,
             "{incarnation} begins at {at}, before its own commit {}",
             self.own_commit
         );
-        demand!(
+        require!(
             at.number >= self.snapshot,
             "{incarnation} begins at {at}, after it has seen {}",
             self.snapshot
         );
-        demand!(
+        require!(
             at.generation == self.generation || self.snapshot == CommitNumber(0),
             "{incarnation} continues at {at} with state observed in generation {}",
             self.generation
@@ -48,7 +48,7 @@ impl SessionTracker {
     /// commit acknowledged to any station before that request. This is Herlihy and Wing's real-time
     /// order, applied to reads.
     pub fn check_latest(&self, at: CommitPoint, required: CommitPoint) -> Result<(), Violation> {
-        demand!(
+        require!(
             at >= required,
             "a transaction begins at {at} but requested the latest snapshot after {required}"
         );

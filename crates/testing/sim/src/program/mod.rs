@@ -23,7 +23,7 @@ use plurix_wire::{CommitId, PageNumber};
 
 use crate::event_queue::Timer;
 use crate::oracle::blackbox::Outcome as Seen;
-use crate::oracle::{Attempt, CommitPoint, Violation, bank, demand, memory_bounds, opacity};
+use crate::oracle::{Attempt, CommitPoint, Violation, bank, memory_bounds, opacity, require};
 use crate::station_driver::{Process, Role};
 use crate::stats::CoveragePoint;
 use crate::trace::{AttemptResult, EntryKind, Lane};
@@ -96,7 +96,7 @@ impl Program {
         is_logged: bool,
     ) -> Result<bool, Violation> {
         let before = self.attempt.id.replace(id);
-        demand!(
+        require!(
             before.is_none_or(|before| before == id),
             "commit {before:?} was resent with the different ID {id}"
         );
@@ -462,7 +462,7 @@ impl World {
         self.stats.acknowledged += 1;
         if member.random.chance(self.plan.durable_percent) {
             let (number, known) = (at.number, process.station.request_durable(at.number));
-            demand!(
+            require!(
                 known,
                 "commit {number} was acknowledged but is unknown to the station"
             );
@@ -500,7 +500,7 @@ impl World {
                         AttemptResult::LogFull
                     }
                     CommitRejection::PredecessorRejected => {
-                        demand!(
+                        require!(
                             false,
                             "a commit without a predecessor got PredecessorRejected"
                         );

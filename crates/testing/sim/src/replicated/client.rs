@@ -11,7 +11,7 @@ use plurix_wire::{
 };
 
 use super::{Event, ORACLE, PAGES, World};
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
 
@@ -276,7 +276,7 @@ impl World {
             }
             ToStation::Rejected(rejection) => {
                 if let SessionRejection::RolledBack { generation, .. } = rejection {
-                    demand!(
+                    require!(
                         self.data_loss_allowed,
                         "client {index} was notified of a rollback, but no majority has lost power"
                     );
@@ -350,7 +350,7 @@ impl World {
         self.note(format_args!(
             "client {index} reads {found} from client {writer}"
         ));
-        demand!(
+        require!(
             found >= min_value,
             "stale read: client {index} reads {found} after client {writer} wrote {min_value}"
         );

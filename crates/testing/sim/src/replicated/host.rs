@@ -19,7 +19,7 @@ use plurix_wire::{
 use rustc_hash::FxHasher;
 
 use super::{Event, ORACLE, PAGES, World, address, violation};
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 use crate::random::Random;
 use crate::server::CLUSTER;
 use crate::stats::CoveragePoint;
@@ -186,7 +186,7 @@ impl World {
         let joined = Core::join(store, settings, 4, now, host.config.clone());
         let (core, _) = joined.map_err(violation)?;
         let records = core.leader().records() as usize;
-        demand!(
+        require!(
             records <= host.log.len(),
             "server {index} finds {records} records where {} were written",
             host.log.len()
@@ -336,7 +336,7 @@ impl World {
                         self.stats.cover(CoveragePoint::CheckpointTaken);
                         let replica = core.replica().expect("the server is replicated");
                         let (position, known) = (taken.stamp.number, replica.committed_number());
-                        demand!(
+                        require!(
                             position <= known,
                             "server {index} checkpointed {position}, but only {known} is committed"
                         );
@@ -395,7 +395,7 @@ impl World {
                             .hard_state()
                             .map_err(violation)?
                             .unwrap_or_default();
-                        demand!(
+                        require!(
                             (hard_state.term, hard_state.voted_for) == (vote.term, Some(server)),
                             "server {index} votes for {server} in {}, but has {hard_state:?} \
                              on disk",
@@ -508,7 +508,7 @@ impl World {
         let is_leader = self.hosts[index].core.as_ref().is_some_and(Core::is_leader);
         if is_leader {
             let writer = *self.term_writers.entry(record.stamp.term).or_insert(index);
-            demand!(
+            require!(
                 writer == index,
                 "servers {writer} and {index} both write in {}",
                 record.stamp.term
@@ -518,7 +518,7 @@ impl World {
         self.hosts[index].log.push(digest(record));
         if is_leader && record.body == Body::Generation {
             self.stats.cover(CoveragePoint::GenerationRaised);
-            demand!(
+            require!(
                 self.data_loss_allowed,
                 "generation {} starts, but no majority has lost power",
                 record.stamp.generation
@@ -576,7 +576,7 @@ impl World {
             let at = host.checked_records;
             match self.committed_log.get(at) {
                 None => self.committed_log.push(host.log[at]),
-                Some(known) => demand!(
+                Some(known) => require!(
                     *known == host.log[at],
                     "record {} of server {index} differs from the one committed on a quorum",
                     at + 1

@@ -27,7 +27,7 @@ use plurix_wire::message::replication::{LogId, ToServer};
 use plurix_wire::message::{FetchedPage, FollowerPages, ToLeader, ToStation};
 use plurix_wire::{PageNumber, ServerId, Term};
 
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 use crate::random::{Random, RandomStream};
 use crate::stats::RunStats;
 use crate::trace::{Trace, TraceOptions};
@@ -500,7 +500,7 @@ impl World {
             (self.is_quiescing, self.deadline) = (true, Some(self.now + QUIESCE_TIME));
             return Ok(false);
         }
-        demand!(
+        require!(
             self.now < deadline,
             "after {LIVENESS_TIMEOUT:?} without faults, clients have completed {done:?} of \
              {LIVENESS_OPERATIONS} operations; all servers are voters: {is_fully_replicated}"
@@ -523,21 +523,21 @@ impl World {
             .iter()
             .filter_map(|it| it.core.as_ref())
             .collect();
-        demand!(
+        require!(
             cores.len() == self.hosts.len(),
             "a server has not restarted"
         );
         let open = cores.iter().filter(|core| core.is_ready()).count();
-        demand!(open == 1, "{open} servers are leader at the end of the run");
+        require!(open == 1, "{open} servers are leader at the end of the run");
         let ends = self.log_ends();
-        demand!(
+        require!(
             ends.windows(2).all(|ends| ends[0] == ends[1]),
             "logs end at {ends:?}"
         );
         let first = &cores[0];
         for core in &cores {
             for page in (0..PAGES).map(PageNumber) {
-                demand!(
+                require!(
                     first.page(page) == core.page(page),
                     "two servers differ in {page}"
                 );

@@ -3,7 +3,7 @@
 use plurix_wire::message::{StreamItem, ToStation};
 
 use super::ORACLE;
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 use crate::stats::CoveragePoint;
 use crate::world::World;
 
@@ -44,7 +44,7 @@ impl World {
                 | StreamItem::Latest
                 | StreamItem::Token => continue,
             };
-            demand!(
+            require!(
                 commit <= batch.through,
                 "an item refers to {commit} in a batch through {}",
                 batch.through

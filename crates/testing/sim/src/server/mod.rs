@@ -33,7 +33,7 @@ use crate::nemesis::Slowdown;
 use crate::network::Side;
 use crate::oracle::durability::Termination;
 use crate::oracle::replica::Replica;
-use crate::oracle::{Violation, demand, memory_bounds};
+use crate::oracle::{Violation, memory_bounds, require};
 use crate::plan::Plan;
 use crate::scale::Input;
 use crate::stats::CoveragePoint;
@@ -502,7 +502,7 @@ impl World {
             }
             ToStation::Checkpointed(Ok(newest)) => {
                 let requested_at = self.rogue_clients.checkpoint_requested_at(connection);
-                demand!(
+                require!(
                     requested_at.is_none_or(|number| number.0 <= newest.commit),
                     "a checkpoint requested at {requested_at:?} only covers commit {}",
                     newest.commit

@@ -9,7 +9,7 @@ use plurix_wire::wal_record::{Body, Record};
 
 use super::{ExitCause, ORACLE, violation};
 use crate::event_queue::Timer;
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 use crate::stats::CoveragePoint;
 use crate::trace::{EntryKind, Lane, ShortIncarnation};
 use crate::world::World;
@@ -21,7 +21,7 @@ impl World {
             record.body,
             Body::TeamCheckpointChunk { .. } | Body::TeamCheckpoint { .. }
         );
-        demand!(
+        require!(
             !is_team_checkpoint || self.has_team(),
             "a team checkpoint was logged in a run without a team"
         );
@@ -149,7 +149,7 @@ impl World {
     fn check_sync_failure_is_permanent(&mut self) -> Result<(), Violation> {
         self.server.machine.fail_syncs(false);
         if let Some(process) = &mut self.server.process {
-            demand!(
+            require!(
                 process.core.sync().is_err(),
                 "a sync succeeds after one has failed"
             );

@@ -24,7 +24,7 @@ use super::oracle::rejections::expect_accepted;
 use super::snoop::digest;
 use crate::event_queue::{Event, Timer};
 use crate::network::{Endpoints, Side};
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 use crate::plan::TeamPlan;
 use crate::stats::CoveragePoint;
 use crate::trace::Lane;
@@ -282,7 +282,7 @@ impl World {
         }
         self.record_server_traffic(station);
         if let ToStation::TeamCheckpoint(TeamCheckpointResponse::Rejected(reason)) = &response {
-            demand!(
+            require!(
                 *reason != TeamCheckpointError::NotAMember,
                 "station {station} was rejected: {reason}"
             );

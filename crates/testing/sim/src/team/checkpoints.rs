@@ -19,7 +19,7 @@ use super::RESTART_DELAY_US;
 use super::oracle::checkpoints::{CheckpointId, CheckpointModel, ORACLE, RestorePoint};
 use crate::event_queue::Event;
 use crate::network::{Endpoints, Side};
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
 use crate::world::World;
@@ -154,7 +154,7 @@ impl World {
         };
         let model = &self.team.checkpoints.model;
         let number = checkpoint.as_ref().map(|checkpoint| checkpoint.number);
-        demand!(
+        require!(
             number == model.latest(),
             "the latest checkpoint is {number:?}, expected {:?}",
             model.latest()
@@ -204,7 +204,7 @@ impl World {
             return Ok(());
         }
         let id = checkpoints.last_shard.get(&connection).copied();
-        demand!(
+        require!(
             id.is_some(),
             "checkpoint {number} committed, but no shard was uploaded"
         );

@@ -12,7 +12,7 @@ use super::oracle::rejections::{ORACLE, expect_accepted};
 use super::worker::State;
 use crate::event_queue::Timer;
 use crate::network::Side;
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 use crate::stats::CoveragePoint;
 use crate::trace::Lane;
 use crate::world::World;
@@ -218,7 +218,7 @@ impl World {
             (&result, self.team.epoch.aborted_by)
         {
             let is_right = usize::from(aborter.0) == expected;
-            demand!(
+            require!(
                 is_right,
                 "station {to} wrongly blames {aborter} for the abort"
             );

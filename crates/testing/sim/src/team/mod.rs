@@ -43,7 +43,7 @@ use crate::event_queue::Event;
 use crate::mask::Mask;
 use crate::nemesis::Fault;
 use crate::network::Endpoints;
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 use crate::plan::{Plan, TeamPlan};
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
@@ -265,7 +265,7 @@ impl World {
             let mut others = others.filter(|rank| *rank != station.peer.rank());
             let missing = others.find(|rank| !station.peer.has_left(*rank));
             let rank = station.peer.rank();
-            demand!(missing.is_none(), "{rank} waits for {missing:?} to leave");
+            require!(missing.is_none(), "{rank} waits for {missing:?} to leave");
         }
         epoch.oracles.counters.finish()?;
         epoch.oracles.injected_race.finish()?;

@@ -20,7 +20,7 @@ use plurix_wire::SyncId;
 use super::oracle::rejections::expect_accepted;
 use super::race_detector;
 use super::script::{Address, Step};
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 use crate::stats::CoveragePoint;
 use crate::world::World;
 
@@ -513,7 +513,7 @@ impl World {
     /// Moves a worker to the barrier. A station arrives when the last of its workers has.
     pub(super) fn arrive_at_barrier(&mut self, index: usize) -> Result<(), Violation> {
         let worker = &mut self.team.epoch.workers[index];
-        demand!(worker.held.is_empty(), "{worker} holds locks at a barrier");
+        require!(worker.held.is_empty(), "{worker} holds locks at a barrier");
         worker.state = State::AtBarrier;
         let (station, interval) = (worker.station, worker.interval);
         if self.team.epoch.oracles.barriers.arrived(index) {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use plurix_wire::CommitNumber;
 
-use super::discarding::is_discarded;
+use super::discarded::is_discarded;
 use super::{CHUNK_PAGES, PageTable, page_at};
 
 /// Maximum number of entries scanned per call.

@@ -17,7 +17,7 @@
 
 mod cache_line_writers;
 mod copy_on_write;
-mod discarding;
+mod discarded;
 mod eviction;
 mod frame_pool;
 mod frames;

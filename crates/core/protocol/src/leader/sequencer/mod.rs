@@ -17,10 +17,10 @@
 //! unchanged since the transaction's snapshot, so the transaction can be serialized at its commit
 //! number.
 
-mod commit_token;
 mod conflict_counts;
 mod outcomes;
 mod pipeline;
+mod priority_token;
 
 use plurix_wire::message::introspection::Conflicts;
 use plurix_wire::message::{
@@ -37,17 +37,17 @@ use super::slots::{Slot, Slots};
 use super::update_streams::UpdateStreams;
 use crate::Time;
 use crate::state_hash::Unhashed;
-pub(super) use commit_token::{CommitToken, commit_size};
 use conflict_counts::ConflictCounts;
 use outcomes::{Admission, Outcome};
 pub(super) use outcomes::{Outcomes, SavedOutcomes};
 pub(super) use pipeline::OwnCommits;
+pub(super) use priority_token::{PriorityToken, commit_size};
 
 /// Decides the commit requests of all members.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Sequencer {
     writers: Slots<Writer>,
-    token: CommitToken,
+    token: PriorityToken,
     /// Reusable buffer for the before-image of the commit being applied.
     undo: Unhashed<Vec<u8>>,
     conflict_counts: Unhashed<ConflictCounts>,
@@ -83,11 +83,11 @@ impl Sequencer {
         &self.writers[slot].outcomes
     }
 
-    pub(super) fn token(&self) -> &CommitToken {
+    pub(super) fn token(&self) -> &PriorityToken {
         &self.token
     }
 
-    pub(super) fn token_mut(&mut self) -> &mut CommitToken {
+    pub(super) fn token_mut(&mut self) -> &mut PriorityToken {
         &mut self.token
     }
 

@@ -259,9 +259,9 @@ impl CheckpointClient {
 
     /// Accepts the next pages of the shard, and whether they are the last. `None` cancels the
     /// upload, because a later checkpoint has superseded it or the team has stopped.
-    pub fn on_collected(&mut self, on_collected: Option<(Vec<Pages>, bool)>) {
+    pub fn on_collected(&mut self, collected: Option<(Vec<Pages>, bool)>) {
         let Some(shard) = &mut self.shard else { return };
-        let Some((pages, is_last)) = on_collected else {
+        let Some((pages, is_last)) = collected else {
             self.shard = None;
             return;
         };

@@ -132,12 +132,12 @@ impl Coordinator {
     }
 
     /// Records a barrier arrival, and releases the barrier after the last one.
-    fn on_arrive(&mut self, from: Rank, on_arrive: Arrive) -> Result<(), Error> {
+    fn on_arrive(&mut self, from: Rank, arrival: Arrive) -> Result<(), Error> {
         let slot = &mut self.arrived[usize::from(from.0)];
-        if on_arrive.interval != self.interval || slot.is_some() {
+        if arrival.interval != self.interval || slot.is_some() {
             return Err(Error::Violation(from, "unexpected barrier arrival"));
         }
-        *slot = Some(on_arrive);
+        *slot = Some(arrival);
         if self.arrived.iter().all(Option::is_some) || mutant::triggers(Mutant::ReleaseEarly) {
             self.release();
         }

@@ -366,10 +366,11 @@ impl Remote {
     ) -> Vec<String> {
         let is_up = |host: &Host| host.state == State::Up;
         // A partitioned launcher must not queue a request that later stops a healthy job.
-        let is_cut_off = 2 * self.hosts.iter().filter(|it| is_up(it)).count() <= self.hosts.len();
+        let is_partitioned =
+            2 * self.hosts.iter().filter(|it| is_up(it)).count() <= self.hosts.len();
         let mut unconfirmed = Vec::new();
         for host in &mut self.hosts {
-            if self.is_owner && (is_up(host) || !is_cut_off) {
+            if self.is_owner && (is_up(host) || !is_partitioned) {
                 host.send(Request::Stop);
             } else if host.state != State::Excluded {
                 host.requests = None;

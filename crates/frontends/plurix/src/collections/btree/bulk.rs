@@ -6,7 +6,7 @@ use zerocopy::FromZeros as _;
 
 use super::node::{Branch, Node};
 use super::path::{Descent, Path};
-use super::{HeapBTreeMap, RootInfo, STRIPES, WHAT, is_same_key};
+use super::{HeapBTreeMap, LABEL, RootInfo, STRIPES, is_same_key};
 use crate::collections::OrderedKey;
 use crate::error::{OrCorrupt as _, Result};
 use crate::plain::Plain;
@@ -71,7 +71,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         self.free_all(tx)?;
         // Clear the fingerprint so that using a stale handle fails.
         *tx.get_mut(self.root_info_ptr())? = RootInfo::new_zeroed();
-        tx.free(self.inner()).or_corrupt(WHAT)
+        tx.free(self.inner()).or_corrupt(LABEL)
     }
 
     fn free_all(self, tx: &mut Transaction<'_>) -> Result<()> {

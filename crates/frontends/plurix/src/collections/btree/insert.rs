@@ -2,7 +2,7 @@
 
 use super::node::{Branch, Node, Position};
 use super::path::{Descent, Path};
-use super::{HeapBTreeMap, LEVELS_MAX, WHAT};
+use super::{HeapBTreeMap, LABEL, LEVELS_MAX};
 use crate::collections::OrderedKey;
 use crate::error::{OrCorrupt as _, Result, corrupt};
 use crate::plain::Plain;
@@ -21,7 +21,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
             Ok(position) => {
                 let leaf = path.leaf::<K, V>();
                 let at = leaf.value(leaf.header(tx, 0)?, position)?;
-                let old = std::mem::replace(tx.get_mut(at).or_corrupt(WHAT)?, value);
+                let old = std::mem::replace(tx.get_mut(at).or_corrupt(LABEL)?, value);
                 Ok(Some(old))
             }
             Err(position) => {
@@ -39,7 +39,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
             Ok(position) => {
                 let leaf = path.leaf::<K, V>();
                 let at = leaf.value(leaf.header(tx, 0)?, position)?;
-                tx.set(at, value).or_corrupt(WHAT)?;
+                tx.set(at, value).or_corrupt(LABEL)?;
                 Ok(true)
             }
             Err(position) => {
@@ -76,7 +76,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         if let Err(position) = position {
             self.add(tx, &path, position, key, make())?;
         }
-        self.get_mut(tx, key)?.or_corrupt(WHAT)
+        self.get_mut(tx, key)?.or_corrupt(LABEL)
     }
 
     /// Returns the path to the leaf for `key`, and the key's position in that leaf.
@@ -121,7 +121,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         }
         let right = Node::<K, V>::create(tx, 0, head.link, &moved)?;
         leaf.header_mut(tx)?.link = right.offset;
-        let (separator, _) = moved.first().or_corrupt(WHAT)?;
+        let (separator, _) = moved.first().or_corrupt(LABEL)?;
         self.add_child(tx, path, at_end, (*separator, right.offset))?;
         Ok(false)
     }
@@ -161,7 +161,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     fn add_root(self, tx: &mut Transaction<'_>, path: &Path, child: (K, u64)) -> Result<()> {
         let level = path.root_level + 1;
         if usize::from(level) >= LEVELS_MAX {
-            return Err(corrupt(WHAT));
+            return Err(corrupt(LABEL));
         }
         let (old_root, _) = self.root(tx)?;
         let root = Branch::<K>::create(tx, level, old_root, &[child])?;
@@ -174,7 +174,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
 /// Inserts an entry into the list of entries that are moving to a new node.
 fn insert_moved<E>(moved: &mut Vec<E>, position: usize, entry: E) -> Result<()> {
     if position > moved.len() {
-        return Err(corrupt(WHAT));
+        return Err(corrupt(LABEL));
     }
     moved.insert(position, entry);
     Ok(())

@@ -32,7 +32,7 @@ use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 use node::Node;
 
-const WHAT: &str = "ordered map";
+const LABEL: &str = "ordered map";
 /// Maximum height of a tree, which is far more than any heap can fill.
 const LEVELS_MAX: usize = 16;
 /// Number of entry counters. Each has its own cache line, so that different arenas do not conflict.
@@ -141,7 +141,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     #[inline]
     pub fn get<'t>(self, tx: &'t Transaction<'_>, key: K::Query<'_>) -> Result<Option<&'t V>> {
         let value = self.value_ptr(tx, key)?;
-        value.map(|at| tx.get(at).or_corrupt(WHAT)).transpose()
+        value.map(|at| tx.get(at).or_corrupt(LABEL)).transpose()
     }
 
     /// Returns the value of `key` for modification in place.
@@ -151,7 +151,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         key: K::Query<'_>,
     ) -> Result<Option<&'t mut V>> {
         let value = self.value_ptr(tx, key)?;
-        value.map(|at| tx.get_mut(at).or_corrupt(WHAT)).transpose()
+        value.map(|at| tx.get_mut(at).or_corrupt(LABEL)).transpose()
     }
 
     /// Returns whether the map contains `key`, without reading its value.
@@ -183,7 +183,7 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
     #[inline]
     fn root_info<'t>(self, tx: &'t Transaction<'_>) -> Result<&'t RootInfo> {
         let anchor = tx.get(self.root_info_ptr())?;
-        check_fingerprint(anchor.fingerprint, Self::FINGERPRINT, WHAT)?;
+        check_fingerprint(anchor.fingerprint, Self::FINGERPRINT, LABEL)?;
         Ok(anchor)
     }
 

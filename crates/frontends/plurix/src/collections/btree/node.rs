@@ -14,7 +14,7 @@
 use std::cmp::Ordering;
 use std::marker::PhantomData;
 
-use super::WHAT;
+use super::LABEL;
 use crate::collections::OrderedKey;
 use crate::collections::blocks::{self, LINE_BYTES};
 use crate::error::{OrCorrupt as _, Result, corrupt};
@@ -147,7 +147,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     pub(super) fn free(self, tx: &mut Transaction<'_>) -> Result<()> {
         // Clear the magic so that a dangling link is detected.
         self.header_mut(tx)?.magic = 0;
-        blocks::free(tx, self.offset, Self::BYTES, WHAT)
+        blocks::free(tx, self.offset, Self::BYTES, LABEL)
     }
 
     /// Returns the header after validating that this is a node at `level`.
@@ -155,17 +155,17 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     pub(super) fn header<'t>(self, tx: &'t Transaction<'_>, level: u8) -> Result<&'t NodeHeader> {
         let head = tx
             .get(Ptr::<NodeHeader>::at(self.offset))
-            .or_corrupt(WHAT)?;
+            .or_corrupt(LABEL)?;
         let is_valid = head.magic == Self::MAGIC && head.level == level;
         if is_valid && head.count() <= Self::SLOTS {
             Ok(head)
         } else {
-            Err(corrupt(WHAT))
+            Err(corrupt(LABEL))
         }
     }
 
     pub(super) fn header_mut<'t>(self, tx: &'t mut Transaction<'_>) -> Result<&'t mut NodeHeader> {
-        tx.get_mut(Ptr::at(self.offset)).or_corrupt(WHAT)
+        tx.get_mut(Ptr::at(self.offset)).or_corrupt(LABEL)
     }
 
     /// Returns the slot of the entry at `position`.
@@ -173,20 +173,20 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
     fn slot(head: &NodeHeader, position: usize) -> Result<usize> {
         match head.slots().get(position) {
             Some(&slot) if usize::from(slot) < Self::SLOTS => Ok(usize::from(slot)),
-            _ => Err(corrupt(WHAT)),
+            _ => Err(corrupt(LABEL)),
         }
     }
 
     fn key_at(self, slot: usize) -> Result<Ptr<K>> {
         let within = LINE_BYTES + slot * size_of::<K>();
         let at = self.offset.checked_add(within as u64);
-        at.map(Ptr::at).or_corrupt(WHAT)
+        at.map(Ptr::at).or_corrupt(LABEL)
     }
 
     fn value_at(self, slot: usize) -> Result<Ptr<V>> {
         let within = Self::VALUES_OFFSET + slot * size_of::<V>();
         let at = self.offset.checked_add(within as u64);
-        at.map(Ptr::at).or_corrupt(WHAT)
+        at.map(Ptr::at).or_corrupt(LABEL)
     }
 
     /// Returns a pointer to the value of the entry at `position`.
@@ -202,7 +202,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         position: usize,
     ) -> Result<&'t K> {
         let key = self.key_at(Self::slot(head, position)?)?;
-        tx.get(key).or_corrupt(WHAT)
+        tx.get(key).or_corrupt(LABEL)
     }
 
     /// Returns a copy of the entry at `position`.
@@ -212,7 +212,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         head: &NodeHeader,
         position: usize,
     ) -> Result<(K, V)> {
-        let value = *tx.get(self.value(head, position)?).or_corrupt(WHAT)?;
+        let value = *tx.get(self.value(head, position)?).or_corrupt(LABEL)?;
         Ok((*self.key(tx, head, position)?, value))
     }
 
@@ -238,12 +238,12 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         query: K::Query<'_>,
     ) -> Result<Position> {
         let keys = Ptr::<[K]>::slice_at(self.key_at(0)?.offset(), Self::SLOTS as u64);
-        let keys = tx.get(keys).or_corrupt(WHAT)?;
+        let keys = tx.get(keys).or_corrupt(LABEL)?;
         let (mut low, mut high) = (0, head.count());
         while low < high {
             let middle = (low + high) / 2;
             let key = keys.get(Self::slot(head, middle)?);
-            match key.or_corrupt(WHAT)?.compare(tx, query)? {
+            match key.or_corrupt(LABEL)?.compare(tx, query)? {
                 Ordering::Less => low = middle + 1,
                 Ordering::Equal => return Ok(Ok(middle)),
                 Ordering::Greater => high = middle,
@@ -262,13 +262,13 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         let head = self.header_mut(tx)?;
         let (slot, count) = (head.free_slot(), head.count());
         if slot >= Self::SLOTS || count >= Self::SLOTS || position > count {
-            return Err(corrupt(WHAT));
+            return Err(corrupt(LABEL));
         }
         head.order.copy_within(position..count, position + 1);
         head.order[position] = slot as u8;
         head.count += 1;
-        tx.set(self.key_at(slot)?, key).or_corrupt(WHAT)?;
-        tx.set(self.value_at(slot)?, value).or_corrupt(WHAT)
+        tx.set(self.key_at(slot)?, key).or_corrupt(LABEL)?;
+        tx.set(self.value_at(slot)?, value).or_corrupt(LABEL)
     }
 
     /// Removes the entry at `position`, which must exist.
@@ -276,7 +276,7 @@ impl<K: OrderedKey, V: Plain> Node<K, V> {
         let head = self.header_mut(tx)?;
         let count = head.count();
         if position >= count || count > Self::SLOTS {
-            return Err(corrupt(WHAT));
+            return Err(corrupt(LABEL));
         }
         head.order.copy_within(position + 1..count, position);
         head.count -= 1;
@@ -302,7 +302,7 @@ impl<K: OrderedKey> Branch<K> {
     ) -> Result<u64> {
         match index.checked_sub(1) {
             None => Ok(head.link),
-            Some(entry) => tx.get(self.value(head, entry)?).copied().or_corrupt(WHAT),
+            Some(entry) => tx.get(self.value(head, entry)?).copied().or_corrupt(LABEL),
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Root-to-leaf paths in a B+-tree.
 
 use super::node::{Branch, Node, Position};
-use super::{HeapBTreeMap, LEVELS_MAX, WHAT};
+use super::{HeapBTreeMap, LABEL, LEVELS_MAX};
 use crate::collections::OrderedKey;
 use crate::error::{OrCorrupt as _, Result};
 use crate::plain::Plain;
@@ -140,6 +140,6 @@ impl<K: OrderedKey, V: Plain> HeapBTreeMap<K, V> {
         let anchor = self.root_info(tx)?;
         let level = u8::try_from(anchor.level).ok();
         let level = level.filter(|level| usize::from(*level) < LEVELS_MAX);
-        Ok((anchor.root, level.or_corrupt(WHAT)?))
+        Ok((anchor.root, level.or_corrupt(LABEL)?))
     }
 }

@@ -6,7 +6,7 @@ use std::ops::{Bound, RangeBounds};
 
 use super::node::Node;
 use super::path::{Descent, Path};
-use super::{HeapBTreeMap, WHAT};
+use super::{HeapBTreeMap, LABEL};
 use crate::collections::OrderedKey;
 use crate::error::{OrCorrupt as _, Result};
 use crate::plain::Plain;
@@ -157,21 +157,21 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
         while end == 0 {
             self.count_leaf()?;
             let before = path.previous_leaf::<K>(self.tx)?;
-            path = before.or_corrupt(WHAT)?;
+            path = before.or_corrupt(LABEL)?;
             end = path.leaf::<K, V>().header(self.tx, 0)?.count();
         }
         Ok((path, end))
     }
 
     fn count_leaf(&mut self) -> Result<()> {
-        self.leaves_left = self.leaves_left.checked_sub(1).or_corrupt(WHAT)?;
+        self.leaves_left = self.leaves_left.checked_sub(1).or_corrupt(LABEL)?;
         Ok(())
     }
 
     fn entry(&self, leaf: u64, position: usize) -> Result<(&'t K, &'t V)> {
         let leaf = Node::<K, V>::new(leaf);
         let head = leaf.header(self.tx, 0)?;
-        let value = self.tx.get(leaf.value(head, position)?).or_corrupt(WHAT)?;
+        let value = self.tx.get(leaf.value(head, position)?).or_corrupt(LABEL)?;
         Ok((leaf.key(self.tx, head, position)?, value))
     }
 
@@ -181,7 +181,7 @@ impl<'t, K: OrderedKey, V: Plain> BTreeRange<'t, '_, K, V> {
         let is_last = leaf == cursors.back.leaf::<K, V>().offset && position + 1 >= cursors.end;
         if !is_last {
             let front = self.forward(leaf, position + 1)?;
-            let front = front.or_corrupt(WHAT)?;
+            let front = front.or_corrupt(LABEL)?;
             self.cursors = Some(Cursors { front, ..cursors });
         }
         Ok(found)

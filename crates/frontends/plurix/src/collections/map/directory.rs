@@ -9,7 +9,7 @@
 //! A directory node is an array of slots, each holding an eight-byte link. If a leaf's depth is
 //! less than the depth of the node's slots, several adjacent slots point to that leaf.
 
-use super::WHAT;
+use super::LABEL;
 use crate::collections::blocks;
 use crate::error::{OrCorrupt as _, Result, corrupt};
 use crate::ptr::Ptr;
@@ -63,7 +63,7 @@ impl Link {
             let bits = (code - NODE_CODE) as u32 * BITS_STEP;
             Ok(Target::Node { at, bits })
         } else {
-            Err(corrupt(WHAT))
+            Err(corrupt(LABEL))
         }
     }
 }
@@ -98,7 +98,7 @@ impl Slot {
     pub(super) fn child(self, at: u64, bits: u32, hash: u64) -> Result<Self> {
         let base = self.depth();
         if base + bits > DEPTH_MAX {
-            return Err(corrupt(WHAT));
+            return Err(corrupt(LABEL));
         }
         Ok(Self {
             node: at,
@@ -127,7 +127,7 @@ impl Slot {
     /// The range of slots, including this one, that point to a leaf of `depth`.
     pub(super) fn leaf_slots(self, depth: u32) -> Result<Slots> {
         if depth < self.base || depth > self.depth() {
-            return Err(corrupt(WHAT));
+            return Err(corrupt(LABEL));
         }
         let count = 1 << (self.depth() - depth);
         let first = self.index & !(count - 1);
@@ -168,7 +168,7 @@ pub(super) fn walk(tx: &Transaction<'_>, root: Slot, link: Link, hash: u64) -> R
             }
             Target::Leaf { at, depth } => {
                 if depth < slot.base || depth > slot.depth() {
-                    return Err(corrupt(WHAT));
+                    return Err(corrupt(LABEL));
                 }
                 let leaf = Some((at, depth));
                 return Ok(Walk { parent, slot, leaf });
@@ -183,7 +183,7 @@ pub(super) fn walk(tx: &Transaction<'_>, root: Slot, link: Link, hash: u64) -> R
 
 #[inline]
 pub(super) fn read(tx: &Transaction<'_>, slot: Slot) -> Result<Link> {
-    tx.get(slot.ptr()).copied().map(Link).or_corrupt(WHAT)
+    tx.get(slot.ptr()).copied().map(Link).or_corrupt(LABEL)
 }
 
 /// Allocates a directory node that contains `links`.
@@ -194,7 +194,7 @@ pub(super) fn alloc(tx: &mut Transaction<'_>, links: &[u64]) -> Result<u64> {
 }
 
 pub(super) fn free(tx: &mut Transaction<'_>, node: Slots) -> Result<()> {
-    blocks::free(tx, node.offset(), node.len() * size_of::<u64>(), WHAT)
+    blocks::free(tx, node.offset(), node.len() * size_of::<u64>(), LABEL)
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use super::directory::{self, BITS_STEP, DEPTH_MAX, Link, Slot, Walk};
 use super::leaf::{self, LeafLayout, hash_prefix, head_mut};
-use super::{HeapMap, WHAT};
+use super::{HeapMap, LABEL};
 use crate::collections::Key;
 use crate::error::{ErrorKind, OrCorrupt as _, Result, corrupt};
 use crate::plain::Plain;
@@ -16,21 +16,21 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         let slot = walk.slot;
         let mut depth = slot.depth();
         while depth > slot.base {
-            let wider = tx.get(slot.leaf_slots(depth - 1)?).or_corrupt(WHAT)?;
+            let wider = tx.get(slot.leaf_slots(depth - 1)?).or_corrupt(LABEL)?;
             if wider.iter().any(|&link| link != 0) {
                 break;
             }
             depth -= 1;
         }
         let leaf = LeafLayout::<K, V>::alloc(tx, Self::FINGERPRINT, hash_prefix(hash, depth))?;
-        let slots = tx.get_mut(slot.leaf_slots(depth)?).or_corrupt(WHAT)?;
+        let slots = tx.get_mut(slot.leaf_slots(depth)?).or_corrupt(LABEL)?;
         slots.fill(Link::leaf(leaf, depth).0);
         Ok(leaf)
     }
 
     /// Performs one growth step for the full leaf at the end of `walk`, which invalidates `walk`.
     pub(super) fn grow_at(tx: &mut Transaction<'_>, walk: &Walk, hash: u64) -> Result<()> {
-        let (leaf, depth) = walk.leaf.or_corrupt(WHAT)?;
+        let (leaf, depth) = walk.leaf.or_corrupt(LABEL)?;
         if depth == DEPTH_MAX {
             let keys = LeafLayout::<K, V>::SLOTS;
             return Err(ErrorKind::HashCollision { keys }.into());
@@ -42,7 +42,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         } else {
             let link = Link::leaf(leaf, depth).0;
             let child = make_node(tx, &[link; 1 << BITS_STEP])?;
-            *tx.get_mut(walk.slot.ptr()).or_corrupt(WHAT)? = child.0;
+            *tx.get_mut(walk.slot.ptr()).or_corrupt(LABEL)? = child.0;
             Ok(())
         }
     }
@@ -63,7 +63,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
             match hash_prefix(hash, depth + 1) {
                 found if found == high => (moving[index], moved) = (true, true),
                 found if found == low => kept = true,
-                _ => return Err(corrupt(WHAT)),
+                _ => return Err(corrupt(LABEL)),
             }
         }
         let mut halves = [Link::NONE; 2];
@@ -77,9 +77,9 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         head_mut(tx, leaf)?.set_prefix(if old_half == 1 { high } else { low });
         halves[old_half] = Link::leaf(leaf, depth + 1);
         let slots = slot.leaf_slots(depth)?;
-        let links = tx.get_mut(slots).or_corrupt(WHAT)?;
+        let links = tx.get_mut(slots).or_corrupt(LABEL)?;
         if links.iter().any(|&link| link != Link::leaf(leaf, depth).0) {
-            return Err(corrupt(WHAT));
+            return Err(corrupt(LABEL));
         }
         let (first, second) = links.split_at_mut(slots.len() / 2);
         first.fill(halves[0].0);
@@ -109,12 +109,12 @@ fn move_entries<K: Key, V: Plain>(
 
 /// Replaces the directory node at the end of `walk` with one that has eight times as many slots.
 fn enlarge(tx: &mut Transaction<'_>, walk: &Walk) -> Result<()> {
-    let parent = walk.parent.or_corrupt(WHAT)?;
+    let parent = walk.parent.or_corrupt(LABEL)?;
     let old = walk.slot.node();
-    let links = tx.get(old).or_corrupt(WHAT)?.iter();
+    let links = tx.get(old).or_corrupt(LABEL)?.iter();
     let links: Vec<u64> = links.flat_map(|&link| [link; 1 << BITS_STEP]).collect();
     let new = make_node(tx, &links)?;
-    *tx.get_mut(parent.ptr()).or_corrupt(WHAT)? = new.0;
+    *tx.get_mut(parent.ptr()).or_corrupt(LABEL)? = new.0;
     directory::free(tx, old)
 }
 

@@ -4,7 +4,7 @@ use std::marker::PhantomData;
 
 use super::directory::{self, Slot, Slots, Target};
 use super::leaf::{self, Entry, LeafHeader, LeafLayout, hash_prefix};
-use super::{HeapMap, WHAT};
+use super::{HeapMap, LABEL};
 use crate::collections::Key;
 use crate::error::{Result, corrupt};
 use crate::plain::Plain;
@@ -56,7 +56,7 @@ impl Traversal {
             let slot = frame.slot;
             if slot.index >> slot.bits != 0 {
                 if !frame.has_children && slot.base > 0 {
-                    return Err(corrupt(WHAT));
+                    return Err(corrupt(LABEL));
                 }
                 self.stack.pop();
                 if slot.bits > 0 {
@@ -89,7 +89,7 @@ impl Traversal {
                     // leaf.
                     let head = leaf::head(tx, at, self.fingerprint, prefix)?;
                     if slot.index % count != 0 {
-                        return Err(corrupt(WHAT));
+                        return Err(corrupt(LABEL));
                     }
                     return Ok(Some(Visit::Leaf { at, prefix, head }));
                 }

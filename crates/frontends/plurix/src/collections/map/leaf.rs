@@ -14,7 +14,7 @@ use std::marker::PhantomData;
 
 use plurix_wire::{CACHE_LINE_BYTES, PAGE_BYTES};
 
-use super::WHAT;
+use super::LABEL;
 use crate::collections::{Key, blocks};
 use crate::error::{OrCorrupt as _, Result, corrupt};
 use crate::plain::Plain;
@@ -103,22 +103,22 @@ impl<K: Plain, V: Plain> LeafLayout<K, V> {
     pub(super) fn free(tx: &mut Transaction<'_>, leaf: u64) -> Result<()> {
         // Clear the fingerprint so that a dangling link is detected.
         head_mut(tx, leaf)?.fingerprint = 0;
-        blocks::free(tx, leaf, Self::BYTES, WHAT)
+        blocks::free(tx, leaf, Self::BYTES, LABEL)
     }
 
     #[inline]
     pub(super) fn key<'t>(tx: &'t Transaction<'_>, entry: Entry) -> Result<&'t K> {
-        tx.get(Self::key_at(entry)).or_corrupt(WHAT)
+        tx.get(Self::key_at(entry)).or_corrupt(LABEL)
     }
 
     #[inline]
     pub(super) fn value<'t>(tx: &'t Transaction<'_>, entry: Entry) -> Result<&'t V> {
-        tx.get(Self::value_at(entry)).or_corrupt(WHAT)
+        tx.get(Self::value_at(entry)).or_corrupt(LABEL)
     }
 
     #[inline]
     pub(super) fn value_mut<'t>(tx: &'t mut Transaction<'_>, entry: Entry) -> Result<&'t mut V> {
-        tx.get_mut(Self::value_at(entry)).or_corrupt(WHAT)
+        tx.get_mut(Self::value_at(entry)).or_corrupt(LABEL)
     }
 
     #[inline]
@@ -136,8 +136,8 @@ impl<K: Plain, V: Plain> LeafLayout<K, V> {
     /// entry reads the leaf's tags, and so conflicts there.
     #[inline]
     pub(super) fn put(tx: &mut Transaction<'_>, entry: Entry, (key, value): (K, V)) -> Result<()> {
-        tx.set(Self::key_at(entry), key).or_corrupt(WHAT)?;
-        tx.set(Self::value_at(entry), value).or_corrupt(WHAT)
+        tx.set(Self::key_at(entry), key).or_corrupt(LABEL)?;
+        tx.set(Self::value_at(entry), value).or_corrupt(LABEL)
     }
 
     /// Returns the index of the entry whose key equals `query`.
@@ -230,17 +230,17 @@ pub(super) fn head<'t>(
     fingerprint: u64,
     prefix: u64,
 ) -> Result<&'t LeafHeader> {
-    let head = tx.get(Ptr::<LeafHeader>::at(leaf)).or_corrupt(WHAT)?;
+    let head = tx.get(Ptr::<LeafHeader>::at(leaf)).or_corrupt(LABEL)?;
     if head.fingerprint == fingerprint && head.prefix == prefix {
         Ok(head)
     } else {
-        Err(corrupt(WHAT))
+        Err(corrupt(LABEL))
     }
 }
 
 #[inline]
 pub(super) fn head_mut<'t>(tx: &'t mut Transaction<'_>, leaf: u64) -> Result<&'t mut LeafHeader> {
-    tx.get_mut(Ptr::<LeafHeader>::at(leaf)).or_corrupt(WHAT)
+    tx.get_mut(Ptr::<LeafHeader>::at(leaf)).or_corrupt(LABEL)
 }
 
 /// Sets the high bit of each zero byte of `word`. Bytes above a zero byte may be false positives.

@@ -38,7 +38,7 @@ use iter::Traversal;
 use leaf::{Entry, LeafLayout, hash_prefix, head_mut, tag};
 
 /// Name of this structure in corruption errors.
-const WHAT: &str = "map";
+const LABEL: &str = "map";
 
 handle! {
     /// A hash map in the heap.
@@ -260,7 +260,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     pub fn len(self, tx: &Transaction<'_>) -> Result<usize> {
         self.root(tx)?;
         let sum = striped_sum::sum(tx, self.stripes())?;
-        usize::try_from(sum).ok().or_corrupt(WHAT)
+        usize::try_from(sum).ok().or_corrupt(LABEL)
     }
 
     /// Returns whether the map is empty. Conflicts in the same way as [`len`](Self::len).
@@ -288,7 +288,7 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
     #[inline]
     fn root(self, tx: &Transaction<'_>) -> Result<(Slot, Link)> {
         let root_info = tx.get(Ptr::<RootInfo>::at(self.inner().offset()))?;
-        check_fingerprint(root_info.fingerprint, Self::FINGERPRINT, WHAT)?;
+        check_fingerprint(root_info.fingerprint, Self::FINGERPRINT, LABEL)?;
         let at = std::mem::offset_of!(RootInfo, root) as u64;
         let root = Slot::root(self.inner().offset().wrapping_add(at));
         Ok((root, Link(root_info.root)))

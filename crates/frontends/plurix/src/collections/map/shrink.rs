@@ -2,7 +2,7 @@
 
 use super::directory::{self, Link, walk};
 use super::leaf::{self, Entry, LeafLayout, head_mut};
-use super::{HeapMap, WHAT};
+use super::{HeapMap, LABEL};
 use crate::collections::{Key, striped_sum};
 use crate::error::{OrCorrupt as _, Result};
 use crate::plain::Plain;
@@ -36,7 +36,9 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
         let found = walk(tx, root, link, hash)?;
         if let Some((leaf, depth)) = found.leaf {
             LeafLayout::<K, V>::free(tx, leaf)?;
-            let slots = tx.get_mut(found.slot.leaf_slots(depth)?).or_corrupt(WHAT)?;
+            let slots = tx
+                .get_mut(found.slot.leaf_slots(depth)?)
+                .or_corrupt(LABEL)?;
             slots.fill(Link::NONE.0);
         }
         loop {
@@ -46,11 +48,11 @@ impl<K: Key, V: Plain> HeapMap<K, V> {
             let Some(parent) = found.parent.filter(|_| found.slot.base > 0) else {
                 return Ok(());
             };
-            let mut links = tx.get(node).or_corrupt(WHAT)?.iter();
+            let mut links = tx.get(node).or_corrupt(LABEL)?.iter();
             if links.any(|&link| link != Link::NONE.0) {
                 return Ok(());
             }
-            *tx.get_mut(parent.ptr()).or_corrupt(WHAT)? = Link::NONE.0;
+            *tx.get_mut(parent.ptr()).or_corrupt(LABEL)? = Link::NONE.0;
             directory::free(tx, node)?;
         }
     }

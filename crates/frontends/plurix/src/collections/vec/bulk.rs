@@ -1,6 +1,6 @@
 //! Bulk operations on a vector.
 
-use super::{HeapVec, SEGMENTS_MAX, WHAT};
+use super::{HeapVec, LABEL, SEGMENTS_MAX};
 use crate::collections::blocks;
 use crate::error::{OrCorrupt as _, Result};
 use crate::plain::Plain;
@@ -32,8 +32,8 @@ impl<T: Plain> HeapVec<T> {
             let count = segment_left.min(Self::CHUNK_LEN).min(rest.len() as u64);
             let (chunk, later) = rest.split_at(count as usize);
             tx.set_slice(Ptr::slice_at(first.offset(), count), chunk)
-                .or_corrupt(WHAT)?;
-            length = length.checked_add(count).or_corrupt(WHAT)?;
+                .or_corrupt(LABEL)?;
+            length = length.checked_add(count).or_corrupt(LABEL)?;
             rest = later;
         }
         *tx.get_mut(self.length_at())? = length;
@@ -92,7 +92,7 @@ impl<T: Plain> HeapVec<T> {
         index: u64,
         end: u64,
     ) -> Result<&'t [T]> {
-        let first = self.slot(tx, index)?.or_corrupt(WHAT)?;
+        let first = self.slot(tx, index)?.or_corrupt(LABEL)?;
         let location = Self::locate(index);
         let segment_left = Self::segment_length(location.segment) - location.index;
         let available = segment_left.min(end - index);
@@ -107,7 +107,7 @@ impl<T: Plain> HeapVec<T> {
             tx.prefetch(Ptr::<[T]>::slice_at(first.offset(), prefetch_len));
         }
         tx.get(Ptr::slice_at(first.offset(), count))
-            .or_corrupt(WHAT)
+            .or_corrupt(LABEL)
     }
 
     /// Copies all elements into a `Vec`.
@@ -145,7 +145,7 @@ impl<T: Plain> HeapVec<T> {
         self.clear(tx)?;
         // Clear the fingerprint so that using a stale handle fails.
         *tx.get_mut(Ptr::<u64>::at(self.0))? = 0;
-        tx.free(self.inner()).or_corrupt(WHAT)
+        tx.free(self.inner()).or_corrupt(LABEL)
     }
 
     fn free_segments(self, tx: &mut Transaction<'_>, from: usize) -> Result<()> {
@@ -155,9 +155,9 @@ impl<T: Plain> HeapVec<T> {
             if offset == 0 {
                 continue;
             }
-            let bytes = Self::segment_bytes(segment).or_corrupt(WHAT)?;
+            let bytes = Self::segment_bytes(segment).or_corrupt(LABEL)?;
             *tx.get_mut(at)? = 0;
-            blocks::free(tx, offset, bytes, WHAT)?;
+            blocks::free(tx, offset, bytes, LABEL)?;
         }
         Ok(())
     }

@@ -22,7 +22,7 @@ use crate::plain::Plain;
 use crate::ptr::Ptr;
 use crate::transaction::Transaction;
 
-const WHAT: &str = "vector";
+const LABEL: &str = "vector";
 /// Maximum number of segments. The last one would be larger than any heap.
 const SEGMENTS_MAX: usize = 47;
 /// Target size of the first segment, in bytes.
@@ -123,20 +123,20 @@ impl<T: Plain> HeapVec<T> {
     #[inline]
     pub fn get<'t>(self, tx: &'t Transaction<'_>, index: u64) -> Result<Option<&'t T>> {
         let value = self.ptr(tx, index)?;
-        value.map(|at| tx.get(at).or_corrupt(WHAT)).transpose()
+        value.map(|at| tx.get(at).or_corrupt(LABEL)).transpose()
     }
 
     /// Returns element `index` for modification in place, or `None` if it is out of bounds.
     #[inline]
     pub fn get_mut<'t>(self, tx: &'t mut Transaction<'_>, index: u64) -> Result<Option<&'t mut T>> {
         let value = self.ptr(tx, index)?;
-        value.map(|at| tx.get_mut(at).or_corrupt(WHAT)).transpose()
+        value.map(|at| tx.get_mut(at).or_corrupt(LABEL)).transpose()
     }
 
     /// Replaces element `index` without reading it. Returns false if `index` is out of bounds.
     pub fn set(self, tx: &mut Transaction<'_>, index: u64, value: T) -> Result<bool> {
         match self.ptr(tx, index)? {
-            Some(ptr) => tx.set(ptr, value).map(|()| true).or_corrupt(WHAT),
+            Some(ptr) => tx.set(ptr, value).map(|()| true).or_corrupt(LABEL),
             None => Ok(false),
         }
     }
@@ -163,7 +163,7 @@ impl<T: Plain> HeapVec<T> {
         if index >= self.len(tx)? {
             return Ok(None);
         }
-        self.slot(tx, index)?.or_corrupt(WHAT).map(Some)
+        self.slot(tx, index)?.or_corrupt(LABEL).map(Some)
     }
 
     /// Returns a pointer to the storage of element `index` without reading the length, and
@@ -189,7 +189,7 @@ impl<T: Plain> HeapVec<T> {
     pub fn push(self, tx: &mut Transaction<'_>, value: T) -> Result<u64> {
         let index = self.len(tx)?;
         let ptr = self.reserve_slot(tx, index)?;
-        tx.set(ptr, value).or_corrupt(WHAT)?;
+        tx.set(ptr, value).or_corrupt(LABEL)?;
         *tx.get_mut(self.length_at())? = index + 1;
         Ok(index)
     }
@@ -211,7 +211,7 @@ impl<T: Plain> HeapVec<T> {
         let Some(found) = self.get(tx, index)?.copied() else {
             return Ok(None);
         };
-        let last = self.pop(tx)?.or_corrupt(WHAT)?;
+        let last = self.pop(tx)?.or_corrupt(LABEL)?;
         self.set(tx, index, last)?;
         Ok(Some(found))
     }
@@ -220,7 +220,7 @@ impl<T: Plain> HeapVec<T> {
     fn reserve_slot(self, tx: &mut Transaction<'_>, index: u64) -> Result<Ptr<T>> {
         let location = Self::locate(index);
         if location.segment >= SEGMENTS_MAX {
-            return Err(corrupt(WHAT));
+            return Err(corrupt(LABEL));
         }
         let at = self.segment_at(location.segment);
         let mut segment = *tx.get(at)?;
@@ -236,7 +236,7 @@ impl<T: Plain> HeapVec<T> {
     #[inline]
     fn check(self, tx: &Transaction<'_>) -> Result<()> {
         let fingerprint = *tx.get(Ptr::<u64>::at(self.0))?;
-        check_fingerprint(fingerprint, Self::FINGERPRINT, WHAT)
+        check_fingerprint(fingerprint, Self::FINGERPRINT, LABEL)
     }
 
     #[inline]
@@ -264,7 +264,7 @@ impl<T: Plain> HeapVec<T> {
     fn element(segment: u64, index: u64) -> Result<Ptr<T>> {
         let bytes = index.checked_mul(size_of::<T>() as u64);
         let at = bytes.and_then(|bytes| segment.checked_add(bytes));
-        at.map(Ptr::at).or_corrupt(WHAT)
+        at.map(Ptr::at).or_corrupt(LABEL)
     }
 
     #[inline]

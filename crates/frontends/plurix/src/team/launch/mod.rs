@@ -120,8 +120,8 @@ fn thread_count() -> Result<u16> {
     };
     let count = text.to_str().and_then(|text| text.parse().ok());
     count.filter(|count| *count > 0).ok_or_else(|| {
-        let why = format!("invalid {WORKERS} {text:?}: expected a number from 1 to 65535");
-        TeamError::Launch(why).into()
+        let reason = format!("invalid {WORKERS} {text:?}: expected a number from 1 to 65535");
+        TeamError::Launch(reason).into()
     })
 }
 

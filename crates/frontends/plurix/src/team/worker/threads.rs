@@ -109,12 +109,12 @@ impl ThreadBackend<'_> {
         }
     }
 
-    pub(super) fn atomic_section<R>(&self, atomic_section: impl FnOnce() -> R) -> R {
+    pub(super) fn atomic_section<R>(&self, body: impl FnOnce() -> R) -> R {
         let guard = self
             .serialize_sections
             .then(|| self.sync.section_lock.lock());
         let _guard = guard.map(|guard| guard.unwrap_or_else(PoisonError::into_inner));
-        atomic_section()
+        body()
     }
 
     /// Waits until `condition` holds, and counts the time as wait time.

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Instant, ORACLE, OrderEntry, Outcome, Register, Transaction, Value, violation};
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 /// Index of the node that represents the initial state.
 pub(super) const INITIAL_NODE: usize = 0;
@@ -171,12 +171,12 @@ fn observed_writers(
                 )));
             };
             let from = writer.transaction;
-            demand!(
+            require!(
                 history[from].outcome != Outcome::Aborted,
                 "transaction {reader} read {value:#x} from register {register:#x}, written by \
                  transaction {from}, which aborted"
             );
-            demand!(
+            require!(
                 writer.last,
                 "transaction {reader} read {value:#x} from register {register:#x}, which \
                  transaction {from} overwrote before its end"

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use plurix_wire::{CommitId, CommitNumber, Incarnation};
 
 use self::unordered::Unordered;
-use super::{CommitPoint, Model, Violation, demand};
+use super::{CommitPoint, Model, Violation, require};
 
 const ORACLE: &str = "collections";
 /// Number of tokens. Each token is in exactly one collection of the second group.
@@ -175,7 +175,7 @@ fn replay_operations(
 ) -> Result<usize, Violation> {
     for (operation, actual) in operations {
         let expected = groups.apply(*operation);
-        demand!(
+        require!(
             expected == *actual,
             "{operation:?} of {origin} returned {actual:?}, expected {expected:?}"
         );

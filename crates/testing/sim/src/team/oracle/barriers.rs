@@ -4,7 +4,7 @@
 //! Source: Jordan, "A special purpose architecture for finite element analysis", ICPP 1978, which
 //! introduced the term barrier.
 
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 const ORACLE: &str = "barriers";
 
@@ -33,7 +33,7 @@ impl Barriers {
         gathered: &[Option<Vec<u8>>],
     ) -> Result<(), Violation> {
         let missing = self.0.iter().position(|count| *count <= interval);
-        demand!(
+        require!(
             missing.is_none(),
             "station {station} left the barrier of interval {interval} before worker {} arrived",
             missing.unwrap_or_default()
@@ -42,7 +42,7 @@ impl Barriers {
             true => contributions,
             false => &[],
         };
-        demand!(
+        require!(
             gathered == expected,
             "station {station} gathered {gathered:?} in interval {interval}, expected {expected:?}"
         );

@@ -20,7 +20,7 @@ use plurix_wire::{CommitNumber, PAGE_BYTES, PageBytes, PageNumber, SyncId};
 use super::super::script::Address;
 use super::counters::Counters;
 use super::values::Values;
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 pub(crate) const ORACLE: &str = "team checkpoints";
 
@@ -76,7 +76,7 @@ impl Snapshot {
             expected[usize::from(raced.offset)] = found[usize::from(raced.offset)];
         }
         let differs = (0..PAGE_BYTES).find(|at| found[*at] != expected[*at]);
-        demand!(
+        require!(
             differs.is_none(),
             "{context}: page {page} has {} at offset {}, but had {} at the barrier",
             found[differs.unwrap_or_default()],
@@ -113,10 +113,10 @@ impl CheckpointModel {
 
     /// Records that a station has passed a checkpoint barrier. All other stations are at that
     /// barrier or have passed it, too.
-    pub(crate) fn begin_checkpoint(&mut self, begin_checkpoint: CheckpointId, phase: usize) {
+    pub(crate) fn begin_checkpoint(&mut self, id: CheckpointId, phase: usize) {
         let barrier = &self.last_barrier;
         self.started
-            .entry(begin_checkpoint)
+            .entry(id)
             .or_insert_with(|| (phase, Arc::clone(barrier)));
     }
 
@@ -142,7 +142,7 @@ impl CheckpointModel {
         number: CommitNumber,
         id: CheckpointId,
     ) -> Result<(), Violation> {
-        demand!(
+        require!(
             number > self.latest,
             "checkpoint {number} committed after {}",
             self.latest
@@ -200,7 +200,7 @@ impl CheckpointModel {
             return Ok(RestorePoint::default());
         };
         let phase = state.phase as usize;
-        demand!(
+        require!(
             phase == checkpoint.phase,
             "checkpoint {} resumes in phase {phase}, but was taken before phase {}",
             checkpoint.number,
@@ -214,7 +214,7 @@ impl CheckpointModel {
             let flags = sync_state.flags.iter().filter(|(_, value)| **value > 0);
             flags.map(|(flag, value)| (*flag, *value)).collect()
         };
-        demand!(
+        require!(
             set_flags(&state.sync_state) == set_flags(&expected)
                 && state.sync_state.counters == expected.counters,
             "checkpoint {} has {:?}, expected {expected:?}",

@@ -20,7 +20,7 @@ use plurix_memory::View;
 use plurix_protocol::team::{Access, Consistency, Peer, Region, Sharing};
 use plurix_wire::{PageNumber, Rank};
 
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 const ORACLE: &str = "coherence";
 
@@ -50,13 +50,13 @@ fn check_owned(page: PageNumber, peers: &[&Peer<View>], excluded: Access) -> Res
         peers.map(|peer| peer.rank()).collect::<Vec<_>>()
     };
     let owners = ranks(&|peer, page| peer.sharing(page).is_some());
-    demand!(
+    require!(
         owners.len() <= 1,
         "page {page} has several owners: {owners:?}"
     );
     let writers = ranks(&|peer, page| peer.view().access(page) == Access::Write);
     let others = ranks(&|peer, page| peer.view().access(page) >= excluded);
-    demand!(
+    require!(
         writers.is_empty() || others.len() == 1,
         "{writers:?} can write page {page} while {others:?} have access"
     );
@@ -69,7 +69,7 @@ fn check_weak(page: PageNumber, peers: &[&Peer<View>]) -> Result<(), Violation> 
         let Some(sharing) = peer.sharing(page) else {
             continue;
         };
-        demand!(
+        require!(
             home.is_none(),
             "page {page} has two homes, {} and {}",
             home.as_ref().map_or(Rank(0), |(rank, _)| *rank),
@@ -86,11 +86,11 @@ fn check_weak(page: PageNumber, peers: &[&Peer<View>]) -> Result<(), Violation> 
             let message = format!("{rank} has a copy of page {page}, which has no home");
             return Err(Violation::new(ORACLE, message));
         };
-        demand!(
+        require!(
             !sharing.is_exclusive,
             "{home} holds page {page} exclusively, but {rank} has a copy"
         );
-        demand!(
+        require!(
             sharing.copyset.contains(rank),
             "{rank} has a copy of page {page} but is not in the copyset of its home {home}"
         );

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use plurix_wire::SyncId;
 
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 const ORACLE: &str = "counters";
 
@@ -36,7 +36,7 @@ impl Counters {
             additions.sort_unstable();
             let mut sum = 0;
             for &(before, value) in additions.iter() {
-                demand!(
+                require!(
                     before == sum,
                     "an addition to {counter} returned {before}, but earlier ones sum to {sum}"
                 );

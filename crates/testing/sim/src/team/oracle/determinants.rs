@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use plurix_protocol::team::Error;
 use plurix_wire::SyncId;
 
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 const ORACLE: &str = "determinants";
 
@@ -77,7 +77,7 @@ impl Determinants {
         *count += 1;
         let (key, (worker, interval)) = ((worker_interval, *count), worker_interval);
         let first = self.observations.get(&key);
-        demand!(
+        require!(
             !is_replay || first == Some(&observation),
             "replay of worker {worker} observed {observation:?} in interval {interval}, \
              but the original execution observed {first:?}"

@@ -6,7 +6,7 @@
 
 use super::super::race_detector::{Access, Race};
 use super::super::script::InjectedRace;
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 const ORACLE: &str = "races";
 
@@ -45,7 +45,7 @@ impl InjectedRaceOracle {
                 && intervals == [injected.interval; 2]
                 && (workers == [one, other] || workers == [other, one])
         });
-        demand!(is_injected, "unexpected data race: {race}");
+        require!(is_injected, "unexpected data race: {race}");
         self.is_reported = true;
         Ok(())
     }
@@ -53,7 +53,7 @@ impl InjectedRaceOracle {
     /// Checks at the end of the run that the injected race was reported if it occurred.
     pub(crate) fn finish(&self) -> Result<(), Violation> {
         let is_found = self.is_reported || self.seen != [true; 2];
-        demand!(is_found, "the race detector missed {:?}", self.injected);
+        require!(is_found, "the race detector missed {:?}", self.injected);
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use plurix_wire::SyncId;
 
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 const ORACLE: &str = "locks";
 
@@ -19,7 +19,7 @@ pub(crate) struct Locks(BTreeMap<SyncId, usize>);
 impl Locks {
     pub(crate) fn acquired(&mut self, worker: usize, lock: SyncId) -> Result<(), Violation> {
         let holder = self.0.insert(lock, worker);
-        demand!(
+        require!(
             holder.is_none(),
             "worker {worker} acquired lock {lock} while worker {} holds it",
             holder.unwrap_or_default()

@@ -9,7 +9,7 @@
 
 use plurix_protocol::Span;
 
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 pub(crate) const ORACLE: &str = "progress";
 
@@ -24,7 +24,7 @@ pub(crate) fn check(
     idle: Span,
     waiting: impl Fn() -> String,
 ) -> Result<(), Violation> {
-    demand!(
+    require!(
         events <= EVENTS_MAX && idle <= IDLE_MAX,
         "workers are unfinished after {events} events, the last of them {} ms ago: {}",
         idle.as_millis(),

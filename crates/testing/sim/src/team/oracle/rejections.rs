@@ -8,7 +8,7 @@ use std::fmt::{self, Display};
 use plurix_protocol::team::Error;
 use plurix_wire::Rank;
 
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 pub(crate) const ORACLE: &str = "rejections";
 
@@ -27,7 +27,7 @@ pub(crate) fn expect_rejected(
     result: &Result<(), Error>,
 ) -> Result<(), Violation> {
     let is_rejected = matches!(result, Err(Error::Violation(sender, _)) if *sender == from);
-    demand!(
+    require!(
         is_rejected,
         "an invalid message from {from} ({description}) was not rejected: {result:?}"
     );

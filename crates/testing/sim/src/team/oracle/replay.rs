@@ -11,7 +11,7 @@ use plurix_wire::PageNumber;
 use super::super::script::Address;
 use super::determinants::WorkerInterval;
 use super::values::Values;
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 const ORACLE: &str = "replay";
 
@@ -32,7 +32,7 @@ impl Stores {
         values: &Values,
     ) -> Result<(), Violation> {
         let ((worker, interval), (address, value)) = (worker_interval, store);
-        demand!(
+        require!(
             values.at(address) == value || self.0.contains(&(worker_interval, store)),
             "replay of worker {worker} stores {value} to {address} in interval {interval}, \
              which the worker never did"
@@ -47,7 +47,7 @@ pub(crate) fn check_hidden(
     mut pages: impl Iterator<Item = PageNumber>,
 ) -> Result<(), Violation> {
     let accessible = pages.find(|page| view.access(*page) != Access::None);
-    demand!(
+    require!(
         accessible.is_none(),
         "suspended workers can access {accessible:?} during replay"
     );

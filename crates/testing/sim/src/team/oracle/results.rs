@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use super::super::script::Address;
 use super::values::Values;
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 const ORACLE: &str = "results";
 
@@ -26,7 +26,7 @@ pub(crate) fn check(
         .filter(|(address, _)| Some(**address) != raced)
     {
         let found = values.at(address);
-        demand!(
+        require!(
             found == expected,
             "{address} ends as {found}, but a fault-free run produces {expected}"
         );

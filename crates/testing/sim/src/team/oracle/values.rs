@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 
 use super::super::script::Address;
-use crate::oracle::{Violation, demand};
+use crate::oracle::{Violation, require};
 
 const ORACLE: &str = "values";
 
@@ -33,7 +33,7 @@ impl Values {
         reader: &dyn std::fmt::Display,
     ) -> Result<(), Violation> {
         let expected = self.at(address);
-        demand!(
+        require!(
             found == expected,
             "{reader} loaded {found} from {address}, but the latest store was {expected}"
         );

@@ -216,10 +216,10 @@ impl<D: StateMachine> Monitor<D> {
         result
     }
 
-    /// Runs `fail`, which must leave the state machine failed, and wakes all waiting workers.
-    pub(crate) fn fail(&self, fail: impl FnOnce(&mut D)) {
+    /// Runs `set_failed`, which must leave the state machine failed, and wakes all waiting workers.
+    pub(crate) fn fail(&self, set_failed: impl FnOnce(&mut D)) {
         let mut guard = self.take();
-        fail(&mut guard.machine);
+        set_failed(&mut guard.machine);
         debug_assert!(
             guard.machine.has_failed(),
             "the state machine must have failed, because the poller is not armed again"

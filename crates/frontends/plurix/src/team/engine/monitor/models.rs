@@ -47,7 +47,7 @@ struct State {
     /// The station needs no wake-up for deferrable messages.
     is_deep: bool,
     /// The peer has written a wake-up to the socket.
-    is_signalled: bool,
+    is_signaled: bool,
     is_armed: bool,
     is_woken: bool,
 }
@@ -73,7 +73,7 @@ impl MockKernel {
         self.with(|state| {
             state.sent.push(message);
             let wakes = message == Request || !state.is_deep;
-            state.is_signalled |= wakes && std::mem::take(&mut state.is_sleeping);
+            state.is_signaled |= wakes && std::mem::take(&mut state.is_sleeping);
             self.changed.notify_all();
         });
     }
@@ -89,7 +89,7 @@ impl MockKernel {
     fn is_readable(&self, state: &State) -> bool {
         match self.transport {
             Transport::Socket => !state.sent.is_empty(),
-            Transport::SharedMemory => state.is_signalled,
+            Transport::SharedMemory => state.is_signaled,
         }
     }
 }
@@ -192,7 +192,7 @@ impl StateMachine for MockMachine {
     }
 
     fn on_wakeup(&mut self) {
-        self.kernel.with(|state| state.is_signalled = false);
+        self.kernel.with(|state| state.is_signaled = false);
         self.process_io();
     }
 

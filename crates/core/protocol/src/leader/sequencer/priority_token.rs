@@ -45,7 +45,7 @@ const LEASE_MIN: Span = Span::from_millis(2);
 
 /// The token's holder, the stations that requested it, and the commits that it delays.
 #[derive(Debug, Clone, Default, Hash)]
-pub(crate) struct CommitToken {
+pub(crate) struct PriorityToken {
     holder: Option<Holder>,
     /// The requesting members, each with the duration of its last attempt.
     queue: VecDeque<(Slot, Span)>,
@@ -62,7 +62,7 @@ struct Holder {
     expires: Time,
 }
 
-impl CommitToken {
+impl PriorityToken {
     /// Returns when the current lease expires.
     pub(crate) fn due(&self) -> Option<Time> {
         self.holder.map(|holder| holder.expires)

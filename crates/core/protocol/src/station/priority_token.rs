@@ -10,7 +10,7 @@ use crate::Span;
 
 /// The state of the priority token on the current connection.
 #[derive(Debug, Clone, Copy, Default, Hash)]
-pub(super) struct CommitToken {
+pub(super) struct PriorityToken {
     /// The token has been requested and not yet used or returned.
     requested: bool,
     /// The grant has arrived, although its batch group may be incomplete.
@@ -18,7 +18,7 @@ pub(super) struct CommitToken {
     held: bool,
 }
 
-impl CommitToken {
+impl PriorityToken {
     /// Checks `batch` for a grant. The token counts as held once the batch group is complete,
     /// because a transaction that begins then sees all commits that precede the grant.
     pub(super) fn on_batch(&mut self, batch: &Batch) {
@@ -43,9 +43,9 @@ impl Station {
     /// lost.
     pub fn request_token(&mut self, attempt: Span) {
         if matches!(self.state, State::Active) {
-            self.token = CommitToken {
+            self.token = PriorityToken {
                 requested: true,
-                ..CommitToken::default()
+                ..PriorityToken::default()
             };
             let attempt_us = u32::try_from(attempt.0 / 1_000).unwrap_or(u32::MAX);
             self.request(Request::Token { attempt_us });
