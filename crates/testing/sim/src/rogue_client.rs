@@ -123,9 +123,9 @@ fn invalid_requests(welcome: &Welcome) -> [(ToLeader, Reply); INVALID_REQUEST_CO
         (commit(1, future, &[], write(page)), time),
         (commit(1, through, &[1, 0], write(page)), list),
         (commit(0, through, &[], write(page)), window),
-        (leave(other_incarnation), Reply::NoReply),
-        (leave(other_generation), Reply::NoReply),
-        (leave(tag), Reply::NoReply),
+        (leave(other_incarnation), Reply::Nothing),
+        (leave(other_generation), Reply::Nothing),
+        (leave(tag), Reply::Nothing),
     ]
 }
 
@@ -277,7 +277,7 @@ impl World {
             (_, ToLeader::Status) => Reply::Status,
             (_, ToLeader::Checkpoint) => {
                 client.checkpoint_requested_at = Some(CommitNumber(before.commit));
-                Reply::NoReply
+                Reply::Nothing
             }
             (_, ToLeader::Resume(_)) => Reply::UnknownIncarnation,
             _ => Reply::Violation(Breach::OutOfOrder),
@@ -290,7 +290,7 @@ impl World {
         let reply = own.and_then(|client| client.last_reply);
         let own = own.and_then(|client| client.id);
         self.stats.rogue_requests_rejected += u64::from(matches!(reply, Some(Reply::Violation(_))));
-        rogue_clients::check_reply(expected, reply.unwrap_or(Reply::NoReply))?;
+        rogue_clients::check_reply(expected, reply.unwrap_or(Reply::Nothing))?;
         rogue_clients::check_others_unaffected(&before, &after, [own, replaced])
     }
 

@@ -13,7 +13,7 @@ pub(crate) const ORACLE: &str = "rogue clients";
 /// The leader's immediate reply to a rogue client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Reply {
-    NoReply,
+    Nothing,
     Welcome,
     Status,
     UnknownIncarnation,
