@@ -94,8 +94,8 @@ fn check_prose_width(path: &str, text: &str) -> Vec<Violation> {
     };
     let (mut violations, mut in_fence) = (Vec::new(), false);
     for (line, number) in text.lines().zip(1..) {
-        in_fence ^= line.starts_with("```");
         let prose = markers.iter().find_map(|it| line.trim().strip_prefix(it));
+        in_fence ^= prose.is_some_and(|it| it.trim().starts_with("```"));
         let is_prose = prose.is_some_and(|it| !in_fence && !it.trim().starts_with('|'));
         let has_link = line.contains("://") || line.contains("](");
         if is_prose && !has_link && line.chars().count() > MAX_PROSE_WIDTH {
