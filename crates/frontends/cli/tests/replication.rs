@@ -472,7 +472,7 @@ fn invalid_replication_options_are_reported() {
         (
             format!("{server} {peers} --checkpoint none"),
             2,
-            ["--checkpoint", "single page server"],
+            ["--checkpoint", "one page server"],
         ),
         (
             format!("{server} {peers} --restore 1"),
