@@ -215,13 +215,13 @@ fn prepare_directory(directory: &Path) -> Result<()> {
 
 fn check_saved_run(directory: &Path, falsify: Option<Falsification>) -> Result<ExitCode> {
     let verdict = recheck(directory, falsify).context("failed to check the run")?;
-    match (lie, verdict) {
+    match (falsify, verdict) {
         (None, Ok(tally)) => println!("passed: {}", serde_json::to_string(&tally)?),
-        (Some(lie), Err(violation)) if violation.oracle == lie.oracle() => {
+        (Some(kind), Err(violation)) if violation.oracle == kind.oracle() => {
             println!("detected: {violation}");
         }
         (_, Err(violation)) => bail!("{violation}"),
-        (Some(lie), Ok(_)) => bail!("the checker did not detect {falsify:?}"),
+        (Some(kind), Ok(_)) => bail!("the checker did not detect {kind:?}"),
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -31,8 +31,8 @@ static void count(void *unused) {
   if (plurix_worker() == 0) printf("end\n");
 }
 
-/* locks N MARK: worker 0 holds N locks across checkpoints, and is killed once. Worker 1 must not get
- * the last lock before it is released. */
+/* locks N MARK: worker 0 holds N locks across checkpoints, and is killed once. Worker 1 must not
+ * get the last lock before it is released. */
 static void hold_locks(void *unused) {
   int held = atoi(arguments[2]);
   if (plurix_worker() == 0)
