@@ -220,7 +220,9 @@ fn clients_continue_when_the_leader_fails() {
 fn only_the_programs_output_is_printed_unless_verbose() {
     let Some(program) = program() else { return };
     for (option, has_summary) in [("", false), ("--verbose", true)] {
-        let run = output(&format!("run {option} {program} fill 4 --json"));
+        let run = output(&format!(
+            "run --stations 1 {option} {program} fill 4 --json"
+        ));
         let errors = stderr_text(&run);
         assert_eq!(run.stdout, b"filled\n--json\n", "{errors}");
         assert_eq!(!errors.is_empty(), has_summary, "{errors}");

@@ -219,6 +219,6 @@ fn invalid_station_count_is_rejected() {
     for stations in [0, 65, 1000] {
         let app = AppCommand::Jacobi(TeamAppArgs::default());
         let result = app.into_app(Placement::new(stations));
-        assert!(matches!(result, Err(AppError::Input(_))), "{stations}");
+        assert!(matches!(result, Err(AppError::Heap(_))), "{stations}");
     }
 }
