@@ -60,6 +60,10 @@ impl BackupStatus {
     }
 }
 
+/// The start of a page server's error if its final backup fails. `plurix run` looks for it.
+pub(crate) const FINAL_BACKUP_FAILED: &str =
+    "the page server stopped cleanly, but its final backup failed";
+
 /// Default for how long a backup location may make no progress.
 pub(crate) const DEFAULT_TIMEOUT: &str = "20s";
 

@@ -14,7 +14,7 @@ use plurix::{PageServer, ServerError, ServerOptions, StopHandle};
 use plurix_backup::BackupAgent;
 use rustix::process::Signal;
 
-use crate::backup::{BackupArgs, SharedBackupStatus};
+use crate::backup::{BackupArgs, FINAL_BACKUP_FAILED, SharedBackupStatus};
 use crate::metrics::MetricsOptions;
 use crate::reporter::Reporter;
 use crate::reporter::events::MemberEvent;
@@ -78,11 +78,11 @@ pub(crate) struct Options {
     #[arg(long)]
     json: bool,
     #[command(flatten)]
-    backup: BackupArgs,
-    #[command(flatten)]
     metrics: MetricsOptions,
     #[command(flatten)]
     supervised: SupervisorArgs,
+    #[command(flatten)]
+    backup: BackupArgs,
     #[command(flatten)]
     settings: ServerSettings,
 }
@@ -104,6 +104,7 @@ pub(crate) fn run(options: &Options, matches: &ArgMatches) -> anyhow::Result<Exi
     config.force_standalone = options.force_new_cluster;
     config.address.clone_from(&options.advertised);
     options.settings.resolve(&mut config, matches)?;
+    (options.settings).check_servers(config.servers.len(), "--peers")?;
     let timeline = options.timeline.as_ref();
     let reporter = options.supervised.reporter(Lane::Server(0), timeline)?;
     let served = serve(config, &reporter, options);
@@ -158,7 +159,7 @@ fn serve(config: ServerOptions, reporter: &Reporter, options: &Options) -> anyho
     *lock(&stop) = None;
     let backed_up = backup_agent.map_or(Ok(()), BackupAgent::finish);
     ran?;
-    backed_up.context("the page server stopped cleanly, but its final backup failed")
+    backed_up.context(FINAL_BACKUP_FAILED)
 }
 
 /// Reports that the server is waiting for its peers, unless the returned guard is dropped within

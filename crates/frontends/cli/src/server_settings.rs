@@ -78,7 +78,7 @@ pub(crate) struct ServerSettings {
     #[command(flatten)]
     security: SecurityArgs,
     /// Address space to reserve for a new heap [default: 1TiB, or the system's limit].
-    #[arg(long, global = true, value_name = "SIZE", value_parser = parse_bytes)]
+    #[arg(long, global = true, value_name = "SIZE", value_parser = parse_heap_bytes)]
     heap_bytes: Option<u64>,
     /// Memory limit for old page versions, which long-running transactions read.
     #[arg(long, global = true, value_name = "SIZE", default_value = "64MiB", value_parser = parse_bytes)]
@@ -90,7 +90,7 @@ pub(crate) struct ServerSettings {
     #[arg(long, global = true, value_name = "SIZE", default_value = "4MiB", value_parser = parse_bytes)]
     backlog_bytes: u64,
     /// Size of a write-ahead log segment. The largest commit must fit in one segment.
-    #[arg(long, global = true, value_name = "SIZE", default_value = "64MiB", value_parser = parse_bytes)]
+    #[arg(long, global = true, value_name = "SIZE", default_value = "64MiB", value_parser = parse_segment_bytes)]
     segment_bytes: u64,
     /// Checkpoint strategy. `nonblocking`: commits continue during a checkpoint. `blocking`:
     /// commits wait until it is on disk. `log`: build checkpoints from the write-ahead log.
@@ -200,6 +200,19 @@ fn parse_interval(text: &str) -> Result<CheckpointInterval, String> {
     Ok(CheckpointInterval::Time(interval))
 }
 
+fn parse_heap_bytes(text: &str) -> Result<u64, &'static str> {
+    let bytes = parse_bytes(text)?;
+    let is_valid = bytes.is_multiple_of(4096) && (1 << 20..=16 << 40).contains(&bytes);
+    (is_valid.then_some(bytes)).ok_or("expected a multiple of 4KiB from 1MiB to 16TiB")
+}
+
+fn parse_segment_bytes(text: &str) -> Result<u64, &'static str> {
+    let bytes = parse_bytes(text)?;
+    // The smallest segment holds the largest commit, 16 MiB, and its headers.
+    let is_valid = bytes.is_multiple_of(4096) && (16_452 << 10..=1 << 30).contains(&bytes);
+    (is_valid.then_some(bytes)).ok_or("expected a multiple of 4KiB from 16452KiB to 1GiB")
+}
+
 /// Parses a failure or election timeout.
 pub(crate) fn parse_timeout(text: &str) -> Result<Duration, String> {
     let timeout = parse_duration(text)?;
@@ -243,12 +256,14 @@ impl ServerSettings {
         options.cache_bytes = self.cache_bytes.unwrap_or(u64::MAX);
         options.preload = self.preload;
         options.validate().map_err(UsageError::new)?;
-        self.check_servers(options.servers.len())?;
 
         // `ServerOptions` cannot tell whether the user has set one of the remaining options.
         let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
         let message = if options.checkpoint.is_none() && is_given("checkpoint_interval") {
             "--checkpoint-interval cannot be combined with --checkpoint none; remove one of them"
+        } else if options.checkpoint.is_none() && is_given("backup_to") {
+            "--backup-to cannot be combined with --checkpoint none, because a backup is a copy of \
+             a checkpoint"
         } else if !self.is_snooping() && is_given("snoop_bytes") {
             "--snoop-bytes requires --snoop"
         } else if !is_given("backup_to") && BACKUP_TUNING.into_iter().any(is_given) {
@@ -259,15 +274,16 @@ impl ServerSettings {
         Err(UsageError::new(message).into())
     }
 
-    /// Rejects the options that need replication if there is at most one page server.
-    pub(crate) fn check_servers(&self, count: usize) -> Result<(), UsageError> {
+    /// Rejects the options that need replication if there is at most one page server. `remedy` is
+    /// the option that adds page servers.
+    pub(crate) fn check_servers(&self, count: usize, remedy: &str) -> Result<(), UsageError> {
         let option = match count {
             0 | 1 if self.durability.needs_replication() => "--durability replicated",
             0 | 1 if self.election_timeout.is_some() => "--election-timeout",
             _ => return Ok(()),
         };
         Err(UsageError(format!(
-            "{option} requires several page servers; use --page-servers 3 or --peers"
+            "{option} requires several page servers; use {remedy}"
         )))
     }
 

@@ -238,5 +238,7 @@ fn unresponsive_location_blocks_neither_checkpoints_nor_shutdown() {
 fn run_reports_failed_backup() {
     let run = output("run bank --transfers 50 --backup-to /dev/null/backup");
     let errors = crate::common::stderr_text(&run);
+    assert_eq!(run.status.code(), Some(1), "{errors}");
     assert!(errors.contains("backups are failing"), "{errors}");
+    assert!(errors.contains("final backup failed"), "{errors}");
 }

@@ -14,6 +14,13 @@ run --checkpoint independent ./a: --checkpoint --model
 run jacobi --checkpoint-interval 64KiB: --checkpoint-interval --team-checkpoint-interval
 run bank --team-checkpoint-interval 1s: --team-checkpoint-interval team
 run bank --checkpoint none --checkpoint-interval 1s: none --checkpoint-interval
+run bank --checkpoint none --backup-to x: none --backup-to
+page-server --dir x --checkpoint none --backup-to x: none --backup-to
+run bank --checkpoint none --keep-checkpoints 3: none --keep-checkpoints
+run bank --checkpoint none --compress none: none --compress
+run bank --segment-bytes 1MiB: --segment-bytes 1GiB
+run bank --heap-bytes 1.5GB: --heap-bytes 4KiB
+run bank --durability replicated: --durability --page-servers
 run bank --snoop multicast: --snoop --model
 run jacobi --snoop multicast --model transactional: --snoop --model
 run jacobi --snoop multicast --checkpoint none: --snoop --checkpoint
@@ -21,8 +28,8 @@ run jacobi --snoop multicast --stations 1: --snoop --stations
 run jacobi --snoop-bytes 1MiB: --snoop-bytes requires
 run jacobi --station-cache-bytes 1MiB: --station-cache-bytes --model
 run --station-cache-bytes 1MiB ./a: --station-cache-bytes executables
-run --message-logging ./a: --message-logging
-run --block-size 8KiB ./a: --block-size
+run --message-logging ./a: --message-logging built-in
+run --block-size 8KiB ./a: --block-size built-in
 run --stations 100 ./a: --stations 100 64
 run jacobi --stations 65: --stations 65 64
 run bank --station-checkpoints induced: --station-checkpoints --coherence

@@ -8,6 +8,7 @@ mod reference;
 
 use std::any::TypeId;
 use std::ffi::OsString;
+use std::path::Path;
 use std::process::ExitCode;
 
 use clap::builder::{OsStringValueParser, TypedValueParser};
@@ -162,11 +163,8 @@ pub(crate) fn parse(
         Ok((parsed.command, parsed.logging, matches))
     });
     parsed.map_err(|error| {
-        if let Some(app) = unknown_app(&error) {
-            let apps = run::Workload::names().join(", ");
-            output::eprint_line(format_args!(
-                "error: unknown app '{app}'; available apps: {apps} (see 'plurix run --help')"
-            ));
+        if let Some(message) = explain_run_error(&error) {
+            output::eprint_line(format_args!("error: {message}"));
             return ExitCode::from(EXIT_USAGE);
         }
         // Ignore write errors: stdout may be closed.
@@ -175,14 +173,24 @@ pub(crate) fn parse(
     })
 }
 
-/// Returns the app name if `error` was caused by an unknown app.
-fn unknown_app(error: &clap::Error) -> Option<&str> {
-    let is_subcommand = error.kind() == ErrorKind::InvalidSubcommand;
-    let usage = error.get(ContextKind::Usage)?.to_string();
-    match error.get(ContextKind::InvalidSubcommand)? {
-        ContextValue::String(name) if is_subcommand && usage.contains("plurix run") => Some(name),
-        _ => None,
+/// Returns a better message than clap's for an unknown app or a misplaced team option.
+fn explain_run_error(error: &clap::Error) -> Option<String> {
+    let context = |kind| error.get(kind).map(ContextValue::to_string);
+    context(ContextKind::Usage).filter(|usage| usage.contains("plurix run"))?;
+    if error.kind() == ErrorKind::UnknownArgument {
+        let option = context(ContextKind::InvalidArg)?;
+        return matches!(&*option, "--message-logging" | "--block-size").then(|| {
+            format!("{option} requires a built-in team such as jacobi, and must follow its name")
+        });
     }
+    let is_unknown_app = error.kind() == ErrorKind::InvalidSubcommand;
+    let app = context(ContextKind::InvalidSubcommand).filter(|_| is_unknown_app)?;
+    let apps = run::Workload::names().join(", ");
+    Some(if Path::new(&app).is_file() {
+        format!("unknown app '{app}'; to run the file of that name, use './{app}'")
+    } else {
+        format!("unknown app '{app}'; available apps: {apps} (see 'plurix run --help')")
+    })
 }
 
 #[cfg(test)]

@@ -38,11 +38,11 @@ pub(crate) fn age_ms(status: &CheckpointStatus) -> u64 {
 /// Describes a checkpoint in one phrase, with its id, position and age.
 pub(crate) fn describe_checkpoint(status: &CheckpointStatus) -> String {
     let age = calendar::format_age(age(status));
-    format!(
-        "checkpoint {} at {}, {age} old",
-        status.id,
-        format_position(status)
-    )
+    let (id, commit) = (status.id, status.commit);
+    match status.generation {
+        0 => format!("checkpoint {id} at commit {commit}, {age} old"),
+        number => format!("checkpoint {id} at commit {commit} of generation {number}, {age} old"),
+    }
 }
 
 /// Prints a table with one row per checkpoint.

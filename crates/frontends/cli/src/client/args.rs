@@ -2,11 +2,16 @@
 //! to authenticate with.
 
 use std::path::PathBuf;
+use std::sync::Once;
 
 use clap::Args;
 use plurix::net::{Address, Credentials, Secret};
 
 use crate::output;
+
+/// The warning about `--insecure-plain`. `plurix run` does not repeat it for each member.
+pub(crate) const PLAIN_WARNING: &str =
+    "warning: --insecure-plain: traffic between machines can be read and modified";
 
 #[derive(Debug, Args)]
 pub(crate) struct ConnectArgs {
@@ -72,6 +77,7 @@ impl SecurityArgs {
 
     /// Loads the keys and the secret. Warns if encryption is off or the certificate expires soon.
     pub(crate) fn load_credentials(&self) -> anyhow::Result<Credentials> {
+        static WARN: Once = Once::new();
         let mut credentials = match &self.keys {
             Some(dir) => Credentials::from_dir(dir)?,
             None => Credentials::default(),
@@ -80,10 +86,8 @@ impl SecurityArgs {
             credentials.secret = Some(Secret::from_file(file)?);
         }
         credentials.insecure_plain = self.insecure_plain;
-        match &credentials.keys {
-            None if self.insecure_plain => output::eprint_line(
-                "warning: --insecure-plain: traffic between machines can be read and modified",
-            ),
+        WARN.call_once(|| match &credentials.keys {
+            None if self.insecure_plain => output::eprint_line(PLAIN_WARNING),
             None => {}
             Some(keys) => {
                 if let Some(days) = keys.expires_in_days() {
@@ -93,7 +97,7 @@ impl SecurityArgs {
                     ));
                 }
             }
-        }
+        });
         Ok(credentials)
     }
 }

@@ -44,7 +44,7 @@ pub(crate) struct Options {
     /// The executable and its arguments
     #[arg(required = true, trailing_var_arg = true, value_name = "PROGRAM")]
     pub(crate) command: Vec<OsString>,
-    /// Captures the job's output in the report instead of printing it.
+    /// Captures the job's output in the report, and prints only its standard error.
     #[arg(skip)]
     pub(crate) keeps_output: bool,
 }
@@ -150,7 +150,7 @@ pub(crate) struct JobApp {
     number: u64,
     output: OutputReader,
     waits: WaitReporter,
-    /// The output so far, if it is captured instead of printed.
+    /// The output so far, if it is captured.
     captured: Option<String>,
 }
 
@@ -176,11 +176,11 @@ impl JobApp {
 
     fn print(&mut self, station: &mut Station) -> Result<(), AppError> {
         for entry in self.output.read(station)? {
-            match &mut self.captured {
-                Some(captured) => *captured += &String::from_utf8_lossy(&entry.bytes),
-                None => {
-                    print(entry.stream, &entry.bytes).map_err(AppError::file("standard output"))?
-                }
+            if let Some(captured) = &mut self.captured {
+                *captured += &String::from_utf8_lossy(&entry.bytes);
+            }
+            if self.captured.is_none() || matches!(entry.stream, Stream::Stderr) {
+                print(entry.stream, &entry.bytes).map_err(AppError::file("standard output"))?;
             }
         }
         Ok(())

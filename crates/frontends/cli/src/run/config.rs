@@ -7,6 +7,7 @@
 use std::path::PathBuf;
 
 use clap::ArgMatches;
+use clap::parser::ValueSource;
 use plurix::ServerOptions;
 use plurix::net::Address;
 use plurix::team::{CheckpointPolicy, Consistency, TeamError, TeamOptions};
@@ -50,6 +51,7 @@ pub(super) fn resolve(
     }
     server.restore = options.restore.point();
     options.settings.resolve(&mut server, matches)?;
+    (options.settings).check_servers(server.servers.len(), "--page-servers 3")?;
     options.restore.check(options.dir.as_deref())?;
 
     let mut placement = Placement::new(options.stations);
@@ -72,10 +74,14 @@ pub(super) fn resolve(
     }
 
     let exchanges_pages = team.is_some_and(|team| team.model != Consistency::Transactional);
+    let is_given = |id| matches.value_source(id) == Some(ValueSource::CommandLine);
     let message = if options.page_servers > 1 && options.listen.is_some() {
         "--listen requires --page-servers 1; use --hosts, or start the servers manually"
     } else if options.team_checkpoint_interval.is_some() && placement.checkpoints.is_none() {
         "--team-checkpoint-interval requires a team and cannot be combined with --checkpoint none"
+    } else if server.checkpoint.is_none() && (is_given("keep_checkpoints") || is_given("compress"))
+    {
+        "--keep-checkpoints and --compress cannot be combined with --checkpoint none"
     } else if snoops && !exchanges_pages {
         "--snoop requires a team with --model weak, tso or sequential, because other stations \
          exchange no pages"

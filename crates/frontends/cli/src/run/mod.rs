@@ -86,21 +86,26 @@ pub(crate) fn run(
     let outcome = Supervisor::start(options, chaos, hosts)?.supervise(app)?;
     match outcome {
         Outcome::Interrupted => Ok(Exit::Interrupted),
-        Outcome::Finished(summary) => {
+        Outcome::Finished(summary, backup_error) => {
             if json {
                 output::print_line(serde_json::to_string_pretty(&summary)?);
             } else if has_summary {
                 // Print the summary on stderr, because stdout may carry the program's result.
                 output::eprint_line(&summary);
             }
-            Ok(if let Some(code) = summary.exit_code {
-                Exit::Code(code as u8)
-            } else if summary.verified != Some(false) {
-                Exit::Done
-            } else {
-                output::eprint_line("error: the program's result failed verification");
-                Exit::Failed
-            })
+            backup_error.iter().for_each(output::eprint_line);
+            Ok(
+                if let Some(code) = summary.exit_code.filter(|code| *code != 0) {
+                    Exit::Code(code as u8)
+                } else if summary.verified == Some(false) {
+                    output::eprint_line("error: the program's result failed verification");
+                    Exit::Failed
+                } else if backup_error.is_some() {
+                    Exit::Failed
+                } else {
+                    Exit::Done
+                },
+            )
         }
     }
 }

@@ -76,8 +76,6 @@ pub(crate) struct Options {
     pub(super) restore: RestoreArgs,
     #[command(flatten)]
     pub(super) chaos: ChaosOptions,
-    #[command(flatten)]
-    pub(super) backup: BackupArgs,
     /// Write a timeline of events to this file, even if the run fails or is interrupted: .html,
     /// .svg, or .json for ui.perfetto.dev and chrome://tracing.
     #[arg(long, global = true, value_name = "FILE")]
@@ -92,6 +90,8 @@ pub(crate) struct Options {
     /// executable's output only when something fails.
     #[arg(long, short, global = true, conflicts_with = "quiet")]
     pub(super) verbose: bool,
+    #[command(flatten)]
+    pub(super) backup: BackupArgs,
     #[command(flatten)]
     pub(super) hosts: HostOptions,
     #[command(flatten)]

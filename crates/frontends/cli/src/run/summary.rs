@@ -121,7 +121,7 @@ impl fmt::Display for Summary {
         );
         rows.push(("commits".to_owned(), commits));
         if !self.checkpoints.is_empty() {
-            rows.push(("checkpoints".to_owned(), self.checkpoints.to_string()));
+            rows.push(("heap checkpoints".to_owned(), self.checkpoints.to_string()));
         }
         rows.push(("restarts".to_owned(), self.restarts.to_string()));
         if let Some(recovery) = &self.recovery {

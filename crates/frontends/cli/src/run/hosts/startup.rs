@@ -271,7 +271,9 @@ impl Startup<'_> {
             servers <= up,
             "--page-servers {servers} needs {servers} hosts, but only {up} are usable"
         );
-        Ok(options.settings.check_servers(servers)?)
+        Ok(options
+            .settings
+            .check_servers(servers, "--page-servers 3")?)
     }
 
     /// Sends a request to all hosts that are up. Returns their answers, or `None` if one was lost.

@@ -8,6 +8,7 @@ use plurix::net::Address;
 use serde_json::{Map, Value};
 
 use super::Supervisor;
+use crate::client::args::PLAIN_WARNING;
 use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::reporter::ready::Ready;
 use crate::run::event::ProcessEvent;
@@ -122,6 +123,7 @@ impl Supervisor {
             }
             Err(_) => match serde_json::from_str::<Map<String, Value>>(&line) {
                 Ok(logged) => self.view.forward_log(member, logged),
+                Err(_) if line == PLAIN_WARNING => {}
                 Err(_) => self.show_message(member, line),
             },
         }

@@ -50,7 +50,8 @@ const REMOTE_PERIOD: Duration = Duration::from_secs(1);
 
 /// How the run ended.
 pub(super) enum Outcome {
-    Finished(Box<Summary>),
+    /// The program has ended. The text is the error of a final backup that failed.
+    Finished(Box<Summary>, Option<String>),
     Interrupted,
 }
 
@@ -89,6 +90,8 @@ pub(super) struct Supervisor {
     leader: Option<MemberId>,
     /// Set after chaos has deleted a page server's data directory.
     has_lost_disk: bool,
+    /// The error of a page server whose final backup failed.
+    backup_error: Option<String>,
     stages: StageTimes,
     progress: Option<Progress>,
     first_commit: u64,
@@ -157,6 +160,7 @@ impl Supervisor {
             server: None,
             leader: None,
             has_lost_disk: false,
+            backup_error: None,
             stages: StageTimes {
                 started_at,
                 set_up: None,
@@ -186,7 +190,10 @@ impl Supervisor {
                 let summary = self.summary(report, wall, memory);
                 self.recorder
                     .write(summary.title(), Some(summary.to_string()));
-                Ok(Outcome::Finished(Box::new(summary)))
+                Ok(Outcome::Finished(
+                    Box::new(summary),
+                    self.backup_error.take(),
+                ))
             }
             None => {
                 let local = self

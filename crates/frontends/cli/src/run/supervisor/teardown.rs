@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use super::Supervisor;
+use crate::backup::FINAL_BACKUP_FAILED;
 use crate::reporter::events::{MemberEvent, MemberLine};
 use crate::run::event::{CoordinatorEvent, Event, ProcessEvent};
 use crate::run::kill_spec::MemberId;
@@ -113,6 +114,8 @@ impl Supervisor {
                         {
                             self.view.announce(format_args!("{member}: {text}"));
                         }
+                    } else if line.contains(FINAL_BACKUP_FAILED) {
+                        self.backup_error = Some(line);
                     }
                 }
             }
