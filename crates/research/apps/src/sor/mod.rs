@@ -5,6 +5,7 @@
 //! points can be updated in parallel and in place, followed by all black points. The two colors are
 //! stored separately, so that the updates vectorize:
 //!
+//! ```text
 //!   grid, row i        R B R B R B         red, row i      R R R
 //!         row i + 1    B R B R B R         black, row i    B B B
 //! ```
@@ -13,8 +14,8 @@
 //! If the side length is odd, the shorter rows end with a padding element that is always 0.
 //!
 //! An iteration has one phase per color, each followed by a barrier. A worker updates the points in
-//! its rows, and reads the other color in those rows and in two halo rows. The result is bit-
-//! identical for any number of workers.
+//! its rows, and reads the other color in those rows and in two halo rows. The result is
+//! bit-identical for any number of workers.
 //!
 //! [`kernel`] contains the stencil.
 
