@@ -82,7 +82,10 @@ mod tests {
         assert_violation(check_commits(&[3, 2], 3, span), "5 ms after the faults");
         assert_eq!(check_idle(1, Some(State::Active), true), Ok(()));
         assert_violation(check_idle(1, Some(State::Active), false), "station 1");
-        assert_violation(check_idle(1, Some(State::Disconnected), true), "Waiting");
+        assert_violation(
+            check_idle(1, Some(State::Disconnected), true),
+            "Disconnected",
+        );
         assert_violation(check_idle(1, None, true), "None");
         assert_violation(check_final_read(2, false), "station 2");
     }
