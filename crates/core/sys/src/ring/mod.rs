@@ -109,6 +109,10 @@ const UNKNOWN_CPU: u64 = 0;
 
 /// Returns the current thread's CPU number plus one, or `UNKNOWN_CPU`.
 fn encoded_cpu() -> u64 {
+    // Loom requires deterministic models, but the kernel may migrate the thread at any time.
+    if cfg!(loom) {
+        return 1;
+    }
     current_cpu().map_or(UNKNOWN_CPU, |cpu| u64::from(cpu) + 1)
 }
 
