@@ -149,7 +149,7 @@ fn run(options: &str, phases: &str, faults: &str) -> Run {
         .filter(|it| it.starts_with(['k', 'h', 's']))
     {
         let was_injected = dir.path().join(format!("{entry}.done")).exists();
-        assert!(was_injected, "{entry}: {}", run.stderr);
+        assert!(was_injected, "{entry}: {:?} {}", run.code, run.stderr);
     }
     run
 }

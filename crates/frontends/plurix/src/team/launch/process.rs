@@ -324,6 +324,10 @@ fn restart_on_failure<T>(result: Result<T>) -> Result<T> {
 
 /// Exits, and asks the station for a restart. The station discards all unpublished output.
 fn restart(code: i32, reason: &str) -> ! {
+    // Several threads can notice the same failure. Only the first may write the file: a second one
+    // would truncate it, and the process could exit before the file is filled again.
+    static EXITING: Mutex<()> = Mutex::new(());
+    let _held_until_exit = EXITING.lock();
     // The file distinguishes this exit from one of the program with the same code.
     let written = var_os(environment::REASON).map(|path| std::fs::write(path, reason));
     if !matches!(written, Some(Ok(()))) {
