@@ -1,6 +1,6 @@
 //! Tests of when the sequential-consistency page protocol transfers pages.
 
-use plurix_protocol::team::{Access, Consistency, Placement, Region, Settings};
+use plurix_protocol::team::{Access, Consistency, Placement, Settings};
 use plurix_protocol::{Span, Time};
 use plurix_wire::PageNumber;
 use plurix_wire::message::PageRange;
@@ -11,57 +11,39 @@ use crate::harness::team::Team;
 const FIRST: PageNumber = PageNumber(1024);
 const PAGES: u32 = 64;
 
-/// Returns two stations with a TSO region and all delays set to zero.
-fn two_stations() -> Team {
-    two_stations_with_hold_window(Span(0))
-}
-
-fn two_stations_with_hold_window(hold_window: Span) -> Team {
+/// Returns two stations with a TSO region that do not retain pages outside a `hold_window`.
+fn two_stations(hold_window: Span) -> Team {
     let settings = Settings {
         wake_up_timeout: Span(0),
         page_hold_time: Span(0),
         max_hold_window: hold_window,
         ..Settings::default()
     };
-    let mut team = Team::new(2, &settings, (1, 1, Placement::Block), None);
-    for station in &mut team.stations {
-        assert!(station.add_region(Region {
-            range: PageRange::new(FIRST, PAGES),
-            consistency: Consistency::TotalStoreOrder,
-            block_pages: 1,
-            placement: Placement::FirstTouch,
-        }));
-    }
-    team
+    let (range, model) = (PageRange::new(FIRST, PAGES), Consistency::TotalStoreOrder);
+    Team::pair(&settings, range, model, Placement::FirstTouch)
 }
 
 #[test]
 fn strided_writes_do_not_steal_neighboring_pages() {
-    let mut team = two_stations();
-    let pages = |station: usize| {
-        PageRange::new(FIRST, PAGES)
-            .pages()
-            .skip(station)
-            .step_by(2)
-    };
+    let mut team = two_stations(Span(0));
+    let range = PageRange::new(FIRST, PAGES);
+    let pages = |station| range.pages().skip(station).step_by(2);
     for station in [0, 1] {
         for page in pages(station) {
             team.store(station, page, 0, 1);
         }
     }
     for station in [0, 1] {
-        let mut access_modes =
-            pages(station).map(|page| team.stations[station].view().access(page));
-        assert!(
-            access_modes.all(|access| access == Access::Write),
-            "station {station}"
-        );
+        let view = team.stations[station].view();
+        for page in pages(station) {
+            assert_eq!(view.access(page), Access::Write, "{page}");
+        }
     }
 }
 
 #[test]
 fn page_read_after_every_barrier_is_pushed() {
-    let mut team = two_stations();
+    let mut team = two_stations(Span(0));
     let mut pushed = 0;
     for round in 0..40 {
         team.store(0, FIRST, 0, round);
@@ -75,7 +57,7 @@ fn page_read_after_every_barrier_is_pushed() {
 
 #[test]
 fn pushes_stop_when_page_is_no_longer_read() {
-    let mut team = two_stations();
+    let mut team = two_stations(Span(0));
     for round in 0..10 {
         team.store(0, FIRST, 0, round);
         team.barrier();
@@ -94,7 +76,7 @@ fn pushes_stop_when_page_is_no_longer_read() {
 /// Returns the number of page transfers when two stations each perform `stores` scattered stores to
 /// the same pages.
 fn page_transfers(hold_window: Span, stores: u32) -> u64 {
-    let mut team = two_stations_with_hold_window(hold_window);
+    let mut team = two_stations(hold_window);
     let (mut now, mut done) = (Time(0), [0; 2]);
     while done != [stores; 2] {
         for station in [0, 1] {
@@ -117,15 +99,12 @@ fn page_transfers(hold_window: Span, stores: u32) -> u64 {
 fn hold_window_reduces_transfers_of_contended_pages() {
     let without = page_transfers(Span(0), 20_000);
     let with = page_transfers(Settings::default().max_hold_window, 20_000);
-    assert!(
-        20 * with < without,
-        "{with} transfers with a hold window, {without} without"
-    );
+    assert!(20 * with < without, "{with} transfers, {without} without");
 }
 
 #[test]
 fn ping_pong_is_not_delayed_by_hold_window() {
-    let mut team = two_stations_with_hold_window(Settings::default().max_hold_window);
+    let mut team = two_stations(Settings::default().max_hold_window);
     let (mut now, mut counter) = (Time(0), 0);
     while counter < 200_u8 {
         for station in [0, 1] {

@@ -19,10 +19,8 @@ fn digest(bytes: &PageBytes) -> Digest {
 
 /// Returns a message with read copies of consecutive pages, each filled with one of `values`.
 fn read_copies(first: u32, values: impl IntoIterator<Item = u32>) -> ToPeer {
-    let words = values
-        .into_iter()
-        .flat_map(|value| [value.to_le_bytes(); PAGE_BYTES / 4]);
-    let bytes: Bytes = words.flatten().collect();
+    let fill_page = |value: u32| value.to_le_bytes().repeat(PAGE_BYTES / 4);
+    let bytes: Bytes = values.into_iter().flat_map(fill_page).collect();
     let count = (bytes.len() / PAGE_BYTES) as u32;
     let range = PageRange::new(PageNumber(first), count);
     ToPeer::from(SequentialMessage::ReadCopies(Pages { range, bytes }))
@@ -57,13 +55,11 @@ impl Fixture {
     fn receive(&mut self, index: usize) {
         while let Some(message) = self.connection[index].pop_front() {
             let endpoint = &mut self.endpoints[index];
-            let retransmits = endpoint.handle(OTHER, message).expect("valid message");
-            let retransmits = retransmits
-                .into_iter()
-                .map(|pages| ToPeer::Snoop(SnoopMessage::Retransmit(pages)));
-            self.connection[1 - index].extend(retransmits);
-            let take_datagram = |page, digest: &Digest| self.datagrams.remove(&(page, *digest));
-            let mut take_datagram = take_datagram;
+            for pages in endpoint.handle(OTHER, message).expect("valid message") {
+                self.connection[1 - index]
+                    .push_back(ToPeer::Snoop(SnoopMessage::Retransmit(pages)));
+            }
+            let mut take_datagram = |page, digest: &Digest| self.datagrams.remove(&(page, *digest));
             while let Some(message) = endpoint.next_message(&mut take_datagram) {
                 self.received.push(message);
             }
@@ -117,8 +113,6 @@ fn reference_to_unsent_datagram_is_a_violation() {
     let mut endpoint = SnoopFraming::default();
     let digests = ToPeer::Snoop(SnoopMessage::Digests(vec![digest(&[1; PAGE_BYTES]); 2]));
     assert_eq!(endpoint.handle(OTHER, digests), Ok(Vec::new()));
-    assert!(
-        endpoint.handle(OTHER, read_copies(3, [1])).is_err(),
-        "two digests for one page"
-    );
+    let result = endpoint.handle(OTHER, read_copies(3, [1]));
+    assert!(result.is_err(), "two digests for one page");
 }

@@ -79,10 +79,8 @@ fn fetches_and_write_notices_are_counted() {
     let mut team = team_of(2, Placement::Block, 1);
     let counts = |team: &Team, station: usize| -> (u64, u64) {
         let peer = &team.stations[station];
-        (
-            peer.pages_fetched(),
-            peer.invalidation_counts().map(|(_, pages)| pages).sum(),
-        )
+        let notices = peer.invalidation_counts().map(|(_, pages)| pages);
+        (peer.pages_fetched(), notices.sum())
     };
     team.store(0, P, 0, 1);
     team.barrier();
@@ -123,28 +121,25 @@ fn home_migrates_to_sole_writer() {
     assert_eq!(team.load(0, P, 0), 1);
 }
 
-/// Returns the number of pages in the fetch requests that are in transit from station `from` to
-/// `home`.
-fn pages_requested(team: &Team, from: usize, home: Rank) -> u32 {
-    let link = team.links.get(&(Rank(from as u16), home));
-    let messages = link.into_iter().flatten();
-    let fetches = messages.filter_map(|message| match message {
-        ToPeer::Weak(WeakMessage::Fetch { range, .. }) => Some(range.count),
-        _ => None,
+/// Returns the number of pages in the fetch requests in transit from station 1 to station 0.
+fn pages_requested(team: &Team) -> u32 {
+    let messages = team.links.get(&(Rank(1), Rank(0))).into_iter().flatten();
+    let pages = messages.map(|message| match message {
+        ToPeer::Weak(WeakMessage::Fetch { range, .. }) => range.count,
+        _ => 0,
     });
-    fetches.sum()
+    pages.sum()
 }
 
 #[test]
 fn prefetch_continues_as_earlier_pages_arrive() {
-    let home = Rank(0);
     let mut team = team_of(2, Placement::Cyclic(PAGES), 1);
     let all = PageRange::new(PageNumber(0), PAGES);
     team.stations[1].prefetch(all);
     let mut peak = 0;
     while team.deliver(0) {
         team.run_commands();
-        peak = peak.max(pages_requested(&team, 1, home));
+        peak = peak.max(pages_requested(&team));
     }
     assert_eq!(peak, PREFETCH_IN_FLIGHT_MAX);
     for page in all.pages() {
@@ -159,7 +154,7 @@ fn prefetch_continues_as_earlier_pages_arrive() {
     team.stations[1].prefetch(all);
     team.arrive(1, None);
     team.run_commands();
-    assert_eq!(pages_requested(&team, 1, home), PREFETCH_IN_FLIGHT_MAX);
+    assert_eq!(pages_requested(&team), PREFETCH_IN_FLIGHT_MAX);
     team.arrive(0, None);
     while team.deliver(0) {}
     assert!(!team.access(1, PageNumber(PAGES - 1), Access::Read));
@@ -169,17 +164,10 @@ fn prefetch_continues_as_earlier_pages_arrive() {
 fn large_range_is_fetched_in_chunks() {
     let mut team = team_of(2, Placement::Cyclic(PAGES), 1);
     let all = PageRange::new(PageNumber(0), PAGES);
-    loop {
-        let ready = team.stations[1].access_range(all, Access::Write);
-        if ready.expect("no team error") {
-            break;
-        }
+    while !team.stations[1].access_range(all, Access::Write).unwrap() {
         team.run_commands();
-        assert!(pages_requested(&team, 1, Rank(0)) <= PREFETCH_IN_FLIGHT_MAX);
-        assert!(
-            team.deliver(0),
-            "deadlock: pages are missing and no message is in transit"
-        );
+        assert!(pages_requested(&team) <= PREFETCH_IN_FLIGHT_MAX);
+        assert!(team.deliver(0), "deadlock: pages are missing");
     }
     let view = team.stations[1].view();
     assert!(all.pages().all(|page| view.access(page) == Access::Write));
@@ -203,9 +191,7 @@ fn lock_grant_covers_writes_of_holder_waiting_at_barrier() {
     let [reader, home, writer] = [0, 1, 2].map(Rank);
     let page = PageNumber(PAGES / 3);
     let mut team = team_of(3, Placement::Block, 1);
-    while !team.acquire(2, LOCK) {
-        assert!(team.deliver(0));
-    }
+    team.wait_for_lock(2, LOCK);
     team.store(2, page, 0, 7);
     team.unlock(2);
     // The writer arrives at the barrier while its diff is still in transit. The reader acquires a
@@ -216,9 +202,7 @@ fn lock_grant_covers_writes_of_holder_waiting_at_barrier() {
     assert!(!team.access(0, page, Access::Read));
     while team.deliver_on(reader, home) || team.deliver_on(home, reader) {}
     assert_eq!(team.load(0, page, 0), 0);
-    while !team.acquire(0, LOCK) {
-        assert!(team.deliver(0));
-    }
+    team.wait_for_lock(0, LOCK);
     assert_eq!(team.load(0, page, 0), 7);
 }
 
@@ -229,15 +213,10 @@ fn flag_covers_writes_in_transit_at_barrier_arrival() {
     let mut team = team_of(3, Placement::Block, 1);
     assert_eq!(team.load(0, page, 0), 0);
     team.store(2, page, 0, 7);
-    let result = team.stations[2].set_flag(flag, 1);
-    result.expect("no team error");
+    team.stations[2].set_flag(flag, 1).unwrap();
     team.arrive(2, None);
     while team.deliver_on(writer, reader) {}
-    let is_set = |team: &mut Team| {
-        let is_set = team.stations[0].poll_flag(flag, 1);
-        is_set.expect("no team error")
-    };
-    while !is_set(&mut team) {
+    while !team.poll_flag(0, flag, 1) {
         assert!(team.deliver(0));
     }
     assert_eq!(team.load(0, page, 0), 7);
@@ -250,20 +229,16 @@ fn barrier_contributions_reach_all_stations() {
     team.arrive(1, Some(vec![1]));
     team.arrive(2, Some(vec![2, 2]));
     while team.deliver(1) {}
+    let expected = [None, Some(vec![1]), Some(vec![2, 2])];
     for peer in &team.stations {
-        assert_eq!(
-            *peer.contributions(),
-            [None, Some(vec![1]), Some(vec![2, 2])]
-        );
+        assert_eq!(*peer.contributions(), expected);
     }
 }
 
 #[test]
 fn lock_stays_cached_until_requested() {
     let mut team = team_of(2, Placement::Block, 1);
-    while !team.acquire(1, LOCK) {
-        assert!(team.deliver(0));
-    }
+    team.wait_for_lock(1, LOCK);
     for _ in 0..10 {
         team.unlock(1);
         assert!(team.acquire(1, LOCK));
@@ -285,11 +260,8 @@ fn locks_are_held_for_hold_window_then_transferred_together() {
         for lock in (0..100).map(SyncId) {
             now = now + Span::from_micros(5);
             team.tick(now);
-            while !team.acquire(station, lock) {
-                assert!(team.deliver(0));
-            }
-            let unlocked = team.stations[station].unlock(lock);
-            unlocked.expect("no team error");
+            team.wait_for_lock(station, lock);
+            team.stations[station].unlock(lock).unwrap();
         }
         now
     };
@@ -297,20 +269,14 @@ fn locks_are_held_for_hold_window_then_transferred_together() {
     let now = use_all(&mut team, 1);
     assert!(!team.acquire(0, SyncId(3)));
     while team.deliver(0) {}
-    assert!(
-        !team.acquire(0, SyncId(3)),
-        "station 1 is within its hold window"
-    );
+    assert!(!team.acquire(0, SyncId(3)), "the hold window is active");
     let now = use_all(&mut team, 1).max(now);
     assert!(!team.acquire(0, SyncId(3)));
     // The hold window expires even if the holder makes no further requests.
     team.tick(now + Span::from_millis(200));
     while team.deliver(0) {}
     for lock in (0..100).map(SyncId) {
-        assert!(
-            team.acquire(0, lock),
-            "{lock} is transferred together with the requested lock"
-        );
+        assert!(team.acquire(0, lock), "{lock} was not in the batch");
     }
 }
 
@@ -320,18 +286,13 @@ fn flag_waiter_sees_earlier_writes() {
     let mut team = team_of(3, Placement::Block, 1);
     // Cache a copy that will become stale.
     assert_eq!(team.load(2, P, 5), 0);
-    let is_set = |team: &mut Team| {
-        let is_set = team.stations[2].poll_flag(flag, 2);
-        is_set.expect("no team error")
-    };
     for value in 1..3 {
-        assert!(!is_set(&mut team));
+        assert!(!team.poll_flag(2, flag, 2));
         team.store(1, P, 5, value);
-        let result = team.stations[1].set_flag(flag, u64::from(value));
-        result.expect("no team error");
+        team.stations[1].set_flag(flag, value.into()).unwrap();
         while team.deliver(0) {}
     }
-    assert!(is_set(&mut team));
+    assert!(team.poll_flag(2, flag, 2));
     assert_eq!(team.load(2, P, 5), 2);
 }
 
@@ -386,9 +347,8 @@ struct Worker {
 struct Fixture {
     team: Team,
     workers: Vec<Worker>,
-    /// Values as of the last barrier. `since_barrier` holds later stores.
-    before_barrier: BTreeMap<(u32, usize), u8>,
-    since_barrier: BTreeMap<(u32, usize), u8>,
+    /// The latest value stored to each byte, by page and offset.
+    expected: BTreeMap<(PageNumber, usize), u8>,
     guarded_value: u8,
     fetch_adds: u64,
     fetch_add_results: Vec<u64>,
@@ -409,43 +369,13 @@ impl Fixture {
             return false;
         };
         let done = match op {
-            Op::Store(page, offset) => {
-                let offset = self.owned_offset(station, offset);
-                let ready = self.team.access(station, PageNumber(page), Access::Write);
-                if ready {
-                    self.value = self.value.wrapping_add(1);
-                    let view = self.team.stations[station].view_mut();
-                    assert!(view.store(PageNumber(page), offset, self.value));
-                    self.since_barrier.insert((page, offset), self.value);
-                }
-                ready
-            }
-            Op::Load(page, offset) => {
-                let offset = self.owned_offset(station, offset);
-                let ready = self.team.access(station, PageNumber(page), Access::Read);
-                if ready {
-                    let found = self.team.stations[station]
-                        .view()
-                        .load(PageNumber(page), offset);
-                    let key = (page, offset);
-                    let expected = self
-                        .since_barrier
-                        .get(&key)
-                        .or(self.before_barrier.get(&key));
-                    assert_eq!(
-                        found,
-                        Some(expected.copied().unwrap_or(0)),
-                        "p{page}+{offset}"
-                    );
-                }
-                ready
-            }
+            Op::Store(page, offset) => self.store(station, PageNumber(page), offset),
+            Op::Load(page, offset) => self.load(station, PageNumber(page), offset),
             Op::LockedIncrement => self.locked_increment(station),
             Op::FetchAdd => self.fetch_add(station),
             Op::Prefetch(first, count) => {
-                let count = count.min(PAGES - first);
-                let first = PageNumber(first);
-                self.team.stations[station].prefetch(PageRange::new(first, count));
+                let range = PageRange::new(PageNumber(first), count.min(PAGES - first));
+                self.team.stations[station].prefetch(range);
                 true
             }
         };
@@ -453,6 +383,29 @@ impl Fixture {
             self.workers[station].ops.pop_front();
         }
         done
+    }
+
+    fn store(&mut self, station: usize, page: PageNumber, offset: u8) -> bool {
+        let offset = self.owned_offset(station, offset);
+        let is_ready = self.team.access(station, page, Access::Write);
+        if is_ready {
+            self.value = self.value.wrapping_add(1);
+            let view = self.team.stations[station].view_mut();
+            assert!(view.store(page, offset, self.value));
+            self.expected.insert((page, offset), self.value);
+        }
+        is_ready
+    }
+
+    fn load(&mut self, station: usize, page: PageNumber, offset: u8) -> bool {
+        let offset = self.owned_offset(station, offset);
+        let is_ready = self.team.access(station, page, Access::Read);
+        if is_ready {
+            let found = self.team.stations[station].view().load(page, offset);
+            let expected = *self.expected.get(&(page, offset)).unwrap_or(&0);
+            assert_eq!(found, Some(expected), "{page}+{offset}");
+        }
+        is_ready
     }
 
     fn locked_increment(&mut self, station: usize) -> bool {
@@ -479,21 +432,17 @@ impl Fixture {
     fn fetch_add(&mut self, station: usize) -> bool {
         let peer = &mut self.team.stations[station];
         let worker = &mut self.workers[station];
-        match worker.ticket {
-            None => {
-                worker.ticket = Some(peer.add(COUNTER, 1).expect("no team error"));
-                self.fetch_adds += 1;
-                false
-            }
-            Some(ticket) => match peer.take_previous_value(ticket) {
-                Some(previous) => {
-                    self.fetch_add_results.push(previous);
-                    worker.ticket = None;
-                    true
-                }
-                None => false,
-            },
-        }
+        let Some(ticket) = worker.ticket else {
+            worker.ticket = Some(peer.add(COUNTER, 1).expect("no team error"));
+            self.fetch_adds += 1;
+            return false;
+        };
+        let Some(previous) = peer.take_previous_value(ticket) else {
+            return false;
+        };
+        self.fetch_add_results.push(previous);
+        worker.ticket = None;
+        true
     }
 
     /// Runs all workers until they have passed the next barrier.
@@ -514,20 +463,14 @@ impl Fixture {
             {
                 self.team.arrive(station, None);
             }
-            let stations = 0..self.workers.len();
-            if stations.clone().all(|s| self.team.interval(s) > before) {
+            let peers = self.team.stations.iter();
+            let released = peers.filter(|peer| peer.interval() > before).count();
+            if released == self.workers.len() {
                 break;
             }
-            for station in stations {
-                let released = self.team.interval(station) > before;
-                let all = self.workers.iter().all(|worker| worker.has_arrived);
-                assert!(
-                    !released || all,
-                    "the barrier was released before all workers arrived"
-                );
-            }
+            let all_arrived = self.workers.iter().all(|worker| worker.has_arrived);
+            assert!(released == 0 || all_arrived, "the barrier opened early");
         }
-        self.before_barrier.append(&mut self.since_barrier);
     }
 }
 
@@ -552,8 +495,7 @@ proptest! {
         let mut fixture = Fixture {
             workers: (0..size).map(|_| Worker::default()).collect(),
             team,
-            before_barrier: BTreeMap::new(),
-            since_barrier: BTreeMap::new(),
+            expected: BTreeMap::new(),
             guarded_value: 0,
             fetch_adds: 0,
             fetch_add_results: Vec::new(),

@@ -2,7 +2,7 @@
 
 use plurix_protocol::Span;
 use plurix_protocol::team::Consistency::{Sequential, Weak};
-use plurix_protocol::team::{Access, Consistency, Placement, Region, Settings};
+use plurix_protocol::team::{Access, Consistency, Placement, Settings};
 use plurix_wire::PageNumber;
 use plurix_wire::message::PageRange;
 
@@ -14,22 +14,13 @@ fn faults(consistency: Consistency, enable: fn(&mut Settings)) -> u32 {
     let mut settings = Settings::without_heuristics();
     (settings.wake_up_timeout, settings.page_hold_time) = (Span(0), Span(0));
     enable(&mut settings);
-    let mut team = Team::new(2, &settings, (1, 1, Placement::Block), None);
     let range = PageRange::new(PageNumber(1024), 64);
-    for station in &mut team.stations {
-        assert!(station.add_region(Region {
-            range,
-            consistency,
-            block_pages: 1,
-            placement: Placement::Block
-        }));
-    }
+    let mut team = Team::pair(&settings, range, consistency, Placement::Block);
     let mut faults = 0;
     for round in 0..16 {
         let writer = round / 4 % 2;
-        for (station, count, access) in
-            [(writer, 64, Access::Write), (1 - writer, 32, Access::Read)]
-        {
+        let reader = 1 - writer;
+        for (station, count, access) in [(writer, 64, Access::Write), (reader, 32, Access::Read)] {
             for page in range.pages().take(count) {
                 for access in [Access::Read, access] {
                     faults += u32::from(team.stations[station].view().access(page) < access);

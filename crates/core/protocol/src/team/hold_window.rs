@@ -27,7 +27,7 @@ use super::{NoDebug, Settings};
 use crate::{Span, Time};
 
 /// Decides when this station defers remote requests for its locks and pages.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct HoldWindow {
     settings: NoDebug<Settings>,
     min_duration: Span,
@@ -35,9 +35,12 @@ pub(super) struct HoldWindow {
     sample_interval: Span,
     /// Duration of the next window.
     duration: Span,
-    state: State,
+    /// Set from the start of a window until this station notices that the window is over.
+    pub(super) is_active: bool,
+    /// When the active window expires. Between windows, the earliest start of the next window.
+    until: Time,
     /// When deferred requests must be reconsidered.
-    next_check: Time,
+    pub(super) next_check: Time,
     /// The most recently acquired lock.
     last_lock: Option<SyncId>,
     /// Number of acquisitions of a lock other than the previous one.
@@ -50,7 +53,7 @@ pub(super) struct HoldWindow {
     /// Whether page contention alone started this window.
     is_for_pages: bool,
     /// When a worker last received a lock that it had waited for.
-    last_acquired: Time,
+    pub(super) last_acquired: Time,
     /// Set from the end of a window until the locks used in it are returned.
     has_ended: bool,
     /// When a worker last started to wait for a lock or a page.
@@ -72,14 +75,6 @@ pub(super) enum Resource {
     Lock(SyncId),
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
-    /// Remote requests are served, at least until this time.
-    Yielding(Time),
-    /// Remote requests are deferred, at most until this time.
-    Holding(Time),
-}
-
 impl HoldWindow {
     pub(super) fn new(settings: &Settings) -> Self {
         let min_duration = Span(settings.max_hold_window.0 / settings.hold_window_ratio);
@@ -88,21 +83,8 @@ impl HoldWindow {
             min_duration,
             sample_interval: Span(min_duration.0 / settings.lock_rate_samples),
             duration: min_duration,
-            state: State::Yielding(Time(0)),
             next_check: Time(u64::MAX),
-            last_lock: None,
-            lock_switches: 0,
-            last_sample: (Time(0), 0),
-            is_lock_intensive: false,
-            contended: VecDeque::new(),
-            is_for_pages: false,
-            last_acquired: Time(0),
-            has_ended: false,
-            wait_started: Time(0),
-            wait_count: 0,
-            awaited_locks: 0,
-            awaited_pages: 0,
-            last_page_arrival: Time(0),
+            ..Self::default()
         }
     }
 
@@ -125,21 +107,14 @@ impl HoldWindow {
         }
     }
 
-    /// Records that a worker received a lock that it had waited for.
-    pub(super) fn on_lock_granted(&mut self, now: Time) {
-        self.last_acquired = now;
-    }
-
     /// Records that the [wait](Self::on_wait) that has just started is for a resource that another
     /// station has taken.
     pub(super) fn on_contention(&mut self, resource: Resource) {
         if !self.is_enabled() {
             return;
         }
-        let worked = self
-            .wait_started
-            .since(self.last_acquired.max(self.last_page_arrival));
-        if worked >= self.settings.contention_interval {
+        let resumed = self.last_acquired.max(self.last_page_arrival);
+        if self.wait_started.since(resumed) >= self.settings.contention_interval {
             self.contended.pop_front();
         } else if !self.contended.contains(&resource) {
             if self.contended.len() == self.settings.contention_threshold {
@@ -158,19 +133,9 @@ impl HoldWindow {
         }
     }
 
-    /// Returns whether a window has started and has not yet been found to be over.
-    pub(super) fn is_active(&self) -> bool {
-        matches!(self.state, State::Holding(_))
-    }
-
-    /// Returns whether a window is active that lock contention started.
+    /// Returns whether a window is active and was started by lock contention.
     pub(super) fn is_for_locks(&self) -> bool {
-        self.is_active() && !self.is_for_pages
-    }
-
-    /// Returns when deferred requests must be reconsidered.
-    pub(super) fn next_check(&self) -> Time {
-        self.next_check
+        self.is_active && !self.is_for_pages
     }
 
     /// Returns whether to defer a remote request for a local lock or page. No window starts while a
@@ -183,36 +148,31 @@ impl HoldWindow {
         self.sample_lock_rate(now);
         let is_waiting = self.awaited_pages > 0 || self.awaited_locks > 0;
         let is_contended = self.contended.len() == self.settings.contention_threshold;
-        match self.state {
-            State::Holding(until)
-                if now >= until || !self.is_lock_intensive && !self.is_for_pages =>
-            {
+        if self.is_active {
+            if now >= self.until || !self.is_lock_intensive && !self.is_for_pages {
                 if !self.is_for_pages {
                     self.adapt_duration();
                 }
                 self.end(now + self.duration);
             }
-            State::Yielding(until) if now >= until && self.is_lock_intensive && !is_waiting => {
-                self.begin(now)
-            }
-            State::Yielding(until) if now >= until && is_contended && !is_waiting => {
-                if std::mem::take(&mut self.is_for_pages) {
-                    // The previous window was too short, perhaps because the worker was descheduled
-                    // during it.
+        } else if now >= self.until && !is_waiting {
+            if self.is_lock_intensive {
+                self.begin(now);
+            } else if is_contended {
+                if self.is_for_pages {
+                    // Lengthen the window. The previous one was too short to end the contention,
+                    // perhaps because the worker was descheduled.
                     self.duration = Span(2 * self.duration.0).min(self.settings.max_hold_window);
                 }
                 self.begin(now);
-                self.is_for_pages = self
-                    .contended
-                    .iter()
-                    .all(|resource| matches!(resource, Resource::Page(_)));
+                let is_page = |resource: &Resource| matches!(resource, Resource::Page(_));
+                self.is_for_pages = self.contended.iter().all(is_page);
             }
-            State::Holding(_) | State::Yielding(_) => {}
         }
-        let State::Holding(until) = self.state else {
+        if !self.is_active {
             return false;
-        };
-        self.next_check = until.min(now + self.sample_interval);
+        }
+        self.next_check = self.until.min(now + self.sample_interval);
         if self.is_for_pages && is_waiting && self.awaited_locks == 0 {
             return has_priority;
         }
@@ -227,11 +187,11 @@ impl HoldWindow {
     /// ended.
     pub(super) fn begin(&mut self, now: Time) {
         if self.is_enabled() {
-            self.state = State::Holding(now + self.duration);
+            (self.is_active, self.until) = (true, now + self.duration);
             self.wait_count = 0;
             // Exclude the startup cost from the first sample.
-            (self.last_sample, self.is_lock_intensive) =
-                ((now + self.sample_interval, self.lock_switches), true);
+            self.last_sample = (now + self.sample_interval, self.lock_switches);
+            self.is_lock_intensive = true;
             self.is_for_pages = false;
             self.next_check = now + self.sample_interval;
         }
@@ -239,8 +199,8 @@ impl HoldWindow {
 
     /// Ends the window. Remote requests are served at least until `until`.
     pub(super) fn end(&mut self, until: Time) {
-        self.has_ended |= self.is_active();
-        self.state = State::Yielding(until);
+        self.has_ended |= self.is_active;
+        (self.is_active, self.until) = (false, until);
     }
 
     /// Returns whether a window has ended since the previous call.
@@ -248,8 +208,8 @@ impl HoldWindow {
         std::mem::take(&mut self.has_ended)
     }
 
-    /// Schedules the next check after deferred requests were served. One is needed only if workers
-    /// still hold deferred locks.
+    /// Schedules the next check after deferred requests were served. A check is needed only if
+    /// workers still hold deferred locks.
     pub(super) fn schedule_check(&mut self, now: Time, has_deferred_locks: bool) {
         self.next_check = match has_deferred_locks {
             true => now + self.sample_interval,
@@ -273,8 +233,9 @@ impl HoldWindow {
         let span = now.since(at);
         if self.is_enabled() && span >= self.sample_interval {
             let lock_switches = self.lock_switches - before;
-            // Any acquisition counts during a window, because it may start with many page fetches.
-            self.is_lock_intensive = match self.is_active() {
+            // During a window, a single lock acquisition per sample keeps the window open, because
+            // the worker may spend the start of the window fetching pages.
+            self.is_lock_intensive = match self.is_active {
                 true => lock_switches > 0,
                 false => lock_switches.saturating_mul(self.settings.busy_lock_interval.0) >= span.0,
             };

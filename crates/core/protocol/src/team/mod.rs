@@ -61,8 +61,8 @@ pub use sync::{Contributions, Ticket};
 
 /// The rank that coordinates barriers, locks, flags and counters.
 const COORDINATOR: Rank = Rank(0);
-/// Maximum number of buffered early requests. Prefetch limits keep correct peers below this bound,
-/// so it only guards against faulty ones.
+/// Maximum number of requests that are buffered because they cannot be served yet. Prefetch limits
+/// keep correct peers below this bound, so it only guards against faulty peers.
 const MAX_EARLY_MESSAGES: usize = 1 << 16;
 
 /// An action that the driver must perform for a [`Peer`].
@@ -110,6 +110,13 @@ pub enum Error {
         /// The phase that was being re-executed.
         phase: u64,
     },
+}
+
+/// Reports a protocol `violation` by the station `from` unless `is_valid` is true.
+fn ensure(is_valid: bool, from: Rank, violation: &'static str) -> Result<(), Error> {
+    is_valid
+        .then_some(())
+        .ok_or(Error::Violation(from, violation))
 }
 
 /// The protocol state machine of one station in a team.
@@ -315,9 +322,9 @@ impl<V: View> Peer<V> {
     /// that interval starts here, because the barrier in between may be a checkpoint, which must
     /// not include later changes.
     fn dispatch(&mut self, from: Rank, message: ToPeer) -> Result<(), Error> {
-        if !self.all_protocols(|it| it.is_valid(&message)) {
-            return Err(Error::Violation(from, "page or rank out of range"));
-        }
+        let violation = |reason| Error::Violation(from, reason);
+        let is_valid = self.all_protocols(|it| it.is_valid(&message));
+        ensure(is_valid, from, "page or rank out of range")?;
         let interval = message.interval().unwrap_or(self.context.interval);
         match interval.0.wrapping_sub(self.context.interval.0) {
             0 => {}
@@ -326,42 +333,31 @@ impl<V: View> Peer<V> {
                 self.early_messages.push((from, message));
                 return Ok(());
             }
-            _ => {
-                return Err(Error::Violation(
-                    from,
-                    "request from an unexpected interval",
-                ));
-            }
+            _ => return Err(violation("request from an unexpected interval")),
         }
         match message {
-            ToPeer::FromCoordinator(message) if from == COORDINATOR => {
-                self.handle_coordinator_message(message)
+            ToPeer::FromCoordinator(message) => {
+                ensure(from == COORDINATOR, from, MISROUTED)?;
+                self.on_coordinator_message(message)
             }
             ToPeer::ToCoordinator(message) => {
-                let coordinator = self.sync.coordinator.as_mut();
-                let coordinator =
-                    coordinator.ok_or(Error::Violation(from, MISROUTED_COORDINATOR_MESSAGE))?;
+                let coordinator = self.sync.coordinator.as_mut().ok_or(violation(MISROUTED))?;
                 for (rank, reply) in coordinator.handle(from, message)? {
                     self.context.send(rank, reply);
                 }
                 Ok(())
             }
-            ToPeer::FromCoordinator(_) => {
-                Err(Error::Violation(from, MISROUTED_COORDINATOR_MESSAGE))
-            }
             ToPeer::Leave => {
                 self.departed.insert(from);
                 Ok(())
             }
-            // The driver reports received bytes to the failure detector.
+            // A heartbeat needs no handling, because the driver reports all received bytes to the
+            // failure detector.
             ToPeer::Heartbeat => Ok(()),
             ToPeer::Abort => Err(Error::Aborted(from)),
             // A station without a datagram transport ignores the addresses of its peers.
             ToPeer::Snoop(SnoopMessage::Endpoint(_)) => Ok(()),
-            ToPeer::Snoop(_) => Err(Error::Violation(
-                from,
-                "unexpected datagram control message",
-            )),
+            ToPeer::Snoop(_) => Err(violation("unexpected datagram control message")),
             page_message => {
                 self.try_each_protocol(|it| it.handle(from, &page_message))?;
                 self.resume_deferred()
@@ -378,4 +374,4 @@ fn mutant_skips_deferral(message: &ToPeer) -> bool {
     }
 }
 
-const MISROUTED_COORDINATOR_MESSAGE: &str = "misrouted coordinator message";
+const MISROUTED: &str = "misrouted coordinator message";

@@ -128,16 +128,15 @@ impl SnoopFraming {
         let (message, digests) = self.waiting.front_mut()?;
         if let Some(pages) = message.pages_mut().filter(|_| !digests.is_empty()) {
             self.received.resize(digests.len(), None);
-            let slots = self
-                .received
-                .iter_mut()
-                .zip(pages.range.pages().zip(digests));
+            let expected = pages.range.pages().zip(digests);
+            let slots = self.received.iter_mut().zip(expected);
             for (received, (page, digest)) in slots.filter(|(received, _)| received.is_none()) {
-                // Once a retransmission is requested, wait for it. Otherwise it could arrive later
-                // and be mistaken for a page of the next message.
-                *received = (!self.has_sent_nack)
-                    .then(|| find_datagram(page, digest))
-                    .flatten();
+                // Ignore datagrams once a retransmission has been requested. If a datagram
+                // completed the message, the retransmission would be mistaken for part of the next
+                // message.
+                if !self.has_sent_nack {
+                    *received = find_datagram(page, digest);
+                }
             }
             pages.bytes = concat_pages(&self.received)?;
             self.received.clear();
@@ -160,11 +159,8 @@ impl SnoopFraming {
     pub fn poll_ack(&mut self) -> Option<ToPeer> {
         let missing = match self.waiting.front() {
             Some((message, _)) if self.has_missing_pages() => {
-                let range = message.pages().map(|pages| pages.range);
-                let slots = range
-                    .into_iter()
-                    .flat_map(PageRange::pages)
-                    .zip(&self.received);
+                let pages = message.pages().into_iter().flat_map(|it| it.range.pages());
+                let slots = pages.zip(&self.received);
                 let lost = slots.filter(|(_, received)| received.is_none());
                 PageRange::coalesce(lost.map(|(page, _)| page))
             }

@@ -57,9 +57,7 @@ impl fmt::Debug for MockView {
 
 impl MockView {
     pub(crate) fn access(&self, page: PageNumber) -> Access {
-        self.pages
-            .get(&page)
-            .map_or(Access::None, |page| page.access)
+        self.pages.get(&page).map_or(Access::None, |it| it.access)
     }
 
     /// Simulates a load. Returns `None` if the page is not readable.
@@ -70,13 +68,11 @@ impl MockView {
 
     /// Simulates a store. Returns `false` if the page is not writable.
     pub(crate) fn store(&mut self, page: PageNumber, offset: usize, value: u8) -> bool {
-        match self.pages.get_mut(&page) {
-            Some(page) if page.access == Access::Write => {
-                page.bytes[offset] = value;
-                true
-            }
-            _ => false,
+        let is_writable = self.access(page) == Access::Write;
+        if is_writable {
+            self.page(page).bytes[offset] = value;
         }
+        is_writable
     }
 
     fn page(&mut self, page: PageNumber) -> &mut Page {
@@ -96,15 +92,13 @@ impl View for MockView {
     }
 
     fn fill(&mut self, page: PageNumber, bytes: Option<&PageBytes>) {
-        let old = self.pages.insert(
-            page,
-            Page {
-                access: Access::None,
-                bytes: Box::new(bytes.copied().unwrap_or([0; PAGE_BYTES])),
-                twin: None,
-            },
-        );
-        assert!(old.is_none_or(|old| old.access == Access::None));
+        assert_eq!(self.access(page), Access::None);
+        let filled = Page {
+            access: Access::None,
+            bytes: Box::new(bytes.copied().unwrap_or([0; PAGE_BYTES])),
+            twin: None,
+        };
+        self.pages.insert(page, filled);
     }
 
     fn copy_out(&self, page: PageNumber, into: &mut PageBytes) {
@@ -113,26 +107,16 @@ impl View for MockView {
 
     fn create_twin(&mut self, page: PageNumber) {
         let page = self.page(page);
-        assert_ne!(
-            page.access,
-            Access::Write,
-            "twin created after the page became writable"
-        );
+        assert_ne!(page.access, Access::Write, "twin of a writable page");
         page.twin = Some(page.bytes.clone());
     }
 
     fn take_diff(&mut self, number: PageNumber, into: &mut DiffsBuilder) -> bool {
         let page = self.page(number);
-        assert_ne!(
-            page.access,
-            Access::Write,
-            "diff taken while the page is writable"
-        );
+        assert_ne!(page.access, Access::Write, "diff of a writable page");
         let twin = page.twin.take().expect("the page has a twin");
-        let (old, new) = (
-            twin.as_chunks::<CACHE_LINE_BYTES>().0,
-            page.bytes.as_chunks().0,
-        );
+        let (old, _) = twin.as_chunks::<CACHE_LINE_BYTES>();
+        let (new, _) = page.bytes.as_chunks();
         let mut changed = false;
         for (line, (old, new)) in old.iter().zip(new).enumerate() {
             let mask = (0..CACHE_LINE_BYTES).fold(0, |mask, offset| {

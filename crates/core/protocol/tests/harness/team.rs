@@ -4,7 +4,9 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use plurix_protocol::Time;
-use plurix_protocol::team::{Access, BarrierKind, Command, Peer, Placement, Settings};
+use plurix_protocol::team::{
+    Access, BarrierKind, Command, Consistency, Peer, Placement, Region, Settings,
+};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{Pages, ToPeer};
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, SyncState};
@@ -26,9 +28,9 @@ pub(crate) struct Team {
     loads: Vec<VecDeque<PageRange>>,
     /// The interval of the last barrier at which each station arrived.
     arrived: Vec<Option<Interval>>,
-    /// Each station's latest checkpoint barrier. `collected` holds the latest one whose pages have
-    /// all been collected.
+    /// Each station's latest checkpoint barrier.
     pub(crate) checkpoints: Vec<Option<CheckpointBarrier>>,
+    /// Each station's latest checkpoint barrier whose pages have all been collected.
     collected: Vec<Option<CheckpointBarrier>>,
     /// The coordinator's sync state at the latest checkpoint barrier.
     pub(crate) sync_state: Option<SyncState>,
@@ -86,6 +88,25 @@ impl Team {
         }
     }
 
+    /// Creates a team of two stations that has a second region, of `range`.
+    pub(crate) fn pair(
+        settings: &Settings,
+        range: PageRange,
+        consistency: Consistency,
+        placement: Placement,
+    ) -> Self {
+        let mut team = Self::new(2, settings, (1, 1, Placement::Block), None);
+        for station in &mut team.stations {
+            assert!(station.add_region(Region {
+                range,
+                consistency,
+                block_pages: 1,
+                placement
+            }));
+        }
+        team
+    }
+
     /// Executes the stations' pending commands.
     pub(crate) fn run_commands(&mut self) {
         for (index, peer) in self.stations.iter_mut().enumerate() {
@@ -98,11 +119,11 @@ impl Team {
                     Command::OpenBarrier => peer.open_barrier().expect("no team error"),
                     Command::Load(range) => self.loads[index].push_back(range),
                     Command::Checkpoint {
-                        barrier: checkpoint,
+                        barrier,
                         sync_state,
                         ..
                     } => {
-                        self.checkpoints[index] = Some(checkpoint);
+                        self.checkpoints[index] = Some(barrier);
                         self.sync_state = sync_state.or(self.sync_state.take());
                     }
                 }
@@ -163,6 +184,18 @@ impl Team {
     pub(crate) fn acquire(&mut self, station: usize, lock: SyncId) -> bool {
         let acquired = self.stations[station].acquire(lock);
         acquired.expect("no team error")
+    }
+
+    /// Delivers messages until the station has acquired `lock`.
+    pub(crate) fn wait_for_lock(&mut self, station: usize, lock: SyncId) {
+        while !self.acquire(station, lock) {
+            assert!(self.deliver(0));
+        }
+    }
+
+    pub(crate) fn poll_flag(&mut self, station: usize, flag: SyncId, min_value: u64) -> bool {
+        let is_set = self.stations[station].poll_flag(flag, min_value);
+        is_set.expect("no team error")
     }
 
     pub(crate) fn unlock(&mut self, station: usize) {
@@ -263,32 +296,22 @@ impl Team {
     /// Collects up to `max_pages` pages from a station. Commits and verifies the checkpoint once
     /// all shards are complete.
     pub(crate) fn collect(&mut self, index: usize, max_pages: usize) {
-        let Some(checkpoint) =
-            self.checkpoints[index].filter(|checkpoint| self.collected[index] != Some(*checkpoint))
-        else {
+        let pending = self.checkpoints[index].filter(|it| self.collected[index] != Some(*it));
+        let Some(checkpoint) = pending else {
             return;
         };
         // A station that has not left the barrier is still uploading the previous checkpoint.
-        let newest = self
-            .checkpoints
-            .iter()
-            .flatten()
-            .map(|checkpoint| checkpoint.ordinal)
-            .max();
+        let latest = self.checkpoints.iter().flatten().map(|it| it.ordinal).max();
         let collected = self.stations[index].collect(checkpoint, max_pages);
         let (pages, is_last) = collected.expect("the checkpoint was not superseded");
         self.collected[index] = Some(checkpoint).filter(|_| is_last);
-        if Some(checkpoint.ordinal) != newest || self.is_at_phase_end(0) {
+        if Some(checkpoint.ordinal) != latest || self.is_at_phase_end(0) {
             return;
         }
-        for pages in &pages {
-            for (page, bytes) in pages.iter() {
-                let bytes = Box::new(*bytes.expect("the page has contents"));
-                assert!(
-                    self.staged.insert(page, bytes).is_none(),
-                    "{page} was collected twice"
-                );
-            }
+        for (page, bytes) in pages.iter().flat_map(Pages::iter) {
+            let bytes = Box::new(*bytes.expect("the page has contents"));
+            let previous = self.staged.insert(page, bytes);
+            assert!(previous.is_none(), "{page} was collected twice");
         }
         let is_complete =
             |it: &Option<CheckpointBarrier>| it.is_some_and(|it| it.ordinal == checkpoint.ordinal);
@@ -306,28 +329,17 @@ impl Team {
         self.last_committed = self.checkpoints[0];
         self.base = CheckpointBase::Incremental(CommitNumber(self.committed));
         let zero = Box::new([0; PAGE_BYTES]);
-        let pages = self
-            .checkpoint_memory
-            .keys()
-            .chain(self.barrier_memory.keys());
-        for page in pages {
-            let found = self.checkpoint_memory.get(page).unwrap_or(&zero);
-            let expected = self.barrier_memory.get(page).unwrap_or(&zero);
-            assert!(
-                found == expected,
-                "{page} differs from its contents at the barrier"
-            );
+        let (saved, expected) = (&self.checkpoint_memory, &self.barrier_memory);
+        for page in saved.keys().chain(expected.keys()) {
+            let is_equal = saved.get(page).unwrap_or(&zero) == expected.get(page).unwrap_or(&zero);
+            assert!(is_equal, "{page} differs from its contents at the barrier");
         }
     }
 
     /// Returns whether any station's shard depends on an earlier checkpoint.
     pub(crate) fn needs_base_checkpoint(&self) -> bool {
-        let is_full = |checkpoint: CheckpointBarrier| {
-            checkpoint.base == CheckpointBase::Cumulative(CommitNumber(0))
-        };
-        !self
-            .checkpoints
-            .iter()
-            .all(|checkpoint| checkpoint.is_some_and(is_full))
+        let no_base = Some(CheckpointBase::Cumulative(CommitNumber(0)));
+        let mut bases = self.checkpoints.iter().map(|it| it.map(|it| it.base));
+        bases.any(|base| base != no_base)
     }
 }

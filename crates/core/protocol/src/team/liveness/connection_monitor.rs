@@ -30,6 +30,7 @@ pub struct ConnectionMonitor {
     failure_timeout: Span,
     /// The session's term before the connection was made.
     term: Term,
+    /// When bytes were last sent or received.
     progressed: Time,
     pinged: Time,
     ticked: Time,

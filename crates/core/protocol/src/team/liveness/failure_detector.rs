@@ -86,11 +86,11 @@ struct Link {
     rank: Rank,
     peer: Participant,
     last_received: Time,
-    /// Start of the latest probe of the current silence.
+    /// When the latest probe started. Cleared when bytes arrive from the peer.
     probe_started: Option<Time>,
-    /// Whether the latest completed probe of the current silence failed.
+    /// Whether the latest completed probe failed. Cleared when bytes arrive from the peer.
     is_unreachable: bool,
-    /// The peer has finished its part of the program.
+    /// Whether the peer has finished its part of the program.
     has_left: bool,
 }
 
@@ -152,7 +152,7 @@ impl FailureDetector {
     }
 
     /// Stops monitoring a peer that has finished its part of the program. The peer still gets
-    /// heartbeats, because it monitors this station until that has finished too.
+    /// heartbeats, because it monitors this station until this station finishes too.
     pub fn forget(&mut self, rank: Rank) {
         if let Some(link) = self.links.iter_mut().find(|link| link.rank == rank) {
             (link.has_left, link.is_unreachable) = (true, false);
@@ -211,7 +211,8 @@ impl FailureDetector {
         let unreachable = || self.links.iter().filter(|link| link.is_unreachable);
         let unreachable_hosts: BTreeSet<u16> = unreachable().map(|link| link.peer.host).collect();
         let is_minority = 2 * (self.hosts - unreachable_hosts.len() as u64) < self.hosts;
-        // If several hosts qualify, the highest leaves first, and the others reconsider afterwards.
+        // Stagger the deadlines, so that the highest-numbered host leaves first. That may end the
+        // partition for the other hosts.
         let stagger = timeout / self.hosts * (self.hosts - 1 - u64::from(self.own.host));
         let excluded = unreachable().find(|link| {
             let timeouts = if is_minority {
@@ -221,8 +222,8 @@ impl FailureDetector {
             } else {
                 EXCLUDE_LOWER
             };
-            now.since(link.last_received).0
-                > timeout.saturating_mul(timeouts).saturating_add(stagger)
+            let limit = timeout.saturating_mul(timeouts).saturating_add(stagger);
+            now.since(link.last_received).0 > limit
         });
         if let Some(link) = excluded {
             return Some(Verdict::Excluded(link.rank));

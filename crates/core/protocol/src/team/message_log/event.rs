@@ -33,11 +33,8 @@ impl Event {
     /// Returns the memory that the event occupies in the log.
     pub(super) fn size_in_bytes(&self) -> u64 {
         let data_len = match self {
-            Self::Store(_, bytes)
-            | Self::Barrier {
-                contribution: bytes,
-                ..
-            } => bytes.len(),
+            Self::Store(_, bytes) => bytes.len(),
+            Self::Barrier { contribution, .. } => contribution.len(),
             _ => 0,
         };
         (size_of::<Self>() + data_len) as u64
@@ -47,8 +44,8 @@ impl Event {
         matches!(self, Self::Barrier { ends_phase, .. } if *ends_phase)
     }
 
-    /// Returns whether the event is a release or an acquire. The worker holds no borrows at such an
-    /// event.
+    /// Returns whether the event is a release or an acquire. At such an event, the worker holds no
+    /// references to shared memory.
     pub(super) fn is_release_or_acquire(&self) -> bool {
         !matches!(self, Self::Store(..) | Self::Add(..) | Self::Race)
     }

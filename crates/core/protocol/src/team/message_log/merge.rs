@@ -18,8 +18,8 @@ pub(super) fn merge(logs: Vec<DeterminantLog>) -> Option<Vec<PhaseDeterminants>>
     let mut merged = longest.phases.clone();
     let open = merged.last_mut()?.last_mut()?;
     for (log, log_end) in logs.iter().zip(&ends) {
-        // A station at an earlier barrier had reported all its determinants before that barrier
-        // opened.
+        // Skip stations that stopped at an earlier barrier. They had reported all their
+        // determinants before that barrier opened.
         if log_end.barrier == end.barrier {
             let remaining = strip_known(&log.unconfirmed, &open[log_end.determinants..]);
             open.extend_from_slice(remaining);
@@ -39,9 +39,8 @@ struct LogEnd {
 impl LogEnd {
     fn of(log: &DeterminantLog) -> Option<Self> {
         let phases = &log.phases;
-        let last = phases
-            .last()
-            .filter(|_| !phases.iter().any(Vec::is_empty))?;
+        let is_well_formed = !phases.iter().any(Vec::is_empty);
+        let last = phases.last().filter(|_| is_well_formed)?;
         Some(Self {
             barrier: (phases.len(), last.len()),
             determinants: last.last()?.len(),
@@ -65,11 +64,8 @@ mod tests {
     use super::*;
 
     fn locks(workers: &[u32]) -> Vec<Determinant> {
-        let received = SyncEvent::Lock(SyncId(1));
-        let determinant = |worker: &u32| Determinant {
-            worker: *worker,
-            event: received,
-        };
+        let event = SyncEvent::Lock(SyncId(1));
+        let determinant = |&worker| Determinant { worker, event };
         workers.iter().map(determinant).collect()
     }
 
@@ -97,9 +93,7 @@ mod tests {
         assert_eq!(merge(Vec::new()), None);
         assert_eq!(merge(vec![DeterminantLog::default()]), None);
         assert_eq!(merge(vec![station_log(&[], &[1])]), None);
-        assert_eq!(
-            merge(vec![station_log(&[&[1]], &[2; DETERMINANTS_MAX])]),
-            None
-        );
+        let oversized = station_log(&[&[1]], &[2; DETERMINANTS_MAX]);
+        assert_eq!(merge(vec![oversized]), None);
     }
 }

@@ -66,9 +66,14 @@ impl MessageLogging {
     /// Rewinds all workers for a new membership epoch, so that the stations' startup barriers are
     /// not mistaken for barriers of the workers.
     pub(super) fn reset_progress(&mut self) {
-        self.workers
-            .iter_mut()
-            .for_each(WorkerState::reset_progress);
+        for worker in &mut self.workers {
+            worker.reset_progress();
+        }
+    }
+
+    /// Returns the team-wide indices of this station's workers.
+    fn local_workers(&self) -> Range<usize> {
+        self.first_worker..self.first_worker + self.workers.len()
     }
 }
 
@@ -102,9 +107,8 @@ impl<V: View> Peer<V> {
     /// Discards the log before `checkpoint_phase`, which a checkpoint now covers.
     pub fn truncate_log(&mut self, checkpoint_phase: u64) {
         if let Some(logging) = &mut self.message_logging {
-            logging
-                .log
-                .truncate(checkpoint_phase.min(logging.position.phase));
+            let first_retained = checkpoint_phase.min(logging.position.phase);
+            logging.log.truncate(first_retained);
         }
     }
 
@@ -126,7 +130,7 @@ impl<V: View> Peer<V> {
             return false;
         }
         if !is_suspended {
-            let local_workers = logging.first_worker..logging.first_worker + logging.workers.len();
+            let local_workers = logging.local_workers();
             self.context.view.engage();
             for worker in local_workers.filter(|_| !mutant::triggers(Mutant::ForgetLastStores)) {
                 self.log_stores(worker, &mut borrowed(worker));

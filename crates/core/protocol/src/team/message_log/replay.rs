@@ -26,7 +26,7 @@ pub(super) struct WorkerState {
     progress: Progress,
     pending: Option<Event>,
     result: Option<EventResult>,
-    /// Index in this interval's determinants at which the search for the worker's next one starts.
+    /// Where to start searching this interval's determinants for the worker's next determinant.
     determinant_cursor: usize,
     /// Time of the worker's last release or acquire.
     last_sync: LogicalTime,
@@ -83,8 +83,8 @@ impl MessageLogging {
     }
 
     pub(super) fn is_any_replaying(&self) -> bool {
-        let mut local_workers = self.first_worker..self.first_worker + self.workers.len();
-        local_workers.any(|worker| self.next_logged_event(worker).is_some())
+        let has_events = |worker| self.next_logged_event(worker).is_some();
+        self.local_workers().any(has_events)
     }
 
     /// Returns whether an earlier membership epoch has already passed the next barrier.
@@ -104,12 +104,8 @@ impl MessageLogging {
 
     /// Returns the worker's next determinant to replay, and its index.
     fn next_determinant(&self, worker: usize) -> Option<(usize, SyncEvent)> {
-        let determinant_cursor = self.workers[worker - self.first_worker].determinant_cursor;
-        let mut rest = self
-            .replay_determinants()
-            .iter()
-            .enumerate()
-            .skip(determinant_cursor);
+        let cursor = self.workers[worker - self.first_worker].determinant_cursor;
+        let mut rest = self.replay_determinants().iter().enumerate().skip(cursor);
         let (index, determinant) = rest.find(|(_, it)| it.worker as usize == worker)?;
         Some((index, determinant.event))
     }
@@ -132,11 +128,8 @@ impl MessageLogging {
         if is_sync.is_some() {
             it.events_done += 1;
         } else if let Some(pending) = it.pending.take() {
-            it.events_done += usize::from(self.log.append(
-                (phase, worker),
-                pending.size_in_bytes(),
-                || pending,
-            ));
+            let bytes = pending.size_in_bytes();
+            it.events_done += usize::from(self.log.append((phase, worker), bytes, || pending));
             it.result = Some(result);
         }
     }
@@ -148,17 +141,15 @@ impl MessageLogging {
 /// If the station has not [resumed](Self::resume) with a message log and with the given worker.
 impl<V: View> Peer<V> {
     fn message_logging(&mut self) -> &mut MessageLogging {
-        self.message_logging
-            .as_mut()
-            .expect("message logging is enabled")
+        let logging = self.message_logging.as_mut();
+        logging.expect("message logging is enabled")
     }
 
     /// Returns the team's current phase, or 0 if message logging is disabled.
     #[must_use]
     pub fn phase(&self) -> u64 {
-        self.message_logging
-            .as_ref()
-            .map_or(0, |it| it.position.phase)
+        let logging = self.message_logging.as_ref();
+        logging.map_or(0, |it| it.position.phase)
     }
 
     /// Returns whether `worker` has logged events left to replay. A starting worker calls
@@ -282,7 +273,7 @@ impl<V: View> Peer<V> {
     ) -> Result<bool, Error> {
         let logging = self.message_logging();
         let before = match logging.next_determinant(worker) {
-            Some((index, received)) if fits(received) => index,
+            Some((index, event)) if fits(event) => index,
             None if !logging.is_before_horizon() => logging.replay_determinants().len(),
             _ => return Err(logging.diverged(worker)),
         };
@@ -299,19 +290,15 @@ impl<V: View> Peer<V> {
     }
 
     fn lock_in_order(&mut self, worker: usize, lock: SyncId) -> Result<bool, Error> {
-        let received = SyncEvent::Lock(lock);
-        if !(self.is_next_in_order(worker, |it| it == received)? && self.acquire(lock)?) {
+        let event = SyncEvent::Lock(lock);
+        if !(self.is_next_in_order(worker, |it| it == event)? && self.acquire(lock)?) {
             return Ok(false);
         }
-        let (index, determinant) = (
-            self.consume_determinant(worker),
-            new_determinant(worker, received),
-        );
+        let determinant = new_determinant(worker, event);
+        let index = self.consume_determinant(worker);
         if index.is_none() {
-            let logging = self.message_logging();
-            logging
-                .log
-                .append_unconfirmed(logging.position.phase, determinant);
+            let MessageLogging { log, position, .. } = self.message_logging();
+            log.append_unconfirmed(position.phase, determinant);
         }
         self.record_determinant(determinant, index).map(|()| true)
     }
@@ -335,9 +322,8 @@ impl<V: View> Peer<V> {
                 ticket
             }
         };
-        Ok(self
-            .take_previous_value(ticket)
-            .map(EventResult::PreviousValue))
+        let previous = self.take_previous_value(ticket);
+        Ok(previous.map(EventResult::PreviousValue))
     }
 
     /// Marks the phase as non-replayable, here and on every station that comes to depend on this
@@ -367,7 +353,8 @@ impl<V: View> Peer<V> {
         }
         let is_mismatch =
             logging.is_before_horizon() && logging.log.ends_phase(logging.position) != ends_phase;
-        // Other workers would wait forever for a determinant that this worker skipped.
+        // A worker that reaches the barrier with logged determinants left has diverged. Report
+        // that, because the other workers would wait for those determinants forever.
         if is_mismatch || logging.next_determinant(worker).is_some() {
             return Err(logging.diverged(worker));
         }
@@ -382,23 +369,16 @@ impl<V: View> Peer<V> {
     /// Completes the barrier event of all local workers. Does nothing for a barrier that only the
     /// stations take part in.
     pub(in crate::team) fn log_barrier(&mut self) {
-        let first = self
-            .message_logging
-            .as_ref()
-            .and_then(|it| it.workers.first());
+        let logging = self.message_logging.as_ref();
+        let first = logging.and_then(|it| it.workers.first());
         let Some(Progress::Arrived { ends_phase }) = first.map(|it| it.progress) else {
             return;
         };
-        let gathered: Vec<u8> = self
-            .contributions()
-            .iter()
-            .flatten()
-            .flatten()
-            .copied()
-            .collect();
+        let contributions = self.contributions().iter().flatten();
+        let gathered: Vec<u8> = contributions.flatten().copied().collect();
         let now = self.context.view.now();
         let logging = self.message_logging();
-        for worker in logging.first_worker..logging.first_worker + logging.workers.len() {
+        for worker in logging.local_workers() {
             logging.finish(worker, EventResult::Gathered(gathered.clone()), now);
             let it = logging.worker(worker);
             it.determinant_cursor = 0;
@@ -435,10 +415,7 @@ impl<V: View> Peer<V> {
     }
 }
 
-fn new_determinant(worker: usize, received: SyncEvent) -> Determinant {
+fn new_determinant(worker: usize, event: SyncEvent) -> Determinant {
     let worker = worker as u32;
-    Determinant {
-        worker,
-        event: received,
-    }
+    Determinant { worker, event }
 }

@@ -82,9 +82,7 @@ impl<V: View> ReplayGuard<V> {
     }
 
     pub(super) fn is_engaged(&self) -> bool {
-        self.tracker
-            .as_ref()
-            .is_some_and(|tracker| tracker.is_engaged)
+        self.tracker.as_ref().is_some_and(|it| it.is_engaged)
     }
 
     /// Makes all pages inaccessible to the program.
@@ -93,10 +91,8 @@ impl<V: View> ReplayGuard<V> {
             return;
         };
         tracker.is_engaged = true;
-        let now = tracker.now;
-        tracker
-            .last_writable
-            .extend(tracker.writable.iter().map(|page| (page, now)));
+        let writable = tracker.writable.iter().map(|page| (page, tracker.now));
+        tracker.last_writable.extend(writable);
         let mut accessible = tracker.readable.clone();
         accessible.extend(&tracker.writable);
         self.inner.set_access_each(accessible.iter(), Access::None);
@@ -105,10 +101,7 @@ impl<V: View> ReplayGuard<V> {
     /// Discards all access rights and twins, because the protocols restart. The guard must be
     /// engaged.
     pub(in crate::team) fn reset_pages(&mut self) {
-        assert!(
-            self.is_engaged(),
-            "the guard must be engaged, or the program would see stale pages"
-        );
+        assert!(self.is_engaged(), "the program could see stale pages");
         self.tracker = Some(Box::new(AccessTracker {
             now: self.now(),
             is_engaged: true,
@@ -123,10 +116,9 @@ impl<V: View> ReplayGuard<V> {
             return;
         };
         tracker.is_engaged = false;
-        self.inner
-            .set_access_each(tracker.readable.iter(), Access::Read);
-        self.inner
-            .set_access_each(tracker.writable.iter(), Access::Write);
+        let view = &mut self.inner;
+        view.set_access_each(tracker.readable.iter(), Access::Read);
+        view.set_access_each(tracker.writable.iter(), Access::Write);
     }
 
     /// Copies `length` bytes at `offset`, regardless of access rights.

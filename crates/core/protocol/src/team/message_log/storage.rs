@@ -14,7 +14,7 @@ const LIST_BYTES: u64 = size_of::<Vec<Determinant>>() as u64;
 
 /// The events of a station's workers and the team's determinants since the last checkpoint. The log
 /// outlives membership epochs.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct MessageLog {
     /// Size limit in bytes. Determinants merged from other stations may exceed it.
     max_bytes: u64,
@@ -72,13 +72,8 @@ impl PhaseLog {
     }
 
     fn bytes(&self) -> u64 {
-        self.determinant_bytes()
-            + self
-                .events
-                .values()
-                .flatten()
-                .map(Event::size_in_bytes)
-                .sum::<u64>()
+        let events = self.events.values().flatten();
+        self.determinant_bytes() + events.map(Event::size_in_bytes).sum::<u64>()
     }
 }
 
@@ -94,12 +89,7 @@ impl MessageLog {
     pub fn new(max_bytes: u64) -> Self {
         Self {
             max_bytes,
-            bytes: 0,
-            checkpoint_phase: 0,
-            phases: BTreeMap::new(),
-            unconfirmed: VecDeque::new(),
-            has_diverged: false,
-            phases_preserved: 0,
+            ..Self::default()
         }
     }
 
@@ -122,10 +112,8 @@ impl MessageLog {
 impl MessageLog {
     /// Returns the logged events of `worker` in `phase`.
     pub(super) fn events(&self, phase: u64, worker: usize) -> &[Event] {
-        let events = self
-            .phases
-            .get(&phase)
-            .and_then(|it| it.events.get(&worker));
+        let phase = self.phases.get(&phase);
+        let events = phase.and_then(|it| it.events.get(&worker));
         events.map_or(&[], Vec::as_slice)
     }
 
@@ -266,11 +254,9 @@ impl MessageLog {
 
     /// Returns the determinants to send to the other stations. Call [`trim`](Self::trim) first.
     pub(super) fn determinant_log(&self) -> Option<DeterminantLog> {
+        let phases = self.replayable_phases();
         (!self.has_diverged).then(|| DeterminantLog {
-            phases: self
-                .replayable_phases()
-                .map(|phase| phase.determinants.clone())
-                .collect(),
+            phases: phases.map(|phase| phase.determinants.clone()).collect(),
             unconfirmed: self.unconfirmed.iter().copied().collect(),
         })
     }
@@ -278,17 +264,15 @@ impl MessageLog {
     /// Discards the events of incomplete phases and of other stations' workers. Each of
     /// `local_workers` restarts at its first incomplete phase.
     pub(super) fn retain_completed_phases(&mut self, local_workers: &Range<usize>) {
-        for phase in self.phases.values_mut() {
-            phase
-                .events
-                .retain(|worker, events| local_workers.contains(worker) && has_ended(events));
+        for PhaseLog { events, .. } in self.phases.values_mut() {
+            events.retain(|worker, events| local_workers.contains(worker) && has_ended(events));
         }
     }
 
     /// Prepares a replay from `checkpoint_phase`. The local determinants must be a prefix of
     /// `merged`. If `merged` is `None`, the log is cleared.
     ///
-    /// Returns the position at which the determinants end, and their number there.
+    /// Returns the last interval that has a determinant list, and the length of that list.
     pub(super) fn resume(
         &mut self,
         checkpoint_phase: u64,
@@ -305,14 +289,9 @@ impl MessageLog {
         self.recompute_size();
         let logs = self.phases.values().flat_map(|phase| phase.events.values());
         self.phases_preserved += logs.filter(|events| has_ended(events)).count() as u64;
-        let (phase, last) = self
-            .phases
-            .last_key_value()
-            .expect("the log has a current phase");
-        let end = LogPosition {
-            phase: *phase,
-            barriers: last.determinants.len() - 1,
-        };
+        let (&phase, last) = self.phases.last_key_value().expect("a phase is open");
+        let barriers = last.determinants.len() - 1;
+        let end = LogPosition { phase, barriers };
         (end, self.determinants(end).len())
     }
 

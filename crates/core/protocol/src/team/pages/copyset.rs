@@ -1,6 +1,5 @@
 //! Copysets: the stations that may cache each page of which this station is the home or owner.
 
-use plurix_wire::message::PageRange;
 use plurix_wire::{PageNumber, Rank, RankSet};
 use rustc_hash::FxHashMap;
 
@@ -34,14 +33,6 @@ impl Copysets {
     pub(super) fn get(&self, page: PageNumber) -> RankSet {
         self.0.get(&page).cloned().unwrap_or_default()
     }
-}
-
-/// Groups ascending pages into contiguous ranges with equal copysets.
-pub(super) fn group_by_copyset(
-    pages: &[(PageNumber, RankSet)],
-) -> impl Iterator<Item = (PageRange, &RankSet)> {
-    let groups = pages.chunk_by(|one, next| one.0.0 + 1 == next.0.0 && one.1 == next.1);
-    groups.map(|group| (PageRange::new(group[0].0, group.len() as u32), &group[0].1))
 }
 
 /// The sharing state of a page, as known to its home or owner.

@@ -47,9 +47,9 @@ use std::sync::Arc;
 pub use plurix_wire::Consistency;
 use plurix_wire::PageNumber;
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::Pages;
+use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
 
-use super::{Context, Error, Peer};
+use super::{Command, Context, Error, Peer};
 use crate::Time;
 pub use copyset::Sharing;
 pub use host_shared::{PAGE_TABLE_COUNTERS, PageTable};
@@ -111,6 +111,28 @@ impl PageStatistics {
     }
 }
 
+impl<V: View> Context<V> {
+    /// Requests `range` from the checkpoint that the team resumed from.
+    fn load(&mut self, range: PageRange) {
+        let chunks = range.chunks(SERVED_PAGES_MAX);
+        self.commands.extend(chunks.map(Command::Load));
+    }
+
+    /// Installs the part of `pages` that is in `range` as read-only.
+    fn install(&mut self, range: PageRange, pages: &Pages) {
+        let bytes = pages.bytes_of(range);
+        self.view.install(range, bytes, Access::Read);
+    }
+}
+
+/// Groups ascending pages into the longest contiguous ranges whose pages have equal values.
+fn group_by_value<T: PartialEq>(
+    pages: &[(PageNumber, T)],
+) -> impl Iterator<Item = (PageRange, &T)> {
+    let groups = pages.chunk_by(|one, next| one.0.0 + 1 == next.0.0 && one.1 == next.1);
+    groups.map(|group| (PageRange::new(group[0].0, group.len() as u32), &group[0].1))
+}
+
 /// Page operations for the driver.
 impl<V: View> Peer<V> {
     /// Enables host-shared memory, coordinated through `table`. Every station must call this before
@@ -129,10 +151,8 @@ impl<V: View> Peer<V> {
             && self.with_protocol(region.consistency, |it| it.add_region(region.clone()))
                 == Some(true);
         if is_added {
-            self.context
-                .statistics
-                .invalidations
-                .insert(region.range.first, (region.range, 0));
+            let invalidations = &mut self.context.statistics.invalidations;
+            invalidations.insert(region.range.first, (region.range, 0));
             self.regions.add(region, |_, _| ());
         }
         is_added
@@ -157,7 +177,7 @@ impl<V: View> Peer<V> {
         let _ = self.with_protocol_of(range.first, |it| it.prefetch(range));
     }
 
-    /// Installs checkpoint pages that were requested with [`Command::Load`](super::Command::Load).
+    /// Installs checkpoint pages that were requested with [`Command::Load`].
     pub fn on_pages_loaded(&mut self, pages: &Pages) -> Result<(), Error> {
         // Pages that were not requested are ignored.
         let result = self.with_protocol_of(pages.range.first, |it| it.on_pages_loaded(pages));
@@ -177,7 +197,7 @@ impl<V: View> Peer<V> {
     #[must_use]
     pub fn next_timeout(&self) -> Time {
         let timeouts = self.protocols.states().map(|it| it.next_timeout());
-        timeouts.fold(self.context.hold_window.next_check(), Time::min)
+        timeouts.fold(self.context.hold_window.next_check, Time::min)
     }
 
     /// Returns whether the protocol currently depends on the time.
@@ -186,8 +206,9 @@ impl<V: View> Peer<V> {
         self.sync.has_locks() || self.protocols.states().any(|it| it.needs_clock())
     }
 
-    /// Flushes the program's stores in `range` to the pages' homes, for stations that refresh the
-    /// range. [`is_flushed`](Self::is_flushed) reports completion. Sequential pages need no flush.
+    /// Sends the program's stores in `range` to the pages' homes, so that other stations see them
+    /// after [`refresh_range`](Self::refresh_range). [`is_flushed`](Self::is_flushed) reports
+    /// completion. Sequential pages need no flush.
     pub fn flush_range(&mut self, range: PageRange) {
         self.each_protocol(|it| it.flush_range(range));
     }

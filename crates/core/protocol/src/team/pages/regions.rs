@@ -11,6 +11,11 @@ use crate::team::Settings;
 /// request for a range usually involves only one manager. All stations must agree on it.
 const MANAGER_CHUNK_PAGES: u32 = 256;
 
+/// Returns the number of the first page after `range`.
+pub(super) fn end(range: PageRange) -> u64 {
+    u64::from(range.first.0) + u64::from(range.count)
+}
+
 /// A set of disjoint regions with an entry of type `E` for each page.
 #[derive(Debug, Clone, Default)]
 pub(in crate::team) struct Regions<E> {
@@ -38,21 +43,16 @@ impl<E: Copy> Regions<E> {
     pub(super) fn add(&mut self, region: Region, new_entry: impl Fn(Option<Rank>, Rank) -> E) {
         let entry = |at| new_entry(self.initial_rank(&region, at), self.manager_at(at));
         let entries = (0..region.range.count).map(entry).collect();
-        let index = self
-            .regions
-            .partition_point(|(other, _)| other.range.first < region.range.first);
+        let first = region.range.first;
+        let index = self.regions.partition_point(|it| it.0.range.first < first);
         self.regions.insert(index, (region, entries));
     }
 
     /// Returns whether `region` is non-empty, well formed, and overlaps no existing region.
     pub(super) fn is_disjoint(&self, region: &Region) -> bool {
-        let end = |region: &Region| u64::from(region.range.first.0) + u64::from(region.range.count);
-        let overlaps = |other: &Region| {
-            u64::from(other.range.first.0) < end(region)
-                && u64::from(region.range.first.0) < end(other)
-        };
+        let overlaps = |other: &Region| other.range.intersection(region.range).is_some();
         region.range.count > 0
-            && end(region) <= 1 << 32
+            && end(region.range) <= 1 << 32
             && region.block_pages.is_power_of_two()
             && !self.regions.iter().any(|(other, _)| overlaps(other))
     }
@@ -75,16 +75,13 @@ impl<E: Copy> Regions<E> {
 
     /// Returns whether `range` is non-empty and covered by one region or by several adjacent ones.
     pub(super) fn contains(&self, range: PageRange) -> bool {
-        let (mut page, end) = (
-            u64::from(range.first.0),
-            u64::from(range.first.0) + u64::from(range.count),
-        );
-        while page < end {
+        let mut page = u64::from(range.first.0);
+        while page < end(range) {
             let region = u32::try_from(page).ok().map(PageNumber);
             let Some(region) = region.and_then(|page| self.region(page)) else {
                 return false;
             };
-            page = u64::from(region.range.first.0) + u64::from(region.range.count);
+            page = end(region.range);
         }
         range.count > 0
     }
@@ -102,6 +99,16 @@ impl<E: Copy> Regions<E> {
     pub(super) fn get_mut(&mut self, page: PageNumber) -> Option<&mut E> {
         let (region, at) = self.index(page)?;
         Some(&mut self.regions[region].1[at])
+    }
+
+    /// Returns those of `pages` that are in a region and whose entries satisfy `predicate`.
+    pub(super) fn select(
+        &self,
+        pages: impl Iterator<Item = PageNumber>,
+        predicate: impl Fn(E) -> bool,
+    ) -> Vec<PageNumber> {
+        let is_selected = |page: &PageNumber| self.get(*page).is_some_and(&predicate);
+        pages.filter(is_selected).collect()
     }
 
     /// Iterates over the pages of all regions in ascending order.
@@ -160,19 +167,15 @@ impl<E: Copy> Regions<E> {
         is_resident: impl Fn(E) -> bool,
     ) -> PageSet {
         let resident = |(page, entry): (PageNumber, E)| is_resident(entry).then_some(page);
+        let lookup = |page| Some((page, self.get(page)?));
         match dirty {
-            Some(dirty) => {
-                let entries = dirty
-                    .iter()
-                    .filter_map(|page| Some((page, self.get(page)?)));
-                entries.filter_map(resident).collect()
-            }
+            Some(it) => it.iter().filter_map(lookup).filter_map(resident).collect(),
             None => self.entries().filter_map(resident).collect(),
         }
     }
 
     /// Coalesces ascending pages into ranges for a protection change. Short gaps whose pages
-    /// already have the target access are included, which saves calls.
+    /// already have the target access are included, which saves system calls.
     pub(super) fn coalesce(
         &self,
         pages: Vec<PageNumber>,
@@ -198,9 +201,7 @@ impl<E: Copy> Regions<E> {
     }
 
     fn index(&self, page: PageNumber) -> Option<(usize, usize)> {
-        let after = self
-            .regions
-            .partition_point(|(region, _)| region.range.first <= page);
+        let after = self.regions.partition_point(|it| it.0.range.first <= page);
         let index = after.checked_sub(1)?;
         let (region, entries) = &self.regions[index];
         let at = (page.0 - region.range.first.0) as usize;
@@ -233,22 +234,14 @@ mod tests {
 
     #[test]
     fn placement_determines_initial_rank_and_manager() {
-        let some = |ranks: &[u16]| {
-            ranks
-                .iter()
-                .map(|rank| (Some(*rank), 0))
-                .collect::<Vec<_>>()
-        };
-        assert_eq!(placements(Placement::Block, 6), some(&[0, 0, 1, 1, 2, 2]));
-        assert_eq!(
-            placements(Placement::Cyclic(2), 7),
-            some(&[0, 0, 1, 1, 2, 2, 0])
-        );
+        let placed = |rank| (Some(rank), 0);
+        let (block, cyclic) = (Placement::Block, Placement::Cyclic(2));
+        assert_eq!(placements(block, 6), [0, 0, 1, 1, 2, 2].map(placed));
+        assert_eq!(placements(cyclic, 7), [0, 0, 1, 1, 2, 2, 0].map(placed));
         let managed = placements(Placement::FirstTouch, 600);
-        assert_eq!(
-            [managed[255], managed[256], managed[599]],
-            [(None, 0), (None, 1), (None, 2)]
-        );
+        for (page, manager) in [(255, 0), (256, 1), (599, 2)] {
+            assert_eq!(managed[page], (None, manager));
+        }
     }
 
     #[test]
@@ -277,10 +270,8 @@ mod tests {
     fn range_stops_at_region_end_manager_change_or_predicate() {
         let mut regions = Regions::new(Rank(0), 2);
         regions.add(region(0, 600, Placement::FirstTouch), |_, _| true);
-        let range = |regions: &Regions<bool>, first, max_pages| {
-            regions
-                .range_while(PageNumber(first), max_pages, |entry| entry)
-                .count
+        let range = |regions: &Regions<bool>, first, max| {
+            regions.range_while(PageNumber(first), max, |it| it).count
         };
         assert_eq!(range(&regions, 0, 10), 10);
         assert_eq!(range(&regions, 250, 100), 6);

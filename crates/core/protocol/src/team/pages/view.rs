@@ -61,8 +61,8 @@ pub trait View {
         let mut bytes = BytesMut::with_capacity(range.count as usize * PAGE_BYTES);
         for page in range.pages() {
             let start = bytes.len();
-            // Grow page by page. Zeroing the whole buffer first would pull it through the cache
-            // twice.
+            // Grow the buffer page by page, because zeroing all of it first would pull it through
+            // the CPU cache twice.
             bytes.resize(start + PAGE_BYTES, 0);
             if let Some(into) = bytes[start..].first_chunk_mut() {
                 self.copy_out(page, into);

@@ -5,8 +5,8 @@ use plurix_wire::message::peer::{Arrive, Release, ToCoordinator};
 use plurix_wire::message::team_checkpoint::BarrierKind;
 use plurix_wire::mutant::{self, Mutant};
 
-use super::{DeferredMessage, Determinants, Peer, Synchronizer};
-use crate::team::{COORDINATOR, Command, Error, View};
+use super::{DeferredMessage, Determinants, Peer};
+use crate::team::{COORDINATOR, Command, Error, View, ensure};
 
 /// The data that each rank contributed to a barrier.
 pub type Contributions = Vec<Option<Vec<u8>>>;
@@ -45,10 +45,7 @@ impl<V: View> Peer<V> {
         kind: BarrierKind,
     ) -> Result<(), Error> {
         let state = &mut self.sync.barrier.state;
-        assert!(
-            *state == BarrierState::Running,
-            "the station is already at the barrier"
-        );
+        assert!(*state == BarrierState::Running, "already at the barrier");
         *state = BarrierState::Draining(Arrive {
             interval: self.context.interval,
             kind,
@@ -65,16 +62,11 @@ impl<V: View> Peer<V> {
     /// interval as its request. Pending flag updates are sent first, because they belong to the
     /// checkpoint.
     pub(super) fn try_arrive(&mut self) {
-        let Synchronizer {
-            barrier, deferred, ..
-        } = &self.sync;
-        let is_draining = matches!(barrier.state, BarrierState::Draining(_));
-        let is_setting_flag = deferred
-            .iter()
-            .any(|deferred| matches!(deferred, DeferredMessage::SetFlag(..)));
-        if !is_draining {
+        if !matches!(self.sync.barrier.state, BarrierState::Draining(_)) {
             return;
         }
+        let mut deferred = self.sync.deferred.iter();
+        let is_setting_flag = deferred.any(|it| matches!(it, DeferredMessage::SetFlag(..)));
         let mut is_quiescent = true;
         self.each_protocol(|it| is_quiescent &= it.quiesce());
         if !is_quiescent || is_setting_flag && !mutant::triggers(Mutant::LateFlag) {
@@ -99,10 +91,9 @@ impl<V: View> Peer<V> {
     /// Handles the coordinator's message that all stations have arrived.
     pub(super) fn on_barrier_release(&mut self, release: Release) -> Result<(), Error> {
         let barrier = &mut self.sync.barrier;
-        let is_expected = barrier.state == BarrierState::Arrived && barrier.release.is_none();
-        if !is_expected || release.interval != self.context.interval {
-            return Err(Error::Violation(COORDINATOR, "unexpected barrier release"));
-        }
+        let is_waiting = barrier.state == BarrierState::Arrived && barrier.release.is_none();
+        let is_expected = is_waiting && release.interval == self.context.interval;
+        ensure(is_expected, COORDINATOR, "unexpected barrier release")?;
         let is_checkpoint = release.checkpoint.is_some();
         barrier.release = Some(release);
         if is_checkpoint && self.context.rank == COORDINATOR {

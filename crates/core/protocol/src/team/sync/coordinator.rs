@@ -12,8 +12,8 @@ use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{Interval, Rank, SyncId};
 use rustc_hash::FxHashMap;
 
-use crate::team::Error;
 use crate::team::pages::WriteNotices;
+use crate::team::{Error, ensure};
 
 /// The team-wide state of barriers, locks, flags, counters and determinants.
 #[derive(Debug, Clone, Default)]
@@ -63,12 +63,10 @@ impl Coordinator {
 
     /// Restores the flags and counters from a checkpoint.
     pub(in crate::team) fn restore(&mut self, state: SyncState) {
-        let flag = |value| Flag {
-            value,
-            waiting: Vec::new(),
-        };
-        let flags = state.flags.into_iter();
-        self.flags = flags.map(|(id, value)| (id, flag(value))).collect();
+        self.flags.clear();
+        for (id, value) in state.flags {
+            self.flags.entry(id).or_default().value = value;
+        }
         self.counters = state.counters;
     }
 
@@ -88,25 +86,22 @@ impl Coordinator {
             ToCoordinator::Acquire(id) => self.acquire(from, id),
             ToCoordinator::ReturnLocks {
                 locks,
-                write_notices: written,
-            } => self.on_locks_returned(from, &locks, &written)?,
+                write_notices,
+            } => self.on_locks_returned(from, &locks, &write_notices)?,
             ToCoordinator::SetFlag {
-                flag: id,
+                flag,
                 value,
-                write_notices: written,
+                write_notices,
             } => {
-                self.record_write_notices(from, &written);
-                let flag = self.flags.entry(id).or_default();
-                flag.value = flag.value.max(value);
-                self.notify_flag_waiters(id);
+                self.record_write_notices(from, &write_notices);
+                let state = self.flags.entry(flag).or_default();
+                state.value = state.value.max(value);
+                self.notify_flag_waiters(flag);
             }
-            ToCoordinator::WaitFlag {
-                flag: id,
-                min_value,
-            } => {
-                let flag = self.flags.entry(id).or_default();
-                flag.waiting.push((from, min_value));
-                self.notify_flag_waiters(id);
+            ToCoordinator::WaitFlag { flag, min_value } => {
+                let state = self.flags.entry(flag).or_default();
+                state.waiting.push((from, min_value));
+                self.notify_flag_waiters(flag);
             }
             ToCoordinator::FetchAdd {
                 counter,
@@ -115,11 +110,8 @@ impl Coordinator {
             } => {
                 let total = self.counters.entry(counter).or_default();
                 let previous = std::mem::replace(total, total.wrapping_add(value));
-                let received = SyncEvent::Counter(counter, previous);
-                self.record_determinants(worker.map(|worker| Determinant {
-                    worker,
-                    event: received,
-                }));
+                let event = SyncEvent::Counter(counter, previous);
+                self.record_determinants(worker.map(|worker| Determinant { worker, event }));
                 self.send_with_determinants(from, FromCoordinator::FetchAddResult(previous));
             }
             ToCoordinator::LogDeterminants(determinants) => self.record_determinants(determinants),
@@ -134,9 +126,8 @@ impl Coordinator {
     /// Records a barrier arrival, and releases the barrier after the last one.
     fn on_arrive(&mut self, from: Rank, arrival: Arrive) -> Result<(), Error> {
         let slot = &mut self.arrived[usize::from(from.0)];
-        if arrival.interval != self.interval || slot.is_some() {
-            return Err(Error::Violation(from, "unexpected barrier arrival"));
-        }
+        let is_expected = arrival.interval == self.interval && slot.is_none();
+        ensure(is_expected, from, "unexpected barrier arrival")?;
         *slot = Some(arrival);
         if self.arrived.iter().all(Option::is_some) || mutant::triggers(Mutant::ReleaseEarly) {
             self.release();
@@ -145,18 +136,13 @@ impl Coordinator {
     }
 
     fn release(&mut self) {
-        let arrived = self.arrived.iter_mut();
-        let mut arrived: Vec<Arrive> = arrived
-            .map(|arrive| arrive.take().unwrap_or_default())
-            .collect();
+        let take = |arrive: &mut Option<Arrive>| arrive.take().unwrap_or_default();
+        let mut arrived: Vec<Arrive> = self.arrived.iter_mut().map(take).collect();
         let checkpoint = self.begin_checkpoint(&arrived);
-        let contributions = match arrived.iter().any(|arrive| arrive.contribution.is_some()) {
-            true => arrived
-                .iter_mut()
-                .map(|it| it.contribution.take())
-                .collect(),
-            false => Vec::new(),
-        };
+        let mut contributions = Vec::new();
+        if arrived.iter().any(|it| it.contribution.is_some()) {
+            contributions.extend(arrived.iter_mut().map(|it| it.contribution.take()));
+        }
         let weak = arrived.iter().map(|arrive| &arrive.weak);
         let weak: Vec<_> = self.write_notices.release(weak).collect();
         for (rank, weak) in (0..).map(Rank).zip(weak) {
@@ -198,19 +184,18 @@ impl Coordinator {
     fn acquire(&mut self, from: Rank, id: SyncId) {
         let lock = self.locks.entry(id).or_default();
         if lock.holder == Some(from) {
-            // The lock is already in transit to the requester, in a batch with another one.
+            // Ignore the request: the lock is already on its way to the requester, because it was
+            // granted together with another lock.
             return;
         }
         lock.queue.push_back(from);
-        match lock
-            .holder
-            .filter(|_| !mutant::triggers(Mutant::GrantTwice))
-        {
-            Some(holder) if lock.queue.len() == 1 => {
-                self.replies.push((holder, FromCoordinator::Revoke(id)));
+        match lock.holder {
+            Some(holder) if !mutant::triggers(Mutant::GrantTwice) => {
+                if lock.queue.len() == 1 {
+                    self.replies.push((holder, FromCoordinator::Revoke(id)));
+                }
             }
-            Some(_) => {}
-            None => self.grant(from, vec![id]),
+            _ => self.grant(from, vec![id]),
         }
     }
 
@@ -224,12 +209,9 @@ impl Coordinator {
     ) -> Result<(), Error> {
         for id in ids {
             let lock = self.locks.entry(*id).or_default();
-            if lock.holder.take_if(|holder| *holder == from).is_none() {
-                return Err(Error::Violation(
-                    from,
-                    "return of a lock that the station does not hold",
-                ));
-            }
+            let is_holder = lock.holder.take_if(|holder| *holder == from).is_some();
+            let violation = "return of a lock that the station does not hold";
+            ensure(is_holder, from, violation)?;
         }
         self.record_write_notices(from, written);
         let first = ids.first().and_then(|id| self.locks[id].queue.front());
@@ -258,10 +240,9 @@ impl Coordinator {
                 revoked.push((to, FromCoordinator::Revoke(*id)));
             }
         }
-        let written = self.write_notices.take_new(to);
         let grant = FromCoordinator::Grant {
             locks: ids,
-            write_notices: written,
+            write_notices: self.write_notices.take_new(to),
         };
         match mutant::triggers(Mutant::GrantWithoutDeterminants) {
             true => self.replies.push((to, grant)),
@@ -272,9 +253,9 @@ impl Coordinator {
 
     /// Records write notices from `from`, whose diffs have been applied at the homes.
     fn record_write_notices(&mut self, from: Rank, written: &[PageRange]) {
-        // The diffs for the notices in this station's barrier arrival have now been applied too.
-        // Had those notices been delivered earlier, a station could have invalidated its copy and
-        // fetched the old contents again.
+        // If the station has already arrived at the barrier, the diffs for the write notices in its
+        // arrival have now been applied too, so publish those notices. Publishing them earlier
+        // could have made another station invalidate its copy and fetch the old contents again.
         if let Some(arrive) = &mut self.arrived[usize::from(from.0)] {
             let earlier = std::mem::take(&mut arrive.weak.write_notices);
             self.write_notices.record(from, &earlier);
@@ -291,9 +272,7 @@ impl Coordinator {
     /// Sends the determinants to each waiting station whose count has been reached.
     fn notify_determinant_waiters(&mut self) {
         let count = self.determinants.len() as u32;
-        let reached = self
-            .determinant_waiters
-            .extract_if(.., |waiter| waiter.1 <= count);
+        let reached = self.determinant_waiters.extract_if(.., |it| it.1 <= count);
         for (rank, _) in reached.collect::<Vec<_>>() {
             self.send_determinants(rank);
         }
@@ -301,13 +280,12 @@ impl Coordinator {
 
     /// Sends `to` the determinants that it has not received yet.
     fn send_determinants(&mut self, to: Rank) {
-        let sent = std::mem::replace(
-            &mut self.determinants_sent[usize::from(to.0)],
-            self.determinants.len(),
-        );
-        if let unsent @ [_, ..] = &self.determinants[sent..] {
+        let sent = &mut self.determinants_sent[usize::from(to.0)];
+        let unsent = self.determinants[*sent..].to_vec();
+        *sent = self.determinants.len();
+        if !unsent.is_empty() {
             self.replies
-                .push((to, FromCoordinator::Determinants(unsent.to_vec())));
+                .push((to, FromCoordinator::Determinants(unsent)));
         }
     }
 
@@ -325,11 +303,10 @@ impl Coordinator {
         let value = flag.value;
         let reached = flag.waiting.extract_if(.., |waiting| waiting.1 <= value);
         for (rank, _) in reached.collect::<Vec<_>>() {
-            let written = self.write_notices.take_new(rank);
             let reply = FromCoordinator::FlagSet {
                 flag: id,
                 value,
-                write_notices: written,
+                write_notices: self.write_notices.take_new(rank),
             };
             self.send_with_determinants(rank, reply);
         }

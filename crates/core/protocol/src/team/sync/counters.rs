@@ -8,11 +8,11 @@ use plurix_wire::message::peer::ToCoordinator;
 use super::Peer;
 use crate::team::{COORDINATOR, Error, View};
 
-/// Identifies an addition until its result is taken.
+/// Identifies a fetch-and-add operation on a counter until its result is taken.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(u64);
 
-/// This station's outstanding and completed additions.
+/// This station's outstanding and completed fetch-and-add operations.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Counters {
     next: u64,

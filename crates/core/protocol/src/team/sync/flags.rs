@@ -21,9 +21,7 @@ pub(super) struct Flags {
 
 impl Flags {
     fn has_reached(&self, flag: SyncId, min_value: u64) -> bool {
-        self.known
-            .get(&flag)
-            .is_some_and(|value| *value >= min_value)
+        self.known.get(&flag) >= Some(&min_value)
     }
 }
 
@@ -57,13 +55,12 @@ impl<V: View> Peer<V> {
     ) -> Result<(), Error> {
         let flags = &mut self.sync.flags;
         let is_reached = |awaited: &(SyncId, u64)| awaited.0 == flag && awaited.1 <= value;
-        // Each request gets exactly one reply.
-        let Some(at) = flags.awaited.iter().position(is_reached) else {
-            return Err(Error::Violation(COORDINATOR, "unexpected flag reply"));
-        };
+        // Remove only one wait request, because the coordinator replies to each separately.
+        let at = flags.awaited.iter().position(is_reached);
+        let at = at.ok_or(Error::Violation(COORDINATOR, "unexpected flag reply"))?;
         flags.awaited.remove(at);
         flags.known.insert(flag, value);
-        self.apply_write_notices(written);
+        self.each_protocol(|it| it.acquire(written));
         Ok(())
     }
 }

@@ -21,7 +21,7 @@ use rustc_hash::FxHashMap;
 
 use super::{DeferredMessage, Peer};
 use crate::team::hold_window::Resource;
-use crate::team::{COORDINATOR, Error, View};
+use crate::team::{COORDINATOR, Error, View, ensure};
 
 /// A station's state for locks.
 #[derive(Debug, Clone, Default)]
@@ -154,17 +154,14 @@ impl<V: View> Peer<V> {
         stays
     }
 
-    /// Releases a lock, and returns its token if another station is waiting.
+    /// Releases a lock, and sends its token back to the coordinator if another station is waiting.
     ///
     /// # Panics
     /// If no local worker holds the lock.
     pub fn unlock(&mut self, id: SyncId) -> Result<(), Error> {
         if !self.try_unlock_local(id) {
-            assert_eq!(
-                self.lock(id).token,
-                Token::Held,
-                "no local worker holds {id}"
-            );
+            let token = self.lock(id).token;
+            assert_eq!(token, Token::Held, "no local worker holds {id}");
             self.return_lock(id);
         }
         self.drain_loopback()
@@ -173,16 +170,11 @@ impl<V: View> Peer<V> {
     /// Handles the coordinator's request to return a token.
     pub(super) fn on_revoke(&mut self, id: SyncId) -> Result<(), Error> {
         let lock = *self.lock(id);
-        if matches!(
-            lock.token,
-            Token::Remote | Token::Requested | Token::Returning
-        ) {
-            // The token was returned in a batch before the revocation arrived.
+        if let Token::Remote | Token::Requested | Token::Returning = lock.token {
+            // Ignore the revocation, because the token was already returned with another lock.
             return Ok(());
         }
-        if lock.is_revoked {
-            return Err(Error::Violation(COORDINATOR, "duplicate lock revocation"));
-        }
+        ensure(!lock.is_revoked, COORDINATOR, "duplicate lock revocation")?;
         let is_deferred = self.context.should_defer(None);
         let wanted = self.lock(id);
         (wanted.is_revoked, wanted.is_deferred) = (true, is_deferred);
@@ -197,23 +189,19 @@ impl<V: View> Peer<V> {
     /// Handles a grant. The first lock was requested, and the others may have been batched with it.
     pub(super) fn on_grant(&mut self, ids: &[SyncId], written: &[PageRange]) -> Result<(), Error> {
         let first = ids.first().map(|id| self.lock(*id).token);
-        if first != Some(Token::Requested) {
-            let reason = "unrequested lock grant";
-            return Err(Error::Violation(COORDINATOR, reason));
-        }
+        let is_requested = first == Some(Token::Requested);
+        ensure(is_requested, COORDINATOR, "unrequested lock grant")?;
         for id in ids {
             let token = match self.lock(*id).token {
                 Token::Requested => {
                     self.context.hold_window.awaited_locks -= 1;
-                    self.context.hold_window.on_lock_granted(self.context.now);
+                    self.context.hold_window.last_acquired = self.context.now;
                     Token::Granted
                 }
                 Token::Remote => Token::Idle,
                 _ => {
-                    return Err(Error::Violation(
-                        COORDINATOR,
-                        "grant of a lock that this station already has",
-                    ));
+                    let violation = "grant of a lock that this station already has";
+                    return Err(Error::Violation(COORDINATOR, violation));
                 }
             };
             self.sync.locks.mark_used(*id, token);
@@ -221,27 +209,27 @@ impl<V: View> Peer<V> {
         if ids.len() > 1 {
             self.context.hold_window.begin(self.context.now);
         }
-        self.apply_write_notices(written);
+        self.each_protocol(|it| it.acquire(written));
         Ok(())
     }
 
-    /// Returns the deferred locks if the hold window has ended.
+    /// Sends the tokens of deferred locks back to the coordinator if the hold window has ended.
     pub(in crate::team) fn poll_hold_window(&mut self) {
-        let is_due = self.context.now >= self.context.hold_window.next_check();
+        let is_due = self.context.now >= self.context.hold_window.next_check;
         if is_due && !self.context.should_defer(None) {
             self.return_deferred_locks();
         }
     }
 
-    /// Ends the hold window and returns the deferred locks, because all local workers are waiting
-    /// for other stations.
+    /// Ends the hold window and sends the tokens of deferred locks back to the coordinator. Called
+    /// when all local workers are waiting for other stations.
     pub(super) fn end_hold_window(&mut self) {
         self.context.hold_window.end(self.context.now);
         self.return_deferred_locks();
     }
 
     fn return_deferred_locks(&mut self) {
-        let is_holding = self.context.hold_window.is_active();
+        let is_holding = self.context.hold_window.is_active;
         for id in std::mem::take(&mut self.sync.locks.deferred) {
             let lock = self.lock(id);
             match lock.token {
@@ -253,10 +241,8 @@ impl<V: View> Peer<V> {
                 _ => lock.is_deferred = false,
             }
         }
-        let has_deferred = !self.sync.locks.deferred.is_empty();
-        self.context
-            .hold_window
-            .schedule_check(self.context.now, has_deferred);
+        let window = &mut self.context.hold_window;
+        window.schedule_check(self.context.now, !self.sync.locks.deferred.is_empty());
     }
 
     fn return_lock(&mut self, id: SyncId) {

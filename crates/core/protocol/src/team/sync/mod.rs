@@ -17,7 +17,6 @@ mod determinants;
 mod flags;
 mod locks;
 
-use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{FromCoordinator, ToCoordinator};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{Rank, SyncId};
@@ -72,22 +71,19 @@ impl Synchronizer {
 }
 
 impl<V: View> Peer<V> {
-    pub(super) fn handle_coordinator_message(
-        &mut self,
-        message: FromCoordinator,
-    ) -> Result<(), Error> {
+    pub(super) fn on_coordinator_message(&mut self, message: FromCoordinator) -> Result<(), Error> {
         match message {
             FromCoordinator::Release(release) => self.on_barrier_release(release),
             FromCoordinator::Revoke(lock) => self.on_revoke(lock),
             FromCoordinator::Grant {
                 locks,
-                write_notices: written,
-            } => self.on_grant(&locks, &written),
+                write_notices,
+            } => self.on_grant(&locks, &write_notices),
             FromCoordinator::FlagSet {
                 flag,
                 value,
-                write_notices: written,
-            } => self.on_flag_reached(flag, value, &written),
+                write_notices,
+            } => self.on_flag_reached(flag, value, &write_notices),
             FromCoordinator::FetchAddResult(previous) => self.on_added(previous),
             FromCoordinator::Determinants(determinants) => self.on_determinants(&determinants),
         }
@@ -98,11 +94,6 @@ impl<V: View> Peer<V> {
         self.send_deferred();
         self.try_arrive();
         self.try_pass()
-    }
-
-    /// Performs the acquire for a lock grant or a flag. `written` holds its write notices.
-    fn apply_write_notices(&mut self, written: &[PageRange]) {
-        self.each_protocol(|it| it.acquire(written));
     }
 
     /// Releases the program's stores, and sends a message to the coordinator once they are visible.

@@ -30,11 +30,11 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 
 use plurix_wire::PageNumber;
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::{Pages, SERVED_PAGES_MAX};
+use plurix_wire::message::peer::Pages;
 use plurix_wire::mutant::{self, Mutant};
 use rustc_hash::FxHashMap;
 
-use super::super::{Command, Context, Error, NoDebug};
+use super::super::{Context, Error, NoDebug};
 use super::prefetch::SequentialPrefetcher;
 use super::regions::Regions;
 use super::{Access, Bound, Consistency, PageProtocol, ProtocolState, Region, View};
@@ -117,6 +117,20 @@ impl HostSharedPages {
         PageState::from_word(self.table.page(page).load(Acquire))
     }
 
+    /// Sets the state of a page that this station has claimed for loading or copying.
+    fn set_state(&self, page: PageNumber, state: PageState) {
+        self.table.page(page).store(state.to_word(), Release);
+    }
+
+    /// Records the local program's access to `range`.
+    fn record_access(&mut self, range: PageRange, access: Access) {
+        for page in range.pages() {
+            if let Some(current) = self.regions.get_mut(page) {
+                *current = access;
+            }
+        }
+    }
+
     /// Atomically changes the state of `page` from `from` to `to`, and returns whether it
     /// succeeded.
     fn transition(&self, page: PageNumber, from: PageState, to: PageState) -> bool {
@@ -150,7 +164,7 @@ impl HostSharedPages {
 }
 
 impl<V: View> PageProtocol for HostShared<'_, V> {
-    /// Host-shared pages replace all other protocols.
+    /// Claims every model, because host-shared pages replace all other protocols when enabled.
     fn claims(&self, _: Consistency) -> bool {
         true
     }
@@ -199,51 +213,41 @@ impl<V: View> PageProtocol for HostShared<'_, V> {
         };
         let arrived: Vec<PageNumber> = pages.range.pages().filter(is_loading).collect();
         for range in PageRange::coalesce(arrived) {
-            record_access(&mut self.pages.regions, range, Access::Read);
-            self.context
-                .view
-                .install(range, pages.bytes_of(range), Access::Read);
+            self.pages.record_access(range, Access::Read);
+            self.context.install(range, pages);
             for page in range.pages() {
-                self.pages
-                    .table
-                    .page(page)
-                    .store(PageState::Unchanged.to_word(), Release);
+                self.pages.set_state(page, PageState::Unchanged);
             }
         }
         Ok(())
     }
 
-    /// No station gets here before all stations have stopped writing, and none writes again before
-    /// it has been here.
+    /// Starts the next checkpoint epoch. The barrier ensures that all stations have stopped writing
+    /// before any station calls this, and each station calls this before its workers write again.
     fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> u64 {
         let is_cumulative = dirty.is_none();
         let pages = &mut *self.pages;
         let written = std::mem::take(&mut pages.written);
         pages.write_faults.clear();
         pages.ever_written.extend(&written);
-        let is_read_only = |current: Access| current == Access::Read;
         for page in written.iter() {
-            record_access(&mut pages.regions, page.into(), Access::Read);
+            pages.record_access(page.into(), Access::Read);
         }
-        for range in pages.regions.coalesce(
-            written.iter().collect(),
-            &self.context.settings,
-            is_read_only,
-        ) {
+        let (protected, settings) = (written.iter().collect(), &self.context.settings);
+        let is_read_only = |current| current == Access::Read;
+        for range in pages.regions.coalesce(protected, settings, is_read_only) {
             self.context.view.set_access(range, Access::Read);
         }
         let epoch_count = |kind| counter(&*pages.table, pages.epoch, kind).load(Acquire);
         pages.total_written += epoch_count(Counter::FirstWritten);
+        let (count, shard) = match is_cumulative {
+            true => (pages.total_written, pages.ever_written.clone()),
+            false => (epoch_count(Counter::Written), written),
+        };
         pages.checkpoint = Checkpoint {
             is_cumulative,
-            count: match is_cumulative {
-                true => pages.total_written,
-                false => epoch_count(Counter::Written),
-            },
-            pages: match is_cumulative {
-                true => pages.ever_written.clone(),
-                false => written,
-            },
+            count,
+            pages: shard,
             ..Checkpoint::default()
         };
         pages.epoch += 1;
@@ -251,26 +255,24 @@ impl<V: View> PageProtocol for HostShared<'_, V> {
         pages.checkpoint.pages.len()
     }
 
-    /// The result may be empty although more pages follow later.
+    /// Collects the next pages of this station's shard. The result may be empty without being the
+    /// last, because the shard stays open until all stations have copied their pages.
     fn collect(&mut self, max_pages: usize) -> Option<(Vec<Pages>, bool)> {
         let pages = &mut *self.pages;
+        let checkpoint = &mut pages.checkpoint;
         let mut chunks = Vec::new();
         let mut remaining = max_pages;
         while remaining > 0
-            && let Some(saved) = pages.checkpoint.saved.pop_front()
+            && let Some(saved) = checkpoint.saved.pop_front()
         {
             remaining = remaining.saturating_sub(saved.range.count as usize);
             chunks.push(saved);
         }
-        let next = pages
-            .checkpoint
-            .pages
-            .iter_from(pages.checkpoint.cursor)
-            .take(remaining);
-        let next: Vec<PageNumber> = next.collect();
+        let next = checkpoint.pages.iter_from(checkpoint.cursor);
+        let next: Vec<PageNumber> = next.take(remaining).collect();
         for page in &next {
-            pages.checkpoint.pages.remove(*page);
-            pages.checkpoint.cursor = *page;
+            checkpoint.pages.remove(*page);
+            checkpoint.cursor = *page;
         }
         let copying = PageState::Copying(pages.epoch);
         let try_claim = |page: &PageNumber| {
@@ -281,14 +283,13 @@ impl<V: View> PageProtocol for HostShared<'_, V> {
         chunks.extend(copy_pages(claimed.iter().copied(), &self.context.view));
         for page in claimed {
             pages.increment(Counter::Copied);
-            let copied = PageState::Copied(pages.epoch).to_word();
-            pages.table.page(page).store(copied, Release);
+            pages.set_state(page, PageState::Copied(pages.epoch));
         }
         let is_shard_done = pages.checkpoint.saved.is_empty() && pages.checkpoint.pages.is_empty();
         Some((chunks, is_shard_done && pages.is_checkpoint_copied()))
     }
 
-    /// No single station knows whether all pages are loaded.
+    /// Always returns `true`, because no single station knows whether all pages are loaded.
     fn has_unloaded_pages(&self) -> bool {
         true
     }
@@ -298,33 +299,21 @@ impl<V: View> HostShared<'_, V> {
     /// Makes `page` and its already initialized neighbors readable. Returns `false` if the page is
     /// still being loaded.
     fn make_readable(&mut self, page: PageNumber) -> bool {
+        use PageState::{Loading, Unchanged, Untouched};
         match self.pages.state(page) {
-            PageState::Loading => return false,
-            PageState::Untouched if self.context.checkpoint.is_restored => {
+            Loading => return false,
+            Untouched if self.context.checkpoint.is_restored => {
                 self.load(page);
                 return false;
             }
-            // The page is zero. Losing the race is harmless, because the winner has initialized it.
-            PageState::Untouched => {
-                self.pages
-                    .transition(page, PageState::Untouched, PageState::Unchanged);
-            }
+            // The page is zero. The transition may fail harmlessly: another station has then
+            // initialized the page.
+            Untouched => _ = self.pages.transition(page, Untouched, Unchanged),
             _ => {}
         }
         self.unprotect_dirty_neighbors(page);
-        let around = self
-            .pages
-            .regions
-            .aligned_block(page, self.context.settings.fault_around_pages);
-        let is_available = |at: &PageNumber| {
-            let is_protected = self.pages.regions.get(*at) == Some(Access::None);
-            let has_memory = !matches!(
-                self.pages.state(*at),
-                PageState::Untouched | PageState::Loading
-            );
-            is_protected && has_memory
-        };
-        let opened: Vec<PageNumber> = around.pages().filter(is_available).collect();
+        let mut opened = self.neighbors_below(page, Access::Read);
+        opened.retain(|page| !matches!(self.pages.state(*page), Untouched | Loading));
         self.set_access(opened, Access::Read);
         true
     }
@@ -349,7 +338,7 @@ impl<V: View> HostShared<'_, V> {
             .into_iter()
             .partition(|(_, before)| *before == PageState::Untouched);
         for range in PageRange::coalesce(new.into_iter().map(|(page, _)| page)) {
-            record_access(&mut self.pages.regions, range, Access::Write);
+            self.pages.record_access(range, Access::Write);
             self.context.view.map_new(range, Access::Write);
         }
         self.set_access(known.into_iter().map(|(page, _)| page), Access::Write);
@@ -361,41 +350,34 @@ impl<V: View> HostShared<'_, V> {
     /// They are in the next checkpoint anyway, and a worker often modifies data that another has
     /// just produced.
     fn unprotect_dirty_neighbors(&mut self, page: PageNumber) {
-        let pages = &mut *self.pages;
-        let is_stored = |at: &PageNumber| {
-            pages.state(*at) == PageState::Written(pages.epoch)
-                && pages.regions.get(*at) != Some(Access::Write)
-        };
-        let around = pages
-            .regions
-            .aligned_block(page, self.context.settings.fault_around_pages)
-            .pages();
-        let stored: Vec<PageNumber> = around.filter(is_stored).collect();
-        for page in &stored {
-            pages.written.insert(*page);
+        let mut dirty = self.neighbors_below(page, Access::Write);
+        dirty.retain(|page| self.pages.state(*page) == PageState::Written(self.pages.epoch));
+        for page in &dirty {
+            self.pages.written.insert(*page);
         }
-        self.set_access(stored, Access::Write);
+        self.set_access(dirty, Access::Write);
+    }
+
+    /// Returns the pages in the fault-around block of `page` whose access is lower than `access`.
+    fn neighbors_below(&self, page: PageNumber, access: Access) -> Vec<PageNumber> {
+        let regions = &self.pages.regions;
+        let around = regions.aligned_block(page, self.context.settings.fault_around_pages);
+        regions.select(around.pages(), |current| current < access)
     }
 
     /// Predicts the next writes: the following pages for a sequential stream, or the surrounding
     /// pages if the chunk has had many write faults.
     fn predict_writes(&mut self, page: PageNumber) -> PageRange {
-        let settings = &self.context.settings;
-        let window = self.pages.write_streams.write_window(page, settings);
-        let streamed = self.pages.regions.range_while(page, window, |_| true);
-        self.pages.write_streams.record_request(streamed);
-        let faults = self
-            .pages
-            .write_faults
-            .entry(page.0 / settings.dense_chunk_pages)
-            .or_default();
+        let (pages, settings) = (&mut *self.pages, &self.context.settings);
+        let window = pages.write_streams.write_window(page, settings);
+        let streamed = pages.regions.range_while(page, window, |_| true);
+        pages.write_streams.record_request(streamed);
+        let chunk = page.0 / settings.dense_chunk_pages;
+        let faults = pages.write_faults.entry(chunk).or_default();
         *faults += 1;
         let size = (*faults / settings.faults_per_extra_page).min(settings.dense_chunk_pages);
         match size > streamed.count {
-            true => self
-                .pages
-                .regions
-                .aligned_block(page, size.next_power_of_two()),
+            true => pages.regions.aligned_block(page, size.next_power_of_two()),
             false => streamed,
         }
     }
@@ -413,7 +395,7 @@ impl<V: View> HostShared<'_, V> {
 
     fn set_access(&mut self, pages: impl IntoIterator<Item = PageNumber>, access: Access) {
         for range in PageRange::coalesce(pages) {
-            record_access(&mut self.pages.regions, range, access);
+            self.pages.record_access(range, access);
             self.context.view.set_access(range, access);
         }
     }
@@ -432,10 +414,8 @@ impl<V: View> HostShared<'_, V> {
                 }
                 _ if before == stored => {}
                 _ if self.pages.needs_copy(before) => {
-                    if !self
-                        .pages
-                        .transition(page, before, PageState::Copying(self.pages.epoch))
-                    {
+                    let copying = PageState::Copying(self.pages.epoch);
+                    if !self.pages.transition(page, before, copying) {
                         continue;
                     }
                     if !mutant::triggers(Mutant::SkipCheckpointCopy) {
@@ -444,7 +424,7 @@ impl<V: View> HostShared<'_, V> {
                     }
                     self.pages.increment(Counter::Copied);
                     self.pages.increment(Counter::Written);
-                    self.pages.table.page(page).store(stored.to_word(), Release);
+                    self.pages.set_state(page, stored);
                 }
                 _ if !self.pages.transition(page, before, stored) => continue,
                 _ => {
@@ -461,30 +441,16 @@ impl<V: View> HostShared<'_, V> {
 
     /// Requests an untouched page from the checkpoint, with read-ahead for sequential access.
     fn load(&mut self, first: PageNumber) {
-        let settings = &self.context.settings;
-        let window = self.pages.read_streams.read_window(first, settings);
-        let range = self
-            .pages
-            .regions
-            .range_while(first, window, |current| current == Access::None);
-        let begin = |page: &PageNumber| {
-            self.pages
-                .transition(*page, PageState::Untouched, PageState::Loading)
-        };
+        let (pages, settings) = (&*self.pages, &self.context.settings);
+        let window = pages.read_streams.read_window(first, settings);
+        let is_protected = |current| current == Access::None;
+        let range = pages.regions.range_while(first, window, is_protected);
+        let begin = |page: &_| pages.transition(*page, PageState::Untouched, PageState::Loading);
         let count = range.pages().take_while(begin).count();
         if count > 0 {
             let range = PageRange::new(first, count as u32);
             self.pages.read_streams.record_request(range);
-            let chunks = range.chunks(SERVED_PAGES_MAX);
-            self.context.commands.extend(chunks.map(Command::Load));
-        }
-    }
-}
-
-fn record_access(regions: &mut Regions<Access>, range: PageRange, access: Access) {
-    for page in range.pages() {
-        if let Some(current) = regions.get_mut(page) {
-            *current = access;
+            self.context.load(range);
         }
     }
 }

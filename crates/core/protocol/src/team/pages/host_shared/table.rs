@@ -111,19 +111,9 @@ mod tests {
 
     #[test]
     fn page_state_round_trips_through_its_word() {
-        let of_epochs = (1..4).flat_map(|at| {
-            [
-                PageState::Written(at),
-                PageState::Copying(at),
-                PageState::Copied(at),
-            ]
-        });
-        let states = [
-            PageState::Untouched,
-            PageState::Loading,
-            PageState::Unchanged,
-        ];
-        for state in states.into_iter().chain(of_epochs) {
+        use PageState::*;
+        let of_epochs = (1..4).flat_map(|at| [Written(at), Copying(at), Copied(at)]);
+        for state in of_epochs.chain([Untouched, Loading, Unchanged]) {
             assert_eq!(PageState::from_word(state.to_word()), state);
         }
     }

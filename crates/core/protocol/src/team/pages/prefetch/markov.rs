@@ -57,19 +57,14 @@ impl MarkovPrefetcher {
         settings: &Settings,
         allows_stride: impl FnOnce(PageNumber) -> bool,
     ) -> Vec<PageNumber> {
-        let Miss {
-            page, max_pages, ..
-        } = miss;
+        let (page, max_pages) = (miss.page, miss.max_pages);
         if max_pages <= 1 {
             return Vec::new();
         }
-        let stride = match miss.is_isolated && settings.max_stride_pages > 0 {
-            true => self.detect_stride(page).filter(|stride| {
-                let before = page.0.wrapping_sub(*stride);
-                allows_stride(PageNumber(before))
-            }),
-            false => None,
-        };
+        let stride = (miss.is_isolated && settings.max_stride_pages > 0)
+            .then(|| self.detect_stride(page))
+            .flatten()
+            .filter(|stride| allows_stride(PageNumber(page.0.wrapping_sub(*stride))));
         let was_predicted = self.last.map(|last| self.update_successor(last, page));
         let depth = match was_predicted {
             Some(true) => (2 * self.count).clamp(2, max_pages),
@@ -77,13 +72,11 @@ impl MarkovPrefetcher {
             None => (self.count / 2).max(1),
         };
         self.count = depth.min(settings.max_markov_pages);
-        let count = match stride {
-            Some(stride) => self
-                .grow_stride_window(stride, settings.max_stride_pages)
-                .max(self.count)
-                .min(max_pages),
-            None => self.count,
-        };
+        let mut count = self.count;
+        if let Some(stride) = stride {
+            let window = self.grow_stride_window(stride, settings.max_stride_pages);
+            count = count.max(window).min(max_pages);
+        }
         if miss.is_isolated {
             self.record(page);
         }
@@ -109,9 +102,9 @@ impl MarkovPrefetcher {
     /// Returns the stride if `page` and two recent pages are equally spaced. Negative strides wrap
     /// around.
     fn detect_stride(&self, page: PageNumber) -> Option<u32> {
-        let newest_first = (1..=HISTORY_LEN)
+        let latest_first = (1..=HISTORY_LEN)
             .map(|age| self.recent[(self.oldest + HISTORY_LEN - age) % HISTORY_LEN]);
-        newest_first.flatten().find_map(|before| {
+        latest_first.flatten().find_map(|before| {
             let stride = page.0.wrapping_sub(before.0);
             let first = PageNumber(before.0.wrapping_sub(stride));
             (stride != 0 && self.recent.contains(&Some(first))).then_some(stride)
@@ -176,10 +169,10 @@ mod tests {
         at * at * 13 % 10_007
     }
 
-    fn predict(prefetcher: &mut MarkovPrefetcher, page: PageNumber, limit: u32) -> Vec<PageNumber> {
+    fn predict(prefetcher: &mut MarkovPrefetcher, page: PageNumber, max: u32) -> Vec<PageNumber> {
         let miss = Miss {
             page,
-            max_pages: limit,
+            max_pages: max,
             is_isolated: true,
         };
         prefetcher.predict(miss, &Settings::default(), |_| true)

@@ -35,10 +35,8 @@ impl SequentialPrefetcher {
 
     /// Returns the [window](Self::window) for a stream of stores.
     pub(in crate::team) fn write_window(&self, page: PageNumber, settings: &Settings) -> u32 {
-        self.window(
-            page,
-            settings.max_write_ahead.min(settings.max_stream_pages),
-        )
+        let max_pages = settings.max_write_ahead.min(settings.max_stream_pages);
+        self.window(page, max_pages)
     }
 
     /// Returns the number of pages to request from `page` on: twice the previous request if `page`
@@ -88,10 +86,7 @@ mod tests {
             prefetcher.record_request(PageRange::new(first, count));
             count
         };
-        assert_eq!(
-            [request(10), request(11), request(12), request(14)],
-            [1, 1, 2, 4]
-        );
+        assert_eq!([10, 11, 12, 14].map(&mut request), [1, 1, 2, 4]);
         assert_eq!([request(500), request(501), request(502)], [1, 1, 2]);
         assert_eq!([request(18), request(26)], [8, 8]);
         assert_eq!([request(504), request(900)], [4, 1]);

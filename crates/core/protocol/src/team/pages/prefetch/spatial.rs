@@ -16,10 +16,8 @@ pub(in crate::team) struct SpatialPrefetcher {
 impl SpatialPrefetcher {
     /// Records a miss and returns whether to prefetch the rest of its cluster.
     pub(in crate::team) fn record_miss(&mut self, page: PageNumber, settings: &Settings) -> bool {
-        let misses = self
-            .misses
-            .entry(page.0 / settings.cluster_pages)
-            .or_default();
+        let cluster = page.0 / settings.cluster_pages;
+        let misses = self.misses.entry(cluster).or_default();
         *misses = misses.saturating_add(1);
         *misses > settings.cluster_miss_threshold
     }
@@ -37,11 +35,9 @@ mod tests {
     #[test]
     fn third_miss_in_a_cluster_prefetches_the_rest() {
         let mut prefetcher = SpatialPrefetcher::default();
-        let mut is_dense = |page| prefetcher.record_miss(PageNumber(page), &Settings::default());
-        assert_eq!(
-            [3, 40, 14, 90, 7].map(&mut is_dense),
-            [false, false, false, false, true]
-        );
+        let record = |page| prefetcher.record_miss(PageNumber(page), &Settings::default());
+        let is_dense = [3, 40, 14, 90, 7].map(record);
+        assert_eq!(is_dense, [false, false, false, false, true]);
         prefetcher.reset();
         assert!(!prefetcher.record_miss(PageNumber(7), &Settings::default()));
     }

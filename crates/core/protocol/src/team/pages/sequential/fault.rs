@@ -2,73 +2,56 @@
 //! and upgrades to write access.
 
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::{PageRequest, SERVED_PAGES_MAX, SequentialMessage};
+use plurix_wire::message::peer::{PageRequest, SequentialMessage};
 use plurix_wire::{PageNumber, RankSet};
 
 use super::state::{Entry, State};
 use super::{Access, PageProtocol as _, PendingWrite, Sequential, View};
-use crate::team::Command;
-use crate::team::pages::copyset::group_by_copyset;
+use crate::team::pages::group_by_value;
 use crate::team::pages::prefetch::Miss;
 
 impl<V: View> Sequential<'_, V> {
     /// Initializes an untouched page, with read-ahead for sequential access. Pages are loaded from
     /// the checkpoint if the team resumed from one, and are zero otherwise.
     pub(super) fn initialize(&mut self, first: PageNumber, access: Access) {
-        let window = self
-            .pages
-            .read_streams
-            .read_window(first, &self.context.settings);
-        let max_pages = window.max(self.pages.regions.block(first).count);
+        let (pages, settings) = (&mut *self.pages, &self.context.settings);
+        let window = pages.read_streams.read_window(first, settings);
+        let max_pages = window.max(pages.regions.block(first).count);
         let is_untouched = |entry: Entry| entry.state == State::Untouched;
-        let range = self
-            .pages
-            .regions
-            .range_while(first, max_pages, is_untouched);
-        self.pages.read_streams.record_request(range);
+        let range = pages.regions.range_while(first, max_pages, is_untouched);
+        pages.read_streams.record_request(range);
         if self.context.checkpoint.is_restored {
-            self.pages.set_all(range.pages(), State::Loading);
-            let chunks = range.chunks(SERVED_PAGES_MAX);
-            self.context.commands.extend(chunks.map(Command::Load));
-            return;
+            pages.set_all(range.pages(), State::Loading);
+            return self.context.load(range);
         }
-        let state = match access {
-            Access::Write => State::Exclusive,
-            Access::None | Access::Read => State::Shared,
-        };
-        if state == State::Exclusive {
-            range
-                .pages()
-                .for_each(|page| self.context.checkpoint.mark_dirty(page));
+        let mut state = State::Shared;
+        if access == Access::Write {
+            state = State::Exclusive;
+            for page in range.pages() {
+                self.context.checkpoint.mark_dirty(page);
+            }
         }
-        self.pages.set_all(range.pages(), state);
+        pages.set_all(range.pages(), state);
         self.context.view.install(range, &[], state.access());
     }
 
     /// Requests the block that contains `page`, and the pages that the prefetchers predict.
-    pub(super) fn request_page(&mut self, page: PageNumber, access: Access) {
-        let settings = &self.context.settings;
-        let access = match access {
-            Access::Write => {
-                self.pages.migratory.on_write_fault(page);
-                access
-            }
-            _ if self.pages.migratory.on_read_fault(page, settings) => Access::Write,
-            _ => access,
-        };
-        let block = self.pages.regions.block(page);
-        let first = match needs_request(*self.pages.entry(block.first), access) {
+    pub(super) fn request_page(&mut self, page: PageNumber, mut access: Access) {
+        let (pages, settings) = (&mut *self.pages, &self.context.settings);
+        if access == Access::Write {
+            pages.migratory.on_write_fault(page);
+        } else if pages.migratory.on_read_fault(page, settings) {
+            access = Access::Write;
+        }
+        let block = pages.regions.block(page);
+        let first = match needs_request(*pages.entry(block.first), access) {
             true => block.first,
             false => page,
         };
         let ahead = settings.read_ahead;
         let window = match access {
-            Access::Write => self
-                .pages
-                .write_streams
-                .write_window(first, settings)
-                .min(ahead),
-            Access::None | Access::Read => self.pages.read_streams.read_window(first, settings),
+            Access::Write => pages.write_streams.write_window(first, settings).min(ahead),
+            Access::None | Access::Read => pages.read_streams.read_window(first, settings),
         };
         self.request_range(first, window.max(block.count), access);
         if needs_request(*self.pages.entry(page), access) {
@@ -76,14 +59,14 @@ impl<V: View> Sequential<'_, V> {
             // probable owner.
             self.request_range(page, 1, access);
         }
-        // During a hold window this station needs most of the pages that the others used, and they
-        // do not need them until the window ends.
+        // Request all neighboring pages during a hold window, because this station needs most of
+        // the pages that the other stations used, and they do not need them until the window ends.
         let is_dense = ahead > 1 && self.pages.spatial.record_miss(page, &self.context.settings);
         if self.context.hold_window.is_for_locks() || is_dense && access == Access::Read {
             self.request_neighbors(page, access, |_| true);
-        } else if is_dense || self.context.hold_window.is_active() {
-            // Acquiring pages that were never used here could take away other stations' private
-            // data.
+        } else if is_dense || self.context.hold_window.is_active {
+            // Request only pages that this station has owned before. Other pages may be another
+            // station's private data.
             self.request_neighbors(page, access, |entry| entry.was_owned);
         }
         if access == Access::Read {
@@ -105,23 +88,14 @@ impl<V: View> Sequential<'_, V> {
     fn request_neighbors(&mut self, page: PageNumber, access: Access, filter: fn(Entry) -> bool) {
         let cluster_pages = self.context.settings.cluster_pages;
         let around = self.pages.regions.aligned_block(page, cluster_pages);
-        let should_request = |page: &PageNumber| {
-            let entry = self.pages.regions.get(*page);
-            entry.is_some_and(|entry| needs_request(entry, access) && filter(entry))
-        };
-        let missing: Vec<PageNumber> = around.pages().filter(should_request).collect();
-        for range in PageRange::coalesce(missing) {
-            self.request_all(range, access);
-        }
-    }
-
-    /// Requests a range of missing pages, which may have different owners.
-    fn request_all(&mut self, range: PageRange, access: Access) {
-        let mut rest = range;
-        while rest.count > 0 {
-            let requested = self.request_range(rest.first, rest.count, access);
-            let next = PageNumber(rest.first.0 + requested);
-            rest = PageRange::new(next, rest.count - requested);
+        let should_request = |entry| needs_request(entry, access) && filter(entry);
+        let missing = self.pages.regions.select(around.pages(), should_request);
+        for mut rest in PageRange::coalesce(missing) {
+            // One request covers only pages with the same probable owner.
+            while rest.count > 0 {
+                let requested = self.request_range(rest.first, rest.count, access);
+                rest = PageRange::new(PageNumber(rest.first.0 + requested), rest.count - requested);
+            }
         }
     }
 
@@ -141,9 +115,7 @@ impl<V: View> Sequential<'_, V> {
         for page in range.pages() {
             self.pages.entry(page).requested = access;
             if is_write {
-                self.pages
-                    .pending_writes
-                    .insert(page, PendingWrite::default());
+                self.pages.pending_writes.insert(page, Default::default());
             }
         }
         self.pages.in_flight += u64::from(range.count);
@@ -181,14 +153,10 @@ impl<V: View> Sequential<'_, V> {
         let following = following.skip(range.count as usize).take_while(is_next);
         range.count += following.count() as u32;
         self.pages.write_streams.record_request(range);
-        let is_read_only = |page: &PageNumber| {
-            let entry = self.pages.regions.get(*page);
-            entry.is_some_and(|it| it.state == State::Shared && it.requested == Access::None)
-        };
-        let read_only: Vec<PageNumber> = range.pages().filter(is_read_only).collect();
-        let (shared, unshared): (Vec<_>, Vec<_>) = read_only
-            .into_iter()
-            .partition(|page| self.pages.copysets.has_copies(*page));
+        let is_read_only = |it: Entry| it.state == State::Shared && it.requested == Access::None;
+        let read_only = self.pages.regions.select(range.pages(), is_read_only);
+        let has_copies = |page: &PageNumber| self.pages.copysets.has_copies(*page);
+        let (shared, unshared): (Vec<_>, Vec<_>) = read_only.into_iter().partition(has_copies);
         self.make_writable(unshared);
         for range in PageRange::coalesce(shared) {
             self.invalidate_copies(range);
@@ -204,11 +172,8 @@ impl<V: View> Sequential<'_, V> {
             max_pages: settings.read_ahead.min(settings.max_write_ahead),
             is_isolated: false,
         };
-        for next in self
-            .pages
-            .write_predictor
-            .predict(miss, settings, |_| false)
-        {
+        let predictor = &mut self.pages.write_predictor;
+        for next in predictor.predict(miss, settings, |_| false) {
             let entry = self.pages.regions.get(next);
             match entry.filter(|entry| entry.requested == Access::None) {
                 Some(entry) if entry.state == State::Shared => {
@@ -232,9 +197,8 @@ impl<V: View> Sequential<'_, V> {
         let mut copysets: Vec<(PageNumber, RankSet)> = Vec::new();
         for page in range.pages() {
             let copyset = self.pages.copysets.take(page);
-            self.pages
-                .pushes
-                .on_invalidated(page, copyset.clone(), self.context.interval);
+            let pushes = &mut self.pages.pushes;
+            pushes.on_invalidated(page, copyset.clone(), self.context.interval);
             copysets.push((page, copyset.clone()));
             if is_tso {
                 self.pages.unacked_invalidations += copyset.len();
@@ -248,7 +212,7 @@ impl<V: View> Sequential<'_, V> {
             };
             self.pages.pending_writes.insert(page, pending);
         }
-        for (range, ranks) in group_by_copyset(&copysets) {
+        for (range, ranks) in group_by_value(&copysets) {
             self.send_invalidations(range, ranks, self.context.rank);
         }
         if is_tso {

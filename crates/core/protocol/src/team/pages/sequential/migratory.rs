@@ -47,23 +47,16 @@ impl MigratoryDetector {
             *was_written |= *sampled == page;
         }
     }
-
-    /// Clears the state at the end of a phase, because the next phase may behave differently.
-    pub(super) fn reset(&mut self) {
-        *self = Self::default();
-    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ops::Range;
+
     use super::*;
 
     /// Returns how many of the read faults on `pages` request ownership.
-    fn ownership_requests(
-        detector: &mut MigratoryDetector,
-        pages: std::ops::Range<u32>,
-        writes: bool,
-    ) -> usize {
+    fn upgrades(detector: &mut MigratoryDetector, pages: Range<u32>, writes: bool) -> usize {
         let requests = pages.map(PageNumber).filter(|page| {
             let is_owned = detector.on_read_fault(*page, &Settings::default());
             if writes && !is_owned {
@@ -77,12 +70,12 @@ mod tests {
     #[test]
     fn read_then_write_pattern_requests_ownership_on_the_read() {
         let mut detector = MigratoryDetector::default();
-        assert_eq!(ownership_requests(&mut detector, 0..100, false), 0);
-        assert!(ownership_requests(&mut detector, 100..200, true) > 70);
+        assert_eq!(upgrades(&mut detector, 0..100, false), 0);
+        assert!(upgrades(&mut detector, 100..200, true) > 70);
         // The detector also unlearns the pattern.
-        assert!(ownership_requests(&mut detector, 200..300, false) < 60);
-        assert_eq!(ownership_requests(&mut detector, 300..400, false), 0);
-        detector.reset();
-        assert_eq!(ownership_requests(&mut detector, 0..5, true), 0);
+        assert!(upgrades(&mut detector, 200..300, false) < 60);
+        assert_eq!(upgrades(&mut detector, 300..400, false), 0);
+        detector = MigratoryDetector::default();
+        assert_eq!(upgrades(&mut detector, 0..5, true), 0);
     }
 }

@@ -36,7 +36,7 @@ use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{PageNumber, Rank, RankSet};
 use rustc_hash::{FxHashMap, FxHashSet};
 
-use super::super::{Context, Error, NoDebug};
+use super::super::{Context, Error, NoDebug, ensure};
 use super::copyset::Copysets;
 use super::prefetch::{MarkovPrefetcher, SequentialPrefetcher, SpatialPrefetcher};
 use super::regions::Regions;
@@ -70,8 +70,8 @@ pub(super) struct SequentialPages {
     spatial: NoDebug<SpatialPrefetcher>,
     /// Predicts the copies that other stations need after a barrier.
     pushes: PushPredictor,
-    /// Pages that other stations have taken since the last barrier. Faults on many of them indicate
-    /// contention.
+    /// Pages whose ownership moved to another station since the last barrier. Faults on many of
+    /// these pages indicate contention.
     lost_pages: FxHashSet<PageNumber>,
     read_streams: NoDebug<SequentialPrefetcher>,
     write_streams: NoDebug<SequentialPrefetcher>,
@@ -139,22 +139,15 @@ impl SequentialPages {
     }
 
     fn set_all(&mut self, pages: impl IntoIterator<Item = PageNumber>, state: State) {
-        pages
-            .into_iter()
-            .for_each(|page| self.entry(page).state = state);
-    }
-
-    fn is_valid_rank(&self, rank: Rank) -> bool {
-        rank.0 < self.regions.size
+        for page in pages {
+            self.entry(page).state = state;
+        }
     }
 }
 
 impl<V: View> PageProtocol for Sequential<'_, V> {
     fn claims(&self, model: Consistency) -> bool {
-        matches!(
-            model,
-            Consistency::Sequential | Consistency::TotalStoreOrder
-        )
+        [Consistency::Sequential, Consistency::TotalStoreOrder].contains(&model)
     }
 
     fn add_region(&mut self, region: Region) -> bool {
@@ -169,23 +162,15 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
         let ToPeer::Sequential(message) = message else {
             return true;
         };
-        match message {
-            SequentialMessage::Request(request) => {
-                self.pages.regions.contains(request.range)
-                    && self.pages.is_valid_rank(request.requester)
-            }
-            SequentialMessage::ReadCopies(pages) | SequentialMessage::Push(pages) => {
-                self.pages.regions.contains(pages.range)
-            }
-            SequentialMessage::Grant(grant) => {
-                self.pages.regions.contains(grant.pages.range)
-                    && grant.copyset.is_within(self.context.size)
-            }
-            SequentialMessage::Invalidate { range, new_owner } => {
-                self.pages.regions.contains(*range) && self.pages.is_valid_rank(*new_owner)
-            }
-            SequentialMessage::InvalidateAck(range) => self.pages.regions.contains(*range),
-        }
+        let size = self.context.size;
+        let (range, are_ranks_valid) = match message {
+            SequentialMessage::Request(request) => (request.range, request.requester.0 < size),
+            SequentialMessage::ReadCopies(it) | SequentialMessage::Push(it) => (it.range, true),
+            SequentialMessage::Grant(grant) => (grant.pages.range, grant.copyset.is_within(size)),
+            SequentialMessage::Invalidate { range, new_owner } => (*range, new_owner.0 < size),
+            SequentialMessage::InvalidateAck(range) => (*range, true),
+        };
+        are_ranks_valid && self.pages.regions.contains(range)
     }
 
     fn access(&mut self, page: PageNumber, access: Access) -> Result<bool, Error> {
@@ -209,7 +194,8 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
             let until = now + Span(settings.page_hold_time.0 / settings.use_time_divisor);
             entry.retain_until = until;
             if !self.pages.deferred.is_empty() {
-                // The worker is running now, so deferred requests need not wait beyond `until`.
+                // The worker is about to use the page, so retry the deferred requests as soon as
+                // the retention time ends.
                 self.pages.next_check = self.pages.next_check.min(until);
             }
         } else if !std::mem::replace(&mut entry.is_awaited, true) {
@@ -234,21 +220,18 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
     }
 
     fn prefetch(&mut self, range: PageRange) {
-        let mut rest = range;
+        let (mut rest, limit) = (range, u64::from(self.context.settings.max_in_flight));
         while let Some(entry) = self.pages.regions.get(rest.first)
             && rest.count > 0
-            && self.pages.in_flight < u64::from(self.context.settings.max_in_flight)
+            && self.pages.in_flight < limit
         {
-            let capacity = u64::from(self.context.settings.max_in_flight) - self.pages.in_flight;
-            let max_pages = u64::from(rest.count).min(capacity) as u32;
+            let max_pages = u64::from(rest.count).min(limit - self.pages.in_flight) as u32;
             let requested = match needs_request(entry, Access::Read) {
                 true => self.request_range(rest.first, max_pages, Access::Read),
                 false => 1,
             };
-            rest = PageRange::new(
-                PageNumber(rest.first.0.wrapping_add(requested)),
-                rest.count - requested,
-            );
+            rest.first.0 = rest.first.0.wrapping_add(requested);
+            rest.count -= requested;
         }
     }
 
@@ -263,12 +246,8 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
             SequentialMessage::Grant(ref grant) => self.on_grant(from, grant)?,
             SequentialMessage::Invalidate { range, new_owner } => {
                 let is_copy = |page| self.pages.entry(page).state == State::Copy;
-                if !range.pages().all(is_copy) {
-                    return Err(Error::Violation(
-                        from,
-                        "invalidation of a copy that this station does not have",
-                    ));
-                }
+                let violation = "invalidation of a copy that this station does not have";
+                ensure(range.pages().all(is_copy), from, violation)?;
                 self.serve(RemoteRequest::Invalidate { range, new_owner });
             }
             SequentialMessage::InvalidateAck(range) => self.on_invalidation_ack(from, range)?,
@@ -278,19 +257,14 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
     }
 
     fn on_pages_loaded(&mut self, pages: &Pages) -> Result<(), Error> {
-        let is_loading = |page: &PageNumber| {
-            let entry = self.pages.regions.get(*page);
-            entry.is_some_and(|entry| entry.state == State::Loading)
-        };
-        let arrived: Vec<PageNumber> = pages.range.pages().filter(is_loading).collect();
+        let is_loading = |entry: Entry| entry.state == State::Loading;
+        let arrived = self.pages.regions.select(pages.range.pages(), is_loading);
         for range in PageRange::coalesce(arrived) {
             self.pages.set_all(range.pages(), State::Shared);
             for page in range.pages() {
                 self.wake(page);
             }
-            self.context
-                .view
-                .install(range, pages.bytes_of(range), Access::Read);
+            self.context.install(range, pages);
         }
         self.retry_deferred();
         Ok(())
@@ -322,7 +296,7 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
     fn quiesce(&mut self) -> bool {
         self.pages.read_predictor.end_sequence();
         self.pages.write_predictor.end_sequence();
-        self.pages.migratory.reset();
+        self.pages.migratory = NoDebug::default();
         self.pages.spatial.reset();
         self.pages.lost_pages.clear();
         self.context.hold_window.reset_contention();
@@ -336,11 +310,9 @@ impl<V: View> PageProtocol for Sequential<'_, V> {
 
     fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> u64 {
         let pages = &mut *self.pages;
-        let shard = pages
-            .regions
-            .checkpoint_shard(dirty, |entry| entry.state.is_resident());
-        let is_exclusive = |page: &PageNumber| pages.entry(*page).state == State::Exclusive;
-        let exclusive: Vec<PageNumber> = shard.iter().filter(is_exclusive).collect();
+        let regions = &pages.regions;
+        let shard = regions.checkpoint_shard(dirty, |entry| entry.state.is_resident());
+        let exclusive = regions.select(shard.iter(), |entry| entry.state == State::Exclusive);
         pages.set_all(exclusive.iter().copied(), State::Shared);
         let is_read_only = |entry: Entry| entry.state.access() == Access::Read;
         let settings = &self.context.settings;
@@ -384,10 +356,7 @@ impl<V: View> Sequential<'_, V> {
             match (entry.state, entry.requested) {
                 (State::Invalid, Access::Read) => missing.push(page),
                 (State::Copy, Access::Read) => {}
-                _ => {
-                    let reason = "unrequested page copy";
-                    return Err(Error::Violation(from, reason));
-                }
+                _ => return Err(Error::Violation(from, "unrequested page copy")),
             }
             (entry.state, entry.owner) = (State::Copy, from);
             self.complete_request(page);
@@ -403,12 +372,8 @@ impl<V: View> Sequential<'_, V> {
         self.apply_invalidations();
         for page in pages.range.pages() {
             let entry = self.pages.entry(page);
-            if entry.state != State::Invalid {
-                return Err(Error::Violation(
-                    from,
-                    "push of a page that is already present",
-                ));
-            }
+            let is_missing = entry.state == State::Invalid;
+            ensure(is_missing, from, "push of a page that is already present")?;
             entry.state = State::Copy;
             if entry.requested == Access::None {
                 entry.owner = from;
@@ -421,38 +386,25 @@ impl<V: View> Sequential<'_, V> {
 
     fn install_copies(&mut self, range: PageRange, pages: &Pages) {
         self.context.statistics.fetched += u64::from(range.count);
-        self.context
-            .view
-            .install(range, pages.bytes_of(range), Access::Read);
+        self.context.install(range, pages);
     }
 
     /// Takes ownership of the granted pages.
     fn on_grant(&mut self, from: Rank, grant: &Grant) -> Result<(), Error> {
         self.apply_invalidations();
-        let Grant {
-            pages,
-            content,
-            copyset,
-        } = grant;
-        let own_rank = self.context.rank;
+        let (pages, content, copyset) = (&grant.pages, grant.content, &grant.copyset);
         for page in pages.range.pages() {
             let entry = self.pages.entry(page);
-            let is_expected = match content {
-                GrantContent::Untouched => {
-                    entry.state == State::Invalid && entry.requested != Access::None
+            let is_expected = match (content, entry.state) {
+                (GrantContent::Untouched, State::Invalid) => entry.requested != Access::None,
+                (GrantContent::Cached, State::Copy) | (GrantContent::Attached, State::Invalid) => {
+                    entry.requested == Access::Write
                 }
-                GrantContent::Cached => {
-                    (entry.state, entry.requested) == (State::Copy, Access::Write)
-                }
-                GrantContent::Attached => {
-                    (entry.state, entry.requested) == (State::Invalid, Access::Write)
-                }
+                _ => false,
             };
-            if !is_expected {
-                return Err(Error::Violation(from, "unrequested ownership grant"));
-            }
-            entry.owner = own_rank;
-            if *content == GrantContent::Untouched {
+            ensure(is_expected, from, "unrequested ownership grant")?;
+            entry.owner = self.context.rank;
+            if content == GrantContent::Untouched {
                 entry.state = State::Untouched;
                 self.pages.pending_writes.remove(&page);
                 self.complete_request(page);
@@ -461,7 +413,7 @@ impl<V: View> Sequential<'_, V> {
                 self.pages.pending_writes.entry(page).or_default().copyset = Some(copyset.clone());
             }
         }
-        if *content == GrantContent::Attached {
+        if content == GrantContent::Attached {
             self.context.statistics.fetched += u64::from(pages.range.count);
             let access = match copyset.is_empty() {
                 true => Access::Write,
@@ -476,15 +428,12 @@ impl<V: View> Sequential<'_, V> {
     /// Records that `from` has invalidated its copies of `range`.
     fn on_invalidation_ack(&mut self, from: Rank, range: PageRange) -> Result<(), Error> {
         for page in range.pages() {
-            match self.pages.pending_writes.get_mut(&page) {
-                Some(pending) => pending.acked.insert(from),
-                None if self.pages.unacked_invalidations > 0 => {
-                    self.pages.unacked_invalidations -= 1
-                }
-                None => {
-                    let reason = "unexpected invalidation acknowledgment";
-                    return Err(Error::Violation(from, reason));
-                }
+            if let Some(pending) = self.pages.pending_writes.get_mut(&page) {
+                pending.acked.insert(from);
+            } else {
+                let unacked = &mut self.pages.unacked_invalidations;
+                ensure(*unacked > 0, from, "unexpected invalidation acknowledgment")?;
+                *unacked -= 1;
             }
         }
         self.complete_writes(range);
@@ -497,16 +446,14 @@ impl<V: View> Sequential<'_, V> {
         let is_tso = self.pages.is_tso(range.first);
         let (mut ready, mut unacked) = (Vec::new(), 0);
         for page in range.pages() {
-            let pending = self.pages.pending_writes.get(&page);
-            let count_unacked = |pending: &PendingWrite| {
-                Some(pending.copyset.as_ref()?.difference_len(&pending.acked))
-            };
-            let Some(remaining) = pending.and_then(count_unacked) else {
-                continue;
-            };
-            if remaining == 0 || is_tso || mutant::triggers(Mutant::StoreEarly) {
-                ready.push(page);
-                unacked += remaining;
+            if let Some(pending) = self.pages.pending_writes.get(&page)
+                && let Some(copyset) = &pending.copyset
+            {
+                let remaining = copyset.difference_len(&pending.acked);
+                if remaining == 0 || is_tso || mutant::triggers(Mutant::StoreEarly) {
+                    ready.push(page);
+                    unacked += remaining;
+                }
             }
         }
         if is_tso {
@@ -521,10 +468,8 @@ impl<V: View> Sequential<'_, V> {
 
     /// Makes owned pages with an empty copyset writable.
     fn make_writable(&mut self, pages: Vec<PageNumber>) {
-        let Context {
-            checkpoint, view, ..
-        } = &mut *self.context;
-        checkpoint.before_write(&pages, view);
+        let view = &mut self.context.view;
+        self.context.checkpoint.before_write(&pages, view);
         self.pages.set_all(pages.iter().copied(), State::Exclusive);
         view.set_access_each(pages, Access::Write);
     }

@@ -16,6 +16,7 @@ use plurix_wire::{PageNumber, Rank, RankSet};
 
 use super::state::State;
 use super::{Access, PageProtocol as _, Sequential, View};
+use crate::team::pages::group_by_value;
 use crate::{Span, Time};
 
 /// A request from another station, which may have to be deferred.
@@ -78,28 +79,21 @@ impl<V: View> Sequential<'_, V> {
 
     /// Serves as much of `request` as possible and defers the rest.
     pub(super) fn serve(&mut self, request: RemoteRequest) {
-        let pages = request.range().pages();
-        let dispositions: Vec<(PageNumber, Disposition)> = pages
-            .map(|page| (page, self.disposition(page, request)))
-            .collect();
-        for group in dispositions.chunk_by(|one, other| one.1 == other.1) {
-            let (first, action) = &group[0];
-            let range = PageRange::new(*first, group.len() as u32);
-            match (request.with_range(range), action) {
+        use RemoteRequest::{Fetch, Invalidate};
+        let decide = |page| (page, self.disposition(page, request));
+        let dispositions: Vec<_> = request.range().pages().map(decide).collect();
+        for (range, disposition) in group_by_value(&dispositions) {
+            match (request.with_range(range), disposition) {
                 (deferred, Disposition::Defer) => self.pages.deferred.push(deferred),
-                (RemoteRequest::Fetch(fetch), Disposition::Forward(owner)) => {
-                    self.forward(fetch, *owner)
-                }
-                (RemoteRequest::Fetch(fetch), Disposition::Grant(content, copyset)) => {
+                (Fetch(fetch), Disposition::Forward(owner)) => self.forward(fetch, *owner),
+                (Fetch(fetch), Disposition::Grant(content, copyset)) => {
                     self.grant(fetch, *content, copyset);
                 }
-                (RemoteRequest::Fetch(fetch), _) => {
+                (Fetch(fetch), _) => {
                     self.record_fetch(fetch);
                     self.send_copies(fetch, SequentialMessage::ReadCopies);
                 }
-                (RemoteRequest::Invalidate { range, new_owner }, _) => {
-                    self.invalidate(range, new_owner)
-                }
+                (Invalidate { range, new_owner }, _) => self.invalidate(range, new_owner),
             }
         }
     }
@@ -115,26 +109,21 @@ impl<V: View> Sequential<'_, V> {
         // A station that is waiting for ownership queues requests. One that is waiting for a copy
         // will not become the owner, so it forwards them.
         let is_in_transit = entry.requested == Access::Write || entry.state == State::Loading;
+        let is_unused = entry.retain_until > self.context.now;
         let reduces_access = fetch.is_write || entry.state == State::Exclusive;
         match entry.state {
             _ if is_in_transit => Disposition::Defer,
             state if state.is_owned() && !self.is_released() => Disposition::Defer,
             State::Invalid | State::Copy => Disposition::Forward(entry.owner),
-            // The page arrived for a worker that has not run yet. Without this delay, two stations
-            // could pass it back and forth forever.
-            State::Untouched
-                if entry.retain_until > self.context.now && self.should_retain(page, request) =>
-            {
+            // Defer the request if the page arrived for a worker that has not run yet. Otherwise
+            // two stations could pass the page back and forth forever.
+            State::Untouched if is_unused && self.should_retain(page, request) => {
                 Disposition::Defer
             }
             State::Untouched | State::Loading => {
                 Disposition::Grant(GrantContent::Untouched, RankSet::default())
             }
-            State::Shared | State::Exclusive
-                if reduces_access && self.should_retain(page, request) =>
-            {
-                Disposition::Defer
-            }
+            _ if reduces_access && self.should_retain(page, request) => Disposition::Defer,
             State::Shared | State::Exclusive if fetch.is_write => {
                 let mut copyset = self.pages.copysets.get(page);
                 let content = match copyset.remove(fetch.requester) {
@@ -152,10 +141,8 @@ impl<V: View> Sequential<'_, V> {
     fn should_retain(&mut self, page: PageNumber, request: RemoteRequest) -> bool {
         let (own_rank, other, now) = (self.context.rank, request.requester(), self.context.now);
         if self.context.should_defer(Some(other)) {
-            self.pages.next_check = self
-                .pages
-                .next_check
-                .min(self.context.hold_window.next_check());
+            let window = &self.context.hold_window;
+            self.pages.next_check = self.pages.next_check.min(window.next_check);
             return true;
         }
         let (window, settings) = (&self.context.hold_window, &self.context.settings);
@@ -197,11 +184,8 @@ impl<V: View> Sequential<'_, V> {
         self.context.send(owner, SequentialMessage::Request(fetch));
     }
 
-    pub(super) fn send_copies(
-        &mut self,
-        fetch: PageRequest,
-        make_message: fn(Pages) -> SequentialMessage,
-    ) {
+    /// Sends read-only copies to the requester, in messages that `wrap` constructs.
+    pub(super) fn send_copies(&mut self, fetch: PageRequest, wrap: fn(Pages) -> SequentialMessage) {
         // Write-protect the pages before copying them.
         self.pages.set_all(fetch.range.pages(), State::Shared);
         self.context.view.set_access(fetch.range, Access::Read);
@@ -213,7 +197,7 @@ impl<V: View> Sequential<'_, V> {
             }
             let bytes = self.context.view.copy_range(range);
             self.context
-                .send(fetch.requester, make_message(Pages { range, bytes }));
+                .send(fetch.requester, wrap(Pages { range, bytes }));
         }
     }
 
@@ -238,9 +222,8 @@ impl<V: View> Sequential<'_, V> {
         }
         for page in fetch.range.pages() {
             if content != GrantContent::Untouched {
-                self.context
-                    .checkpoint
-                    .on_page_migrated(page, &self.context.view);
+                let view = &self.context.view;
+                self.context.checkpoint.on_page_migrated(page, view);
             }
             self.pages.copysets.take(page);
             self.pages.pushes.forget(page);
@@ -254,7 +237,7 @@ impl<V: View> Sequential<'_, V> {
         self.context.view.set_access(fetch.range, Access::None);
     }
 
-    /// Asks the stations in `copyset` to invalidate `range` and to acknowledge that to `new_owner`.
+    /// Asks `copyset` to invalidate `range` and to send the acknowledgments to `new_owner`.
     pub(super) fn send_invalidations(
         &mut self,
         range: PageRange,

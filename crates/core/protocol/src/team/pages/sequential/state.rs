@@ -56,7 +56,7 @@ impl State {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub(super) struct Entry {
     pub(super) state: State,
-    /// The access for which a request is outstanding.
+    /// The access that this station has requested and is waiting for, or [`Access::None`].
     pub(super) requested: Access,
     /// Whether a local worker is waiting for the page.
     pub(super) is_awaited: bool,

@@ -26,7 +26,7 @@ use rustc_hash::FxHashMap;
 use super::state::State;
 use super::{Sequential, View};
 use crate::team::Settings;
-use crate::team::pages::copyset::group_by_copyset;
+use crate::team::pages::group_by_value;
 
 /// Maximum number of pages pushed per barrier. All of them are copied in one go.
 const MAX_PUSHED_PAGES: usize = 1024;
@@ -51,7 +51,7 @@ struct ReadPattern {
     distance: u8,
     /// Number of pushes left in `budget`.
     remaining: u8,
-    /// Number of pushes that the last request started.
+    /// Number of pushes that the latest remote request for the page scheduled.
     budget: u8,
 }
 
@@ -78,7 +78,7 @@ impl PushPredictor {
         pattern.budget = match pattern.remaining {
             _ if distance == 0 || distance > u64::from(settings.sequential_reuse_distance) => 0,
             0 if is_same_distance => grown.max(1),
-            // Another reader has requested the same page.
+            // A second reader of the same page must not restart the pushes that are under way.
             _ if is_same_distance => return,
             _ => 1,
         };
@@ -93,8 +93,7 @@ impl PushPredictor {
 
     /// Returns the pages predicted to be read in the next interval, with their readers.
     fn take_due(&mut self, now: Interval) -> Vec<(PageNumber, RankSet)> {
-        let due = self.due.remove(&now.next());
-        let mut due = due.unwrap_or_default();
+        let mut due = self.due.remove(&now.next()).unwrap_or_default();
         due.sort_unstable();
         due.dedup();
         due.truncate(MAX_PUSHED_PAGES);
@@ -121,12 +120,12 @@ impl<V: View> Sequential<'_, V> {
     pub(super) fn push_copies(&mut self) {
         let interval = self.context.interval;
         let mut due = self.pages.pushes.take_due(interval);
-        // A page that is no longer exclusive has been copied since its last write.
+        // Skip pages that are no longer exclusive, because they were copied after the last write.
         due.retain(|(page, _)| {
             let entry = self.pages.regions.get(*page);
             entry.is_some_and(|entry| entry.state == State::Exclusive)
         });
-        for (range, readers) in group_by_copyset(&due) {
+        for (range, readers) in group_by_value(&due) {
             for reader in readers.iter() {
                 let request = PageRequest {
                     interval,

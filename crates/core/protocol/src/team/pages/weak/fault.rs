@@ -1,14 +1,14 @@
 //! Page fault handling for weak pages: home lookup, fetching, prefetching, and enabling writes.
 
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::{Home, Pages, SERVED_PAGES_MAX, Subscription, WeakMessage};
+use plurix_wire::message::peer::{Home, Pages, WeakMessage};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{PageNumber, Rank};
 
 use super::state::{Entry, State};
 use super::{Access, Error, PageProtocol as _, View, Weak};
-use crate::team::Command;
-use crate::team::pages::prefetch::Miss;
+use crate::team::ensure;
+use crate::team::pages::{group_by_value, prefetch::Miss};
 
 impl<V: View> Weak<'_, V> {
     /// Requests queued prefetches until the in-flight limit is reached.
@@ -24,10 +24,7 @@ impl<V: View> Weak<'_, V> {
     /// Requests the missing pages of `range` until the in-flight limit is reached, and returns the
     /// rest of the range.
     pub(super) fn request_missing(&mut self, range: PageRange) -> PageRange {
-        let PageRange {
-            mut first,
-            mut count,
-        } = range;
+        let (mut first, mut count) = (range.first, range.count);
         let limit = u64::from(self.context.settings.max_in_flight);
         while count > 0 && self.pages.in_flight < limit {
             let capacity = u64::from(count).min(limit - self.pages.in_flight) as u32;
@@ -49,10 +46,8 @@ impl<V: View> Weak<'_, V> {
             true => block.first,
             false => page,
         };
-        let window = self
-            .pages
-            .read_streams
-            .read_window(first, &self.context.settings);
+        let settings = &self.context.settings;
+        let window = self.pages.read_streams.read_window(first, settings);
         self.request_range(first, window.max(block.count));
         if self.pages.regions.has_state(page, State::Invalid) {
             // The range stopped short of `page`, at a page that is present or has a different home.
@@ -105,12 +100,10 @@ impl<V: View> Weak<'_, V> {
     /// Handles the manager's home assignments. Pages homed here become untouched, and the others
     /// are fetched.
     pub(super) fn on_homes_assigned(&mut self, from: Rank, homes: &[Home]) -> Result<(), Error> {
-        let is_requested =
-            |entry: Entry| matches!(entry.state, State::Requested | State::RequestedStale);
         for page in homes.iter().flat_map(|home| home.range.pages()) {
-            if !is_requested(self.pages.entry(from, page)?) {
-                return Err(Error::Violation(from, "unrequested home assignment"));
-            }
+            let state = self.pages.entry(from, page)?.state;
+            let is_requested = matches!(state, State::Requested | State::RequestedStale);
+            ensure(is_requested, from, "unrequested home assignment")?;
         }
         self.record_homes(homes);
         self.issue_prefetches();
@@ -139,12 +132,8 @@ impl<V: View> Weak<'_, V> {
         let mut arrived = Vec::new();
         for page in pages.range.pages() {
             let entry = self.pages.entry(from, page)?;
-            if entry.home() != Some(from) {
-                return Err(Error::Violation(
-                    from,
-                    "page sent by a station that is not its home",
-                ));
-            }
+            let is_home = entry.home() == Some(from);
+            ensure(is_home, from, "page sent by a station that is not its home")?;
             match entry.state {
                 State::Requested => arrived.push(page),
                 State::RequestedStale => self.pages.regions.set(page, State::Invalid),
@@ -153,34 +142,26 @@ impl<V: View> Weak<'_, V> {
         }
         self.pages.in_flight -= u64::from(pages.range.count);
         self.context.statistics.fetched += u64::from(pages.range.count);
-        self.install(arrived, pages, State::Clean);
+        for range in PageRange::coalesce(arrived) {
+            self.pages.regions.set_all(range.pages(), State::Clean);
+            self.context.install(range, pages);
+        }
         self.issue_prefetches();
         Ok(())
-    }
-
-    /// Installs the `arrived` subset of `pages` as read-only, in `state`.
-    pub(super) fn install(&mut self, arrived: Vec<PageNumber>, pages: &Pages, state: State) {
-        for range in PageRange::coalesce(arrived) {
-            self.pages.regions.set_all(range.pages(), state);
-            self.context
-                .view
-                .install(range, pages.bytes_of(range), Access::Read);
-        }
     }
 
     /// Initializes untouched home pages, with read-ahead for sequential access. They are loaded
     /// from the checkpoint if the team resumed from one, and are zero otherwise.
     pub(super) fn initialize(&mut self, first: PageNumber) {
-        let window = self
-            .pages
-            .read_streams
-            .read_window(first, &self.context.settings);
+        let settings = &self.context.settings;
+        let window = self.pages.read_streams.read_window(first, settings);
         let limit = window.max(self.pages.regions.block(first).count);
         let is_untouched = |entry: Entry| entry.state == State::Untouched;
         let range = self.pages.regions.range_while(first, limit, is_untouched);
         self.pages.read_streams.record_request(range);
         if self.context.checkpoint.is_restored {
-            return self.load(range);
+            self.pages.regions.set_all(range.pages(), State::Loading);
+            return self.context.load(range);
         }
         let is_shared = |page: &PageNumber| self.pages.copysets.has_copies(*page);
         let (shared, exclusive): (Vec<_>, Vec<_>) = range.pages().partition(is_shared);
@@ -198,13 +179,6 @@ impl<V: View> Weak<'_, V> {
         }
     }
 
-    /// Requests the home pages in `range` from the checkpoint.
-    pub(super) fn load(&mut self, range: PageRange) {
-        self.pages.regions.set_all(range.pages(), State::Loading);
-        let chunks = range.chunks(SERVED_PAGES_MAX);
-        self.context.commands.extend(chunks.map(Command::Load));
-    }
-
     /// Makes `page` writable, along with the pages of its block that are in the same state. For
     /// home pages, a sequential write stream also unprotects the following pages.
     pub(super) fn make_writable(&mut self, page: PageNumber, state: State) {
@@ -212,12 +186,11 @@ impl<V: View> Weak<'_, V> {
         if state == State::Shared {
             range = self.extend_write_range(range);
         }
-        let is_protected = |page: &PageNumber| self.pages.regions.has_state(*page, state);
-        let unprotected: Vec<PageNumber> = range.pages().filter(is_protected).collect();
+        let regions = &self.pages.regions;
+        let unprotected = regions.select(range.pages(), |entry| entry.state == state);
         if state == State::Shared {
-            self.context
-                .checkpoint
-                .before_write(&unprotected, &self.context.view);
+            let view = &self.context.view;
+            self.context.checkpoint.before_write(&unprotected, view);
         }
         for &page in &unprotected {
             let next = match state {
@@ -232,7 +205,7 @@ impl<V: View> Weak<'_, V> {
                 _ => State::Exclusive,
             };
             if next != State::Exclusive {
-                self.pages.flush.mark_unflushed(page);
+                self.pages.flush.unflushed.push(page);
             }
             self.pages.regions.set(page, next);
         }
@@ -258,7 +231,8 @@ impl<V: View> Weak<'_, V> {
         };
         let following = following.skip(block.count as usize).take_while(is_next);
         let mut range = PageRange::new(block.first, block.count + following.count() as u32);
-        // The stream passes through exclusive pages without faulting.
+        // Include the exclusive pages that follow. They cause no faults, so the stream's next fault
+        // comes after them.
         let end = range.first.0.saturating_add(range.count);
         let candidates = (end..end.saturating_add(settings.max_write_ahead)).map(PageNumber);
         let is_exclusive =
@@ -271,15 +245,12 @@ impl<V: View> Weak<'_, V> {
     fn fetch_from(&mut self, home: Rank, range: PageRange) {
         let interval = self.context.interval;
         let (pushes, settings) = (&mut self.pages.pushes, &self.context.settings);
-        let pages = range.pages();
-        let subscriptions: Vec<(PageNumber, Subscription)> = pages
-            .map(|page| (page, pushes.on_local_fetch(page, interval, settings)))
-            .collect();
-        for group in subscriptions.chunk_by(|one, other| one.1 == other.1) {
-            let (first, subscription) = group[0];
+        let subscribe = |page| (page, pushes.on_local_fetch(page, interval, settings));
+        let subscriptions: Vec<_> = range.pages().map(subscribe).collect();
+        for (range, &subscription) in group_by_value(&subscriptions) {
             let fetch = WeakMessage::Fetch {
                 interval,
-                range: PageRange::new(first, group.len() as u32),
+                range,
                 subscription,
             };
             self.context.send(home, fetch);

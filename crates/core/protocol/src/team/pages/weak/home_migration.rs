@@ -8,7 +8,7 @@ use plurix_wire::{PageNumber, Rank};
 
 use super::state::{self, State};
 use super::{Access, Error, View, Weak};
-use crate::team::COORDINATOR;
+use crate::team::{COORDINATOR, ensure};
 
 impl<V: View> Weak<'_, V> {
     /// Moves the homes of pages to their sole writers.
@@ -16,12 +16,9 @@ impl<V: View> Weak<'_, V> {
         let mut invalidated = Vec::new();
         for home in moved {
             for page in home.range.pages() {
-                let Some(entry) = self.pages.regions.get_mut(page) else {
-                    return Err(Error::Violation(
-                        COORDINATOR,
-                        "home migration of a page outside all weak regions",
-                    ));
-                };
+                let violation = "home migration of a page outside all weak regions";
+                let entry = self.pages.regions.get_mut(page);
+                let entry = entry.ok_or(Error::Violation(COORDINATOR, violation))?;
                 if mutant::triggers(Mutant::StaleHome) {
                     continue;
                 }
@@ -31,25 +28,19 @@ impl<V: View> Weak<'_, V> {
                 match entry.state {
                     State::Clean if is_new_home => {
                         entry.state = State::Shared;
-                        // The old home no longer includes the page in its checkpoint shard.
+                        // Include the page in this station's next checkpoint, because the old home
+                        // no longer does.
                         if !mutant::triggers(Mutant::ForgetMigrated) {
                             self.context.checkpoint.mark_dirty(page);
                         }
                     }
                     state if is_new_home != state.is_home() => {
-                        // Only the old home may get here, because the new home must have a clean
-                        // copy.
-                        if is_new_home {
-                            return Err(Error::Violation(
-                                COORDINATOR,
-                                "home migration to a station without a copy",
-                            ));
-                        }
+                        let violation = "home migration to a station without a copy";
+                        ensure(!is_new_home, COORDINATOR, violation)?;
                         entry.state = State::Invalid;
                         self.pages.copysets.take(page);
-                        self.context
-                            .checkpoint
-                            .on_page_migrated(page, &self.context.view);
+                        let view = &self.context.view;
+                        self.context.checkpoint.on_page_migrated(page, view);
                         invalidated.push(page);
                     }
                     _ => {}
@@ -69,12 +60,10 @@ pub(super) fn home_migrations(
     let is_sole = |(page, rank): &(PageNumber, Rank)| {
         let after = written.partition_point(|written| written.range.first <= *page);
         let writer = after.checked_sub(1).map(|at| written[at]);
-        writer.is_some_and(|writer| {
-            page.0 - writer.range.first.0 < writer.range.count && writer.sole_writer == Some(*rank)
-        })
+        writer.is_some_and(|it| it.range.contains(*page) && it.sole_writer == Some(*rank))
     };
     let pages = wanted.flat_map(|(rank, range)| range.pages().map(move |page| (page, rank)));
     let mut moved: Vec<(PageNumber, Rank)> = pages.filter(is_sole).collect();
     moved.sort_unstable();
-    state::compact_homes(moved)
+    state::compact_homes(&moved)
 }

@@ -37,9 +37,7 @@ mod write_notices;
 use std::collections::VecDeque;
 
 use plurix_wire::message::PageRange;
-use plurix_wire::message::peer::{
-    Arrive, FromCoordinator, Pages, Release, ToCoordinator, ToPeer, WeakArrival, WeakMessage,
-};
+use plurix_wire::message::peer::{Arrive, Pages, Release, ToPeer, WeakArrival, WeakMessage};
 use plurix_wire::{PageNumber, Rank};
 
 use super::super::{Context, Error, NoDebug};
@@ -84,7 +82,7 @@ impl ProtocolState for WeakPages {
         })
     }
 
-    /// The next reply triggers the queued prefetches.
+    /// Queued prefetches count as deferred work, because any page reply may let them proceed.
     fn has_deferred_work(&self) -> bool {
         !self.prefetch_queue.is_empty()
     }
@@ -113,50 +111,13 @@ impl<V: View> PageProtocol for Weak<'_, V> {
 
     fn add_region(&mut self, region: Region) -> bool {
         let own_rank = self.context.rank;
-        self.pages
-            .regions
-            .add(region, |home, _| Entry::new(home, own_rank));
+        let new_entry = |home, _| Entry::new(home, own_rank);
+        self.pages.regions.add(region, new_entry);
         true
     }
 
     fn is_valid(&self, message: &ToPeer) -> bool {
-        match message {
-            ToPeer::Weak(message) => match message {
-                WeakMessage::Claim { range, .. } | WeakMessage::Fetch { range, .. } => {
-                    self.pages.regions.contains(*range)
-                }
-                WeakMessage::Claimed(homes) => self.pages.are_valid_homes(homes),
-                WeakMessage::Pages { pages, .. } => self.pages.regions.contains(pages.range),
-                WeakMessage::Diffs(_) | WeakMessage::DiffAck(_) => true,
-            },
-            ToPeer::ToCoordinator(ToCoordinator::Arrive(arrive)) => {
-                self.pages.is_valid_arrival(&arrive.weak)
-            }
-            ToPeer::FromCoordinator(FromCoordinator::Release(release)) => {
-                self.pages.is_valid_release(&release.weak)
-            }
-            ToPeer::ToCoordinator(
-                ToCoordinator::ReturnLocks {
-                    write_notices: written,
-                    ..
-                }
-                | ToCoordinator::SetFlag {
-                    write_notices: written,
-                    ..
-                },
-            )
-            | ToPeer::FromCoordinator(
-                FromCoordinator::Grant {
-                    write_notices: written,
-                    ..
-                }
-                | FromCoordinator::FlagSet {
-                    write_notices: written,
-                    ..
-                },
-            ) => self.pages.are_valid_ranges(written),
-            _ => true,
-        }
+        self.pages.is_valid(message)
     }
 
     fn access(&mut self, page: PageNumber, access: Access) -> Result<bool, Error> {
@@ -164,7 +125,8 @@ impl<V: View> PageProtocol for Weak<'_, V> {
         match entry.state {
             State::Invalid => {
                 self.request_block(page);
-                // If this station is the page's manager, it has just made itself the home.
+                // If this station is the page's manager, the request has just made it the home, so
+                // the access can proceed without a reply.
                 match self.pages.regions.has_state(page, State::Untouched) {
                     true => self.access(page, access),
                     false => Ok(false),
@@ -202,9 +164,7 @@ impl<V: View> PageProtocol for Weak<'_, V> {
     }
 
     fn flush_range(&mut self, range: PageRange) {
-        let is_selected =
-            |page: PageNumber| page >= range.first && page.0 - range.first.0 < range.count;
-        self.flush(HomeAccess::ReadOnly, is_selected);
+        self.flush(HomeAccess::ReadOnly, |page| range.contains(page));
     }
 
     fn handle(&mut self, from: Rank, message: &ToPeer) -> Result<(), Error> {
@@ -219,7 +179,7 @@ impl<V: View> PageProtocol for Weak<'_, V> {
                 subscription,
                 ..
             } => {
-                self.pages.pushes.on_remote_fetch(from, range, subscription);
+                self.pages.pushes.subscribe(from, range, subscription);
                 self.on_fetch(from, range)
             }
             WeakMessage::Pages { ref pages, .. } => self.on_pages(from, pages),
@@ -229,9 +189,11 @@ impl<V: View> PageProtocol for Weak<'_, V> {
     }
 
     fn on_pages_loaded(&mut self, pages: &Pages) -> Result<(), Error> {
-        let is_loading = |page: &PageNumber| self.pages.regions.has_state(*page, State::Loading);
-        let arrived: Vec<PageNumber> = pages.range.pages().filter(is_loading).collect();
-        self.install(arrived, pages, State::Shared);
+        let regions = &mut self.pages.regions;
+        let arrived = regions.transition(pages.range.pages(), State::Loading, State::Shared);
+        for range in PageRange::coalesce(arrived) {
+            self.context.install(range, pages);
+        }
         self.serve_deferred()
     }
 
@@ -244,9 +206,7 @@ impl<V: View> PageProtocol for Weak<'_, V> {
     fn begin_checkpoint(&mut self, dirty: Option<&PageSet>) -> u64 {
         let regions = &mut self.pages.regions;
         let shard = regions.checkpoint_shard(dirty, |entry| entry.state.is_resident());
-        let is_exclusive = |page: &PageNumber| regions.has_state(*page, State::Exclusive);
-        let exclusive: Vec<PageNumber> = shard.iter().filter(is_exclusive).collect();
-        regions.set_all(exclusive.iter().copied(), State::Shared);
+        let exclusive = regions.transition(shard.iter(), State::Exclusive, State::Shared);
         let is_read_only = |entry: Entry| matches!(entry.state, State::Shared | State::Clean);
         for range in regions.coalesce(exclusive, &self.context.settings, is_read_only) {
             self.context.view.set_access(range, Access::Read);

@@ -9,17 +9,15 @@ use plurix_wire::{PageNumber, Rank};
 
 use super::state::{self, Entry, State};
 use super::{Access, Error, View, Weak};
-use crate::team::MAX_EARLY_MESSAGES;
+use crate::team::{MAX_EARLY_MESSAGES, ensure};
 
 impl<V: View> Weak<'_, V> {
     /// Makes the requester the home of those pages in `range` that have none, and replies with all
     /// homes.
     pub(super) fn on_claim(&mut self, from: Rank, range: PageRange) -> Result<(), Error> {
         let is_managed = |page| self.pages.regions.manager(page) == Some(self.context.rank);
-        if !range.pages().all(is_managed) {
-            let reason = "home request sent to the wrong manager";
-            return Err(Error::Violation(from, reason));
-        }
+        let is_manager = range.pages().all(is_managed);
+        ensure(is_manager, from, "home request sent to the wrong manager")?;
         let homes = self.assign_homes(from, range);
         self.context.send(from, WeakMessage::Claimed(homes));
         Ok(())
@@ -27,22 +25,19 @@ impl<V: View> Weak<'_, V> {
 
     pub(super) fn assign_homes(&mut self, to: Rank, range: PageRange) -> Vec<Home> {
         let homes = range.pages().map(|page| {
-            let entry = self
-                .pages
-                .regions
-                .get_mut(page)
-                .expect("this station manages the page");
+            let entry = self.pages.regions.get_mut(page);
+            let entry = entry.expect("this station manages the page");
             let rank = entry.home().unwrap_or(to);
             entry.set_home(rank);
             (page, rank)
         });
-        state::compact_homes(homes)
+        state::compact_homes(&homes.collect::<Vec<_>>())
     }
 
     /// Serves a fetch of home pages, or defers it until they are available.
     pub(super) fn on_fetch(&mut self, from: Rank, range: PageRange) -> Result<(), Error> {
-        // The requester may learn from the manager that this station is the home before this
-        // station does.
+        // Defer the fetch while this station's own home request is pending, because the requester
+        // may learn from the manager that this station is the home before this station does.
         let is_home_known = |page| {
             let entry = self.pages.regions.get(page);
             entry.is_none_or(|e| e.home().is_some() || e.state == State::Invalid)
@@ -51,58 +46,43 @@ impl<V: View> Weak<'_, V> {
             return self.serve(from, range);
         }
         self.pages.deferred_fetches.push((from, range));
-        match self.pages.deferred_fetches.len() {
-            ..=MAX_EARLY_MESSAGES => Ok(()),
-            _ => Err(Error::Violation(from, "too many outstanding fetches")),
-        }
+        let has_room = self.pages.deferred_fetches.len() <= MAX_EARLY_MESSAGES;
+        ensure(has_room, from, "too many outstanding fetches")
     }
 
     /// Starts loading the untouched pages of `range` from the checkpoint, and returns whether any
     /// page of it is still loading.
     fn is_loading(&mut self, range: PageRange) -> bool {
+        let regions = &mut self.pages.regions;
         if self.context.checkpoint.is_restored {
-            let is_untouched =
-                |page: &PageNumber| self.pages.regions.has_state(*page, State::Untouched);
-            let untouched: Vec<PageNumber> = range.pages().filter(is_untouched).collect();
+            let untouched = regions.transition(range.pages(), State::Untouched, State::Loading);
             for range in PageRange::coalesce(untouched) {
-                self.load(range);
+                self.context.load(range);
             }
         }
-        range
-            .pages()
-            .any(|page| self.pages.regions.has_state(page, State::Loading))
+        let is_loading = |page| regions.has_state(page, State::Loading);
+        range.pages().any(is_loading)
     }
 
     /// Retries the fetches that were waiting for a home assignment or for checkpoint pages.
     pub(super) fn serve_deferred(&mut self) -> Result<(), Error> {
-        let deferred = std::mem::take(&mut self.pages.deferred_fetches).into_iter();
-        for (from, range) in deferred {
+        for (from, range) in std::mem::take(&mut self.pages.deferred_fetches) {
             self.on_fetch(from, range)?;
         }
         Ok(())
     }
 
     pub(super) fn serve(&mut self, from: Rank, range: PageRange) -> Result<(), Error> {
-        let mut to_protect = Vec::new();
         for page in range.pages() {
-            match self.pages.entry(from, page)?.state {
-                State::Exclusive => to_protect.push(page),
-                state if state.is_home() => {}
-                _ => {
-                    return Err(Error::Violation(
-                        from,
-                        "fetch sent to a station that is not the home",
-                    ));
-                }
-            }
+            let is_home = self.pages.entry(from, page)?.state.is_home();
+            let violation = "fetch sent to a station that is not the home";
+            ensure(is_home, from, violation)?;
         }
         // Write-protect the pages before copying them, so that later stores cause write notices.
-        self.pages
-            .regions
-            .set_all(to_protect.iter().copied(), State::Shared);
-        self.context.view.set_access_each(to_protect, Access::Read);
-        let mut page = range.first;
-        let mut remaining = range.count;
+        let regions = &mut self.pages.regions;
+        let exclusive = regions.transition(range.pages(), State::Exclusive, State::Shared);
+        self.context.view.set_access_each(exclusive, Access::Read);
+        let (mut page, mut remaining) = (range.first, range.count);
         while remaining > 0 {
             let untouched = self.pages.regions.has_state(page, State::Untouched);
             let is_same_kind = |entry: Entry| (entry.state == State::Untouched) == untouched;
@@ -132,24 +112,17 @@ impl<V: View> Weak<'_, V> {
     pub(super) fn on_diffs(&mut self, from: Rank, batch: &DiffBatch) -> Result<(), Error> {
         for diff in batch.diffs.pages() {
             let page = diff.page();
-            match self.pages.entry(from, page)?.state {
-                State::Untouched if !self.context.checkpoint.is_restored => {
-                    self.context.view.install(page.into(), &[], Access::Read);
-                    self.pages.regions.set(page, State::Shared);
-                }
-                state if state.is_resident() => {}
-                _ => {
-                    return Err(Error::Violation(
-                        from,
-                        "diff sent to a station that is not the home",
-                    ));
-                }
+            let (state, view) = (self.pages.entry(from, page)?.state, &mut self.context.view);
+            if state == State::Untouched && !self.context.checkpoint.is_restored {
+                view.install(page.into(), &[], Access::Read);
+                self.pages.regions.set(page, State::Shared);
+            } else {
+                let violation = "diff sent to a station that is not the home";
+                ensure(state.is_resident(), from, violation)?;
             }
-            self.context
-                .checkpoint
-                .before_write(&[page], &self.context.view);
+            self.context.checkpoint.before_write(&[page], view);
             if !mutant::triggers(Mutant::LoseDiff) {
-                self.context.view.apply(&diff);
+                view.apply(&diff);
             }
         }
         let count = self.pages.flush.on_diffs_received(from);

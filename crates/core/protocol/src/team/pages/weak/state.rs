@@ -3,7 +3,7 @@
 use plurix_wire::message::peer::Home;
 use plurix_wire::{PageNumber, Rank};
 
-use super::super::regions::Regions;
+use crate::team::pages::{Regions, group_by_value};
 
 /// The state of a page on this station.
 ///
@@ -43,10 +43,7 @@ pub(super) enum State {
 
 impl State {
     pub(super) fn is_home(self) -> bool {
-        matches!(
-            self,
-            Self::Untouched | Self::Loading | Self::Exclusive | Self::Shared | Self::Written
-        )
+        self.is_resident() || matches!(self, Self::Untouched | Self::Loading)
     }
 
     /// Returns whether the page is homed here and in memory.
@@ -98,24 +95,25 @@ impl WeakRegions {
         }
     }
 
+    /// Changes those of `pages` that are in the state `from` to the state `to`, and returns them.
+    pub(super) fn transition(
+        &mut self,
+        pages: impl Iterator<Item = PageNumber>,
+        from: State,
+        to: State,
+    ) -> Vec<PageNumber> {
+        let changed = self.select(pages, |entry| entry.state == from);
+        self.set_all(changed.iter().copied(), to);
+        changed
+    }
+
     pub(super) fn set_all(&mut self, pages: impl IntoIterator<Item = PageNumber>, state: State) {
         pages.into_iter().for_each(|page| self.set(page, state));
     }
 }
 
 /// Compacts ascending pages and their homes into the fewest ranges.
-pub(super) fn compact_homes(pages: impl IntoIterator<Item = (PageNumber, Rank)>) -> Vec<Home> {
-    let mut homes: Vec<Home> = Vec::new();
-    for (page, rank) in pages {
-        match homes.last_mut() {
-            Some(home) if home.rank == rank && home.range.first.0 + home.range.count == page.0 => {
-                home.range.count += 1;
-            }
-            _ => homes.push(Home {
-                range: page.into(),
-                rank,
-            }),
-        }
-    }
-    homes
+pub(super) fn compact_homes(pages: &[(PageNumber, Rank)]) -> Vec<Home> {
+    let homes = group_by_value(pages).map(|(range, &rank)| Home { range, rank });
+    homes.collect()
 }

@@ -10,12 +10,13 @@ use rustc_hash::FxHashSet;
 
 use super::state::{Entry, State};
 use super::{Access, Error, View, Weak};
+use crate::team::ensure;
 
 /// Tracks unflushed pages, pending write notices, and the diffs in flight.
 #[derive(Debug, Clone, Default)]
 pub(super) struct FlushState {
     /// Pages that the program may have written since they were last flushed.
-    unflushed: Vec<PageNumber>,
+    pub(super) unflushed: Vec<PageNumber>,
     /// Flushed pages that have not been reported to the coordinator yet.
     write_notices: Vec<PageNumber>,
     /// Remote-homed pages of which this station was the sole writer in the last interval in which
@@ -50,11 +51,6 @@ impl FlushState {
         }
     }
 
-    /// Records that the program may write `page` from now on.
-    pub(super) fn mark_unflushed(&mut self, page: PageNumber) {
-        self.unflushed.push(page);
-    }
-
     /// Counts a diff message from `from`, and returns the total so far.
     pub(super) fn on_diffs_received(&mut self, from: Rank) -> u64 {
         let count = &mut self.received[usize::from(from.0)];
@@ -65,9 +61,8 @@ impl FlushState {
     /// Records that `from` has applied `count` diff messages in total.
     pub(super) fn on_diffs_acked(&mut self, from: Rank, count: u64) -> Result<(), Error> {
         let at = usize::from(from.0);
-        if count <= self.applied[at] || count > self.sent[at] {
-            return Err(Error::Violation(from, "diff acknowledgment out of range"));
-        }
+        let is_in_range = self.applied[at] < count && count <= self.sent[at];
+        ensure(is_in_range, from, "diff acknowledgment out of range")?;
         self.applied[at] = count;
         Ok(())
     }
@@ -98,11 +93,7 @@ impl FlushState {
 
 impl<V: View> Weak<'_, V> {
     /// Flushes the written pages for which `is_selected` returns true.
-    pub(super) fn flush(
-        &mut self,
-        home_access: HomeAccess,
-        is_selected: impl Fn(PageNumber) -> bool,
-    ) {
+    pub(super) fn flush(&mut self, access: HomeAccess, is_selected: impl Fn(PageNumber) -> bool) {
         let mut pages = std::mem::take(&mut self.pages.flush.unflushed);
         pages.sort_unstable();
         pages.dedup();
@@ -110,7 +101,7 @@ impl<V: View> Weak<'_, V> {
         for page in pages {
             match self.pages.regions.get(page).map(|entry| entry.state) {
                 Some(State::Dirty | State::Written) if !is_selected(page) => {
-                    self.pages.flush.mark_unflushed(page)
+                    self.pages.flush.unflushed.push(page)
                 }
                 Some(State::Dirty) => copies.push(page),
                 Some(State::Written) => home_pages.push(page),
@@ -118,22 +109,18 @@ impl<V: View> Weak<'_, V> {
             }
         }
         self.send_diffs(&copies);
-        if home_access == HomeAccess::ReadOnly {
-            self.context
-                .view
-                .set_access_each(home_pages.iter().copied(), Access::Read);
-            self.pages
-                .regions
-                .set_all(home_pages.iter().copied(), State::Shared);
+        if access == HomeAccess::ReadOnly {
+            let pages = home_pages.iter().copied();
+            self.pages.regions.set_all(pages.clone(), State::Shared);
+            self.context.view.set_access_each(pages, Access::Read);
         }
         self.pages.flush.write_notices.extend(home_pages);
     }
 
     /// Sends the diffs of dirty copies to their homes, which makes the copies clean.
     fn send_diffs(&mut self, pages: &[PageNumber]) {
-        self.context
-            .view
-            .set_access_each(pages.iter().copied(), Access::Read);
+        let view = &mut self.context.view;
+        view.set_access_each(pages.iter().copied(), Access::Read);
         let mut builders: Vec<DiffsBuilder> = Vec::new();
         builders.resize_with(usize::from(self.context.size), DiffsBuilder::new);
         for &page in pages {
@@ -142,7 +129,8 @@ impl<V: View> Weak<'_, V> {
             let builder = &mut builders[usize::from(home.0)];
             let has_changed = self.context.view.take_diff(page, builder);
             // With single-page blocks, a dirty page was certainly written, even if its diff is
-            // empty. The write notice lets its home migrate to a station that does so repeatedly.
+            // empty. Issue a write notice anyway, so that the home can migrate to a repeated
+            // writer.
             if has_changed || self.pages.regions.block(page).count == 1 {
                 self.pages.flush.write_notices.push(page);
             }

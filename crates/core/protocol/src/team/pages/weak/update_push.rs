@@ -57,7 +57,7 @@ pub(super) struct Pushes {
 struct ReadPattern {
     schedule: PushSchedule,
     /// Number of pushes in the latest subscription.
-    times: u8,
+    pushes: u8,
     /// The first interval after the copy was invalidated.
     invalidated_at: Interval,
 }
@@ -65,7 +65,7 @@ struct ReadPattern {
 /// The progress of a subscription.
 #[derive(Debug, Clone, Copy, Default)]
 struct PushSchedule {
-    /// The remainder of the subscription.
+    /// The subscription, with the number of pushes that are left.
     subscription: Subscription,
     /// If the copy is stale, the interval at whose start the page is pushed.
     next_push: Option<Interval>,
@@ -73,10 +73,9 @@ struct PushSchedule {
 
 impl PushSchedule {
     fn new(subscription: Subscription) -> Self {
-        let next_push = None;
         Self {
             subscription,
-            next_push,
+            next_push: None,
         }
     }
 
@@ -104,22 +103,16 @@ impl ReadPattern {
     /// that the access pattern has changed, so the count restarts at one.
     fn subscribe(&mut self, now: Interval, settings: &Settings) -> Subscription {
         let distance = now.0.wrapping_sub(self.invalidated_at.0);
-        let times = match self.schedule.subscription.pushes {
+        let grown = self.pushes.saturating_mul(settings.push_growth_factor);
+        let pushes = match self.schedule.subscription.pushes {
             _ if distance > u64::from(settings.weak_reuse_distance) => 0,
-            0 => self
-                .times
-                .saturating_mul(settings.push_growth_factor)
-                .max(1),
+            0 => grown.max(1),
             _ => 1,
         };
-        self.times = times.min(settings.max_pushes);
-        let subscription = match self.times {
-            0 => Subscription::default(),
-            times => Subscription {
-                pushes: times,
-                delay: distance as u8,
-            },
-        };
+        let pushes = pushes.min(settings.max_pushes);
+        let delay = if pushes > 0 { distance as u8 } else { 0 };
+        let subscription = Subscription { pushes, delay };
+        self.pushes = pushes;
         self.schedule = PushSchedule::new(subscription);
         subscription
     }
@@ -135,20 +128,15 @@ impl Pushes {
     pub(super) fn on_local_fetch(
         &mut self,
         page: PageNumber,
-        interval: Interval,
+        now: Interval,
         settings: &Settings,
     ) -> Subscription {
         let pattern = self.patterns.get_mut(&page);
-        pattern.map_or_else(Subscription::default, |it| it.subscribe(interval, settings))
+        pattern.map_or_else(Subscription::default, |it| it.subscribe(now, settings))
     }
 
-    /// Replaces the subscription of `to` for the home pages in `range`.
-    pub(super) fn on_remote_fetch(
-        &mut self,
-        to: Rank,
-        range: PageRange,
-        subscription: Subscription,
-    ) {
+    /// Replaces the subscription of the station `to` for the home pages in `range`.
+    pub(super) fn subscribe(&mut self, to: Rank, range: PageRange, subscription: Subscription) {
         for page in range.pages() {
             if let Some(due) = self.subscribers.get_mut(&page) {
                 due.retain(|(rank, _)| *rank != to);
@@ -169,15 +157,11 @@ impl Pushes {
     /// Schedules pushes of a written page for all subscribers except its `sole` writer, whose copy
     /// is current.
     fn on_stale(&mut self, page: PageNumber, sole: Option<Rank>, own_rank: Rank, now: Interval) {
-        let own = self
-            .patterns
-            .get_mut(&page)
-            .filter(|_| sole != Some(own_rank));
+        let own = self.patterns.get_mut(&page).map(|it| &mut it.schedule);
+        let own = own.filter(|_| sole != Some(own_rank));
         let others = self.subscribers.get_mut(&page).into_iter().flatten();
         let others = others.filter(|(rank, _)| Some(*rank) != sole);
-        let all = others
-            .map(|(_, due)| due)
-            .chain(own.map(|it| &mut it.schedule));
+        let all = others.map(|(_, due)| due).chain(own);
         for at in all.filter_map(|due| due.on_stale(now)) {
             self.scheduled.entry(at).or_default().push(page);
         }
@@ -217,13 +201,9 @@ impl<V: View> Weak<'_, V> {
     pub(super) fn push(&mut self, written: &[WriteNotice]) -> Result<(), Error> {
         let (own_rank, now) = (self.context.rank, self.context.interval);
         let pushes = &mut self.pages.pushes;
-        for WriteNotice {
-            range,
-            sole_writer: sole,
-        } in written
-        {
-            for page in range.pages() {
-                pushes.on_stale(page, *sole, own_rank, now);
+        for notice in written {
+            for page in notice.range.pages() {
+                pushes.on_stale(page, notice.sole_writer, own_rank, now);
             }
         }
         let size = usize::from(self.context.size);

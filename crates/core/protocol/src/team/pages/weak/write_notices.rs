@@ -15,6 +15,7 @@ use super::home_migration::home_migrations;
 use super::state::{Entry, State};
 use super::twin_diff::HomeAccess;
 use super::{Access, View, Weak};
+use crate::team::pages::group_by_value;
 
 /// The write notices of the current interval, and how many of them each station has received.
 #[derive(Debug, Clone, Default)]
@@ -56,10 +57,8 @@ impl WriteNotices {
     ) -> impl Iterator<Item = WeakRelease> {
         let at_arrival = by_rank(arrivals.clone(), |arrival| &arrival.write_notices);
         let written = merge(self.log.drain(..).chain(at_arrival));
-        let moved = home_migrations(
-            &written,
-            by_rank(arrivals.clone(), |arrival| &arrival.migration_requests),
-        );
+        let requests = by_rank(arrivals.clone(), |arrival| &arrival.migration_requests);
+        let moved = home_migrations(&written, requests);
         self.delivered.fill(0);
         (0..self.delivered.len()).map(move |to| {
             let sent = |arrival: &WeakArrival| arrival.diffs_sent.get(to).copied().unwrap_or(0);
@@ -87,39 +86,27 @@ fn merge(written: impl Iterator<Item = (Rank, PageRange)>) -> Vec<WriteNotice> {
         .flat_map(|(rank, range)| range.pages().map(move |page| (page, rank)))
         .collect();
     pages.sort_unstable();
-    let mut merged: Vec<WriteNotice> = Vec::new();
-    for writers in pages.chunk_by(|one, other| one.0 == other.0) {
+    // The writers of a page are sorted, so it has a sole writer if the first equals the last.
+    let sole_writer = |writers: &[(PageNumber, Rank)]| {
         let (page, rank) = writers[0];
-        let is_sole_writer = writers.iter().all(|writer| writer.1 == rank);
-        let sole = is_sole_writer.then_some(rank);
-        match merged.last_mut() {
-            Some(last)
-                if last.sole_writer == sole && last.range.first.0 + last.range.count == page.0 =>
-            {
-                last.range.count += 1;
-            }
-            _ => merged.push(WriteNotice {
-                range: page.into(),
-                sole_writer: sole,
-            }),
-        }
-    }
-    merged
+        (page, (writers[writers.len() - 1].1 == rank).then_some(rank))
+    };
+    let writers = pages.chunk_by(|one, other| one.0 == other.0);
+    let pages: Vec<_> = writers.map(sole_writer).collect();
+    let notice = |(range, &sole_writer)| WriteNotice { range, sole_writer };
+    group_by_value(&pages).map(notice).collect()
 }
 
 impl<V: View> Weak<'_, V> {
     /// Invalidates the copies that the write notices of a barrier have made stale.
     pub(super) fn apply_barrier_notices(&mut self, written: &[WriteNotice]) {
         let mut invalidated = Vec::new();
-        let mut sole_writer = std::mem::take(&mut self.pages.flush.sole_writer);
-        for WriteNotice {
-            range,
-            sole_writer: sole,
-        } in written
-        {
-            let is_own_write = *sole == Some(self.context.rank);
+        let sole_writer = &mut self.pages.flush.sole_writer;
+        for notice in written {
+            let (range, sole) = (notice.range, notice.sole_writer);
+            let is_own_write = sole == Some(self.context.rank);
             if !is_own_write {
-                self.context.statistics.count_invalidations(*range);
+                self.context.statistics.count_invalidations(range);
             }
             for page in range.pages() {
                 sole_writer.remove(&page);
@@ -145,7 +132,6 @@ impl<V: View> Weak<'_, V> {
                 }
             }
         }
-        self.pages.flush.sole_writer = sole_writer;
         let next = self.context.interval.next();
         for page in &invalidated {
             self.pages.pushes.on_invalidated(*page, next);
@@ -164,8 +150,7 @@ impl<V: View> Weak<'_, V> {
         let is_dirty = |page: &PageNumber| self.pages.regions.has_state(*page, State::Dirty);
         let unflushed: FxHashSet<PageNumber> = pages().filter(is_dirty).collect();
         if !unflushed.is_empty() {
-            let is_selected = |page| unflushed.contains(&page);
-            self.flush(HomeAccess::Writable, is_selected);
+            self.flush(HomeAccess::Writable, |page| unflushed.contains(&page));
         }
         let mut invalidated = Vec::new();
         for page in pages() {
