@@ -27,17 +27,9 @@ pub(crate) struct DependencyGraph {
     stations: Vec<Vec<Interval>>,
 }
 
-/// The intervals that a failure rolls back.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Rollback {
-    /// For each station, the first interval that it must re-execute, if any.
-    pub(crate) from: Vec<Option<u32>>,
-}
-
 impl DependencyGraph {
     pub(crate) fn new(stations: usize) -> Self {
-        let initial = || vec![Interval::default()];
-        let stations = (0..stations).map(|_| initial()).collect();
+        let stations = (0..stations).map(|_| vec![Interval::default()]).collect();
         Self { stations }
     }
 
@@ -66,17 +58,15 @@ impl DependencyGraph {
 
     /// Records that the interval `after` depends on the interval `before`.
     pub(crate) fn add_dependency(&mut self, after: IntervalId, before: IntervalId) {
-        let interval = &mut self.stations[before.station as usize][before.interval as usize];
-        let first = interval
-            .dependents
-            .entry(after.station)
-            .or_insert(after.interval);
+        let intervals = &mut self.stations[before.station as usize];
+        let dependents = &mut intervals[before.interval as usize].dependents;
+        let first = dependents.entry(after.station).or_insert(after.interval);
         *first = (*first).min(after.interval);
     }
 
-    /// Computes what must be rolled back if station `failed` fails now and restarts from its last
-    /// checkpoint.
-    pub(crate) fn rollback(&self, failed: u32) -> Rollback {
+    /// Returns, for each station, the first interval that it must re-execute if the station
+    /// `failed` fails now and restarts from its last checkpoint. `None` means no rollback.
+    pub(crate) fn rollback(&self, failed: u32) -> Vec<Option<u32>> {
         let mut from: Vec<Option<u32>> = vec![None; self.stations.len()];
         let mut next = vec![self.current_interval(failed)];
         while let Some(IntervalId { station, interval }) = next.pop() {
@@ -88,15 +78,12 @@ impl DependencyGraph {
             let intervals = &self.stations[station as usize];
             let end = known.map_or(intervals.len(), |known| known as usize);
             for discarded in &intervals[interval as usize..end] {
-                next.extend(
-                    discarded
-                        .dependents
-                        .iter()
-                        .map(|(&station, &interval)| IntervalId { station, interval }),
-                );
+                for (&station, &interval) in &discarded.dependents {
+                    next.push(IntervalId { station, interval });
+                }
             }
         }
-        Rollback { from }
+        from
     }
 }
 
@@ -131,7 +118,7 @@ mod tests {
             // retains.
             let all = |station| graph.current_interval(station).interval + 1;
             let is_kept = |line: &[u32; 3], it: &IntervalId| it.interval < line[it.station as usize];
-            let mut newest = [0; 3];
+            let mut latest = [0; 3];
             for a in 0..=all(0) {
                 for b in 0..=all(1) {
                     for c in 0..=all(2) {
@@ -142,14 +129,14 @@ mod tests {
                         if loses_own && is_consistent {
                             // The element-wise maximum of two consistent global checkpoints is also
                             // consistent.
-                            newest = std::array::from_fn(|index| newest[index].max(line[index]));
+                            latest = std::array::from_fn(|index| latest[index].max(line[index]));
                         }
                     }
                 }
             }
             let rollback = graph.rollback(failed);
-            let found: Vec<_> = (0..STATIONS).map(|it| rollback.from[it as usize].unwrap_or(all(it))).collect();
-            prop_assert_eq!(found, newest);
+            let found: Vec<_> = (0..STATIONS).map(|it| rollback[it as usize].unwrap_or(all(it))).collect();
+            prop_assert_eq!(found, latest);
         }
     }
 }

@@ -52,12 +52,7 @@ impl AccessMap {
     /// Finds the intervals of other stations that `access` depends on: the last writers of its
     /// bytes, and for a write also their readers. Re-executing one of those intervals alone would
     /// observe different data.
-    pub(crate) fn find_conflicts(
-        &self,
-        station: u32,
-        access: &Access,
-        found: &mut Vec<IntervalId>,
-    ) {
+    pub(crate) fn conflicts(&self, station: u32, access: &Access, found: &mut Vec<IntervalId>) {
         found.clear();
         if access.range.is_empty() {
             return;
@@ -86,29 +81,22 @@ impl AccessMap {
         self.split_at(range.end);
         for (begin, extent) in self.extents.range_mut(range.clone()) {
             let bytes = extent.end - begin;
-            let position = extent
-                .readers
-                .binary_search_by_key(&by.station, |it| it.station);
+            let readers = &mut extent.readers;
+            let position = readers.binary_search_by_key(&by.station, |it| it.station);
             let is_remote = extent.writer.is_some_and(|it| it.station != by.station);
             if is_remote && position.is_err() {
                 counts.received += bytes;
             }
-            if access.is_write {
-                if extent.writer != Some(by) {
-                    counts.changed += bytes;
-                }
-            } else {
-                match position {
-                    Ok(at) => extent.readers[at] = by,
-                    Err(at) => extent.readers.insert(at, by),
-                }
+            match position {
+                _ if access.is_write && extent.writer == Some(by) => {}
+                _ if access.is_write => counts.changed += bytes,
+                Ok(at) => readers[at] = by,
+                Err(at) => readers.insert(at, by),
             }
         }
         if access.is_write {
-            let starts: Vec<u64> = self.extents.range(range.clone()).map(|it| *it.0).collect();
-            for start in starts {
-                self.extents.remove(&start);
-            }
+            let overwritten = self.extents.extract_if(range.clone(), |_, _| true);
+            overwritten.for_each(drop);
             let written = Extent {
                 end: range.end,
                 writer: Some(by),
@@ -122,11 +110,8 @@ impl AccessMap {
 
     /// Splits the extent that contains `at`, so that an extent starts there.
     fn split_at(&mut self, at: u64) {
-        let (begin, extent) = self
-            .extents
-            .range_mut(..=at)
-            .next_back()
-            .expect("the first extent starts at 0");
+        let containing = self.extents.range_mut(..=at).next_back();
+        let (begin, extent) = containing.expect("the first extent starts at 0");
         if *begin < at && at < extent.end {
             let following = extent.clone();
             extent.end = at;
@@ -141,14 +126,10 @@ impl AccessMap {
         let following: Vec<u64> = self.extents.range(last + 1..=end).map(|it| *it.0).collect();
         for at in following {
             let (one, other) = (&self.extents[&last], &self.extents[&at]);
-            let are_equal = one.writer == other.writer && one.readers == other.readers;
-            if !are_equal {
+            if one.writer != other.writer || one.readers != other.readers {
                 last = at;
-                continue;
-            }
-            let merged_end = self.extents.remove(&at).map(|extent| extent.end);
-            if let (Some(end), Some(one)) = (merged_end, self.extents.get_mut(&last)) {
-                one.end = end;
+            } else if let Some(merged) = self.extents.remove(&at) {
+                self.extents.insert(last, merged);
             }
         }
     }
@@ -158,17 +139,6 @@ impl AccessMap {
 mod tests {
     use super::*;
     use proptest::prelude::*;
-
-    fn interval_id(station: u32, interval: u32) -> IntervalId {
-        IntervalId { station, interval }
-    }
-
-    fn access(range: std::ops::Range<u64>, writes: bool) -> Access {
-        Access {
-            range,
-            is_write: writes,
-        }
-    }
 
     /// The state of one byte in the reference model.
     #[derive(Default, Clone, PartialEq)]
@@ -186,9 +156,9 @@ mod tests {
             let mut bytes = vec![Byte::default(); 64];
             let mut found = Vec::new();
             for (station, interval, begin, length, writes) in accesses {
-                let access = access(begin..begin + length, writes);
-                let by = interval_id(station, interval);
-                memory.find_conflicts(station, &access, &mut found);
+                let access = Access { range: begin..begin + length, is_write: writes };
+                let by = IntervalId { station, interval };
+                memory.conflicts(station, &access, &mut found);
                 let touched = &mut bytes[begin as usize..(begin + length) as usize];
                 let mut expected: Vec<IntervalId> = touched
                     .iter()

@@ -21,9 +21,9 @@ mod schedule;
 mod script;
 mod speed;
 
-use plurix::team::Event;
 use serde::{Deserialize, Serialize};
 
+pub use recovery::estimate;
 pub use speed::{CheckpointPolicy, Cluster, Model, Network, Speed, simulate, total_work};
 
 /// An error while simulating a trace.
@@ -51,6 +51,12 @@ pub enum Error {
     /// A protocol state machine rejected an operation.
     #[error("{0}; the trace may be corrupt")]
     Protocol(String),
+}
+
+impl From<plurix_protocol::team::Error> for Error {
+    fn from(error: plurix_protocol::team::Error) -> Self {
+        Self::Protocol(error.to_string())
+    }
 }
 
 /// A checkpointing and rollback-recovery strategy.
@@ -128,18 +134,4 @@ pub struct Estimate {
     pub checkpoints_lost: f64,
     /// Fraction of failures that roll some station back to the start of the program.
     pub restart_fraction: f64,
-}
-
-/// Replays the trace of each worker under a checkpoint strategy, and estimates the cost of
-/// checkpoints and failures.
-///
-/// # Errors
-/// Returns [`Error::Deadlock`] if the workers wait for each other, which means that the trace is
-/// incomplete.
-pub fn estimate(
-    workers: &[Vec<Event>],
-    strategy: Strategy,
-    settings: Settings,
-) -> Result<Estimate, Error> {
-    recovery::simulate_recovery(workers, strategy, settings)
 }

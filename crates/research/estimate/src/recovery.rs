@@ -5,7 +5,7 @@ use plurix::team::Event;
 
 use crate::dependency_graph::DependencyGraph;
 use crate::last_access::{AccessMap, IntervalId};
-use crate::schedule::{self, Observer};
+use crate::schedule;
 use crate::script::Access;
 use crate::{Error, Estimate, Settings, Strategy};
 
@@ -47,12 +47,19 @@ struct Totals {
     restarts: u64,
 }
 
-pub(crate) fn simulate_recovery(
+/// Replays the trace of each worker under a checkpoint strategy, and estimates the cost of
+/// checkpoints and failures.
+///
+/// # Errors
+/// Returns [`Error::Deadlock`] if the workers wait for each other, which means that the trace is
+/// incomplete.
+pub fn estimate(
     workers: &[Vec<Event>],
     strategy: Strategy,
     settings: Settings,
 ) -> Result<Estimate, Error> {
-    let end = schedule::run(workers, &mut NoObserver)?;
+    // The first pass only measures the running time.
+    let end = schedule::run(workers, |_, _, _| {})?;
     let period = (end / u64::from(settings.checkpoints.max(1))).max(1);
     let stations = workers.len() as u64;
     let failures = u64::from(settings.failures);
@@ -75,18 +82,11 @@ pub(crate) fn simulate_recovery(
         conflicts: Vec::new(),
         totals: Totals::default(),
     };
-    schedule::run(workers, &mut simulator)?;
+    schedule::run(workers, |id, now, it| simulator.on_access(id, now, it))?;
     Ok(simulator.estimate())
 }
 
-/// Ignores all accesses. Used for the first pass, which only measures the running time.
-struct NoObserver;
-
-impl Observer for NoObserver {
-    fn on_access(&mut self, _: u32, _: u64, _: &Access) {}
-}
-
-impl Observer for Simulator {
+impl Simulator {
     fn on_access(&mut self, station: u32, now: u64, access: &Access) {
         while let Some(failure_time) = self.failures.pop_if(|failure_time| *failure_time <= now) {
             // Blocked stations also take their scheduled checkpoints.
@@ -94,14 +94,13 @@ impl Observer for Simulator {
             self.simulate_failure(failure_time);
         }
         self.take_due_checkpoints(station, now);
-        self.memory
-            .find_conflicts(station, access, &mut self.conflicts);
+        self.memory.conflicts(station, access, &mut self.conflicts);
         if self.strategy == Strategy::Induced {
             let ordinals = self.conflicts.iter().map(|it| self.graph.ordinal(*it));
-            let newest = ordinals.max().unwrap_or(0);
-            if newest > self.graph.ordinal(self.graph.current_interval(station)) {
+            let highest = ordinals.max().unwrap_or(0);
+            if highest > self.graph.ordinal(self.graph.current_interval(station)) {
                 self.totals.forced += 1;
-                self.checkpoint(station, now, newest);
+                self.checkpoint(station, now, highest);
             }
         }
         let by = self.graph.current_interval(station);
@@ -114,15 +113,14 @@ impl Observer for Simulator {
             self.totals.logged_bytes += counts.received;
         }
     }
-}
 
-impl Simulator {
     /// Takes the checkpoints that became due before `station` acts at time `now`.
     fn take_due_checkpoints(&mut self, station: u32, now: u64) {
         if self.due[station as usize] > now {
             return;
         }
-        // Accesses are replayed in time order, so checkpointing all stations here is consistent.
+        // A coordinated checkpoint of all stations is consistent at any point of the replay,
+        // because accesses are replayed in time order.
         let stations = match self.strategy {
             Strategy::Coordinated => 0..self.due.len() as u32,
             _ => station..station + 1,
@@ -148,58 +146,42 @@ impl Simulator {
     fn simulate_failure(&mut self, now: u64) {
         self.failure_count += 1;
         let failed = low_discrepancy(self.failure_count, self.due.len() as u64) as u32;
-        let from = match self.strategy {
-            Strategy::Logged => vec![(failed, self.graph.current_interval(failed).interval)],
-            Strategy::Coordinated => {
-                let all = 0..self.due.len() as u32;
-                all.map(|it| (it, self.graph.current_interval(it).interval))
-                    .collect()
-            }
-            Strategy::Independent | Strategy::Induced => {
-                let rollback = self.graph.rollback(failed).from;
-                let rollback = rollback.into_iter().zip(0..);
-                rollback
-                    .filter_map(|(from, station)| Some((station, from?)))
-                    .collect()
-            }
+        let current = |station| self.graph.current_interval(station).interval;
+        let stations = 0..self.due.len() as u32;
+        let from: Vec<Option<u32>> = match self.strategy {
+            Strategy::Logged => stations
+                .map(|it| (it == failed).then(|| current(it)))
+                .collect(),
+            Strategy::Coordinated => stations.map(|it| Some(current(it))).collect(),
+            Strategy::Independent | Strategy::Induced => self.graph.rollback(failed),
         };
         let mut furthest = 0;
-        for &(station, interval) in &from {
-            self.totals.work_lost +=
-                u128::from(now - self.graph.start_time(IntervalId { station, interval }));
-            furthest = furthest.max(self.graph.current_interval(station).interval - interval);
+        for (station, &interval) in (0..).zip(&from) {
+            let Some(interval) = interval else { continue };
+            let start = self.graph.start_time(IntervalId { station, interval });
+            self.totals.work_lost += u128::from(now - start);
+            self.totals.stations_rolled_back += 1;
+            furthest = furthest.max(current(station) - interval);
         }
-        self.totals.stations_rolled_back += from.len() as u64;
         self.totals.checkpoints_lost += u64::from(furthest);
-        let is_restart = from.iter().any(|(_, interval)| *interval == 0);
-        self.totals.restarts += u64::from(is_restart);
+        self.totals.restarts += u64::from(from.contains(&Some(0)));
     }
 
     fn estimate(&self) -> Estimate {
         let mean = |sum: u64, count: u64| sum as f64 / count.max(1) as f64;
-        let stations = self.due.len() as u64;
-        let Totals {
-            checkpoints,
-            forced,
-            saved_bytes,
-            logged_bytes,
-            stations_rolled_back,
-            work_lost,
-            checkpoints_lost,
-            restarts,
-        } = self.totals;
+        let (stations, failures) = (self.due.len() as u64, self.failure_count);
+        let totals = &self.totals;
+        let mean_work_lost = totals.work_lost as f64 / failures.max(1) as f64;
         Estimate {
             strategy: self.strategy,
-            checkpoints: mean(checkpoints, stations),
-            forced: mean(forced, stations),
-            saved_bytes,
-            logged_bytes,
-            stations_rolled_back: mean(stations_rolled_back, self.failure_count),
-            work_lost: work_lost as f64
-                / self.failure_count.max(1) as f64
-                / (stations as f64 * self.period as f64),
-            checkpoints_lost: mean(checkpoints_lost, self.failure_count),
-            restart_fraction: mean(restarts, self.failure_count),
+            checkpoints: mean(totals.checkpoints, stations),
+            forced: mean(totals.forced, stations),
+            saved_bytes: totals.saved_bytes,
+            logged_bytes: totals.logged_bytes,
+            stations_rolled_back: mean(totals.stations_rolled_back, failures),
+            work_lost: mean_work_lost / (stations as f64 * self.period as f64),
+            checkpoints_lost: mean(totals.checkpoints_lost, failures),
+            restart_fraction: mean(totals.restarts, failures),
         }
     }
 }
@@ -207,6 +189,7 @@ impl Simulator {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use Event::{Barrier, Compute, EndPhase, Read, Write};
 
     const SETTINGS: Settings = Settings {
         checkpoints: 20,
@@ -220,13 +203,9 @@ mod tests {
             ..SETTINGS
         };
         let work_lost = |microseconds| {
-            let phase = [
-                Event::Write(0, 64),
-                Event::Compute(microseconds),
-                Event::EndPhase,
-            ];
+            let phase = [Write(0, 64), Compute(microseconds), EndPhase];
             let workers = vec![phase.repeat(200); 100];
-            let found = simulate_recovery(&workers, Strategy::Coordinated, settings);
+            let found = estimate(&workers, Strategy::Coordinated, settings);
             found.expect("all workers finish").work_lost
         };
         // Running times of 0.2 seconds and of one hour.
@@ -240,58 +219,43 @@ mod tests {
         let own = |worker: u64| 6400 * (worker + 1);
         let phase = |worker: u64| {
             [
-                Event::Read(own(worker) - 64, 64),
-                Event::Read(own(worker) + 6400, 64),
-                Event::Barrier,
-                Event::Write(own(worker), 6400),
-                Event::EndPhase,
+                Read(own(worker) - 64, 64),
+                Read(own(worker) + 6400, 64),
+                Barrier,
+                Write(own(worker), 6400),
+                EndPhase,
             ]
         };
-        let events_of = |worker| std::iter::repeat_n(phase(worker), phases).flatten();
-        (0..workers)
-            .map(|worker| events_of(worker).collect())
-            .collect()
+        (0..workers).map(|it| phase(it).repeat(phases)).collect()
     }
 
     fn estimates(workers: &[Vec<Event>]) -> [Estimate; 4] {
-        Strategy::ALL.map(|strategy| {
-            let found = estimate(workers, strategy, SETTINGS);
-            found.expect("all workers finish")
-        })
+        Strategy::ALL.map(|strategy| estimate(workers, strategy, SETTINGS).unwrap())
     }
-
-    use crate::estimate;
 
     #[test]
     fn sharing_causes_domino_effect_only_with_independent_checkpoints() {
         let [coordinated, independent, induced, logged] = estimates(&stencil(8, 400));
         assert_eq!(coordinated.stations_rolled_back, 8.0);
-        assert!(
-            (0.4..0.6).contains(&coordinated.work_lost),
-            "{coordinated:?}"
-        );
+        let work_lost = coordinated.work_lost;
+        assert!((0.4..0.6).contains(&work_lost), "{work_lost}");
         assert_eq!(coordinated.checkpoints_lost, 0.0);
         // Domino effect: each rollback invalidates a neighbor's checkpoint, and so on.
         assert!(independent.restart_fraction > 0.9, "{independent:?}");
         assert!(independent.work_lost > 10.0, "{independent:?}");
         assert_eq!(induced.restart_fraction, 0.0);
-        assert!(
-            induced.work_lost < 2.0 && induced.forced > 0.0,
-            "{induced:?}"
-        );
+        assert!(induced.work_lost < 2.0, "{induced:?}");
+        assert!(induced.forced > 0.0, "{induced:?}");
         assert_eq!(logged.stations_rolled_back, 1.0);
-        assert!(
-            logged.work_lost < 0.1 && logged.logged_bytes > 0,
-            "{logged:?}"
-        );
+        assert!(logged.work_lost < 0.1, "{logged:?}");
+        assert!(logged.logged_bytes > 0, "{logged:?}");
         assert_eq!(coordinated.logged_bytes, 0);
     }
 
     #[test]
     fn station_without_sharing_rolls_back_alone() {
-        let disjoint: Vec<_> = (0..5)
-            .map(|worker| vec![Event::Write(640 * worker, 640); 500])
-            .collect();
+        let events_of = |worker: u64| vec![Write(640 * worker, 640); 500];
+        let disjoint: Vec<_> = (0..5).map(events_of).collect();
         let [_, independent, induced, logged] = estimates(&disjoint);
         for found in [&independent, &induced, &logged] {
             assert_eq!(found.stations_rolled_back, 1.0, "{found:?}");

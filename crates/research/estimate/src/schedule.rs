@@ -8,17 +8,11 @@ use plurix::team::Event;
 use rustc_hash::FxHashMap;
 
 use crate::Error;
-use crate::script::{Access, Action, Script, work_rates};
+use crate::script::{Access, Action, Script};
 
 /// Flags and counters are modeled as memory words, at addresses above all program memory.
 const FLAGS: u64 = 1 << 62;
 const COUNTERS: u64 = 1 << 61;
-
-/// Receives the accesses of all workers in time order.
-pub(crate) trait Observer {
-    /// Called when a worker accesses memory, a flag or a counter.
-    fn on_access(&mut self, worker: u32, now: u64, access: &Access);
-}
 
 /// The worker is blocked on a lock or a flag.
 struct Blocked;
@@ -36,6 +30,7 @@ struct Flag {
     waiting: Vec<(u64, u32)>,
 }
 
+#[derive(Default)]
 struct Schedule<'e> {
     /// The remaining actions of each worker.
     scripts: Vec<Script<'e>>,
@@ -47,47 +42,39 @@ struct Schedule<'e> {
     flags: FxHashMap<u32, Flag>,
 }
 
-/// Replays all workers in time order, and returns the time at which the last one finishes.
-pub(crate) fn run(workers: &[Vec<Event>], observer: &mut impl Observer) -> Result<u64, Error> {
-    let rates: Vec<_> = workers.iter().map(|events| work_rates(events)).collect();
-    let scripts = workers.iter().zip(&rates);
-    let mut schedule = Schedule {
-        scripts: scripts
-            .map(|(events, rates)| Script::new(events, rates))
-            .collect(),
-        ready: (0..workers.len())
-            .map(|it| Reverse((0, it as u32)))
-            .collect(),
-        at_barrier: Vec::new(),
-        locks: FxHashMap::default(),
-        flags: FxHashMap::default(),
-    };
+/// Replays all workers in time order, and returns the time at which the last one finishes. Calls
+/// `observe` with the worker and the time for each access to memory, a flag or a counter.
+pub(crate) fn run(
+    workers: &[Vec<Event>],
+    mut observe: impl FnMut(u32, u64, &Access),
+) -> Result<u64, Error> {
+    let mut schedule = Schedule::default();
+    for (worker, events) in (0..).zip(workers) {
+        schedule.scripts.push(Script::new(events));
+        schedule.ready.push(Reverse((0, worker)));
+    }
     let mut end = 0;
     while let Some(Reverse((now, worker))) = schedule.ready.pop() {
         end = end.max(now);
-        if let Some(next) = schedule.step(now, worker, observer) {
+        if let Some(next) = schedule.step(now, worker, |it| observe(worker, now, it)) {
             schedule.ready.push(Reverse((next, worker)));
         }
     }
-    let waiting = schedule
-        .scripts
-        .iter()
-        .filter(|it| !it.is_finished())
-        .count();
-    match waiting {
+    let unfinished = schedule.scripts.iter().filter(|it| !it.is_finished());
+    match unfinished.count() {
         0 => Ok(end),
-        _ => Err(Error::Deadlock { waiting }),
+        waiting => Err(Error::Deadlock { waiting }),
     }
 }
 
 impl Schedule<'_> {
     /// Executes a worker's next action. Returns the time at which it continues, or `None` if it has
     /// finished or is blocked.
-    fn step(&mut self, now: u64, worker: u32, observer: &mut impl Observer) -> Option<u64> {
+    fn step(&mut self, now: u64, worker: u32, mut observe: impl FnMut(&Access)) -> Option<u64> {
         let mut script = self.scripts[worker as usize].clone();
         let next = match script.next()? {
             Action::Access(access, work) => {
-                observer.on_access(worker, now, &access);
+                observe(&access);
                 Some(now + work)
             }
             Action::Work(work) => Some(now + work),
@@ -97,10 +84,8 @@ impl Schedule<'_> {
             }
             Action::Other(event) => {
                 // A blocked worker retries the same action when it is woken.
-                let touched = self.synchronize(now, worker, event).ok()?;
-                touched
-                    .iter()
-                    .for_each(|it| observer.on_access(worker, now, it));
+                let touched = self.execute(now, worker, event).ok()?;
+                touched.iter().for_each(observe);
                 Some(now)
             }
         };
@@ -109,12 +94,7 @@ impl Schedule<'_> {
     }
 
     /// Executes a synchronization event, and returns the word that it accesses, if any.
-    fn synchronize(
-        &mut self,
-        now: u64,
-        worker: u32,
-        event: Event,
-    ) -> Result<Option<Access>, Blocked> {
+    fn execute(&mut self, now: u64, worker: u32, event: Event) -> Result<Option<Access>, Blocked> {
         let word =
             |first, number: u32, writes| Some(Access::word(first + 8 * u64::from(number), writes));
         Ok(match event {
@@ -155,9 +135,7 @@ impl Schedule<'_> {
         let state = self.flags.entry(flag).or_default();
         state.value = state.value.max(value);
         let reached = state.value;
-        let woken = state
-            .waiting
-            .extract_if(.., |(min_value, _)| *min_value <= reached);
+        let woken = state.waiting.extract_if(.., |it| it.0 <= reached);
         let woken = woken.map(|(_, worker)| Reverse((now, worker)));
         self.ready.extend(woken);
     }
@@ -177,57 +155,29 @@ impl Schedule<'_> {
 mod tests {
     use super::*;
 
-    /// Records the worker and address of each access.
-    struct Order(Vec<(u32, u64)>);
+    use Event::{EndPhase, Lock, Read, SetFlag, Unlock, WaitFlag, Write};
 
-    impl Observer for Order {
-        fn on_access(&mut self, worker: u32, _: u64, access: &Access) {
-            self.0.push((worker, access.range.start));
-        }
-    }
-
+    /// Returns the worker and the address of each access.
     fn order(workers: &[Vec<Event>]) -> Result<Vec<(u32, u64)>, Error> {
-        let mut order = Order(Vec::new());
-        let end = run(workers, &mut order)?;
+        let mut order = Vec::new();
+        let end = run(workers, |id, _, it| order.push((id, it.range.start)))?;
         assert!(end > 0, "work takes time");
-        Ok(order.0)
+        Ok(order)
     }
 
     #[test]
     fn barriers_locks_and_flags_order_the_accesses() {
-        let long = Event::Read(0, 5000);
-        let first = vec![
-            Event::Lock(1),
-            long,
-            Event::Write(1, 1),
-            Event::Unlock(1),
-            Event::SetFlag(2, 5),
-            Event::EndPhase,
-            Event::Write(2, 1),
-            Event::EndPhase,
-        ];
-        let second = vec![
-            Event::Read(7, 1),
-            Event::Lock(1),
-            Event::Write(3, 1),
-            Event::Unlock(1),
-            Event::WaitFlag(2, 5),
-            Event::Write(4, 1),
-            Event::EndPhase,
-            Event::EndPhase,
-        ];
+        let mut first = vec![Lock(1), Read(0, 5000), Write(1, 1), Unlock(1)];
+        first.extend([SetFlag(2, 5), EndPhase, Write(2, 1), EndPhase]);
+        let mut second = vec![Read(7, 1), Lock(1), Write(3, 1), Unlock(1)];
+        second.extend([WaitFlag(2, 5), Write(4, 1), EndPhase, EndPhase]);
         let order = order(&[first, second]).expect("all workers finish");
         let flag = FLAGS + 16;
         let first: Vec<_> = order.iter().filter(|it| it.0 == 0).map(|it| it.1).collect();
         let second: Vec<_> = order.iter().filter(|it| it.0 == 1).map(|it| it.1).collect();
         assert_eq!(first, [0, 4096, 1, flag, 2]);
         assert_eq!(second, [7, 3, flag, 4]);
-        let position = |at| {
-            order
-                .iter()
-                .position(|it| it.1 == at)
-                .expect("the access was recorded")
-        };
+        let position = |at| order.iter().position(|it| it.1 == at).unwrap();
         assert!(position(1) < position(3), "the lock: {order:?}");
         assert!(position(flag) < position(4), "the flag: {order:?}");
         assert!(position(4) < position(2), "the barrier: {order:?}");
@@ -235,7 +185,7 @@ mod tests {
 
     #[test]
     fn deadlock_is_reported() {
-        let wrong = [vec![Event::WaitFlag(1, 1), Event::EndPhase], vec![]];
+        let wrong = [vec![WaitFlag(1, 1), EndPhase], vec![]];
         assert_eq!(order(&wrong), Err(Error::Deadlock { waiting: 1 }));
     }
 }

@@ -2,6 +2,7 @@
 //! the recorded compute time is distributed over them.
 
 use std::ops::Range;
+use std::rc::Rc;
 
 use plurix::team::Event;
 
@@ -43,7 +44,7 @@ pub(crate) enum Action {
 /// The compute time of one trace segment. The trace records it between synchronization events, and
 /// it is distributed evenly over the cache lines accessed in between.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct WorkRate {
+struct WorkRate {
     /// Picoseconds per accessed cache line.
     per_cache_line: u64,
     /// Picoseconds for the whole segment, if it accesses no memory.
@@ -51,7 +52,7 @@ pub(crate) struct WorkRate {
 }
 
 /// Returns the work rate of each segment of a worker's trace.
-pub(crate) fn work_rates(events: &[Event]) -> Vec<WorkRate> {
+fn work_rates(events: &[Event]) -> Vec<WorkRate> {
     let (mut rates, mut cache_lines) = (Vec::new(), 0);
     for event in events {
         match *event {
@@ -60,12 +61,9 @@ pub(crate) fn work_rates(events: &[Event]) -> Vec<WorkRate> {
             }
             Event::Compute(microseconds) => {
                 let work = microseconds * MICROSECOND;
-                let (per_cache_line, without_access) = work
-                    .checked_div(cache_lines)
-                    .map_or((0, work), |per_cache_line| (per_cache_line, 0));
                 rates.push(WorkRate {
-                    per_cache_line,
-                    without_access,
+                    per_cache_line: work.checked_div(cache_lines).unwrap_or(0),
+                    without_access: if cache_lines == 0 { work } else { 0 },
                 });
                 cache_lines = 0;
             }
@@ -92,15 +90,18 @@ pub(crate) struct Script<'e> {
     events: &'e [Event],
     /// Bytes of the first event that have already been accessed.
     offset: u64,
-    rates: &'e [WorkRate],
+    rates: Rc<[WorkRate]>,
+    /// Index in `rates` of the current trace segment.
+    segment: usize,
 }
 
 impl<'e> Script<'e> {
-    pub(crate) fn new(events: &'e [Event], rates: &'e [WorkRate]) -> Self {
+    pub(crate) fn new(events: &'e [Event]) -> Self {
         Self {
             events,
             offset: 0,
-            rates,
+            rates: work_rates(events).into(),
+            segment: 0,
         }
     }
 
@@ -114,22 +115,21 @@ impl Iterator for Script<'_> {
 
     fn next(&mut self) -> Option<Action> {
         let (&event, rest) = self.events.split_first()?;
+        let rate = self.rates.get(self.segment);
         let action = match event {
             Event::Read(_, 0) | Event::Write(_, 0) => Action::Work(0),
             Event::Read(at, bytes) | Event::Write(at, bytes) => {
                 let first = at + self.offset;
                 let range = first..(first + 1).next_multiple_of(PAGE_BYTES).min(at + bytes);
                 self.offset = (range.end - at) % bytes;
-                let work = cache_lines_in(&range)
-                    * self.rates.first().map_or(0, |rate| rate.per_cache_line);
+                let work = cache_lines_in(&range) * rate.map_or(0, |rate| rate.per_cache_line);
                 let is_write = matches!(event, Event::Write(..));
                 Action::Access(Access { range, is_write }, work)
             }
-            Event::Compute(_) => Action::Work(
-                self.rates
-                    .split_off_first()
-                    .map_or(0, |rate| rate.without_access),
-            ),
+            Event::Compute(_) => {
+                self.segment += 1;
+                Action::Work(rate.map_or(0, |rate| rate.without_access))
+            }
             other => Action::Other(other),
         };
         if self.offset == 0 {

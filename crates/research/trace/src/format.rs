@@ -70,14 +70,11 @@ impl Trace {
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
         let bodies: Vec<Vec<u8>> = self.workers.iter().map(|events| deflate(events)).collect();
-        let headers = self
-            .workers
-            .iter()
-            .zip(&bodies)
-            .map(|(events, body)| WorkerHeader {
-                events: events.len() as u64,
-                length: body.len() as u64,
-            });
+        let headers = self.workers.iter().zip(&bodies);
+        let headers = headers.map(|(events, body)| WorkerHeader {
+            events: events.len() as u64,
+            length: body.len() as u64,
+        });
         let header = Header {
             plurix_trace: 1,
             bytes: self.bytes,
@@ -93,29 +90,26 @@ impl Trace {
 
     /// Parses the output of [`encode`](Self::encode).
     pub fn decode(encoded: &[u8]) -> Result<Self, InvalidTrace> {
-        let end = encoded
-            .iter()
-            .position(|byte| *byte == b'\n')
-            .ok_or(InvalidTrace)?;
-        let header: Header = serde_json::from_slice(&encoded[..end]).map_err(|_| InvalidTrace)?;
+        Self::parse(encoded)
+            .filter(Self::is_valid)
+            .ok_or(InvalidTrace)
+    }
+
+    fn parse(encoded: &[u8]) -> Option<Self> {
+        let end = encoded.iter().position(|byte| *byte == b'\n')?;
+        let header: Header = serde_json::from_slice(&encoded[..end]).ok()?;
         let mut rest = &encoded[end + 1..];
         let mut workers = Vec::new();
         for worker in &header.workers {
-            let length = usize::try_from(worker.length).map_err(|_| InvalidTrace)?;
-            let (body, tail) = rest.split_at_checked(length).ok_or(InvalidTrace)?;
-            rest = tail;
-            workers.push(inflate(body, worker.events).ok_or(InvalidTrace)?);
+            let body = rest.split_off(..usize::try_from(worker.length).ok()?)?;
+            workers.push(inflate(body, worker.events)?);
         }
         let is_complete = header.plurix_trace == 1 && rest.is_empty() && !workers.is_empty();
-        let trace = Self {
+        is_complete.then_some(Self {
             bytes: header.bytes,
             is_page_granular: header.by_page,
             workers,
-        };
-        match is_complete && trace.is_valid() {
-            true => Ok(trace),
-            false => Err(InvalidTrace),
-        }
+        })
     }
 
     /// Returns whether all accesses are in bounds, all workers have the same number of phases, and
@@ -132,19 +126,17 @@ impl Trace {
             Event::Read(offset, bytes) | Event::Write(offset, bytes) => {
                 let is_aligned =
                     |it: u64| !self.is_page_granular || it.is_multiple_of(PAGE_BYTES as u64);
-                let ends_within = offset
-                    .checked_add(bytes)
-                    .is_some_and(|end| end <= self.bytes);
-                ends_within && is_aligned(offset) && is_aligned(bytes)
+                let end = offset.checked_add(bytes);
+                end.is_some_and(|end| end <= self.bytes) && is_aligned(offset) && is_aligned(bytes)
             }
             Event::RacyAccess(offset) => offset.is_multiple_of(8) && offset < self.bytes,
             _ => true,
         };
-        let mut phases = self.workers.iter().map(|events| phases(events));
-        let first = phases.next();
-        let are_same = phases.all(|count| Some(count) == first);
-        let ends = |events: &Vec<Event>| events.last() == Some(&Event::EndPhase);
-        are_same && self.workers.iter().all(ends) && self.workers.iter().flatten().all(is_in_bounds)
+        self.workers.iter().all(|events| {
+            phases(events) == self.phases()
+                && events.last() == Some(&Event::EndPhase)
+                && events.iter().all(is_in_bounds)
+        })
     }
 
     /// Returns the number of phases.
@@ -163,30 +155,22 @@ fn deflate(events: &[Event]) -> Vec<u8> {
     let mut raw = Vec::new();
     let mut last = 0;
     for event in events {
-        let (kind, numbers): (u8, [Option<u64>; 2]) = match *event {
-            Event::Read(offset, bytes) => (
-                0,
-                [Some(encode_delta(&mut last, offset, bytes)), Some(bytes)],
-            ),
-            Event::Write(offset, bytes) => (
-                1,
-                [Some(encode_delta(&mut last, offset, bytes)), Some(bytes)],
-            ),
-            Event::RacyAccess(offset) => (2, [Some(encode_delta(&mut last, offset, 0)), None]),
-            Event::Barrier => (3, [None; 2]),
-            Event::EndPhase => (4, [None; 2]),
-            Event::Lock(lock) => (5, [Some(lock.into()), None]),
-            Event::Unlock(lock) => (6, [Some(lock.into()), None]),
-            Event::SetFlag(flag, value) => (7, [Some(flag.into()), Some(value)]),
-            Event::WaitFlag(flag, min) => (8, [Some(flag.into()), Some(min)]),
-            Event::FetchAdd(counter, value) => (9, [Some(counter.into()), Some(value)]),
-            Event::Compute(microseconds) => (10, [Some(microseconds), None]),
+        let mut delta = |offset, bytes| encode_delta(&mut last, offset, bytes);
+        let (kind, operands): (u8, &[u64]) = match *event {
+            Event::Read(offset, bytes) => (0, &[delta(offset, bytes), bytes]),
+            Event::Write(offset, bytes) => (1, &[delta(offset, bytes), bytes]),
+            Event::RacyAccess(offset) => (2, &[delta(offset, 0)]),
+            Event::Barrier => (3, &[]),
+            Event::EndPhase => (4, &[]),
+            Event::Lock(lock) => (5, &[lock.into()]),
+            Event::Unlock(lock) => (6, &[lock.into()]),
+            Event::SetFlag(flag, value) => (7, &[flag.into(), value]),
+            Event::WaitFlag(flag, min) => (8, &[flag.into(), min]),
+            Event::FetchAdd(counter, value) => (9, &[counter.into(), value]),
+            Event::Compute(microseconds) => (10, &[microseconds]),
         };
         raw.push(kind);
-        numbers
-            .into_iter()
-            .flatten()
-            .for_each(|number| write_varint(&mut raw, number));
+        operands.iter().for_each(|it| write_varint(&mut raw, *it));
     }
     let mut encoder = ZlibEncoder::new(Vec::new(), Compression::default());
     let written = encoder.write_all(&raw).and_then(|()| encoder.finish());
@@ -202,8 +186,7 @@ fn inflate(body: &[u8], count: u64) -> Option<Vec<Event>> {
     let mut rest = &raw[..];
     let mut events = Vec::new();
     let mut last = 0;
-    while let Some((kind, tail)) = rest.split_first() {
-        rest = tail;
+    while let Some(kind) = rest.split_off_first() {
         let mut next = || read_varint(&mut rest);
         events.push(match kind {
             0 | 1 => {
@@ -256,8 +239,7 @@ fn write_varint(out: &mut Vec<u8>, mut number: u64) {
 fn read_varint(bytes: &mut &[u8]) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
-        let (byte, rest) = bytes.split_first()?;
-        *bytes = rest;
+        let byte = bytes.split_off_first()?;
         number |= u64::from(byte & 0x7f) << shift;
         if byte & 0x80 == 0 {
             return Some(number);
@@ -296,10 +278,7 @@ mod tests {
     fn trace_round_trips_and_truncation_is_detected() {
         let trace = trace();
         let encoded = trace.encode();
-        assert_eq!(
-            Trace::decode(&encoded).expect("the trace is complete"),
-            trace
-        );
+        assert_eq!(Trace::decode(&encoded).unwrap(), trace);
         assert_eq!((trace.events(), trace.phases()), (14, 2));
         for length in 0..encoded.len() {
             assert!(Trace::decode(&encoded[..length]).is_err(), "{length} bytes");

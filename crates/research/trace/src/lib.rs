@@ -48,10 +48,8 @@ pub fn record<P: Program>(workers: u16, program: &P) -> plurix::Result<Recorded>
     let events: Vec<Mutex<Vec<Event>>> = (0..workers).map(|_| Mutex::default()).collect();
     let record_event = |worker: usize, event| {
         // The lock is uncontended, because each worker has its own buffer.
-        let mut events = events[worker]
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        events.push(event);
+        let events = events[worker].lock();
+        events.unwrap_or_else(PoisonError::into_inner).push(event);
     };
     let begin = Instant::now();
     let (bytes, _) = run_traced(workers, program, &record_event)?;

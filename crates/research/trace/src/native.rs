@@ -81,17 +81,11 @@ pub fn record_native(program: &[OsString], directory: &Path) -> Result<Recorded,
     compile(directory, &library)?;
     let files = directory.join("threads");
     fs::create_dir(&files)?;
-    let traced_time = run(program, |command| {
-        command
-            .env("LD_PRELOAD", &library)
-            .env("PLURIX_RECORD", &files)
-    })?;
-    let untraced_time = run(program, |command| {
-        command.stdout(Stdio::null()).stderr(Stdio::null())
-    })?;
-    let threads = read_all(&files)?;
+    let environment = [("LD_PRELOAD", &library), ("PLURIX_RECORD", &files)];
+    let traced_time = run(program, |command| command.envs(environment))?;
+    let untraced_time = run(program, |it| it.stdout(Stdio::null()).stderr(Stdio::null()))?;
     Ok(Recorded {
-        trace: merge(&threads)?,
+        trace: merge(&read_all(&files)?)?,
         untraced_time,
         traced_time,
     })
@@ -106,14 +100,12 @@ fn compile(directory: &Path, library: &Path) -> Result<(), NativeError> {
         .args(["-ldl", "-lpthread"])
         .output()
         .map_err(|error| NativeError::Compiler(error.to_string()))?;
-    match compiled.status.success() {
-        true => Ok(()),
-        false => {
-            let stderr = String::from_utf8_lossy(&compiled.stderr);
-            let first = stderr.lines().next().unwrap_or("no error message");
-            Err(NativeError::Compiler(first.to_owned()))
-        }
+    if compiled.status.success() {
+        return Ok(());
     }
+    let stderr = String::from_utf8_lossy(&compiled.stderr);
+    let first = stderr.lines().next().unwrap_or("no error message");
+    Err(NativeError::Compiler(first.to_owned()))
 }
 
 /// Runs the program to completion and returns the elapsed time.
@@ -121,9 +113,7 @@ fn run(
     program: &[OsString],
     prepare: impl FnOnce(&mut Command) -> &mut Command,
 ) -> Result<Duration, NativeError> {
-    let (name, arguments) = program
-        .split_first()
-        .expect("the command line is not empty");
+    let (name, arguments) = (&program[0], &program[1..]);
     let begin = Instant::now();
     let finished = prepare(Command::new(name).args(arguments)).status();
     let status = finished.map_err(|source| NativeError::Start {
@@ -174,37 +164,20 @@ fn merge(threads: &[Vec<Record>]) -> Result<Trace, NativeError> {
         return Err(NativeError::NoSharedMemory);
     }
     // The main thread is not a separate worker if it only waits for its children.
-    let main_participates = parallel().any(|segment| {
-        segment
-            .main_events
-            .iter()
-            .any(|it| !matches!(it, Event::Compute(_)))
-    });
-    let count = max_children + usize::from(main_participates);
-    let partial_barrier = threads
-        .iter()
-        .flatten()
-        .find(|it| it[0] == kinds::BARRIER && it[1] != count as u64);
-    if let Some(partial_barrier) = partial_barrier {
-        return Err(NativeError::PartialBarrier {
-            count: partial_barrier[1],
-            workers: count,
-        });
+    let is_access_or_sync = |event: &Event| !matches!(event, Event::Compute(_));
+    let main_participates = parallel().any(|it| it.main_events.iter().any(is_access_or_sync));
+    let first_child = usize::from(main_participates);
+    let workers = first_child + max_children;
+    let is_partial = |it: &&Record| it[0] == kinds::BARRIER && it[1] != workers as u64;
+    if let Some(&[_, count, _]) = threads.iter().flatten().find(is_partial) {
+        return Err(NativeError::PartialBarrier { count, workers });
     }
-    let mut workers = vec![Vec::new(); count];
-    for Segment {
-        main_events: first,
-        children,
-    } in segments
-    {
-        let is_serial = children.is_empty();
-        if is_serial || main_participates {
-            workers[0].extend(first);
+    let mut workers = vec![Vec::new(); workers];
+    for segment in segments {
+        if segment.children.is_empty() || main_participates {
+            workers[0].extend(segment.main_events);
         }
-        for (worker, thread) in workers[usize::from(main_participates)..]
-            .iter_mut()
-            .zip(children)
-        {
+        for (worker, thread) in workers[first_child..].iter_mut().zip(segment.children) {
             let records = threads.get(thread).map_or(&[][..], Vec::as_slice);
             worker.extend(records.iter().filter_map(event));
         }

@@ -8,6 +8,7 @@
 //! round-robin. The trace does not show which data the new workers would share, such as the halo
 //! rows of a grid, so the result has less sharing than a real recording.
 
+use std::cmp::Ordering;
 use std::collections::HashMap;
 use std::ops::Range;
 
@@ -24,21 +25,18 @@ impl Trace {
     pub fn for_workers(self, count: usize) -> Self {
         assert!(count > 0, "at least one worker is required");
         let recorded = self.workers.len();
-        let granularity = if self.is_page_granular {
-            PAGE_BYTES
-        } else {
-            CACHE_LINE_BYTES
+        let granularity = match self.is_page_granular {
+            true => PAGE_BYTES,
+            false => CACHE_LINE_BYTES,
         };
         let split = |(at, events): (usize, &Vec<Event>)| {
             let share_count = (at + 1) * count / recorded - at * count / recorded;
             split_worker(events, share_count, granularity as u64)
         };
         let workers = match count.cmp(&recorded) {
-            std::cmp::Ordering::Less => merge_workers(&self.workers, count),
-            std::cmp::Ordering::Equal => self.workers,
-            std::cmp::Ordering::Greater => {
-                self.workers.iter().enumerate().flat_map(split).collect()
-            }
+            Ordering::Less => merge_workers(&self.workers, count),
+            Ordering::Equal => self.workers,
+            Ordering::Greater => self.workers.iter().enumerate().flat_map(split).collect(),
         };
         Self { workers, ..self }
     }
@@ -50,12 +48,10 @@ fn is_barrier(event: &Event) -> bool {
 
 /// Splits a worker's events into barrier intervals, each paired with the barrier that ends it.
 fn intervals(events: &[Event]) -> impl Iterator<Item = (&[Event], Option<Event>)> {
-    events
-        .split_inclusive(is_barrier)
-        .map(|interval| match interval {
-            [before @ .., last] if is_barrier(last) => (before, Some(*last)),
-            _ => (interval, None),
-        })
+    events.split_inclusive(is_barrier).map(|it| match it {
+        [before @ .., last] if is_barrier(last) => (before, Some(*last)),
+        _ => (it, None),
+    })
 }
 
 fn merge_workers(workers: &[Vec<Event>], count: usize) -> Vec<Vec<Event>> {
@@ -70,9 +66,8 @@ fn merge_workers(workers: &[Vec<Event>], count: usize) -> Vec<Vec<Event>> {
         };
         // Emit the synchronizing events of all workers before the trailing accesses of any worker.
         // Transactional memory does not allow synchronization after such writes.
-        let split = current
-            .into_iter()
-            .map(|it| split_at_last_sync(it.unwrap_or_default().0));
+        let current = current.into_iter().map(Option::unwrap_or_default);
+        let split = current.map(|(events, _)| split_at_last_sync(events));
         let (mut early, late): (Vec<_>, Vec<_>) = split.unzip();
         // Interleave the workers in a valid serial order, so that no merged worker waits for a flag
         // that it sets later.
@@ -93,12 +88,8 @@ fn merge_workers(workers: &[Vec<Event>], count: usize) -> Vec<Vec<Event>> {
 
 /// Splits `events` after the last unlock or flag operation.
 fn split_at_last_sync(events: &[Event]) -> (&[Event], &[Event]) {
-    let is_sync = |it: &Event| {
-        matches!(
-            it,
-            Event::Unlock(_) | Event::SetFlag(..) | Event::WaitFlag(..)
-        )
-    };
+    use Event::{SetFlag, Unlock, WaitFlag};
+    let is_sync = |it: &Event| matches!(it, Unlock(_) | SetFlag(..) | WaitFlag(..));
     events.split_at(events.iter().rposition(is_sync).map_or(0, |at| at + 1))
 }
 
@@ -121,9 +112,11 @@ fn take_until_flag<'e>(events: &mut &'e [Event], flags: &mut HashMap<u32, u64>) 
 /// Distributes the events of one recorded worker over several new workers.
 struct Splitter {
     events: Vec<Vec<Event>>,
-    /// The recorded worker's compute time outside of locks so far, in microseconds. `assigned_work`
-    /// holds each new worker's share.
+    /// The size of the blocks in which extents are measured, in bytes.
+    granularity: u64,
+    /// The recorded worker's compute time outside of locks so far, in microseconds.
     work: u64,
+    /// The part of `work` that each new worker has received.
     assigned_work: Vec<u64>,
     /// The new worker that received the most recent lock or counter operation.
     current: usize,
@@ -143,20 +136,15 @@ impl Splitter {
         (0..self.events.len()).for_each(|target| self.push_sync(target, event));
     }
 
-    fn rotate(&mut self) -> usize {
-        self.current = (self.current + 1) % self.events.len();
-        self.current
-    }
-
-    /// Splits an access at the boundaries between the workers' chunks of `extent`, which is
-    /// measured in blocks of `granularity` bytes.
+    /// Divides an access among the workers, each of which gets one chunk of the enclosing extent.
     fn push_access(
         &mut self,
         make: fn(u64, u64) -> Event,
         mut bytes: Range<u64>,
-        extent: &Range<u64>,
-        granularity: u64,
+        extents: &[Range<u64>],
     ) {
+        let granularity = self.granularity;
+        let extent = &extents[extents.partition_point(|it| it.end <= bytes.start / granularity)];
         let (count, blocks) = (self.events.len() as u64, extent.end - extent.start);
         // Rotate the assignment, or the first worker would receive all small extents.
         let shift = if blocks < count { extent.start } else { 0 };
@@ -174,6 +162,7 @@ impl Splitter {
 fn split_worker(events: &[Event], count: usize, granularity: u64) -> Vec<Vec<Event>> {
     let mut splitter = Splitter {
         events: vec![Vec::new(); count],
+        granularity,
         work: 0,
         assigned_work: vec![0; count],
         current: 0,
@@ -181,25 +170,22 @@ fn split_worker(events: &[Event], count: usize, granularity: u64) -> Vec<Vec<Eve
     let mut locks = 0_usize;
     for (interval, barrier) in intervals(events) {
         let extents = extents(interval, granularity);
-        let extent_at = |at: u64| {
-            &extents[extents.partition_point(|extent_at| extent_at.end <= at / granularity)]
-        };
         for &event in interval {
             match event {
                 _ if locks > 0 => splitter.events[splitter.current].push(event),
                 Event::Read(_, 0) | Event::Write(_, 0) => {}
                 Event::Read(at, bytes) => {
-                    splitter.push_access(Event::Read, at..at + bytes, extent_at(at), granularity)
+                    splitter.push_access(Event::Read, at..at + bytes, &extents)
                 }
                 Event::Write(at, bytes) => {
-                    splitter.push_access(Event::Write, at..at + bytes, extent_at(at), granularity)
+                    splitter.push_access(Event::Write, at..at + bytes, &extents)
                 }
                 Event::Compute(work) => splitter.work += work,
                 Event::WaitFlag(..) => splitter.push_to_all(event),
                 Event::SetFlag(..) => splitter.push_sync(0, event),
                 _ => {
-                    let target = splitter.rotate();
-                    splitter.push_sync(target, event);
+                    splitter.current = (splitter.current + 1) % count;
+                    splitter.push_sync(splitter.current, event);
                 }
             }
             match event {
@@ -208,9 +194,9 @@ fn split_worker(events: &[Event], count: usize, granularity: u64) -> Vec<Vec<Eve
                 _ => {}
             }
         }
-        barrier
-            .into_iter()
-            .for_each(|barrier| splitter.push_to_all(barrier));
+        if let Some(barrier) = barrier {
+            splitter.push_to_all(barrier);
+        }
     }
     splitter.events
 }
@@ -253,46 +239,24 @@ mod tests {
     fn merged_worker_sets_flags_before_waiting_for_them() {
         let first = [WaitFlag(1, 1), SetFlag(2, 1), Write(0, 8), EndPhase];
         let second = [SetFlag(1, 1), WaitFlag(2, 1), Write(8, 8), EndPhase];
-        let both = [
-            SetFlag(1, 1),
-            WaitFlag(1, 1),
-            SetFlag(2, 1),
-            WaitFlag(2, 1),
-            Write(0, 8),
-            Write(8, 8),
-            EndPhase,
-        ];
+        let flags = [SetFlag(1, 1), WaitFlag(1, 1), SetFlag(2, 1), WaitFlag(2, 1)];
+        let both = [&flags[..], &[Write(0, 8), Write(8, 8), EndPhase]].concat();
         assert_eq!(resized(&[&first, &second], 1), [both]);
     }
 
     #[test]
     fn split_assigns_each_byte_and_lock_to_one_worker() {
         let locked = [Lock(4), Write(9000, 8), Compute(1), Unlock(4)];
-        let unlocked = [
-            Read(0, 100),
-            Read(100, 156),
-            Write(60, 100),
-            Compute(11),
-            EndPhase,
-        ];
-        let [first, second] = &resized(&[&[&locked[..], &unlocked].concat()], 2)[..] else {
+        let unlocked = [Read(0, 100), Read(100, 156), Write(60, 100)];
+        let recorded = [&locked[..], &unlocked, &[Compute(11), EndPhase]].concat();
+        let [first, second] = &resized(&[&recorded], 2)[..] else {
             panic!("expected two workers");
         };
-        assert_eq!(
-            *first,
-            [
-                Read(0, 100),
-                Read(100, 28),
-                Write(60, 68),
-                Compute(5),
-                EndPhase
-            ]
-        );
+        assert_eq!(first[..3], [Read(0, 100), Read(100, 28), Write(60, 68)]);
+        assert_eq!(first[3..], [Compute(5), EndPhase]);
         assert_eq!(second[..4], locked);
-        assert_eq!(
-            second[4..],
-            [Read(128, 128), Write(128, 32), Compute(6), EndPhase]
-        );
+        assert_eq!(second[4..6], [Read(128, 128), Write(128, 32)]);
+        assert_eq!(second[6..], [Compute(6), EndPhase]);
     }
 
     #[test]
@@ -302,14 +266,9 @@ mod tests {
             let workers = resized(&[&worker(0), &worker(1), &worker(2)], count);
             assert_eq!(workers.len(), count);
             let sum = |of: fn(&Event) -> u64| workers.iter().flatten().map(of).sum::<u64>();
-            assert_eq!(
-                sum(|it| if let Write(_, bytes) = it { *bytes } else { 0 }),
-                30_000
-            );
-            assert_eq!(
-                sum(|it| if let Compute(work) = it { *work } else { 0 }),
-                600
-            );
+            let bytes = sum(|it| if let Write(_, bytes) = it { *bytes } else { 0 });
+            let work = sum(|it| if let Compute(work) = it { *work } else { 0 });
+            assert_eq!((bytes, work), (30_000, 600));
             assert_eq!(sum(|it| is_barrier(it).into()), 2 * count as u64);
         }
     }

@@ -33,19 +33,15 @@ impl DirtyBytes {
 
     /// Returns the written byte ranges in ascending order, split at cache line boundaries.
     pub(super) fn ranges(&self) -> impl Iterator<Item = Range<usize>> {
-        self.cache_line_masks()
-            .enumerate()
-            .flat_map(|(line, mut rest)| {
-                std::iter::from_fn(move || {
-                    let first = (rest != 0).then(|| rest.trailing_zeros())?;
-                    let end = first + (rest >> first).trailing_ones();
-                    rest &= u64::MAX.unbounded_shl(end);
-                    Some(
-                        line * CACHE_LINE_BYTES + first as usize
-                            ..line * CACHE_LINE_BYTES + end as usize,
-                    )
-                })
+        let starts = (0..).step_by(CACHE_LINE_BYTES);
+        starts.zip(self.0).flat_map(|(start, mut rest)| {
+            std::iter::from_fn(move || {
+                let first = (rest != 0).then(|| rest.trailing_zeros())?;
+                let end = first + (rest >> first).trailing_ones();
+                rest &= u64::MAX.unbounded_shl(end);
+                Some(start + first as usize..start + end as usize)
             })
+        })
     }
 }
 

@@ -23,11 +23,11 @@ mod team;
 use std::ops::Range;
 
 use plurix::team::Event;
-use plurix_wire::{Coherence, Consistency, PageNumber};
+use plurix_wire::PageNumber;
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
-use crate::script::{Access, PAGE_BYTES, Script, work_rates};
+use crate::script::{Access, PAGE_BYTES, Script};
 pub use network::Network;
 use network::SimNetwork;
 
@@ -121,25 +121,17 @@ pub struct Speed {
     pub retries: u64,
 }
 
-/// The raw results of one simulation.
-struct Counters {
-    /// The running time, in picoseconds.
-    elapsed: u64,
-    pages: u64,
-    messages: u64,
-    bytes: u64,
-    checkpoints: u64,
-    retries: u64,
-}
-
-impl Counters {
-    fn new<M>(elapsed: u64, network: &SimNetwork<M>) -> Self {
-        let (messages, bytes) = (network.messages.get(), network.bytes.get());
+impl Speed {
+    /// Returns the result of a simulation that took `elapsed` picoseconds on `network`. Figures
+    /// that the network does not know are zero.
+    fn new<M>(model: Model, elapsed: u64, network: &SimNetwork<M>) -> Self {
         Self {
-            elapsed,
+            model,
+            seconds: elapsed.max(1) as f64 / SECOND,
+            speed_up: 0.0,
             pages: 0,
-            messages,
-            bytes,
+            messages: network.messages.get(),
+            bytes: network.bytes.get(),
             checkpoints: 0,
             retries: 0,
         }
@@ -178,59 +170,17 @@ pub fn simulate(
     let (stations, pages) = (workers.len() as u64, validate_and_count_pages(workers)?);
     let bytes = stations.saturating_mul(model.bytes_per_station(stations, pages.into()));
     if bytes > BYTES_MAX {
-        return Err(Error::TooLarge {
-            gibibytes: bytes >> 30,
-        });
+        let gibibytes = bytes >> 30;
+        return Err(Error::TooLarge { gibibytes });
     }
-    let rates: Vec<_> = workers.iter().map(|events| work_rates(events)).collect();
-    let scripts = workers.iter().zip(&rates);
-    let scripts = scripts
-        .map(|(events, rates)| Script::new(events, rates))
-        .collect();
-    let counters = match model {
-        Model::Weak => team::run(scripts, pages, Consistency::Weak, cluster, on_phase_end),
-        Model::Sequential => team::run(
-            scripts,
-            pages,
-            Consistency::Sequential,
-            cluster,
-            on_phase_end,
-        ),
-        Model::Transactional => heap::run(
-            scripts,
-            pages,
-            Coherence::Update,
-            cluster.network,
-            on_phase_end,
-        ),
-        Model::Invalidate => heap::run(
-            scripts,
-            pages,
-            Coherence::Invalidate,
-            cluster.network,
-            on_phase_end,
-        ),
+    let scripts = workers.iter().map(|events| Script::new(events)).collect();
+    let run = match model {
+        Model::Weak | Model::Sequential => team::run,
+        Model::Transactional | Model::Invalidate => heap::run,
     };
-    let Counters {
-        elapsed,
-        pages,
-        messages,
-        bytes,
-        checkpoints,
-        retries,
-    } = counters?;
-    let seconds = elapsed.max(1) as f64 / SECOND;
-    let speed_up = total_work(workers) / seconds;
-    Ok(Speed {
-        model,
-        seconds,
-        speed_up,
-        pages,
-        messages,
-        bytes,
-        checkpoints,
-        retries,
-    })
+    let speed = run(scripts, pages, model, cluster, on_phase_end)?;
+    let speed_up = total_work(workers) / speed.seconds;
+    Ok(Speed { speed_up, ..speed })
 }
 
 /// Returns the number of pages that the trace uses. Also checks that workers only release locks
@@ -247,21 +197,19 @@ fn validate_and_count_pages(workers: &[Vec<Event>]) -> Result<u32, Error> {
                 Event::RacyAccess(at) => end = end.max(at.saturating_add(8)),
                 Event::Lock(lock) => held.push(lock),
                 Event::Unlock(lock) if held.extract_if(.., |it| *it == lock).count() == 0 => {
-                    return Err(network::protocol_error(
-                        "a worker releases a lock that it does not hold",
-                    ));
+                    let error = "a worker releases a lock that it does not hold";
+                    return Err(network::protocol_error(error));
                 }
                 _ => {}
             }
         }
     }
     // The limit leaves address space for a transactional team's progress table.
-    let pages = u32::try_from(end.div_ceil(PAGE_BYTES))
-        .ok()
-        .filter(|pages| *pages < 1 << 28);
-    pages.ok_or(Error::TooLarge {
-        gibibytes: end >> 30,
-    })
+    let (pages, gibibytes) = (end.div_ceil(PAGE_BYTES), end >> 30);
+    match pages < 1 << 28 {
+        true => Ok(pages as u32),
+        false => Err(Error::TooLarge { gibibytes }),
+    }
 }
 
 #[cfg(test)]

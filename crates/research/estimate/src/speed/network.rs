@@ -140,13 +140,10 @@ impl<M> SimNetwork<M> {
         let link = &mut self.links.borrow_mut()[from];
         let begin = link.send_busy_until.max(self.now());
         link.send_busy_until = begin + transfer_time;
-        // The first byte arrives while the last bytes are still being sent.
+        // The arrival time is that of the first byte, so sending and receiving overlap.
         let arrival = begin + self.per_message + self.propagation_delay;
-        self.schedule(
-            arrival,
-            to,
-            Event::Arrive(transfer_time, Box::new((from, message))),
-        );
+        let event = Event::Arrive(transfer_time, Box::new((from, message)));
+        self.schedule(arrival, to, event);
     }
 
     /// Returns the time at which `machine` will have sent all queued messages.
@@ -175,7 +172,7 @@ impl<M> SimNetwork<M> {
         let end = self.now() + duration;
         if duration > 0 {
             self.schedule(end, machine, Event::Wake);
-            wait_until(|| (self.now() >= end).then_some(())).await;
+            wait_until(|| self.now() >= end).await;
         }
     }
 
@@ -203,9 +200,13 @@ impl<M> SimNetwork<M> {
     }
 }
 
-/// Waits until `ready` returns a value. It is polled after every event on the worker's machine.
-pub(super) async fn wait_until<R>(mut ready: impl FnMut() -> Option<R>) -> R {
-    poll_fn(|_| ready().map_or(Poll::Pending, Poll::Ready)).await
+/// Waits until `is_ready` returns `true`. It is polled after every event on the worker's machine.
+pub(super) async fn wait_until(mut is_ready: impl FnMut() -> bool) {
+    poll_fn(|_| match is_ready() {
+        true => Poll::Ready(()),
+        false => Poll::Pending,
+    })
+    .await
 }
 
 /// Runs the simulation until all `workers` have finished, or until no events remain if there are no

@@ -1,23 +1,24 @@
 //! Tests of the simulator on small traces with known traffic.
 
 use super::*;
+use Event::*;
 
 const PHASES: u64 = 10;
 
 /// Builds traces of [`PHASES`] phases, each with the events of `phase` and 1 ms of computation.
 fn phases(workers: u64, phase: impl Fn(u64, u64) -> Vec<Event>) -> Vec<Vec<Event>> {
-    let end = [Event::Compute(1000), Event::EndPhase];
-    let events_of = |worker| {
-        (0..PHASES)
-            .flat_map(|index| [phase(worker, index), end.to_vec()])
-            .flatten()
-            .collect()
-    };
+    let end = [Compute(1000), EndPhase];
+    let phase = |worker, index| [phase(worker, index), end.to_vec()].concat();
+    let events_of = |worker| (0..PHASES).flat_map(|index| phase(worker, index)).collect();
     (0..workers).map(events_of).collect()
 }
 
+fn run(workers: &[Vec<Event>], model: Model) -> Result<Speed, Error> {
+    simulate(workers, model, Cluster::default(), &|| ())
+}
+
 fn speeds(workers: &[Vec<Event>]) -> [Speed; 4] {
-    Model::ALL.map(|model| simulate(workers, model, Cluster::default(), &|| ()).unwrap())
+    Model::ALL.map(|model| run(workers, model).unwrap())
 }
 
 /// Each worker reads its own and its neighbor's page of one array, and writes its page of the other
@@ -26,18 +27,16 @@ fn ring(workers: u64) -> Vec<Vec<Event>> {
     phases(workers, |worker, phase| {
         let page = |array: u64, worker: u64| PAGE_BYTES * (array % 2 * workers + worker % workers);
         vec![
-            Event::Read(page(phase, worker), PAGE_BYTES),
-            Event::Read(page(phase, worker + 1), 64),
-            Event::Write(page(phase + 1, worker), PAGE_BYTES),
+            Read(page(phase, worker), PAGE_BYTES),
+            Read(page(phase, worker + 1), 64),
+            Write(page(phase + 1, worker), PAGE_BYTES),
         ]
     })
 }
 
 #[test]
 fn workers_without_sharing_wait_only_at_barriers() {
-    let disjoint = phases(8, |worker, _| {
-        vec![Event::Write(2 * PAGE_BYTES * worker, 4096)]
-    });
+    let disjoint = phases(8, |worker, _| vec![Write(2 * PAGE_BYTES * worker, 4096)]);
     let [weak, sequential, update, invalidate] = speeds(&disjoint);
     for found in [weak, sequential] {
         assert_eq!(found.pages, 0, "{found:?}");
@@ -47,17 +46,15 @@ fn workers_without_sharing_wait_only_at_barriers() {
         assert!((7.0..8.0).contains(&found.speed_up), "{found:?}");
     }
     for found in [update, invalidate] {
-        assert!(
-            found.bytes > 8 * PHASES * PAGE_BYTES,
-            "all writes go to the page server: {found:?}"
-        );
+        // All writes go to the page server.
+        assert!(found.bytes > 8 * PHASES * PAGE_BYTES, "{found:?}");
         assert_eq!(found.retries, 0, "{found:?}");
     }
 }
 
 #[test]
 fn false_sharing_causes_merges_transfers_or_retries() {
-    let halves = phases(2, |worker, _| vec![Event::Write(32 * worker, 32)]);
+    let halves = phases(2, |worker, _| vec![Write(32 * worker, 32)]);
     let [weak, sequential, update, _] = speeds(&halves);
     assert!(weak.pages <= PHASES && weak.speed_up > 1.8, "{weak:?}");
     assert!(sequential.pages >= PHASES - 1, "{sequential:?}");
@@ -68,18 +65,10 @@ fn false_sharing_causes_merges_transfers_or_retries() {
 #[test]
 fn synchronization_delays_workers_under_all_models() {
     let chain = phases(70, |worker, phase| {
-        let (write, flag) = (Event::Write(0, 8), worker as u32);
-        let mut events = vec![
-            Event::FetchAdd(0, 1),
-            Event::Lock(3),
-            write,
-            Event::Unlock(3),
-        ];
-        events.extend([
-            Event::WaitFlag(flag, (phase + 1) * worker.min(1)),
-            Event::Compute(100),
-        ]);
-        events.extend([Event::SetFlag(flag + 1, phase + 1), Event::Barrier]);
+        let (flag, awaited) = (worker as u32, (phase + 1) * worker.min(1));
+        let mut events = vec![FetchAdd(0, 1), Lock(3), Write(0, 8), Unlock(3)];
+        events.extend([WaitFlag(flag, awaited), Compute(100)]);
+        events.extend([SetFlag(flag + 1, phase + 1), Barrier]);
         events
     });
     for found in speeds(&chain) {
@@ -91,7 +80,7 @@ fn synchronization_delays_workers_under_all_models() {
 fn ring_of_1000_stations_fetches_a_page_per_station_and_phase() {
     let workers = ring(1000);
     for model in [Model::Weak, Model::Sequential] {
-        let found = simulate(&workers, model, Cluster::default(), &|| ()).unwrap();
+        let found = run(&workers, model).unwrap();
         assert!(found.pages >= 1000 * (PHASES - 1), "{found:?}");
         // Rank 0 receives and sends one message per station at each barrier.
         assert!(found.seconds > PHASES as f64 * 2000.0 * 1.5e-6, "{found:?}");
@@ -121,26 +110,14 @@ fn blocking_checkpoints_cost_more_than_nonblocking_ones() {
 
 #[test]
 fn invalid_traces_are_rejected() {
-    let run =
-        |events: &[Event], model| simulate(&[events.to_vec()], model, Cluster::default(), &|| ());
-    let late = [Event::Write(0, 8), Event::Barrier, Event::EndPhase];
+    let late = [vec![Write(0, 8), Barrier, EndPhase]];
     assert!(run(&late, Model::Weak).is_ok());
-    assert!(matches!(
-        run(&late, Model::Transactional),
-        Err(Error::NotTransactional(_))
-    ));
+    let result = run(&late, Model::Transactional);
+    assert!(matches!(result, Err(Error::NotTransactional(_))));
     for model in Model::ALL {
-        assert_eq!(
-            run(&[Event::WaitFlag(1, 1)], model),
-            Err(Error::Deadlock { waiting: 1 })
-        );
-        assert!(matches!(
-            run(&[Event::Unlock(1)], model),
-            Err(Error::Protocol(_))
-        ));
-        assert!(matches!(
-            run(&[Event::Read(1 << 60, 1)], model),
-            Err(Error::TooLarge { .. })
-        ));
+        let error = |event| run(&[vec![event]], model).unwrap_err();
+        assert_eq!(error(WaitFlag(1, 1)), Error::Deadlock { waiting: 1 });
+        assert!(matches!(error(Unlock(1)), Error::Protocol(_)));
+        assert!(matches!(error(Read(1 << 60, 1)), Error::TooLarge { .. }));
     }
 }

@@ -60,9 +60,8 @@ impl Memory {
     /// Reads a word from a cached page of the progress table.
     pub(super) fn word(&self, page: PageNumber, offset: usize) -> u64 {
         let present = self.present.borrow();
-        let bytes = present[&page]
-            .as_ref()
-            .and_then(|it| it[offset..].first_chunk());
+        let contents = present[&page].as_ref();
+        let bytes = contents.and_then(|it| it[offset..].first_chunk());
         u64::from_le_bytes(*bytes.expect("progress table pages have contents"))
     }
 

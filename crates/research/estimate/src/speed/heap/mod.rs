@@ -4,7 +4,7 @@
 mod client;
 mod worker;
 
-use std::cell::{Cell, RefCell, RefMut};
+use std::cell::{Cell, RefCell};
 
 use plurix_protocol::leader::{self, Command, Leader};
 use plurix_protocol::station::{self, Station};
@@ -13,11 +13,11 @@ use plurix_wire::message::{StreamItem, ToLeader, ToStation};
 use plurix_wire::{Coherence, Durability, PAGE_BYTES, PageNumber, Term};
 
 use super::network::{Machines, SimNetwork, WorkerFuture, protocol_error, run_to_completion};
-use super::{Counters, Network};
+use super::{Cluster, Model, Speed};
 use crate::Error;
 use crate::script::Script;
 use client::{Client, Memory};
-use worker::{Session, Worker, progress_table_bytes};
+use worker::{Worker, progress_table_bytes};
 
 /// A timeout that never expires. No station fails, so heartbeats are not needed.
 const FOREVER: Span = Span::from_millis(1 << 31);
@@ -47,15 +47,18 @@ struct Heap {
 pub(super) fn run(
     scripts: Vec<Script<'_>>,
     pages: u32,
-    coherence: Coherence,
-    parameters: Network,
+    model: Model,
+    cluster: Cluster,
     on_phase_end: &dyn Fn(),
-) -> Result<Counters, Error> {
+) -> Result<Speed, Error> {
     let (workers, progress_table) = (scripts.len(), PageNumber(pages));
     let heap_bytes =
         progress_table.offset() + progress_table_bytes(workers).next_multiple_of(PAGE_BYTES as u64);
     let mut leader = Leader::new(leader::Settings {
-        coherence,
+        coherence: match model {
+            Model::Invalidate => Coherence::Invalidate,
+            _ => Coherence::Update,
+        },
         stations_max: 2 * workers as u32,
         failure_timeout: FOREVER,
         heartbeat_interval: FOREVER,
@@ -74,7 +77,7 @@ pub(super) fn run(
         RefCell::new(Client { station, memory })
     };
     let heap = &Heap {
-        network: SimNetwork::new(workers + 1, parameters),
+        network: SimNetwork::new(workers + 1, cluster.network),
         leader: RefCell::new(leader),
         clients: (0..2 * workers).map(client).collect(),
         progress_table,
@@ -88,13 +91,13 @@ pub(super) fn run(
     heap.network.messages.set(0);
     heap.network.bytes.set(0);
     let spawn = |(index, script)| {
-        Box::pin(Worker { heap, index }.run(script, on_phase_end)) as WorkerFuture<'_>
+        Box::pin(Worker::new(heap, index).run(script, on_phase_end)) as WorkerFuture<'_>
     };
     let elapsed = run_to_completion(heap, scripts.into_iter().enumerate().map(spawn).collect())?;
-    Ok(Counters {
+    Ok(Speed {
         pages: heap.pages.get(),
         retries: heap.retries.get(),
-        ..Counters::new(elapsed, &heap.network)
+        ..Speed::new(model, elapsed, &heap.network)
     })
 }
 
@@ -102,10 +105,6 @@ impl Heap {
     /// Returns the number of workers, which is also the index of the leader's machine.
     fn workers(&self) -> usize {
         self.clients.len() / 2
-    }
-
-    fn client(&self, worker: usize, session: Session) -> RefMut<'_, Client> {
-        self.clients[2 * worker + session as usize].borrow_mut()
     }
 
     /// Returns a deterministic pseudorandom number below `limit` (Knuth's MMIX linear congruential
@@ -121,19 +120,14 @@ impl Heap {
 
     fn send_to_station(&self, connection: ConnectionId, message: ToStation) -> Result<(), Error> {
         if let ToStation::Batch(batch) = &message {
-            let pages = batch
-                .items
-                .iter()
-                .filter(|it| matches!(it, StreamItem::Page(_)));
-            self.pages.set(self.pages.get() + pages.count() as u64);
+            let is_page = |item: &&StreamItem| matches!(item, StreamItem::Page(_));
+            let pages = batch.items.iter().filter(is_page).count() as u64;
+            self.pages.update(|sum| sum + pages);
         }
-        let bytes = self.network.frame_len(&message);
-        let bytes =
-            bytes.ok_or_else(|| protocol_error("a batch exceeds the maximum frame size"))?;
-        let (to, message) = (
-            connection.0 as usize / 2,
-            Message::ToStation(connection, message),
-        );
+        let too_large = || protocol_error("a batch exceeds the maximum frame size");
+        let bytes = self.network.frame_len(&message).ok_or_else(too_large)?;
+        let to = connection.0 as usize / 2;
+        let message = Message::ToStation(connection, message);
         self.network.send(self.workers(), to, message, bytes);
         Ok(())
     }
@@ -161,9 +155,8 @@ impl Heap {
                         leader.handle(now, leader::Event::Checkpointed);
                     }
                     other => {
-                        return Err(protocol_error(format_args!(
-                            "unexpected leader command {other:?}"
-                        )));
+                        let error = format!("unexpected leader command {other:?}");
+                        return Err(Error::Protocol(error));
                     }
                 }
             }
@@ -211,10 +204,9 @@ impl Machines for Heap {
         for connection in 2 * machine..2 * machine + 2 {
             let mut client = self.clients[connection].borrow_mut();
             while let Some(message) = client.station.poll() {
-                let bytes = self.network.frame_len(message);
-                let bytes = bytes.ok_or(Error::NotTransactional(
-                    "a phase writes more data than fits into one commit",
-                ))?;
+                let error =
+                    Error::NotTransactional("a phase writes more data than fits into one commit");
+                let bytes = self.network.frame_len(message).ok_or(error)?;
                 let message = Message::ToLeader(ConnectionId(connection as u64), message.clone());
                 self.network.send(machine, self.workers(), message, bytes);
             }

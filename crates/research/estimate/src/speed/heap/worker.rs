@@ -45,13 +45,6 @@ enum Word {
     Counter(u32),
 }
 
-/// Selects one of a worker's two sessions.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum Session {
-    Phase,
-    Side,
-}
-
 /// The reason why a transaction attempt ended early.
 enum Abort {
     /// The page server can no longer serve the attempt's snapshot.
@@ -65,10 +58,12 @@ impl From<Error> for Abort {
     }
 }
 
-/// One simulated worker.
+/// One simulated worker, acting through one of its two sessions.
 pub(super) struct Worker<'h> {
-    pub(super) heap: &'h Heap,
-    pub(super) index: usize,
+    heap: &'h Heap,
+    index: usize,
+    /// Index of the session in [`Heap::clients`].
+    session: usize,
 }
 
 /// A worker's position in its trace.
@@ -80,7 +75,16 @@ struct Progress {
     sync_events: usize,
 }
 
-impl Worker<'_> {
+impl<'h> Worker<'h> {
+    /// Returns the worker `index`, acting through the session that runs its phases.
+    pub(super) fn new(heap: &'h Heap, index: usize) -> Self {
+        Self {
+            heap,
+            index,
+            session: 2 * index,
+        }
+    }
+
     pub(super) async fn run(
         self,
         mut script: Script<'_>,
@@ -89,10 +93,9 @@ impl Worker<'_> {
         let mut progress = Progress::default();
         while !script.is_finished() {
             let phase = async || self.phase(script.clone(), &mut progress).await;
-            script = self.transaction(Session::Phase, phase).await?;
+            script = self.transaction(phase).await?;
             (progress.phases, progress.sync_events) = (progress.phases + 1, 0);
-            self.wait_for_all(Session::Phase, Word::Phases, progress.phases)
-                .await?;
+            self.wait_for_all(Word::Phases, progress.phases).await?;
             if self.index == 0 {
                 on_phase_end();
             }
@@ -106,72 +109,63 @@ impl Worker<'_> {
         mut script: Script<'s>,
         progress: &mut Progress,
     ) -> Result<Script<'s>, Abort> {
-        let mut sync_events = 0;
+        let session = self.session + 1;
+        let (side, mut sync_events) = (Self { session, ..*self }, 0);
         while let Some(action) = script.next() {
             let event = match action {
                 Action::Other(Event::EndPhase) => break,
                 Action::Other(event) => event,
                 action => {
-                    self.compute(Session::Phase, action).await?;
+                    self.compute(action).await?;
                     continue;
                 }
             };
             let is_count = matches!(event, Event::FetchAdd(..) | Event::RacyAccess(_));
-            if !is_count && self.client(Session::Phase).memory.has_written() {
-                return Err(Error::NotTransactional(
-                    "a worker synchronizes after writing in the same phase",
-                )
-                .into());
+            if !is_count && self.client().memory.has_written() {
+                let reason = "a worker synchronizes after writing in the same phase";
+                return Err(Error::NotTransactional(reason).into());
             }
             sync_events += 1;
             if sync_events > progress.sync_events {
-                self.run_sync_event(event, script.clone(), progress).await?;
+                side.run_sync_event(event, script.clone(), progress).await?;
                 progress.sync_events = sync_events;
             }
             if let Event::Lock(lock) = event {
                 script.find(|action| *action == Action::Other(Event::Unlock(lock)));
             }
         }
-        self.set(
-            Session::Phase,
-            Word::Phases(self.index),
-            progress.phases + 1,
-        )
-        .await?;
+        self.set(Word::Phases(self.index), progress.phases + 1)
+            .await?;
         Ok(script)
     }
 
-    /// Executes a synchronization event on the side session. `script` holds the actions after it.
+    /// Executes a synchronization event. `self` must be the side session, and `script` holds the
+    /// actions after the event.
     async fn run_sync_event(
         &self,
         event: Event,
         script: Script<'_>,
         progress: &mut Progress,
     ) -> Result<(), Error> {
-        const SIDE: Session = Session::Side;
         match event {
             Event::Barrier => {
                 progress.barriers += 1;
                 let barriers = progress.barriers;
-                let arrive = async || self.set(SIDE, Word::Barriers(self.index), barriers).await;
-                self.transaction(SIDE, arrive).await?;
-                self.wait_for_all(SIDE, Word::Barriers, barriers).await
+                let arrive = async || self.set(Word::Barriers(self.index), barriers).await;
+                self.transaction(arrive).await?;
+                self.wait_for_all(Word::Barriers, barriers).await
             }
-            Event::WaitFlag(flag, min_value) => {
-                self.wait_for(SIDE, Word::Flag(flag), min_value).await
-            }
+            Event::WaitFlag(flag, min_value) => self.wait_for(Word::Flag(flag), min_value).await,
             Event::SetFlag(flag, value) => {
                 let set_flag = async || {
-                    let current = self.get(SIDE, Word::Flag(flag)).await?;
-                    self.set(SIDE, Word::Flag(flag), value.max(current)).await
+                    let current = self.get(Word::Flag(flag)).await?;
+                    self.set(Word::Flag(flag), value.max(current)).await
                 };
-                self.transaction(SIDE, set_flag).await
+                self.transaction(set_flag).await
             }
             _ => {
-                self.transaction(SIDE, async || {
-                    self.atomic_section(event, script.clone()).await
-                })
-                .await
+                let section = async || self.atomic_section(event, script.clone()).await;
+                self.transaction(section).await
             }
         }
     }
@@ -181,119 +175,104 @@ impl Worker<'_> {
         match event {
             Event::Lock(lock) => {
                 for action in script.take_while(|it| *it != Action::Other(Event::Unlock(lock))) {
-                    self.compute(Session::Side, action).await?;
+                    self.compute(action).await?;
                 }
             }
-            other => self.compute(Session::Side, Action::Other(other)).await?,
+            other => self.compute(Action::Other(other)).await?,
         }
         self.increment(Word::AtomicSections(self.index)).await
     }
 
-    /// Executes an action within the current transaction of `session`.
-    async fn compute(&self, session: Session, action: Action) -> Result<(), Abort> {
+    /// Executes an action within the current transaction.
+    async fn compute(&self, action: Action) -> Result<(), Abort> {
         let work = match action {
-            Action::Access(access, work) => self.touch(session, &access).await.map(|()| work)?,
+            Action::Access(access, work) => self.touch(&access).await.map(|()| work)?,
             Action::Work(work) => work,
             Action::Other(Event::FetchAdd(counter, _)) => {
                 return self.increment(Word::Counter(counter)).await;
             }
-            // This model has no racy accesses, so a team counter stands in for the word.
+            // Transactional teams do not support racy accesses, so simulate one as a counter
+            // update.
             Action::Other(Event::RacyAccess(at)) => {
                 return self.increment(Word::Counter(at as u32 / 8)).await;
             }
             Action::Other(_) => {
-                return Err(
-                    Error::NotTransactional("a worker synchronizes while it holds a lock").into(),
-                );
+                let reason = "a worker synchronizes while it holds a lock";
+                return Err(Error::NotTransactional(reason).into());
             }
         };
         self.heap.network.sleep(self.index, work).await;
         Ok(())
     }
 
-    async fn wait_for_all(
-        &self,
-        session: Session,
-        word: fn(usize) -> Word,
-        min_value: u64,
-    ) -> Result<(), Error> {
+    async fn wait_for_all(&self, word: fn(usize) -> Word, min_value: u64) -> Result<(), Error> {
         for worker in 0..self.heap.workers() {
-            self.wait_for(session, word(worker), min_value).await?;
+            self.wait_for(word(worker), min_value).await?;
         }
         Ok(())
     }
 
     /// Waits until `word` is at least `min_value`.
-    async fn wait_for(&self, session: Session, word: Word, min_value: u64) -> Result<(), Error> {
+    async fn wait_for(&self, word: Word, min_value: u64) -> Result<(), Error> {
         loop {
-            self.begin(session)?;
-            let is_lower = match self.get(session, word).await {
+            self.begin()?;
+            match self.get(word).await {
                 Ok(found) if found >= min_value => {
-                    self.abort(session);
+                    self.abort();
                     return Ok(());
                 }
-                Ok(_) => true,
-                Err(Abort::Retry) => false,
+                Ok(_) => {
+                    let reads = self.client().memory.reads();
+                    self.with(|it| it.station.abort_until_change(&reads, &mut it.memory));
+                    wait_until(|| self.client().station.has_watch_fired()).await;
+                }
+                Err(Abort::Retry) => self.abort(),
                 Err(Abort::Failed(error)) => return Err(error),
-            };
-            if !is_lower {
-                self.abort(session);
-                continue;
             }
-            self.with(session, |Client { station, memory }| {
-                station.abort_until_change(&memory.reads(), memory)
-            });
-            wait_until(|| self.client(session).station.has_watch_fired().then_some(())).await;
         }
     }
-}
 
-impl Worker<'_> {
-    fn client(&self, session: Session) -> RefMut<'_, Client> {
-        self.heap.client(self.index, session)
+    fn client(&self) -> RefMut<'_, Client> {
+        self.heap.clients[self.session].borrow_mut()
     }
 
-    fn with<R>(&self, session: Session, f: impl FnOnce(&mut Client) -> R) -> R {
-        f(&mut self.client(session))
+    fn with<R>(&self, f: impl FnOnce(&mut Client) -> R) -> R {
+        f(&mut self.client())
     }
 
-    fn begin(&self, session: Session) -> Result<(), Error> {
-        let snapshot = self.with(session, |it| it.station.begin(&mut it.memory));
-        snapshot
-            .map(drop)
-            .ok_or_else(|| protocol_error("a station has lost its session"))
+    fn begin(&self) -> Result<(), Error> {
+        let snapshot = self.with(|it| it.station.begin(&mut it.memory));
+        let lost = || protocol_error("a station has lost its session");
+        snapshot.map(drop).ok_or_else(lost)
     }
 
-    fn abort(&self, session: Session) {
-        self.with(session, |it| it.station.abort(&mut it.memory));
+    fn abort(&self) {
+        self.with(|it| it.station.abort(&mut it.memory));
     }
 
     /// Retries `attempt` until it commits.
     async fn transaction<R>(
         &self,
-        session: Session,
         mut attempt: impl AsyncFnMut() -> Result<R, Abort>,
     ) -> Result<R, Error> {
         let network = &self.heap.network;
         let mut last_duration = Span(0);
         for conflicts in 0.. {
             if conflicts >= FAIR_AFTER {
-                self.client(session).station.request_token(last_duration);
-                wait_until(|| self.client(session).station.has_token().then_some(())).await;
+                self.client().station.request_token(last_duration);
+                wait_until(|| self.client().station.has_token()).await;
             } else if conflicts >= 2 {
-                let max_delay = BACKOFF << (conflicts - 2);
-                network
-                    .sleep(self.index, self.heap.random_below(max_delay))
-                    .await;
+                let delay = self.heap.random_below(BACKOFF << (conflicts - 2));
+                network.sleep(self.index, delay).await;
             }
             let started = network.time();
-            self.begin(session)?;
+            self.begin()?;
             match attempt().await {
-                Ok(result) if self.commit(session).await? => return Ok(result),
+                Ok(result) if self.commit().await? => return Ok(result),
                 Ok(_) => {}
                 Err(Abort::Retry) => {
-                    self.abort(session);
-                    self.client(session).station.return_token();
+                    self.abort();
+                    self.client().station.return_token();
                 }
                 Err(Abort::Failed(error)) => return Err(error),
             }
@@ -304,18 +283,10 @@ impl Worker<'_> {
     }
 
     /// Tries to commit. Returns `false` on a conflict.
-    async fn commit(&self, session: Session) -> Result<bool, Error> {
-        self.with(session, |it| {
-            it.station.commit(it.memory.reads(), it.memory.writes())
-        });
-        wait_until(|| {
-            self.client(session)
-                .station
-                .has_commit_result()
-                .then_some(())
-        })
-        .await;
-        match self.with(session, |it| it.station.finish_commit(&mut it.memory)) {
+    async fn commit(&self) -> Result<bool, Error> {
+        self.with(|it| it.station.commit(it.memory.reads(), it.memory.writes()));
+        wait_until(|| self.client().station.has_commit_result()).await;
+        match self.with(|it| it.station.finish_commit(&mut it.memory)) {
             Outcome::Committed(_) => Ok(true),
             Outcome::Rejected(CommitRejection::Conflict(_)) => Ok(false),
             other => Err(protocol_error(format_args!(
@@ -324,21 +295,16 @@ impl Worker<'_> {
         }
     }
 
-    async fn touch(&self, session: Session, access: &Access) -> Result<(), Abort> {
+    async fn touch(&self, access: &Access) -> Result<(), Abort> {
         let (page, bytes) = page_and_range(access);
-        while !self.client(session).memory.has(page) {
-            match self.with(session, |it| it.station.miss(page, &it.memory)) {
+        while !self.client().memory.has(page) {
+            match self.with(|it| it.station.miss(page, &it.memory)) {
                 Miss::Installed => {}
-                Miss::Pending => {
-                    wait_until(|| self.client(session).station.has_arrived(page).then_some(()))
-                        .await
-                }
+                Miss::Pending => wait_until(|| self.client().station.has_arrived(page)).await,
                 Miss::SnapshotTooOld | Miss::SessionLost => return Err(Abort::Retry),
             }
         }
-        self.client(session)
-            .memory
-            .record_access(page, bytes, access.is_write);
+        self.with(|it| it.memory.record_access(page, bytes, access.is_write));
         Ok(())
     }
 
@@ -354,31 +320,27 @@ impl Worker<'_> {
                 3 * workers + SYNC_CACHE_LINES + u64::from(counter) % SYNC_CACHE_LINES
             }
         };
-        Access::word(
-            self.heap.progress_table.offset() + line * CACHE_LINE_BYTES as u64,
-            false,
-        )
+        let table = self.heap.progress_table.offset();
+        Access::word(table + line * CACHE_LINE_BYTES as u64, false)
     }
 
-    async fn get(&self, session: Session, word: Word) -> Result<u64, Abort> {
+    async fn get(&self, word: Word) -> Result<u64, Abort> {
         let access = self.locate(word);
-        self.touch(session, &access).await?;
+        self.touch(&access).await?;
         let (page, bytes) = page_and_range(&access);
-        Ok(self.client(session).memory.word(page, bytes.start))
+        Ok(self.client().memory.word(page, bytes.start))
     }
 
-    async fn set(&self, session: Session, word: Word, value: u64) -> Result<(), Abort> {
-        self.get(session, word).await?;
+    async fn set(&self, word: Word, value: u64) -> Result<(), Abort> {
+        self.get(word).await?;
         let (page, bytes) = page_and_range(&self.locate(word));
-        self.client(session)
-            .memory
-            .set_word(page, bytes.start, value);
+        self.client().memory.set_word(page, bytes.start, value);
         Ok(())
     }
 
-    /// Increments `word` in the side session's current transaction.
+    /// Increments `word` in the current transaction.
     async fn increment(&self, word: Word) -> Result<(), Abort> {
-        let before = self.get(Session::Side, word).await?;
-        self.set(Session::Side, word, before + 1).await
+        let before = self.get(word).await?;
+        self.set(word, before + 1).await
     }
 }

@@ -18,7 +18,7 @@ use plurix_wire::{CommitNumber, PageNumber, Rank, SyncId};
 use super::network::{
     Machines, SimNetwork, WorkerFuture, protocol_error, run_to_completion, wait_until,
 };
-use super::{CheckpointPolicy, Cluster, Counters, SECOND, page_and_range};
+use super::{CheckpointPolicy, Cluster, Model, SECOND, Speed, page_and_range};
 use crate::Error;
 use crate::script::{self, Action, MICROSECOND, Script};
 use view::SimView;
@@ -59,10 +59,14 @@ struct Team {
 pub(super) fn run(
     scripts: Vec<Script<'_>>,
     pages: u32,
-    consistency: Consistency,
+    model: Model,
     cluster: Cluster,
     on_phase_end: &dyn Fn(),
-) -> Result<Counters, Error> {
+) -> Result<Speed, Error> {
+    let consistency = match model {
+        Model::Sequential => Consistency::Sequential,
+        _ => Consistency::Weak,
+    };
     let size = scripts.len();
     let region = Region {
         range: PageRange::new(PageNumber(0), pages),
@@ -73,10 +77,7 @@ pub(super) fn run(
     let peer = |rank| {
         let (rank, size) = (Rank(rank as u16), size as u16);
         let mut peer = Peer::new(rank, size, Settings::default(), SimView::default());
-        assert!(
-            peer.add_region(region.clone()),
-            "the only region is non-empty"
-        );
+        assert!(peer.add_region(region.clone()), "the region is not empty");
         RefCell::new(peer)
     };
     let team = &Team {
@@ -92,14 +93,11 @@ pub(super) fn run(
     let spawn =
         |(rank, script)| Box::pin(team.run_worker(rank, script, on_phase_end)) as WorkerFuture<'_>;
     let elapsed = run_to_completion(team, scripts.into_iter().enumerate().map(spawn).collect())?;
-    Ok(Counters {
-        pages: team
-            .peers
-            .iter()
-            .map(|peer| peer.borrow().pages_fetched())
-            .sum(),
+    let fetched = team.peers.iter().map(|peer| peer.borrow().pages_fetched());
+    Ok(Speed {
+        pages: fetched.sum(),
         checkpoints: team.checkpoints_taken.get(),
-        ..Counters::new(elapsed, &team.network)
+        ..Speed::new(model, elapsed, &team.network)
     })
 }
 
@@ -107,7 +105,7 @@ impl Team {
     /// Returns the peer of `rank`, after advancing its clock to the current virtual time.
     fn peer(&self, rank: usize) -> Result<RefMut<'_, Peer<SimView>>, Error> {
         let mut peer = self.peers[rank].borrow_mut();
-        peer.tick(self.network.time()).map_err(protocol_error)?;
+        peer.tick(self.network.time())?;
         Ok(peer)
     }
 
@@ -117,8 +115,13 @@ impl Team {
         rank: usize,
         mut poll: impl FnMut(&mut Peer<SimView>) -> Result<bool, team::Error>,
     ) -> Result<(), Error> {
-        let mut poll = || poll(&mut *self.peer(rank)?).map_err(protocol_error);
-        wait_until(|| poll().map(|is_ready| is_ready.then_some(())).transpose()).await
+        let mut is_ready = Ok(false);
+        wait_until(|| {
+            is_ready = self.peer(rank).and_then(|mut peer| Ok(poll(&mut peer)?));
+            is_ready != Ok(false)
+        })
+        .await;
+        is_ready.map(drop)
     }
 
     async fn run_worker(
@@ -147,10 +150,9 @@ impl Team {
 
     async fn touch(&self, rank: usize, access: &script::Access) -> Result<(), Error> {
         let (page, bytes) = page_and_range(access);
-        let required = if access.is_write {
-            Access::Write
-        } else {
-            Access::Read
+        let required = match access.is_write {
+            true => Access::Write,
+            false => Access::Read,
         };
         if self.peers[rank].borrow().view().access(page) < required {
             self.network.sleep(rank, PAGE_FAULT_TIME).await;
@@ -166,20 +168,13 @@ impl Team {
     async fn synchronize(&self, rank: usize, event: Event) -> Result<(), Error> {
         match event {
             Event::Lock(lock) => self.wait(rank, |peer| peer.acquire(SyncId(lock))).await,
-            Event::Unlock(lock) => self
-                .peer(rank)?
-                .unlock(SyncId(lock))
-                .map_err(protocol_error),
-            Event::SetFlag(flag, value) => self
-                .peer(rank)?
-                .set_flag(SyncId(flag), value)
-                .map_err(protocol_error),
-            Event::WaitFlag(flag, min_value) => {
-                self.wait(rank, |peer| peer.poll_flag(SyncId(flag), min_value))
-                    .await
+            Event::Unlock(lock) => Ok(self.peer(rank)?.unlock(SyncId(lock))?),
+            Event::SetFlag(flag, value) => Ok(self.peer(rank)?.set_flag(SyncId(flag), value)?),
+            Event::WaitFlag(flag, min) => {
+                self.wait(rank, |it| it.poll_flag(SyncId(flag), min)).await
             }
             Event::FetchAdd(counter, value) => self.fetch_add(rank, counter, value).await,
-            // Weak pages allow no racy accesses, so a team counter stands in for the word.
+            // Weak pages do not support racy accesses, so simulate one as a counter update.
             Event::RacyAccess(at) if self.consistency == Consistency::Weak => {
                 self.fetch_add(rank, at as u32, 1).await
             }
@@ -191,27 +186,19 @@ impl Team {
     }
 
     async fn fetch_add(&self, rank: usize, counter: u32, value: u64) -> Result<(), Error> {
-        let ticket = self
-            .peer(rank)?
-            .add(SyncId(counter), value)
-            .map_err(protocol_error)?;
+        let ticket = self.peer(rank)?.add(SyncId(counter), value)?;
         self.wait(rank, |peer| Ok(peer.take_previous_value(ticket).is_some()))
             .await
     }
 
     async fn wait_at_barrier(&self, rank: usize, kind: BarrierKind) -> Result<(), Error> {
         let before = self.peer(rank)?.interval();
-        self.peer(rank)?
-            .arrive(None, kind)
-            .map_err(protocol_error)?;
+        self.peer(rank)?.arrive(None, kind)?;
         self.wait(rank, |peer| Ok(peer.interval() > before)).await?;
-        if self
-            .checkpoints
-            .is_some_and(|checkpoints| checkpoints.is_blocking)
-        {
-            // Flushing reveals whether this was a checkpoint barrier.
+        if self.checkpoints.is_some_and(|it| it.is_blocking) {
+            // Run the peer's commands first, which set `is_checkpointing` at a checkpoint barrier.
             self.flush(rank)?;
-            wait_until(|| (!self.is_checkpointing[rank].get()).then_some(())).await;
+            wait_until(|| !self.is_checkpointing[rank].get()).await;
         }
         Ok(())
     }
@@ -220,13 +207,10 @@ impl Team {
     /// checkpoint.
     fn phase_end_kind(&self, rank: usize) -> BarrierKind {
         let since = (self.network.now() - self.last_checkpoint.get()) as f64 / SECOND;
-        let is_due = self
-            .checkpoints
-            .is_some_and(|checkpoints| since >= checkpoints.interval);
+        let is_due = self.checkpoints.is_some_and(|it| since >= it.interval);
+        let base = CommitNumber(self.checkpoints_taken.get());
         match rank == 0 && is_due && !self.is_checkpointing[0].get() {
-            true => BarrierKind::Checkpoint(CheckpointBase::Incremental(CommitNumber(
-                self.checkpoints_taken.get(),
-            ))),
+            true => BarrierKind::Checkpoint(CheckpointBase::Incremental(base)),
             false => BarrierKind::PhaseEnd,
         }
     }
@@ -250,35 +234,25 @@ impl Machines for Team {
 
     fn deliver(&self, from: usize, to: usize, message: Message) -> Result<(), Error> {
         match message {
-            Message::Peer(message) => self
-                .peer(to)?
-                .handle(Rank(from as u16), message)
-                .map_err(protocol_error)?,
-            Message::Shard {
-                barrier,
-                is_last: false,
-            } => self.network.send(to, from, Message::SendMore(barrier), 0),
+            Message::Peer(message) => self.peer(to)?.handle(Rank(from as u16), message)?,
+            Message::Shard { barrier, is_last } if !is_last => {
+                self.network.send(to, from, Message::SendMore(barrier), 0)
+            }
             Message::Shard { .. } => {
-                self.complete_shards
-                    .update(|complete_shards| (complete_shards + 1) % self.peers.len());
+                self.complete_shards.update(|n| (n + 1) % self.peers.len());
                 if self.complete_shards.get() == 0 {
-                    self.checkpoints_taken
-                        .update(|checkpoints_taken| checkpoints_taken + 1);
+                    self.checkpoints_taken.update(|n| n + 1);
                     // Notify rank 0 last, so that all stations see this checkpoint complete before
                     // the next one starts.
-                    let ranks = (0..self.peers.len()).rev();
-                    ranks.for_each(|rank| {
-                        self.network.send(to, rank, Message::CheckpointComplete, 0)
-                    });
+                    for rank in (0..self.peers.len()).rev() {
+                        self.network.send(to, rank, Message::CheckpointComplete, 0);
+                    }
                 }
             }
             Message::SendMore(barrier) => self.upload_next_batch(to, &mut *self.peer(to)?, barrier),
             Message::CheckpointComplete => {
                 self.is_checkpointing[to].set(false);
-                if self
-                    .checkpoints
-                    .is_some_and(|checkpoints| checkpoints.is_blocking)
-                {
+                if self.checkpoints.is_some_and(|it| it.is_blocking) {
                     self.last_checkpoint.set(self.network.now());
                 }
             }
@@ -294,15 +268,13 @@ impl Machines for Team {
         while let Some(command) = peer.poll() {
             match command {
                 Command::Send(to, message) => {
-                    let bytes = self.network.frame_len(&message);
-                    let bytes = bytes.ok_or_else(|| {
-                        protocol_error("a message exceeds the maximum frame size")
-                    })?;
+                    let too_large = || protocol_error("a message exceeds the maximum frame size");
+                    let bytes = self.network.frame_len(&message).ok_or_else(too_large)?;
                     self.network
                         .send(rank, to.0.into(), Message::Peer(message), bytes);
                 }
                 Command::OpenBarrier => {
-                    peer.open_barrier().map_err(protocol_error)?;
+                    peer.open_barrier()?;
                     self.network.wake(rank, self.network.now());
                 }
                 Command::Checkpoint { barrier, .. } => {
