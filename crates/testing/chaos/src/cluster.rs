@@ -5,14 +5,15 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, anyhow, bail, ensure};
 use plurix::net::{Address, Credentials, Secret};
 use plurix::{Options, ServerStatus, Station, Status};
 use rustix::process::Signal;
 
 use crate::checker::evidence::HEAP_BYTES;
+use crate::namespace;
 use crate::plan::{Fault, Node, Scenario, ScheduledFault, Transport};
-use crate::process::{ServerProcess, WorkerProcess};
+use crate::process::{Process, ServerProcess, WorkerProcess};
 use crate::runner::Settings;
 use crate::topology::Topology;
 use crate::wal_archive::WalArchive;
@@ -24,13 +25,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// Layout of a run's directory.
 #[derive(Debug, Clone)]
-pub(crate) struct RunDir {
-    pub(crate) root: PathBuf,
-}
+pub(crate) struct RunDir(pub(crate) PathBuf);
 
 impl RunDir {
     fn server(&self, index: usize) -> PathBuf {
-        self.root.join(format!("page-server-{}", index + 1))
+        self.0.join(server_name(index))
     }
 
     fn heap(&self, server: usize) -> PathBuf {
@@ -39,7 +38,7 @@ impl RunDir {
 
     /// The most recently checked copy of the heap directory.
     pub(crate) fn heap_copy(&self) -> PathBuf {
-        self.root.join("checked")
+        self.0.join("checked")
     }
 
     /// The archive of a page server's WAL, including segments that the server has deleted.
@@ -48,11 +47,11 @@ impl RunDir {
     }
 
     pub(crate) fn histories(&self) -> PathBuf {
-        self.root.join("histories")
+        self.0.join("histories")
     }
 
     pub(crate) fn initial_state(&self) -> PathBuf {
-        self.root.join("ground.json")
+        self.0.join("ground.json")
     }
 
     fn socket(&self, server: usize) -> Address {
@@ -62,19 +61,20 @@ impl RunDir {
     /// The Unix socket addresses of all page servers.
     fn sockets(&self) -> Address {
         let servers = (0..).take_while(|index| self.server(*index).exists());
-        match Vec::from_iter(servers.map(|index| self.socket(index))) {
-            one if one.len() == 1 => one[0].clone(),
-            several => Address::Any(several),
+        let sockets: Vec<_> = servers.map(|index| self.socket(index)).collect();
+        match &sockets[..] {
+            [only] => only.clone(),
+            _ => Address::Any(sockets),
         }
     }
 
     /// The TLS keys, which all nodes share.
     fn keys(&self) -> PathBuf {
-        self.root.join("keys")
+        self.0.join("keys")
     }
 
     fn secret(&self) -> PathBuf {
-        self.root.join("secret")
+        self.0.join("secret")
     }
 
     /// Queries the page server's status.
@@ -83,14 +83,18 @@ impl RunDir {
         Ok(plurix::status(&self.sockets(), Some(&secret))?)
     }
 
-    /// Returns the last line that the process `name` wrote to standard error.
-    fn last_stderr_line(&self, name: &str) -> String {
-        let text = fs::read_to_string(self.stderr_file(name)).unwrap_or_default();
-        text.lines().last().unwrap_or("(no output)").to_owned()
+    /// Fails if the process `name` has exited, and quotes the last line of its standard error.
+    fn ensure_running(&self, name: &str, process: &mut Process) -> Result<()> {
+        if let Some(status) = process.try_wait()? {
+            let text = fs::read_to_string(self.stderr_file(name)).unwrap_or_default();
+            let stderr = text.lines().last().unwrap_or("(no output)");
+            bail!("{name} exited unexpectedly ({status}): {stderr}");
+        }
+        Ok(())
     }
 
     fn stderr_file(&self, name: &str) -> PathBuf {
-        self.root.join(format!("{name}.stderr"))
+        self.0.join(format!("{name}.stderr"))
     }
 }
 
@@ -109,7 +113,7 @@ pub(crate) struct Cluster {
     directive: Directive,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Worker {
     incarnation: u32,
     child: Option<WorkerProcess>,
@@ -117,14 +121,14 @@ struct Worker {
 
 impl Cluster {
     /// Starts the page servers on a new heap. Does not start the workers.
-    pub(crate) fn start(
-        settings: Settings,
-        scenario: Scenario,
-        topology: Topology,
-    ) -> Result<Self> {
-        let files = RunDir {
-            root: settings.directory.clone(),
+    pub(crate) fn start(settings: Settings) -> Result<Self> {
+        let scenario = settings.scenario();
+        let topology = match settings.networks {
+            true => Topology::namespaces(&scenario)
+                .map_err(|reason| anyhow!("failed to create network namespaces: {reason}"))?,
+            false => Topology::proxied(&scenario)?,
         };
+        let files = RunDir(settings.directory.clone());
         fs::create_dir_all(files.histories())?;
         let secret = format!("a secret of run {:032}\n", settings.seed);
         fs::write(files.secret(), secret)?;
@@ -143,7 +147,7 @@ impl Cluster {
             settings,
             topology,
         };
-        if cluster.topology.uses_namespaces() {
+        if cluster.settings.networks {
             cluster.generate_keys()?;
         }
         for server in 0..cluster.scenario.servers {
@@ -156,25 +160,18 @@ impl Cluster {
 
     /// Generates one set of TLS keys that is valid for all nodes.
     fn generate_keys(&self) -> Result<()> {
-        let authority = self.files.root.join("authority");
-        let plurix = |arguments: &mut dyn FnMut(&mut Command)| {
+        let authority = self.files.0.join("authority");
+        let [mut init, mut issue] = ["init", "issue"].map(|subcommand| {
             let mut command = Command::new(&self.settings.plurix);
-            command.arg("keys");
-            arguments(&mut command);
-            let output = command.output()?;
-            let stderr = String::from_utf8_lossy(&output.stderr);
-            anyhow::ensure!(output.status.success(), "failed to generate keys: {stderr}");
-            Ok(())
-        };
-        plurix(&mut |command| {
-            command.arg("init").arg(&authority);
-        })?;
-        plurix(&mut |command| {
-            command.arg("issue").arg(&authority).arg("--name=machine");
-            command.arg("--out").arg(self.files.keys());
-            let addresses = self.topology.addresses();
-            command.args(addresses.iter().map(|address| format!("--host={address}")));
-        })
+            command.args(["keys", subcommand]).arg(&authority);
+            command
+        });
+        let keys = self.files.keys();
+        issue.args(["--name=machine", "--out"]).arg(keys);
+        let addresses = self.topology.addresses();
+        issue.args(addresses.iter().map(|address| format!("--host={address}")));
+        let generated = namespace::run(&mut init).and_then(|()| namespace::run(&mut issue));
+        generated.map_err(|reason| anyhow!("failed to generate keys: {reason}"))
     }
 
     /// Waits until all page servers have caught up, and returns the index of the leader.
@@ -184,8 +181,7 @@ impl Cluster {
         }
         let leader = wait_for(Instant::now(), SETTLE_TIMEOUT, || {
             self.check_processes()?;
-            let servers = self.status().map(|status| status.servers);
-            let servers = servers.unwrap_or_default();
+            let servers = self.files.status().map_or(Vec::new(), |it| it.servers);
             let is_caught_up = |server: &ServerStatus| match server.role.as_str() {
                 "leader" | "voter" => server.lag == Some(0),
                 role => role == "witness",
@@ -193,18 +189,15 @@ impl Cluster {
             let all_caught_up =
                 servers.len() == self.scenario.servers && servers.iter().all(is_caught_up);
             let leader = servers.iter().find(|server| server.role == "leader");
-            let leader = leader.filter(|_| all_caught_up).and_then(|leader| {
-                (0..self.scenario.servers)
-                    .find(|index| self.server_address(*index) == leader.address)
-            });
-            Ok(leader)
+            let address = leader.filter(|_| all_caught_up).map(|it| &it.address);
+            Ok((0..self.scenario.servers).find(|it| Some(&self.server_address(*it)) == address))
         });
         leader?.context("the page servers did not elect a leader and catch up in time")
     }
 
     /// The address of one replicated page server.
     fn server_address(&self, server: usize) -> String {
-        match self.topology.uses_namespaces() {
+        match self.settings.networks {
             true => Topology::server_address(server),
             false => self.files.socket(server).to_string(),
         }
@@ -219,10 +212,7 @@ impl Cluster {
 
     pub(crate) fn start_workers(&mut self) -> Result<()> {
         for index in 0..self.scenario.workers.len() {
-            self.workers.push(Worker {
-                incarnation: 0,
-                child: None,
-            });
+            self.workers.push(Worker::default());
             self.start_worker(index)?;
         }
         Ok(())
@@ -233,53 +223,50 @@ impl Cluster {
         let mut options = Options::default();
         options.observer = true;
         options.join_timeout = Duration::ZERO;
-        if self.topology.uses_namespaces() {
-            // The observer may be redirected to addresses that it cannot reach. That is transient.
+        if self.settings.networks {
+            // The observer needs TLS keys, because a replica may redirect it to a TCP address.
             options.credentials = Credentials::from_dir(&self.files.keys())?;
         }
         options.credentials.secret = Some(Secret::from_file(&self.files.secret())?);
         Ok(Station::join(&self.files.sockets(), options)?)
     }
 
-    /// Queries the page server's status.
-    pub(crate) fn status(&self) -> Result<Status> {
-        self.files.status()
+    /// Returns a command that runs `subcommand` of `program` on `node`, with the run's credentials.
+    fn command(&self, node: Node, program: &Path, subcommand: &str) -> Command {
+        let mut command = self.topology.command(node, program);
+        command.arg(subcommand);
+        command.arg("--secret-file").arg(self.files.secret());
+        if self.settings.networks {
+            command.arg("--keys").arg(self.files.keys());
+        }
+        command
     }
 
     fn start_server(&mut self, index: usize) -> Result<()> {
-        if self.settings.witness && index + 1 == self.scenario.servers {
-            return self.start_witness(index);
-        }
-        let machine = Node::Server(index);
-        let mut command = self.topology.command(machine, &self.settings.plurix);
-        let durability = if self.scenario.durable {
-            "durable"
+        let scenario = &self.scenario;
+        let is_witness = self.settings.witness && index + 1 == scenario.servers;
+        let is_standalone = scenario.servers == 1 && !is_witness;
+        let subcommand = if is_witness { "witness" } else { "page-server" };
+        let mut command = self.command(Node::Server(index), &self.settings.plurix, subcommand);
+        command.arg("--dir").arg(self.files.heap(index));
+        if is_witness {
+            command.args(scenario.durable.then_some("--durable"));
         } else {
-            "memory"
-        };
-        command
-            .args(["page-server", "--segment-bytes=20MiB"])
-            .args(&self.scenario.checkpoints)
-            .arg(format!("--durability={durability}"))
-            .arg(format!("--heap-bytes={HEAP_BYTES}"))
-            .arg(format!(
-                "--failure-timeout={}ms",
-                self.scenario.failure_timeout.as_millis()
-            ))
-            .arg(format!("--listen={}", self.files.socket(index)))
-            .arg("--dir")
-            .arg(self.files.heap(index))
-            .arg("--secret-file")
-            .arg(self.files.secret());
-        if self.topology.uses_namespaces() {
-            command.arg("--keys").arg(self.files.keys());
+            let timeout = scenario.failure_timeout.as_millis();
+            let durability = durability_name(scenario.durable);
+            command
+                .arg("--segment-bytes=20MiB")
+                .args(&scenario.checkpoints)
+                .arg(format!("--durability={durability}"))
+                .arg(format!("--heap-bytes={HEAP_BYTES}"))
+                .arg(format!("--failure-timeout={timeout}ms"))
+                .arg(format!("--listen={}", self.files.socket(index)));
         }
-        let is_standalone = self.scenario.servers == 1;
         if is_standalone {
             command.arg(format!("--listen={}", self.topology.listen_address()));
         } else {
             command.arg(format!("--peers={}", self.server_addresses()));
-            if self.topology.uses_namespaces() {
+            if is_witness || self.settings.networks {
                 command.arg(format!("--listen={}", self.server_address(index)));
             }
         }
@@ -293,28 +280,6 @@ impl Cluster {
         Ok(())
     }
 
-    fn start_witness(&mut self, index: usize) -> Result<()> {
-        let machine = Node::Server(index);
-        let mut command = self.topology.command(machine, &self.settings.plurix);
-        command
-            .arg("witness")
-            .arg(format!("--listen={}", self.server_address(index)))
-            .arg(format!("--peers={}", self.server_addresses()))
-            .arg("--dir")
-            .arg(self.files.heap(index))
-            .arg("--secret-file")
-            .arg(self.files.secret());
-        if self.scenario.durable {
-            command.arg("--durable");
-        }
-        if self.topology.uses_namespaces() {
-            command.arg("--keys").arg(self.files.keys());
-        }
-        let errors = self.files.stderr_file(&server_name(index));
-        self.servers[index] = Some(ServerProcess::start(&mut command, &errors)?);
-        Ok(())
-    }
-
     fn start_worker(&mut self, index: usize) -> Result<()> {
         let transport = self.scenario.workers[index];
         let number = index + 1;
@@ -323,27 +288,21 @@ impl Cluster {
         let history = format!("worker-{number}-incarnation-{incarnation:04}.jsonl");
         let join = match transport {
             _ if self.scenario.servers > 1 => self.server_addresses(),
-            Transport::Tcp => self.topology.join_address(index)?,
+            Transport::Tcp => self.topology.join_address(index),
             Transport::SharedMemory | Transport::Unix => self.files.socket(0).to_string(),
         };
         let program = std::env::current_exe()?;
-        let mut command: Command = self.topology.command(Node::Worker(index), &program);
+        let mut command = self.command(Node::Worker(index), &program, "worker");
         command
-            .arg("worker")
             .arg(format!("--join={join}"))
             .arg(format!("--station={number}"))
             .arg(format!("--incarnation={incarnation}"))
             .arg(format!("--seed={}", self.settings.seed))
             .arg(format!("--rate={}", self.settings.rate))
-            .arg("--secret-file")
-            .arg(self.files.secret())
             .arg("--history")
             .arg(self.files.histories().join(history));
         if transport != Transport::SharedMemory {
             command.arg("--no-shm-transport");
-        }
-        if self.topology.uses_namespaces() {
-            command.arg("--keys").arg(self.files.keys());
         }
         let errors = self.files.stderr_file(&format!("worker-{number}"));
         let mut child = WorkerProcess::start(&mut command, &errors)?;
@@ -382,11 +341,8 @@ impl Cluster {
     /// Repairs the faults that have expired, or every fault if `all` is set.
     pub(crate) fn repair(&mut self, all: bool) -> Result<()> {
         let now = Instant::now();
-        let (expired, active_faults) = std::mem::take(&mut self.active_faults)
-            .into_iter()
-            .partition(|(end, _)| all || *end <= now);
-        self.active_faults = active_faults;
-        for (_, fault) in Vec::from_iter::<Vec<_>>(expired) {
+        let expired = self.active_faults.extract_if(.., |it| all || it.0 <= now);
+        for (_, fault) in expired.collect::<Vec<_>>() {
             match fault {
                 Fault::KillServer(index) if self.servers[index].is_none() => {
                     self.start_server(index)?;
@@ -407,21 +363,15 @@ impl Cluster {
     /// Fails if a process has exited without being killed by the test.
     pub(crate) fn check_processes(&mut self) -> Result<()> {
         for (index, server) in self.servers.iter_mut().enumerate() {
-            if let Some(server) = server
-                && let Some(status) = server.process.try_wait()?
-            {
+            if let Some(server) = server {
                 let name = server_name(index);
-                let stderr = self.files.last_stderr_line(&name);
-                bail!("{name} exited unexpectedly ({status}): {stderr}");
+                self.files.ensure_running(&name, &mut server.process)?;
             }
         }
         for (index, worker) in self.workers.iter_mut().enumerate() {
-            if let Some(child) = &mut worker.child
-                && let Some(status) = child.process.try_wait()?
-            {
+            if let Some(child) = &mut worker.child {
                 let name = format!("worker-{}", index + 1);
-                let stderr = self.files.last_stderr_line(&name);
-                bail!("{name} exited unexpectedly ({status}): {stderr}");
+                self.files.ensure_running(&name, &mut child.process)?;
             }
         }
         Ok(())
@@ -434,8 +384,8 @@ impl Cluster {
         children.for_each(|child| child.send(directive));
     }
 
-    /// Waits until all workers have acknowledged the current directive. Returns the indices of
-    /// those that have not done so within `timeout`.
+    /// Waits until all workers have acknowledged the current directive. Returns the 1-based numbers
+    /// of the workers that have not done so within `timeout`.
     pub(crate) fn wait_for_workers(&mut self, timeout: Duration) -> Result<Vec<usize>> {
         let begin = Instant::now();
         loop {
@@ -445,9 +395,8 @@ impl Cluster {
                 let child = worker.child.as_ref();
                 child.is_some_and(|child| child.has_acked(self.directive))
             };
-            let late: Vec<usize> = (0..self.workers.len())
-                .filter(|index| !has_acked(&self.workers[*index]))
-                .collect();
+            let late = (1..).zip(&self.workers).filter(|(_, it)| !has_acked(it));
+            let late: Vec<usize> = late.map(|(number, _)| number).collect();
             if late.is_empty() || begin.elapsed() > timeout {
                 return Ok(late);
             }
@@ -483,27 +432,30 @@ impl Cluster {
     pub(crate) fn stop(mut self, timeout: Duration) -> Result<()> {
         self.broadcast(Directive::Stop);
         let begin = Instant::now();
+        let wait = |name: String, process: &mut Process| {
+            let status = wait_for(begin, timeout, || process.try_wait())?;
+            let status = status.with_context(|| format!("{name} did not exit in time"))?;
+            ensure!(status.success(), "{name} failed: {status}");
+            Ok(())
+        };
         for (index, worker) in self.workers.iter_mut().enumerate() {
-            let Some(mut child) = worker.child.take() else {
-                continue;
-            };
-            let status = wait_for(begin, timeout, || child.process.try_wait())?;
-            let status =
-                status.with_context(|| format!("worker {} did not exit in time", index + 1))?;
-            anyhow::ensure!(status.success(), "worker {} failed: {status}", index + 1);
+            if let Some(mut child) = worker.child.take() {
+                wait(format!("worker {}", index + 1), &mut child.process)?;
+            }
         }
         for (index, server) in self.servers.iter_mut().enumerate() {
-            let Some(mut server) = server.take() else {
-                continue;
-            };
-            let name = server_name(index);
-            server.process.signal(Signal::TERM);
-            let status = wait_for(begin, timeout, || server.process.try_wait())?;
-            let status = status.with_context(|| format!("{name} did not exit in time"))?;
-            anyhow::ensure!(status.success(), "{name} failed: {status}");
+            if let Some(mut server) = server.take() {
+                server.process.signal(Signal::TERM);
+                wait(server_name(index), &mut server.process)?;
+            }
         }
         Ok(())
     }
+}
+
+/// Returns the value of the page server's `--durability` option.
+pub(crate) fn durability_name(is_durable: bool) -> &'static str {
+    if is_durable { "durable" } else { "memory" }
 }
 
 fn server_name(index: usize) -> String {

@@ -41,10 +41,8 @@ pub(crate) fn free_and_check_leaks(
 ) -> Result<()> {
     for task in checker.spawned() {
         let (runs, result) = station.transaction(|tx| {
-            let (runs, results) = (tables.runs, tables.results);
-            let index = task as usize;
-            let runs = *tx.get(runs.get(index).unwrap_or_default())?;
-            let result = *tx.get(results.get(index).unwrap_or_default())?;
+            let runs = *tx.get(tables.runs.get(task as usize).unwrap_or_default())?;
+            let result = *tx.get(tables.results.get(task as usize).unwrap_or_default())?;
             Ok((runs, tx.take_result(result)?))
         })?;
         ensure!(
@@ -55,24 +53,18 @@ pub(crate) fn free_and_check_leaks(
     let blocks = station.transaction(|tx| Ok(tx.get(tables.slots)?.to_vec()))?;
     let mut ranges = Vec::new();
     for (slot, block) in (0..SLOTS).zip(blocks).filter(|(_, block)| !block.is_null()) {
-        let intact = station.transaction(|tx| Ok(is_intact(tx.get(block)?)))?;
-        ensure!(
-            intact,
-            "allocator: {block:?} in slot {slot} has a corrupt fill pattern"
-        );
+        let is_intact = station.transaction(|tx| Ok(is_intact(tx.get(block)?)))?;
+        ensure!(is_intact, "allocator: {block:?} in slot {slot} is corrupt");
         ranges.push((block.offset(), block.offset() + block.len() as u64 * 8));
         station.transaction(|tx| tx.free(block))?;
     }
     ranges.sort_unstable();
     let overlap = ranges.windows(2).find(|pair| pair[0].1 > pair[1].0);
     ensure!(overlap.is_none(), "allocator: blocks overlap: {overlap:x?}");
-    let after = station.check_heap()?;
+    let (before, after) = (&before.usage, station.check_heap()?.usage);
     ensure!(
-        (after.usage.blocks, after.usage.allocated_bytes)
-            == (before.usage.blocks, before.usage.allocated_bytes),
-        "allocator: usage is {:?} after cleanup, but was {:?} before the workers started",
-        after.usage,
-        before.usage
+        (after.blocks, after.allocated_bytes) == (before.blocks, before.allocated_bytes),
+        "allocator: usage is {after:?} after cleanup, but was {before:?} before the workers started"
     );
     Ok(())
 }

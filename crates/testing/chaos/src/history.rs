@@ -4,18 +4,18 @@
 //! immediately afterwards. An attempt is recorded before its commit request is sent. An attempt
 //! that never receives a reply is therefore known, and can be looked up in the page server's WAL.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io::{self, Write};
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use anyhow::Context;
 use rustix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 
 /// Returns the system-wide monotonic clock, in nanoseconds.
-#[must_use]
-pub fn now_ns() -> u64 {
+pub(crate) fn now_ns() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec.unsigned_abs() * 1_000_000_000 + now.tv_nsec.unsigned_abs()
 }
@@ -23,7 +23,7 @@ pub fn now_ns() -> u64 {
 /// An event in a worker's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Entry {
+pub(crate) enum Entry {
     /// A transaction closure ran. If it completed, its commit request may follow.
     Attempt(Attempt),
     /// The transaction call returned successfully.
@@ -52,35 +52,55 @@ pub enum Entry {
     },
 }
 
+impl Entry {
+    /// Returns the number of the attempt that the entry belongs to, or 0 if there is none.
+    pub(crate) fn attempt(&self) -> u64 {
+        match self {
+            Self::Attempt(attempt) => attempt.number,
+            Self::Done { attempt, .. } | Self::Unknown { attempt } | Self::Effect { attempt } => {
+                *attempt
+            }
+            Self::Corruption { .. } => 0,
+        }
+    }
+
+    /// Returns the time and the commit number of a [`Done`](Self::Done) entry.
+    pub(crate) fn reply(&self) -> Option<(u64, Option<u64>)> {
+        match *self {
+            Self::Done { at, number, .. } => Some((at, number)),
+            _ => None,
+        }
+    }
+}
+
 /// One execution of a transaction's closure.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attempt {
+pub(crate) struct Attempt {
     /// Sequence number of the attempt within the worker process.
-    pub number: u64,
+    pub(crate) number: u64,
     /// Sequence number of the transaction. The attempts of a transaction are consecutive.
-    pub transaction: u64,
+    pub(crate) transaction: u64,
     /// Kind of the transaction.
-    pub kind: TransactionKind,
+    pub(crate) kind: TransactionKind,
     /// Time at which the worker requested the latest snapshot before this attempt, if it did.
-    pub latest_requested_at: Option<u64>,
+    pub(crate) latest_requested_at: Option<u64>,
     /// Time at which the closure returned, which precedes the commit request.
-    pub at: u64,
+    pub(crate) at: u64,
     /// Whether the closure returned `Ok`.
-    pub completed: bool,
+    pub(crate) completed: bool,
     /// Incarnation of the station.
-    pub incarnation: u64,
+    pub(crate) incarnation: u64,
     /// Sequence number of the commit request, which is sent only if the attempt writes.
-    pub sequence: u64,
+    pub(crate) sequence: u64,
     /// Commit number of the attempt's snapshot.
-    pub snapshot: u64,
+    pub(crate) snapshot: u64,
     /// The attempt's word accesses, in program order.
-    pub accesses: Vec<Access>,
+    pub(crate) accesses: Vec<Access>,
 }
 
 impl Attempt {
     /// Returns whether the attempt would modify the heap.
-    #[must_use]
-    pub fn writes(&self) -> bool {
+    pub(crate) fn writes(&self) -> bool {
         let mut accesses = self.accesses.iter();
         !self.kind.is_fully_recorded() || accesses.any(|access| matches!(access, Access::Write(..)))
     }
@@ -88,7 +108,7 @@ impl Attempt {
 
 /// An access to one word of the heap.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Access {
+pub(crate) enum Access {
     /// A read, with its heap offset and value.
     #[serde(rename = "r")]
     Read(u64, u64),
@@ -100,7 +120,7 @@ pub enum Access {
 /// The workload operation that a transaction performs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum TransactionKind {
+pub(crate) enum TransactionKind {
     /// Transfers money between two accounts.
     Transfer,
     /// Reads all accounts.
@@ -124,71 +144,41 @@ pub enum TransactionKind {
 impl TransactionKind {
     /// Returns whether the history records all heap accesses of such a transaction. Otherwise the
     /// library also updates its own data structures in the same transaction.
-    #[must_use]
-    pub fn is_fully_recorded(self) -> bool {
+    pub(crate) fn is_fully_recorded(self) -> bool {
         !matches!(self, Self::Churn | Self::Spawn | Self::Task(_))
     }
 }
 
 /// Appends entries to a worker's history file.
-#[derive(Debug, Clone)]
-pub struct HistoryWriter(Arc<Mutex<Inner>>);
-
 #[derive(Debug)]
-struct Inner {
+pub(crate) struct HistoryWriter {
     file: File,
-    attempts: u64,
-    transactions: u64,
-    /// The last attempt whose `on_commit` callback ran.
-    last_effect: u64,
+    /// Number of the most recent attempt.
+    pub(crate) attempts: AtomicU64,
+    /// Number of the most recent transaction.
+    pub(crate) transactions: AtomicU64,
+    /// Number of the most recent attempt whose `on_commit` callback ran.
+    pub(crate) last_effect: AtomicU64,
 }
 
 impl HistoryWriter {
     /// Creates a history file at `path`, which must not exist.
-    pub fn create(path: &Path) -> io::Result<Self> {
-        let file = OpenOptions::new()
-            .append(true)
-            .create_new(true)
-            .open(path)?;
-        Ok(Self(Arc::new(Mutex::new(Inner {
-            file,
-            attempts: 0,
-            transactions: 0,
-            last_effect: 0,
-        }))))
+    pub(crate) fn create(path: &Path) -> io::Result<Arc<Self>> {
+        Ok(Arc::new(Self {
+            file: File::options().append(true).create_new(true).open(path)?,
+            attempts: AtomicU64::new(0),
+            transactions: AtomicU64::new(0),
+            last_effect: AtomicU64::new(0),
+        }))
     }
 
-    fn inner(&self) -> MutexGuard<'_, Inner> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Allocates the next transaction number.
-    pub(crate) fn begin_transaction(&self) -> u64 {
-        let mut inner = self.inner();
-        inner.transactions += 1;
-        inner.transactions
-    }
-
-    /// Allocates the next attempt number.
-    pub(crate) fn begin_attempt(&self) -> u64 {
-        let mut inner = self.inner();
-        inner.attempts += 1;
-        inner.attempts
-    }
-
-    /// Returns the number of the most recent attempt.
-    pub(crate) fn last_attempt(&self) -> u64 {
-        self.inner().attempts
-    }
-
-    /// Notes that the `on_commit` callback of `attempt` is running.
-    pub(crate) fn record_effect(&self, attempt: u64) {
-        self.inner().last_effect = attempt;
-    }
-
-    /// Returns the last attempt whose `on_commit` callback ran.
-    pub(crate) fn last_effect(&self) -> u64 {
-        self.inner().last_effect
+    /// Records that `attempt` has just succeeded, with the commit `number` if it wrote anything.
+    pub(crate) fn write_done(&self, attempt: u64, number: Option<u64>) {
+        self.write(&Entry::Done {
+            attempt,
+            at: now_ns(),
+            number,
+        });
     }
 
     /// Appends an entry.
@@ -198,41 +188,25 @@ impl HistoryWriter {
     pub(crate) fn write(&self, entry: &Entry) {
         let mut line = serde_json::to_vec(entry).expect("entries are plain data");
         line.push(b'\n');
-        let mut inner = self.inner();
-        inner
-            .file
-            .write_all(&line)
-            .expect("failed to write the history");
+        let written = (&self.file).write_all(&line);
+        written.expect("failed to write the history");
     }
 }
 
 /// Reads a growing history file incrementally.
-#[derive(Debug)]
-pub struct HistoryReader {
-    path: PathBuf,
+#[derive(Debug, Default)]
+pub(crate) struct HistoryReader {
     offset: usize,
 }
 
 impl HistoryReader {
-    /// Creates a reader at the start of the file at `path`.
-    #[must_use]
-    pub fn new(path: PathBuf) -> Self {
-        Self { path, offset: 0 }
-    }
-
-    /// Returns the path of the history file.
-    #[must_use]
-    pub fn path(&self) -> &Path {
-        &self.path
-    }
-
-    /// Returns the entries appended since the last call.
+    /// Returns the entries appended to the file at `path` since the last call.
     ///
     /// An unterminated last line is ignored. The worker was killed while writing it, so the
     /// corresponding commit request was never sent.
-    pub fn read_new(&mut self) -> anyhow::Result<Vec<Entry>> {
-        let context = || self.path.display().to_string();
-        let bytes = std::fs::read(&self.path).with_context(context)?;
+    pub(crate) fn read_new(&mut self, path: &Path) -> anyhow::Result<Vec<Entry>> {
+        let context = || path.display().to_string();
+        let bytes = std::fs::read(path).with_context(context)?;
         let fresh = &bytes[self.offset..];
         let end = fresh.iter().rposition(|byte| *byte == b'\n');
         let fresh = &fresh[..end.map_or(0, |end| end + 1)];
@@ -254,15 +228,15 @@ mod tests {
         let path = dir.path().join("history");
         let writer = HistoryWriter::create(&path).unwrap();
         let entry = || Entry::Effect { attempt: 7 };
-        let mut reader = HistoryReader::new(path.clone());
+        let mut reader = HistoryReader::default();
         writer.write(&entry());
-        assert_eq!(reader.read_new().unwrap(), [entry()]);
-        assert_eq!(reader.read_new().unwrap(), []);
+        assert_eq!(reader.read_new(&path).unwrap(), [entry()]);
+        assert_eq!(reader.read_new(&path).unwrap(), []);
         writer.write(&entry());
-        let mut file = OpenOptions::new().append(true).open(&path).unwrap();
+        let mut file = File::options().append(true).open(&path).unwrap();
         file.write_all(b"{\"eff").unwrap();
-        assert_eq!(reader.read_new().unwrap(), [entry()]);
-        assert_eq!(reader.read_new().unwrap(), []);
+        assert_eq!(reader.read_new(&path).unwrap(), [entry()]);
+        assert_eq!(reader.read_new(&path).unwrap(), []);
     }
 
     #[test]
@@ -270,6 +244,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("history");
         std::fs::write(&path, "nonsense\n").unwrap();
-        assert!(HistoryReader::new(path).read_new().is_err());
+        assert!(HistoryReader::default().read_new(&path).is_err());
     }
 }

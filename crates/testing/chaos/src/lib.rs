@@ -17,14 +17,14 @@
 pub mod checker;
 mod cluster;
 mod final_check;
-pub mod history;
+mod history;
 pub mod namespace;
 mod plan;
 mod process;
 mod proxy;
 mod recorder;
 pub mod runner;
-pub mod tables;
+mod tables;
 mod topology;
 mod wal_archive;
 pub mod worker;
@@ -41,18 +41,16 @@ use checker::{CheckStats, Checker};
 use runner::Settings;
 use topology::Topology;
 
-/// Returns the fault schedule of a run, with one line of text per fault.
-#[must_use]
-pub fn fault_schedule(settings: &Settings) -> Vec<String> {
+/// Prints the scenario of a run, and then its fault schedule with one line per fault.
+pub fn print_fault_schedule(settings: &Settings) {
     let scenario = settings.scenario();
-    let mut lines = vec![format!("{scenario:?}")];
-    let rounds = settings.rounds();
-    for round in 0..rounds {
-        lines.push(format!("round {}", round + 1));
-        let faults = scenario.schedule(settings.seed, round, settings.round_duration);
-        lines.extend(faults.iter().map(ToString::to_string));
+    println!("{scenario:?}");
+    for round in 0..settings.rounds() {
+        println!("round {}", round + 1);
+        for fault in scenario.schedule(settings.seed, round, settings.round_duration) {
+            println!("{fault}");
+        }
     }
-    lines
 }
 
 /// Creates the run's network namespaces as a trial. Returns the reason if `netem` is unavailable,
@@ -67,17 +65,13 @@ pub fn recheck(
     directory: &Path,
     falsification: Option<Falsification>,
 ) -> Result<Result<CheckStats, Violation>> {
-    let files = cluster::RunDir {
-        root: directory.to_owned(),
-    };
+    let files = cluster::RunDir(directory.to_owned());
     let initial =
         fs::read(files.initial_state()).context("the directory does not contain a chaos run")?;
     let mut checker = Checker::new(serde_json::from_slice(&initial)?);
     let mut evidence = checker.collect_evidence(&files.histories(), &files.heap_copy())?;
-    let applied = falsification.is_none_or(|falsification| falsification.apply(&mut evidence));
-    ensure!(
-        applied,
-        "the run has no data to which {falsification:?} applies"
-    );
+    if let Some(kind) = falsification {
+        ensure!(kind.apply(&mut evidence), "nothing to falsify for {kind:?}");
+    }
     Ok(checker.check(&evidence).map(|()| checker.stats()))
 }

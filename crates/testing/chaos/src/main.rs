@@ -1,6 +1,5 @@
 //! The `plurix-chaos` executable: runs a chaos test, rechecks a saved run, or acts as a worker.
 
-use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -10,9 +9,9 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, Result, bail, ensure};
 use clap::{Args, Parser, Subcommand};
 use plurix_chaos::checker::falsify::Falsification;
-use plurix_chaos::runner::{self, Report, Settings};
+use plurix_chaos::runner::{self, Settings};
 use plurix_chaos::worker::Worker;
-use plurix_chaos::{fault_schedule, probe_netem, recheck};
+use plurix_chaos::{print_fault_schedule, probe_netem, recheck};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -98,13 +97,10 @@ struct Options {
 }
 
 fn parse_positive(text: &str) -> Result<f64, String> {
-    let number: f64 = text
-        .parse()
-        .map_err(|_| format!("'{text}' is not a number"))?;
-    if number > 0.0 && number < 1e6 {
-        Ok(number)
-    } else {
-        Err("must be greater than 0 and less than 1000000".to_owned())
+    match text.parse() {
+        Ok(number) if number > 0.0 && number < 1e6 => Ok(number),
+        Ok(_) => Err("must be greater than 0 and less than 1000000".to_owned()),
+        Err(_) => Err(format!("'{text}' is not a number")),
     }
 }
 
@@ -124,9 +120,7 @@ fn main() -> ExitCode {
 fn run(options: &Options) -> Result<ExitCode> {
     let settings = settings(options)?;
     if options.plan {
-        fault_schedule(&settings)
-            .iter()
-            .for_each(|line| println!("{line}"));
+        print_fault_schedule(&settings);
         return Ok(ExitCode::SUCCESS);
     }
     if options.networks {
@@ -151,13 +145,11 @@ fn run(options: &Options) -> Result<ExitCode> {
     if options.json {
         println!("{}", serde_json::to_string(&report)?);
     } else {
-        print!("{}", summary(&report));
+        print!("{report}");
     }
     if report.interrupted {
-        eprintln!(
-            "interrupted; the files are in {}",
-            settings.directory.display()
-        );
+        let directory = settings.directory.display();
+        eprintln!("interrupted; the files are in {directory}");
         return Ok(ExitCode::from(130));
     }
     if report.failure.is_some() {
@@ -181,10 +173,8 @@ fn settings(options: &Options) -> Result<Settings> {
         "{} not found: use 'cargo xtask chaos', or pass --plurix",
         plurix.display()
     );
-    let directory = match &options.dir {
-        Some(directory) => directory.clone(),
-        None => PathBuf::from(format!("target/chaos/seed-{seed}")),
-    };
+    let default_directory = format!("target/chaos/seed-{seed}").into();
+    let directory = options.dir.clone().unwrap_or(default_directory);
     Ok(Settings {
         seed,
         duration: Duration::from_secs_f64(options.minutes * 60.0),
@@ -226,69 +216,10 @@ fn check_saved_run(directory: &Path, falsify: Option<Falsification>) -> Result<E
     Ok(ExitCode::SUCCESS)
 }
 
-fn summary(report: &Report) -> String {
-    let mut text = String::new();
-    let mut line = |label: &str, value: String| {
-        // Writing to a string cannot fail.
-        let _ = writeln!(text, "  {label:28} {value}");
-    };
-    let (stats, faults) = (&report.checked, report.faults.values().sum::<u64>());
-    let durability = if report.durable { "durable" } else { "memory" };
-    line(
-        "seed",
-        format!(
-            "{}, {durability}, page servers {}, workers {}",
-            report.seed,
-            report.servers,
-            report.transports.join(" ")
-        ),
-    );
-    line("checkpoints", report.checkpoints.clone());
-    line(
-        "faults",
-        format!(
-            "{faults} in {:.0} s, {} rounds",
-            report.seconds, report.rounds
-        ),
-    );
-    for (fault, count) in &report.faults {
-        line(&format!("  {fault}"), count.to_string());
-    }
-    line("workers started", report.workers_started.to_string());
-    line("leader terms", stats.terms.to_string());
-    line("longest recovery", format!("{} ms", report.max_recovery_ms));
-    line("numbering: commits", stats.commits.to_string());
-    line("serializability: acked", stats.acked.to_string());
-    line("  unacked, committed", stats.unknown_committed.to_string());
-    line(
-        "  unacked, not committed",
-        stats.unknown_aborted.to_string(),
-    );
-    line(
-        "opacity: attempts",
-        format!("{} ({} failed)", stats.attempts, stats.failed),
-    );
-    line("  words read", stats.words_read.to_string());
-    line("session: strict reads", stats.strict_reads.to_string());
-    line("list-append: transactions", stats.lists.to_string());
-    line("bank: audits", stats.audits.to_string());
-    line("tasks: exactly once", stats.tasks.to_string());
-    line("convergence: pages", report.pages_compared.to_string());
-    let verdict = match &report.failure {
-        Some(failure) => format!("FAILED: {failure}"),
-        None if report.interrupted => "interrupted".to_owned(),
-        None => "passed".to_owned(),
-    };
-    let _ = writeln!(text, "{verdict}");
-    text
-}
-
 fn reproduction_hint(settings: &Settings) -> String {
     let networks = if settings.networks { " --networks" } else { "" };
     let witness = if settings.witness { " --witness" } else { "" };
-    let workers = settings
-        .workers
-        .map(|workers| format!(" --workers {workers}"));
+    let workers = settings.workers.map(|it| format!(" --workers {it}"));
     format!(
         "to reproduce: cargo xtask chaos --page-servers {} --seed {} --minutes {} --round {} \
          --rate {}{}{networks}{witness}\n\

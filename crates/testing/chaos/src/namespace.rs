@@ -45,11 +45,11 @@ impl Namespace {
         let holder = spawn_holder(kind, command).map_err(|reason| {
             format!("not permitted to create a namespace ({kind:?}): {reason}")
         })?;
-        let userns_flags = if is_root {
-            Vec::new()
-        } else {
-            userns_flags(&holder)
-        };
+        let mut userns_flags = Vec::new();
+        if !is_root {
+            userns_flags.push(format!("--user=/proc/{}/ns/user", holder.id()));
+            userns_flags.push("--preserve-credentials".to_owned());
+        }
         Ok(Self {
             kind,
             holder,
@@ -96,11 +96,7 @@ impl Namespace {
     pub fn enable_forwarding(&self, node: &Self, number: usize) -> Result<(), String> {
         let mut allow = self.command("sh");
         allow.args(["-c", "echo 1 > /proc/sys/net/ipv4/ip_forward"]);
-        let allowed = allow.output().map_err(|error| error.to_string())?;
-        if !allowed.status.success() {
-            let reason = String::from_utf8_lossy(&allowed.stderr).into_owned();
-            return Err(format!("failed to enable IP forwarding: {reason}"));
-        }
+        run(&mut allow).map_err(|reason| format!("failed to enable IP forwarding: {reason}"))?;
         // The node needs loopback to reach its own address.
         node.run("ip", "link set lo up")?;
         let route = format!("route add 10.77.0.0/16 via 10.77.{number}.1 metric 100");
@@ -125,16 +121,8 @@ impl Namespace {
 
     /// Runs `program` to completion in the namespace. `arguments` is split at whitespace.
     pub fn run(&self, program: &str, arguments: &str) -> Result<(), String> {
-        let mut command = self.command(program);
-        command.args(arguments.split_whitespace());
-        let failed = |reason| format!("{program} {arguments}: {reason}");
-        let output = command
-            .output()
-            .map_err(|reason| failed(reason.to_string()))?;
-        if output.status.success() {
-            return Ok(());
-        }
-        Err(failed(String::from_utf8_lossy(&output.stderr).into_owned()))
+        run(self.command(program).args(arguments.split_whitespace()))
+            .map_err(|reason| format!("{program} {arguments}: {reason}"))
     }
 
     /// Returns a path to the root directory as seen from inside the namespace.
@@ -146,9 +134,18 @@ impl Namespace {
 
 impl Drop for Namespace {
     fn drop(&mut self) {
-        // The namespace persists while other processes are in it.
+        // Killing the holder destroys the namespace, unless other processes are still in it.
         let _ = self.holder.kill();
         let _ = self.holder.wait();
+    }
+}
+
+/// Runs `command` to completion. If it fails, returns its standard error.
+pub(crate) fn run(command: &mut Command) -> Result<(), String> {
+    let output = command.output().map_err(|error| error.to_string())?;
+    match output.status.success() {
+        true => Ok(()),
+        false => Err(String::from_utf8_lossy(&output.stderr).into_owned()),
     }
 }
 
@@ -173,14 +170,6 @@ fn spawn_holder(kind: Kind, mut unshare: Command) -> Result<Child, String> {
     if written.is_ok() && read.is_ok() && line == "made\n" {
         return Ok(holder);
     }
-    let exit = holder
-        .wait_with_output()
-        .map_err(|error| error.to_string())?;
+    let exit = holder.wait_with_output().map_err(|it| it.to_string())?;
     Err(String::from_utf8_lossy(&exit.stderr).into_owned())
-}
-
-/// Returns the `nsenter` flags for entering the user namespace of `holder`.
-fn userns_flags(holder: &Child) -> Vec<String> {
-    let userns_flags = format!("--user=/proc/{}/ns/user", holder.id());
-    vec![userns_flags, "--preserve-credentials".to_owned()]
 }

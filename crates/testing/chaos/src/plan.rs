@@ -120,13 +120,8 @@ impl Fault {
 
 impl fmt::Display for ScheduledFault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            at,
-            fault,
-            duration,
-        } = self;
-        let at = at.as_secs_f64();
-        write!(f, "{at:7.3} s  {fault:?} for {} ms", duration.as_millis())
+        let (at, millis) = (self.at.as_secs_f64(), self.duration.as_millis());
+        write!(f, "{at:7.3} s  {:?} for {millis} ms", self.fault)
     }
 }
 
@@ -139,53 +134,34 @@ impl Scenario {
         networks: bool,
         workers: Option<usize>,
     ) -> Self {
+        use FaultKind::*;
+        use Transport::{SharedMemory, Tcp, Unix};
         let mut random = Random::from_stream(seed, 0);
-        let count = random.within(3..6) as usize;
-        let count = workers.unwrap_or(count);
-        let mut transports: Vec<_> = (0..count)
-            .map(|_| random.pick(&[Transport::SharedMemory, Transport::Tcp, Transport::Unix]))
-            .collect();
-        // Every run includes the two most important transports.
-        for (transport, fixed) in transports
-            .iter_mut()
-            .zip([Transport::SharedMemory, Transport::Tcp])
-        {
-            *transport = fixed;
-        }
-        if servers > 1 {
-            // Workers and replicas use the same server addresses, so either all use TCP or none
-            // does.
-            let local = |transport: &Transport| match transport {
-                Transport::Tcp => Transport::Unix,
-                local => *local,
-            };
-            transports = match networks {
-                true => vec![Transport::Tcp; count],
-                false => transports.iter().map(local).collect(),
-            };
-        }
-        let mut all = vec![
-            FaultKind::KillServer,
-            FaultKind::KillWorker,
-            FaultKind::FreezeServer,
-            FaultKind::FreezeWorker,
-        ];
-        all.extend(if networks {
-            [FaultKind::LinkDown, FaultKind::OneWay, FaultKind::LossyLink]
-        } else {
+        let count = workers.unwrap_or(random.within(3..6) as usize);
+        let transport = |index| {
+            let drawn = random.pick(&[SharedMemory, Tcp, Unix]);
+            // Every run includes the two most important transports.
+            match [SharedMemory, Tcp].get(index).copied().unwrap_or(drawn) {
+                // Workers and replicas use the same server addresses, so either all use TCP or none
+                // does.
+                _ if servers > 1 && networks => Tcp,
+                Tcp if servers > 1 => Unix,
+                transport => transport,
+            }
+        };
+        let transports = (0..count).map(transport).collect();
+        let process_faults = [KillServer, KillWorker, FreezeServer, FreezeWorker];
+        let network_faults = match networks {
+            true => [LinkDown, OneWay, LossyLink],
             // These faults have no target if no worker uses TCP.
-            [
-                FaultKind::Disconnect,
-                FaultKind::Stall,
-                FaultKind::BlackHole,
-            ]
-        });
+            false => [Disconnect, Stall, BlackHole],
+        };
         let mut kinds = Vec::new();
-        for kind in all {
+        for kind in process_faults.into_iter().chain(network_faults) {
             kinds.extend((0..random.pick(&[0, 1, 1, 2, 4])).map(|_| kind));
         }
         if kinds.is_empty() {
-            kinds.push(FaultKind::KillServer);
+            kinds.push(KillServer);
         }
         Self {
             servers,
@@ -220,6 +196,11 @@ impl Scenario {
         }
     }
 
+    /// Returns the indices of the workers that use TCP.
+    pub(crate) fn tcp_workers(&self) -> impl Iterator<Item = usize> {
+        (0..self.workers.len()).filter(|index| self.workers[*index] == Transport::Tcp)
+    }
+
     /// Draws a fault duration, which may be shorter or longer than the failure timeout.
     fn duration(&self, kind: FaultKind, random: &mut Random) -> Duration {
         let failure_timeout = self.failure_timeout.as_millis() as u64;
@@ -236,9 +217,7 @@ impl Scenario {
     /// Picks a random target for a fault of `kind`. Returns `None` if there is no suitable target.
     fn pick_target(&self, kind: FaultKind, random: &mut Random) -> Option<Fault> {
         let any_worker = random.below(self.workers.len() as u64) as usize;
-        let remote: Vec<usize> = (0..self.workers.len())
-            .filter(|index| self.workers[*index] == Transport::Tcp)
-            .collect();
+        let remote: Vec<usize> = self.tcp_workers().collect();
         let tcp_worker = (!remote.is_empty()).then(|| random.pick(&remote));
         let server = random.below(self.servers as u64) as usize;
         let node = || match self.servers > 1 && server.is_multiple_of(2) {
@@ -305,24 +284,21 @@ mod tests {
             let scenario = Scenario::from_seed(seed, servers, networks, None);
             let faults = scenario.schedule(seed, 0, Duration::from_secs(20));
             assert!(faults.is_sorted_by_key(|scheduled| scheduled.at));
+            let uses_tcp = |index: usize| scenario.workers[index] == Transport::Tcp;
+            let exists = |node| match node {
+                Node::Worker(index) => uses_tcp(index),
+                Node::Server(index) => index < servers && servers > 1,
+            };
             for scheduled in faults {
-                let (remote, needs_namespaces) = match scheduled.fault {
-                    Fault::Disconnect(index)
-                    | Fault::Stall(index, _)
-                    | Fault::BlackHole(index, _) => (Some(index), Some(false)),
-                    Fault::LinkDown(at) | Fault::OneWay(at, _) | Fault::LossyLink(at) => match at {
-                        Node::Worker(index) => (Some(index), Some(true)),
-                        Node::Server(index) => {
-                            assert!(index < scenario.servers && scenario.servers > 1);
-                            (None, Some(true))
-                        }
-                    },
-                    _ => (None, None),
-                };
-                assert!(
-                    needs_namespaces.is_none_or(|needs_namespaces| needs_namespaces == networks)
-                );
-                assert!(remote.is_none_or(|index| scenario.workers[index] == Transport::Tcp));
+                match scheduled.fault {
+                    Fault::Disconnect(it) | Fault::Stall(it, _) | Fault::BlackHole(it, _) => {
+                        assert!(!networks && uses_tcp(it));
+                    }
+                    Fault::LinkDown(it) | Fault::OneWay(it, _) | Fault::LossyLink(it) => {
+                        assert!(networks && exists(it));
+                    }
+                    _ => {}
+                }
             }
         }
     }

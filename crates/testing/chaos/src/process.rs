@@ -1,6 +1,6 @@
 //! Handles for page server and worker processes. They are killed when this program exits.
 
-use std::fs::OpenOptions;
+use std::fs::File;
 use std::io::{BufRead, BufReader, Write};
 use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
@@ -20,14 +20,11 @@ use crate::worker::Directive;
 pub(crate) struct Process(Child);
 
 impl Process {
-    /// Spawns `command` with standard error appended to `stderr_path`, and returns the process and
-    /// its standard output. Must be called on the main thread, because the kernel kills the child
-    /// when the spawning thread exits.
-    fn start(command: &mut Command, stderr_path: &Path) -> Result<(Self, BufReader<ChildStdout>)> {
-        let stderr = OpenOptions::new()
-            .append(true)
-            .create(true)
-            .open(stderr_path)?;
+    /// Spawns `command` with standard error appended to `log`, and returns the process and its
+    /// standard output. Must be called on the main thread, because the kernel kills the child when
+    /// the spawning thread exits.
+    fn start(command: &mut Command, log: &Path) -> Result<(Self, BufReader<ChildStdout>)> {
+        let stderr = File::options().append(true).create(true).open(log)?;
         let mut child = command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
@@ -68,10 +65,10 @@ pub(crate) struct ServerProcess {
 }
 
 impl ServerProcess {
-    pub(crate) fn start(command: &mut Command, stderr_path: &Path) -> Result<Self> {
+    pub(crate) fn start(command: &mut Command, log: &Path) -> Result<Self> {
         command.arg(format!("--supervisor={}", std::process::id()));
         command.arg("--json");
-        let (process, output) = Process::start(command, stderr_path)?;
+        let (process, output) = Process::start(command, log)?;
         Ok(Self { process, output })
     }
 
@@ -100,18 +97,16 @@ pub(crate) struct WorkerProcess {
 }
 
 impl WorkerProcess {
-    pub(crate) fn start(command: &mut Command, stderr_path: &Path) -> Result<Self> {
-        let (mut process, output) = Process::start(command, stderr_path)?;
+    pub(crate) fn start(command: &mut Command, log: &Path) -> Result<Self> {
+        let (mut process, output) = Process::start(command, log)?;
         let stdin = process.0.stdin.take().context("standard input is piped")?;
         let last_line = Arc::<Mutex<String>>::default();
         let shared = Arc::clone(&last_line);
-        thread::Builder::new()
-            .name("lines".to_owned())
-            .spawn(move || {
-                for line in output.lines().map_while(Result::ok) {
-                    *shared.lock().unwrap_or_else(PoisonError::into_inner) = line;
-                }
-            })?;
+        thread::spawn(move || {
+            for line in output.lines().map_while(Result::ok) {
+                *shared.lock().unwrap_or_else(PoisonError::into_inner) = line;
+            }
+        });
         Ok(Self {
             process,
             stdin,
@@ -126,10 +121,7 @@ impl WorkerProcess {
 
     /// Returns whether the worker's most recent output acknowledges `directive`.
     pub(crate) fn has_acked(&self, directive: Directive) -> bool {
-        *self
-            .last_line
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            == directive.as_str()
+        let line = self.last_line.lock();
+        *line.unwrap_or_else(PoisonError::into_inner) == directive.as_str()
     }
 }

@@ -29,7 +29,8 @@ pub(crate) enum Mode {
 /// The proxy for one worker.
 #[derive(Debug)]
 pub(crate) struct Proxy {
-    address: SocketAddr,
+    /// The address to which the worker connects.
+    pub(crate) address: SocketAddr,
     state: Arc<Mutex<State>>,
 }
 
@@ -51,19 +52,12 @@ impl Proxy {
             open: Vec::new(),
         }));
         let shared = Arc::clone(&state);
-        thread::Builder::new()
-            .name("proxy".to_owned())
-            .spawn(move || {
-                for worker in listener.incoming().flatten() {
-                    connect(worker, &shared);
-                }
-            })?;
+        thread::spawn(move || {
+            for worker in listener.incoming().flatten() {
+                connect(worker, &shared);
+            }
+        });
         Ok(Self { address, state })
-    }
-
-    /// The address to which the worker connects.
-    pub(crate) fn address(&self) -> SocketAddr {
-        self.address
     }
 
     /// Sets the page server address for new connections.
@@ -90,13 +84,10 @@ fn lock(state: &Mutex<State>) -> std::sync::MutexGuard<'_, State> {
 
 /// Connects to the page server and starts forwarding. On failure, closes the worker's connection.
 fn connect(worker: TcpStream, state: &Arc<Mutex<State>>) {
-    let server = {
-        let state = lock(state);
-        if state.mode == Mode::Refuse {
-            return;
-        }
-        state.server
-    };
+    let State { server, mode, .. } = *lock(state);
+    if mode == Mode::Refuse {
+        return;
+    }
     let Ok(server) = TcpStream::connect_timeout(&server, Duration::from_secs(1)) else {
         return;
     };
@@ -105,7 +96,7 @@ fn connect(worker: TcpStream, state: &Arc<Mutex<State>>) {
         (&server, &worker, Direction::Inbound),
     ];
     for (from, to, direction) in directions {
-        // Frames are small and must be sent immediately.
+        // Disable Nagle's algorithm, because frames are small and latency matters.
         let _ = from.set_nodelay(true);
         let (Ok(from), Ok(to), Ok(open)) = (from.try_clone(), to.try_clone(), from.try_clone())
         else {
@@ -113,10 +104,7 @@ fn connect(worker: TcpStream, state: &Arc<Mutex<State>>) {
         };
         let shared = Arc::clone(state);
         lock(state).open.push(open);
-        // If the spawn fails, the connection hangs, which is just another fault.
-        let _ = thread::Builder::new()
-            .name("proxy-copy".to_owned())
-            .spawn(move || copy(from, to, direction, &shared));
+        thread::spawn(move || copy(from, to, direction, &shared));
     }
 }
 
@@ -156,7 +144,7 @@ mod tests {
     fn connected_pair() -> (Proxy, TcpStream, TcpStream) {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let proxy = Proxy::start(server.local_addr().unwrap()).unwrap();
-        let worker = TcpStream::connect(proxy.address()).unwrap();
+        let worker = TcpStream::connect(proxy.address).unwrap();
         let (server, _) = server.accept().unwrap();
         let limit = Some(Duration::from_millis(300));
         for end in [&worker, &server] {

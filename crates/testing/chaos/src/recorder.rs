@@ -2,18 +2,20 @@
 //! do not commit.
 
 use std::cell::RefCell;
-use std::rc::Rc;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use plurix::{ErrorKind, Plain, Ptr, Result, Station, Transaction};
 
 use crate::history::{Access, Attempt, Entry, HistoryWriter, TransactionKind, now_ns};
+use crate::workload::Workload;
 
 /// A running transaction that records its word accesses.
 pub(crate) struct Recorder<'a, 's> {
     /// The underlying transaction, for operations that are not recorded.
     pub(crate) tx: &'a mut Transaction<'s>,
-    accesses: Rc<RefCell<Vec<Access>>>,
-    history: HistoryWriter,
+    accesses: RefCell<Vec<Access>>,
+    history: &'a Arc<HistoryWriter>,
     number: u64,
 }
 
@@ -64,7 +66,7 @@ impl Recorder<'_, '_> {
     pub(crate) fn record_on_commit(&mut self) {
         let (history, attempt) = (self.history.clone(), self.number);
         self.tx.on_commit(move || {
-            history.record_effect(attempt);
+            history.last_effect.store(attempt, Relaxed);
             history.write(&Entry::Effect { attempt });
         });
     }
@@ -85,25 +87,26 @@ fn words_of<T: Plain>(at: Ptr<T>) -> impl Iterator<Item = Ptr<u64>> {
     (0..words).map(move |index| Ptr::at(at.offset() + index * 8))
 }
 
-/// Runs one attempt of a transaction, and records it before its commit request can be sent.
+/// Runs one attempt of the current transaction, and records it before its commit request can be
+/// sent.
 pub(crate) fn run_attempt<R>(
-    history: &HistoryWriter,
+    history: &Arc<HistoryWriter>,
     tx: &mut Transaction<'_>,
-    (kind, transaction, latest_requested_at): (TransactionKind, u64, Option<u64>),
+    (kind, latest_requested_at): (TransactionKind, Option<u64>),
     body: &mut dyn FnMut(&mut Recorder<'_, '_>) -> Result<R>,
 ) -> Result<R> {
     let (id, snapshot) = (tx.id(), tx.snapshot());
-    let accesses = Rc::new(RefCell::new(Vec::new()));
-    let number = history.begin_attempt();
-    let result = body(&mut Recorder {
+    let number = history.attempts.fetch_add(1, Relaxed) + 1;
+    let mut recorder = Recorder {
         tx,
-        accesses: Rc::clone(&accesses),
-        history: history.clone(),
+        accesses: RefCell::default(),
+        history,
         number,
-    });
+    };
+    let result = body(&mut recorder);
     history.write(&Entry::Attempt(Attempt {
         number,
-        transaction,
+        transaction: history.transactions.load(Relaxed),
         kind,
         latest_requested_at,
         at: now_ns(),
@@ -111,39 +114,36 @@ pub(crate) fn run_attempt<R>(
         incarnation: id.incarnation.0,
         sequence: id.sequence.0,
         snapshot: snapshot.0,
-        accesses: accesses.take(),
+        accesses: recorder.accesses.take(),
     }));
     result
 }
 
-/// Runs a transaction and records its outcome.
-pub(crate) fn run_transaction<R>(
-    history: &HistoryWriter,
-    station: &mut Station,
-    kind: TransactionKind,
-    latest_requested_at: Option<u64>,
-    mut body: impl FnMut(&mut Recorder<'_, '_>) -> Result<R>,
-) -> Result<R> {
-    let transaction = history.begin_transaction();
-    let commits = station.statistics().commits;
-    let label = (kind, transaction, latest_requested_at);
-    let result = station.transaction(|tx| run_attempt(history, tx, label, &mut body));
-    let attempt = history.last_attempt();
-    match &result {
-        Ok(_) => {
-            let statistics = station.statistics();
-            let number = (statistics.commits > commits).then_some(statistics.last_commit.0);
-            let at = now_ns();
-            history.write(&Entry::Done {
-                attempt,
-                at,
-                number,
-            });
+impl Workload {
+    /// Runs a transaction and records its outcome.
+    pub(crate) fn run<R>(
+        &mut self,
+        station: &mut Station,
+        kind: TransactionKind,
+        mut body: impl FnMut(&mut Recorder<'_, '_>) -> Result<R>,
+    ) -> Result<R> {
+        let (history, latest_requested_at) = (&self.history, self.latest_requested_at.take());
+        history.transactions.fetch_add(1, Relaxed);
+        let commits = station.statistics().commits;
+        let label = (kind, latest_requested_at);
+        let result = station.transaction(|tx| run_attempt(history, tx, label, &mut body));
+        let attempt = history.attempts.load(Relaxed);
+        match &result {
+            Ok(_) => {
+                let statistics = station.statistics();
+                let number = (statistics.commits > commits).then_some(statistics.last_commit.0);
+                history.write_done(attempt, number);
+            }
+            Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => {
+                history.write(&Entry::Unknown { attempt });
+            }
+            Err(_) => {}
         }
-        Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => {
-            history.write(&Entry::Unknown { attempt });
-        }
-        Err(_) => {}
+        result
     }
-    result
 }

@@ -8,6 +8,7 @@
 //! ```
 
 use std::collections::BTreeMap;
+use std::fmt;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -15,17 +16,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use plurix::{HeapReport, Station};
 use serde::Serialize;
 
 use crate::checker::evidence::InitialState;
 use crate::checker::{CheckStats, Checker};
-use crate::cluster::Cluster;
+use crate::cluster::{Cluster, durability_name};
 use crate::final_check;
 use crate::plan::Scenario;
 use crate::tables::Tables;
-use crate::topology::Topology;
 use crate::worker::Directive;
 
 /// Maximum time for all workers to finish after the last fault is repaired. A restarted page server
@@ -106,6 +106,43 @@ pub struct Report {
     pub pages_compared: u64,
 }
 
+impl fmt::Display for Report {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut line = |label: &str, value: &dyn fmt::Display| writeln!(f, "  {label:28} {value}");
+        let (seed, servers, seconds, rounds) = (self.seed, self.servers, self.seconds, self.rounds);
+        let (stats, faults) = (&self.checked, self.faults.values().sum::<u64>());
+        let (durability, workers) = (durability_name(self.durable), self.transports.join(" "));
+        let scenario = format!("{seed}, {durability}, page servers {servers}, workers {workers}");
+        let faults = format!("{faults} in {seconds:.0} s, {rounds} rounds");
+        let attempts = format!("{} ({} failed)", stats.attempts, stats.failed);
+        line("seed", &scenario)?;
+        line("checkpoints", &self.checkpoints)?;
+        line("faults", &faults)?;
+        for (fault, count) in &self.faults {
+            line(&format!("  {fault}"), count)?;
+        }
+        line("workers started", &self.workers_started)?;
+        line("leader terms", &stats.terms)?;
+        line("longest recovery", &format!("{} ms", self.max_recovery_ms))?;
+        line("numbering: commits", &stats.commits)?;
+        line("serializability: acked", &stats.acked)?;
+        line("  unacked, committed", &stats.unknown_committed)?;
+        line("  unacked, not committed", &stats.unknown_aborted)?;
+        line("opacity: attempts", &attempts)?;
+        line("  words read", &stats.words_read)?;
+        line("session: strict reads", &stats.strict_reads)?;
+        line("list-append: transactions", &stats.lists)?;
+        line("bank: audits", &stats.audits)?;
+        line("tasks: exactly once", &stats.tasks)?;
+        line("convergence: pages", &self.pages_compared)?;
+        match &self.failure {
+            Some(failure) => writeln!(f, "FAILED: {failure}"),
+            None if self.interrupted => writeln!(f, "interrupted"),
+            None => writeln!(f, "passed"),
+        }
+    }
+}
+
 /// A run in progress.
 struct Run<'a> {
     settings: &'a Settings,
@@ -118,8 +155,14 @@ struct Run<'a> {
 /// Runs a chaos test. Setting `interrupted` stops it early.
 #[must_use]
 pub fn run(settings: &Settings, interrupted: &AtomicBool) -> Report {
+    let scenario = settings.scenario();
+    let name = |transport| format!("{transport:?}").to_lowercase();
     let mut report = Report {
         seed: settings.seed,
+        servers: scenario.servers,
+        durable: scenario.durable,
+        checkpoints: scenario.checkpoints.join(" "),
+        transports: scenario.workers.iter().map(name).collect(),
         ..Report::default()
     };
     let mut run = Run {
@@ -140,7 +183,7 @@ pub fn run(settings: &Settings, interrupted: &AtomicBool) -> Report {
 
 impl Run<'_> {
     fn run(&mut self) -> Result<()> {
-        let mut cluster = self.start()?;
+        let mut cluster = Cluster::start(self.settings.clone())?;
         let (tables, initial, heap) = set_up(&mut cluster.observer()?)?;
         fs::write(cluster.files.initial_state(), serde_json::to_vec(&initial)?)?;
         let mut checker = Checker::new(initial);
@@ -158,49 +201,19 @@ impl Run<'_> {
         cluster.stop(LIVENESS_TIMEOUT)
     }
 
-    fn start(&mut self) -> Result<Cluster> {
-        let settings = self.settings;
-        let scenario = settings.scenario();
-        let topology = if settings.networks {
-            let topology = Topology::namespaces(&scenario);
-            topology.map_err(|reason| {
-                anyhow::anyhow!("failed to create network namespaces: {reason}")
-            })?
-        } else {
-            Topology::proxied(&scenario)?
-        };
-        self.report.servers = scenario.servers;
-        self.report.durable = scenario.durable;
-        self.report.checkpoints = scenario.checkpoints.join(" ");
-        let transports = scenario.workers.iter();
-        self.report.transports = transports
-            .map(|t| format!("{t:?}").to_lowercase())
-            .collect();
-        Cluster::start(settings.clone(), scenario, topology)
-    }
-
     /// Runs the workload for one round while injecting faults.
     fn run_round(&mut self, cluster: &mut Cluster, round: u64) -> Result<()> {
-        let duration = self.settings.round_duration;
-        let faults = cluster
-            .scenario
-            .schedule(self.settings.seed, round, duration);
+        let (seed, duration) = (self.settings.seed, self.settings.round_duration);
+        let faults = cluster.scenario.schedule(seed, round, duration);
         let mut faults = faults.iter().peekable();
         cluster.broadcast(Directive::Run);
         let begin = Instant::now();
         let mut last_progress = Instant::now();
         while begin.elapsed() < duration {
-            if self.interrupted.load(Ordering::Acquire) {
-                bail!("interrupted");
-            }
-            while let Some(scheduled) = faults.next_if(|scheduled| scheduled.at <= begin.elapsed())
-            {
-                if cluster.inject(scheduled)? {
-                    *self
-                        .report
-                        .faults
-                        .entry(scheduled.fault.name())
-                        .or_default() += 1;
+            ensure!(!self.interrupted.load(Ordering::Acquire), "interrupted");
+            while let Some(due) = faults.next_if(|it| it.at <= begin.elapsed()) {
+                if cluster.inject(due)? {
+                    *self.report.faults.entry(due.fault.name()).or_default() += 1;
                 }
             }
             cluster.repair(false)?;
@@ -224,19 +237,15 @@ impl Run<'_> {
         for directive in [Directive::Pause, Directive::Drain] {
             cluster.broadcast(directive);
             let late = cluster.wait_for_workers(LIVENESS_TIMEOUT)?;
-            let workers: Vec<_> = late.iter().map(|index| index + 1).collect();
             if !late.is_empty() {
-                bail!(
-                    "progress: {} s after the last fault, workers {workers:?} have not acknowledged '{}'",
-                    begin.elapsed().as_secs(),
-                    directive.as_str()
-                );
+                let (elapsed, name) = (begin.elapsed().as_secs(), directive.as_str());
+                bail!("progress: workers {late:?} have not acknowledged '{name}' in {elapsed} s");
             }
         }
         self.report.workers_started = cluster.workers_started();
         let finished = begin.elapsed().as_millis() as u64;
         self.report.max_recovery_ms = self.report.max_recovery_ms.max(finished);
-        let status = cluster.status()?;
+        let status = cluster.files.status()?;
         let connected = status.stations.iter().filter(|s| s.connected).count();
         let members = cluster.scenario.workers.len();
         if connected != members {
@@ -281,9 +290,6 @@ impl Run<'_> {
 pub(crate) fn set_up(station: &mut Station) -> Result<(Tables, InitialState, HeapReport)> {
     let tables = Tables::create(station)?;
     let heap = station.check_heap()?;
-    Ok((
-        tables,
-        InitialState::new(station.snapshot().0, &tables),
-        heap,
-    ))
+    let initial = InitialState::new(station.snapshot().0, &tables);
+    Ok((tables, initial, heap))
 }

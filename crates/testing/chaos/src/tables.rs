@@ -1,49 +1,51 @@
 //! The heap data structures that the workers share.
 
+use std::ops::Range;
+
 use plurix::task::TaskHandle;
-use plurix::{Ptr, Result, Station};
+use plurix::{Plain, Ptr, Result, Station};
 
 /// Number of bank accounts. They span a few cache lines, so that transfers sometimes conflict.
-pub const ACCOUNTS: usize = 24;
+pub(crate) const ACCOUNTS: usize = 24;
 /// Initial balance of each account.
-pub const INITIAL_BALANCE: u64 = 1000;
+pub(crate) const INITIAL_BALANCE: u64 = 1000;
 /// Number of shared counters.
-pub const COUNTERS: usize = 8;
+pub(crate) const COUNTERS: usize = 8;
 /// Number of words that receive blind writes.
-pub const REGISTERS: usize = 32;
+pub(crate) const REGISTERS: usize = 32;
 /// Number of slots for blocks that the workload allocates and frees.
-pub const SLOTS: usize = 64;
+pub(crate) const SLOTS: usize = 64;
 /// Number of append-only lists.
-pub const LISTS: usize = 512;
+pub(crate) const LISTS: usize = 512;
 /// Size of each list in words: its length, followed by its values.
-pub const LIST_WORDS: usize = 48;
+pub(crate) const LIST_WORDS: usize = 48;
 /// Maximum number of tasks in a run.
-pub const MAX_TASKS: usize = 1 << 20;
+pub(crate) const MAX_TASKS: usize = 1 << 20;
 
 /// Pointers to the shared tables.
 #[derive(Debug, Clone, Copy)]
-pub struct Tables {
+pub(crate) struct Tables {
     /// Bank account balances.
-    pub accounts: Ptr<[u64]>,
+    pub(crate) accounts: Ptr<[u64]>,
     /// Counters that all workers increment.
-    pub counters: Ptr<[u64]>,
+    pub(crate) counters: Ptr<[u64]>,
     /// Words that receive blind writes.
-    pub registers: Ptr<[u64]>,
+    pub(crate) registers: Ptr<[u64]>,
     /// Append-only lists, stored back to back.
-    pub lists: Ptr<[u64]>,
+    pub(crate) lists: Ptr<[u64]>,
     /// Pointers to allocated blocks. An empty slot is null.
-    pub slots: Ptr<[Ptr<[u64]>]>,
+    pub(crate) slots: Ptr<[Ptr<[u64]>]>,
     /// The next unused task number.
-    pub next_task: Ptr<u64>,
+    pub(crate) next_task: Ptr<u64>,
     /// Number of committed executions of each task.
-    pub runs: Ptr<[u64]>,
+    pub(crate) runs: Ptr<[u64]>,
     /// Result handle of each task.
-    pub results: Ptr<[TaskHandle<u64>]>,
+    pub(crate) results: Ptr<[TaskHandle<u64>]>,
 }
 
 impl Tables {
     /// Creates the tables in a new heap.
-    pub fn create(station: &mut Station) -> Result<Self> {
+    pub(crate) fn create(station: &mut Station) -> Result<Self> {
         station.transaction(|tx| {
             let accounts = tx.alloc_slice_from(&[INITIAL_BALANCE; ACCOUNTS])?;
             tx.set_root("accounts", accounts)?;
@@ -68,7 +70,7 @@ impl Tables {
     }
 
     /// Looks up existing tables by their root names.
-    pub fn open(station: &mut Station) -> Result<Self> {
+    pub(crate) fn open(station: &mut Station) -> Result<Self> {
         station.transaction(|tx| {
             Ok(Self {
                 accounts: tx.root("accounts")?,
@@ -84,18 +86,21 @@ impl Tables {
     }
 
     /// Returns the heap byte ranges that only the workload's transactions modify.
-    #[must_use]
-    pub fn workload_ranges(&self) -> [std::ops::Range<u64>; 8] {
-        let words = |offset, count: usize| offset..offset + count as u64 * 8;
-        [
-            words(self.accounts.offset(), ACCOUNTS),
-            words(self.counters.offset(), COUNTERS),
-            words(self.registers.offset(), REGISTERS),
-            words(self.lists.offset(), LISTS * LIST_WORDS),
-            words(self.slots.offset(), SLOTS * 2),
-            words(self.next_task.offset(), 1),
-            words(self.runs.offset(), MAX_TASKS),
-            words(self.results.offset(), MAX_TASKS),
+    pub(crate) fn workload_ranges(&self) -> Vec<Range<u64>> {
+        vec![
+            byte_range(self.accounts),
+            byte_range(self.counters),
+            byte_range(self.registers),
+            byte_range(self.lists),
+            byte_range(self.slots),
+            self.next_task.offset()..self.next_task.offset() + 8,
+            byte_range(self.runs),
+            byte_range(self.results),
         ]
     }
+}
+
+/// Returns the heap byte range of `slice`.
+pub(crate) fn byte_range<T: Plain>(slice: Ptr<[T]>) -> Range<u64> {
+    slice.offset()..slice.offset() + (slice.len() * size_of::<T>()) as u64
 }

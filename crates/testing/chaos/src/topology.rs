@@ -15,10 +15,10 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, Result, anyhow};
+use anyhow::{Result, anyhow};
 
 use crate::namespace::{Kind, Namespace};
-use crate::plan::{Direction, Fault, Node, Scenario, Transport};
+use crate::plan::{Direction, Fault, Node, Scenario};
 use crate::proxy::{Mode, Proxy};
 
 /// Port on which page servers listen inside a network namespace.
@@ -52,7 +52,8 @@ impl Topology {
     /// Starts one proxy per TCP worker. The page server's address is set later.
     pub(crate) fn proxied(scenario: &Scenario) -> Result<Self> {
         let placeholder = SocketAddr::from(([127, 0, 0, 1], 1));
-        let proxies = tcp_workers(scenario).map(|index| Ok((index, Proxy::start(placeholder)?)));
+        let start = |index| Ok((index, Proxy::start(placeholder)?));
+        let proxies = scenario.tcp_workers().map(start);
         Ok(Self::Proxied(proxies.collect::<Result<_>>()?))
     }
 
@@ -60,7 +61,7 @@ impl Topology {
     pub(crate) fn namespaces(scenario: &Scenario) -> Result<Self, String> {
         let hub = Namespace::new(Kind::Network)?;
         let servers = (0..scenario.servers).filter(|_| scenario.servers > 1);
-        let all = tcp_workers(scenario).map(Node::Worker);
+        let all = scenario.tcp_workers().map(Node::Worker);
         let mut nodes = BTreeMap::new();
         for node in all.chain(servers.map(Node::Server)) {
             let network = hub.add_node(node.number())?;
@@ -70,10 +71,9 @@ impl Topology {
             nodes.insert(node, network);
         }
         let netem_error = nodes.values().next().and_then(|node| {
-            let impair = node.run("tc", "qdisc replace dev uplink root netem delay 1ms");
-            impair
-                .and_then(|()| node.run("tc", "qdisc del dev uplink root"))
-                .err()
+            let impaired = node.run("tc", "qdisc replace dev uplink root netem delay 1ms");
+            let restored = impaired.and_then(|()| node.run("tc", "qdisc del dev uplink root"));
+            restored.err()
         });
         Ok(Self::Namespaces {
             hub,
@@ -88,10 +88,6 @@ impl Topology {
             Self::Namespaces { netem_error, .. } => netem_error.as_deref(),
             Self::Proxied(_) => None,
         }
-    }
-
-    pub(crate) fn uses_namespaces(&self) -> bool {
-        matches!(self, Self::Namespaces { .. })
     }
 
     /// Returns a command that runs `program` in the network namespace of `node`.
@@ -120,17 +116,10 @@ impl Topology {
     }
 
     /// The address at which a TCP worker reaches a standalone page server.
-    pub(crate) fn join_address(&self, worker: usize) -> Result<String> {
+    pub(crate) fn join_address(&self, worker: usize) -> String {
         match self {
-            Self::Proxied(proxies) => {
-                let proxy = proxies
-                    .get(&worker)
-                    .context("the worker does not use TCP")?;
-                Ok(proxy.address().to_string())
-            }
-            Self::Namespaces { .. } => {
-                Ok(format!("10.77.{}.1:{PORT}", Node::Worker(worker).number()))
-            }
+            Self::Proxied(proxies) => proxies[&worker].address.to_string(),
+            Self::Namespaces { .. } => format!("10.77.{}.1:{PORT}", Node::Worker(worker).number()),
         }
     }
 
@@ -150,31 +139,18 @@ impl Topology {
         }
     }
 
-    /// Injects a network fault. Returns `false` if this topology does not support it.
+    /// Injects a network fault. Returns `false` if `netem` is unavailable for it.
     pub(crate) fn inject(&self, fault: Fault) -> Result<bool> {
-        match (self, fault) {
-            (Self::Proxied(proxies), Fault::Disconnect(worker)) => {
-                proxies[&worker].set_mode(Mode::Refuse);
-                proxies[&worker].disconnect();
+        match fault {
+            Fault::Disconnect(worker) => {
+                self.proxy(worker).set_mode(Mode::Refuse);
+                self.proxy(worker).disconnect();
             }
-            (Self::Proxied(proxies), Fault::Stall(worker, direction)) => {
-                proxies[&worker].set_mode(Mode::Stall(direction));
-            }
-            (Self::Proxied(proxies), Fault::BlackHole(worker, direction)) => {
-                proxies[&worker].set_mode(Mode::Discard(direction));
-            }
-            (Self::Namespaces { .. }, Fault::LinkDown(node)) => {
-                self.set_link_state(node, "down")?
-            }
-            (Self::Namespaces { .. }, Fault::OneWay(node, direction)) => {
-                self.drop_packets(node, direction)?;
-            }
-            (
-                Self::Namespaces {
-                    netem_error: None, ..
-                },
-                Fault::LossyLink(node),
-            ) => {
+            Fault::Stall(worker, way) => self.proxy(worker).set_mode(Mode::Stall(way)),
+            Fault::BlackHole(worker, way) => self.proxy(worker).set_mode(Mode::Discard(way)),
+            Fault::LinkDown(node) => self.set_link_state(node, "down")?,
+            Fault::OneWay(node, direction) => self.drop_packets(node, direction)?,
+            Fault::LossyLink(node) if self.netem_error().is_none() => {
                 self.set_qdisc(node, "netem delay 20ms 10ms loss 2%")?;
             }
             _ => return Ok(false),
@@ -183,21 +159,28 @@ impl Topology {
     }
 
     pub(crate) fn repair(&self, fault: Fault) -> Result<()> {
-        match (self, fault) {
-            (Self::Proxied(proxies), Fault::Disconnect(worker) | Fault::Stall(worker, _)) => {
-                proxies[&worker].set_mode(Mode::Pass);
+        match fault {
+            Fault::Disconnect(worker) | Fault::Stall(worker, _) => {
+                self.proxy(worker).set_mode(Mode::Pass);
             }
-            (Self::Proxied(proxies), Fault::BlackHole(worker, _)) => {
+            Fault::BlackHole(worker, _) => {
                 // Close the connection first: a TCP stream cannot continue after dropped bytes.
-                proxies[&worker].disconnect();
-                proxies[&worker].set_mode(Mode::Pass);
+                self.proxy(worker).disconnect();
+                self.proxy(worker).set_mode(Mode::Pass);
             }
-            (Self::Namespaces { .. }, Fault::LinkDown(node)) => self.set_link_state(node, "up")?,
-            (Self::Namespaces { .. }, Fault::OneWay(node, _)) => self.stop_dropping(node),
-            (Self::Namespaces { .. }, Fault::LossyLink(node)) => self.set_qdisc(node, "pfifo")?,
+            Fault::LinkDown(node) => self.set_link_state(node, "up")?,
+            Fault::OneWay(node, _) => self.stop_dropping(node),
+            Fault::LossyLink(node) => self.set_qdisc(node, "pfifo")?,
             _ => {}
         }
         Ok(())
+    }
+
+    fn proxy(&self, worker: usize) -> &Proxy {
+        match self {
+            Self::Proxied(proxies) => &proxies[&worker],
+            Self::Namespaces { .. } => unreachable!("namespaces have no proxies"),
+        }
     }
 
     fn set_link_state(&self, node: Node, state: &str) -> Result<()> {
@@ -253,10 +236,4 @@ impl Topology {
             Self::Proxied(_) => unreachable!("links exist only between namespaces"),
         }
     }
-}
-
-/// Indices of the workers that use TCP.
-fn tcp_workers(scenario: &Scenario) -> impl Iterator<Item = usize> {
-    let is_remote = |index: &usize| scenario.workers[*index] == Transport::Tcp;
-    (0..scenario.workers.len()).filter(is_remote)
 }

@@ -5,6 +5,7 @@
 //! written in place, so the link always has the latest content and survives the deletion. A
 //! segment's lifetime is many times the polling interval.
 
+use std::ffi::OsString;
 use std::fs::{self, DirEntry};
 use std::io;
 use std::os::unix::fs::MetadataExt;
@@ -38,13 +39,13 @@ impl WalArchive {
         };
         for entry in segments {
             let entry = entry?;
-            let result = self.link_segment(&entry);
-            let result = result.or_else(|error| match error.kind() {
+            match self.link_segment(&entry) {
                 // The segment was just deleted. An earlier call has archived it.
-                io::ErrorKind::NotFound => Ok(()),
-                _ => Err(error),
-            });
-            result.with_context(|| format!("failed to archive {}", entry.path().display()))?;
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                result => {
+                    result.with_context(|| format!("failed to archive {:?}", entry.path()))?
+                }
+            }
         }
         Ok(())
     }
@@ -67,21 +68,19 @@ impl WalArchive {
     /// Copies the segments that were deleted after checkpoints into `log`, a copy of the WAL
     /// directory. Later segments are skipped: if they are missing from `log`, they were truncated.
     pub(crate) fn restore_removed(&self, log: &Path) -> Result<()> {
-        let present: io::Result<Vec<_>> = fs::read_dir(log)?
-            .map(|entry| Ok(entry?.file_name()))
-            .collect();
-        let first = present?.into_iter().min();
-        for entry in fs::read_dir(&self.archive_dir)? {
-            let entry = entry?;
-            if first
-                .as_ref()
-                .is_none_or(|first| entry.file_name() < *first)
-            {
-                fs::copy(entry.path(), log.join(entry.file_name()))?;
+        let first = file_names(log)?.into_iter().min();
+        for name in file_names(&self.archive_dir)? {
+            if first.as_ref().is_none_or(|first| name < *first) {
+                fs::copy(self.archive_dir.join(&name), log.join(&name))?;
             }
         }
         Ok(())
     }
+}
+
+fn file_names(directory: &Path) -> io::Result<Vec<OsString>> {
+    let entries = fs::read_dir(directory)?;
+    entries.map(|entry| Ok(entry?.file_name())).collect()
 }
 
 #[cfg(test)]

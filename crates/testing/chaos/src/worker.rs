@@ -5,10 +5,8 @@
 //!   go: run the workload    pause: idle    drain: finish all tasks    stop: leave and exit
 //! ```
 
-use std::io::BufRead;
 use std::path::PathBuf;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -19,8 +17,7 @@ use plurix::{ErrorKind, Options, Station};
 use rustix::process::{Signal, set_parent_process_death_signal};
 
 use crate::history::HistoryWriter;
-use crate::tables::Tables;
-use crate::workload::{ChaosTask, Workload};
+use crate::workload::Workload;
 
 /// Time after which a worker gives up joining the cluster.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,7 +60,6 @@ pub struct Worker {
 
 /// An instruction from the runner to a worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[repr(u8)]
 pub enum Directive {
     /// Start no new transactions.
     Pause,
@@ -95,23 +91,16 @@ impl Worker {
     pub fn run(self) -> Result<()> {
         // Do not outlive the runner, however it exits.
         set_parent_process_death_signal(Some(Signal::KILL))?;
-        let current = spawn_stdin_reader()?;
+        let directives = spawn_stdin_reader();
         let history =
             HistoryWriter::create(&self.history).context("failed to create the history file")?;
         let mut station = self.join()?;
-        let tables = Tables::open(&mut station)?;
-        ChaosTask::register(&mut station, &history, tables);
-        let mut workload = Workload::new(
-            self.seed,
-            self.station,
-            self.incarnation,
-            history.clone(),
-            tables,
-        );
+        let identity = (self.station, self.incarnation);
+        let mut workload = Workload::new(&mut station, self.seed, identity, history)?;
         println!("joined");
-        let mut acked = None;
+        let (mut directive, mut acked) = (Directive::Pause, None);
         loop {
-            let directive = Directive::ALL[usize::from(current.load(Ordering::Acquire))];
+            directive = directives.try_iter().last().unwrap_or(directive);
             let result = match directive {
                 Directive::Stop => return Ok(()),
                 Directive::Run => self.work(&mut workload, &mut station),
@@ -129,7 +118,8 @@ impl Worker {
                     acked = Some(directive);
                 }
                 Ok(()) => {}
-                // The station rejoins as a new incarnation, unless it is permanently disconnected.
+                // Keep going after an unknown commit outcome: the station rejoins as a new
+                // incarnation.
                 Err(error) if matches!(error.kind(), ErrorKind::OutcomeUnknown) => {}
                 Err(error) => bail!("station {}: {error}", self.station),
             }
@@ -162,8 +152,8 @@ impl Worker {
             };
             let is_transient = matches!(
                 error.kind(),
-                // If the link is broken, the previous incarnation remains a member until the
-                // failure timeout expires.
+                // A refusal is transient, because after a link failure the previous incarnation
+                // remains a member until the failure timeout expires.
                 ErrorKind::Connect(_) | ErrorKind::ServerUnreachable { .. } | ErrorKind::Refused(_)
             );
             if !is_transient || begin.elapsed() > JOIN_TIMEOUT {
@@ -175,22 +165,14 @@ impl Worker {
 }
 
 /// Spawns a thread that reads one directive per line of standard input. End of input means stop.
-fn spawn_stdin_reader() -> Result<Arc<AtomicU8>> {
-    let current = Arc::new(AtomicU8::new(Directive::Pause as u8));
-    let shared = Arc::clone(&current);
-    thread::Builder::new()
-        .name("directives".to_owned())
-        .spawn(move || {
-            for line in std::io::stdin().lock().lines().map_while(Result::ok) {
-                let directive = Directive::ALL
-                    .into_iter()
-                    .find(|directive| directive.as_str() == line);
-                shared.store(
-                    directive.unwrap_or(Directive::Stop) as u8,
-                    Ordering::Release,
-                );
-            }
-            shared.store(Directive::Stop as u8, Ordering::Release);
-        })?;
-    Ok(current)
+fn spawn_stdin_reader() -> Receiver<Directive> {
+    let (sender, receiver) = mpsc::channel();
+    thread::spawn(move || {
+        for line in std::io::stdin().lines().map_while(Result::ok) {
+            let directive = Directive::ALL.into_iter().find(|it| it.as_str() == line);
+            sender.send(directive.unwrap_or(Directive::Stop))?;
+        }
+        sender.send(Directive::Stop)
+    });
+    receiver
 }

@@ -9,16 +9,16 @@ use plurix_sim::oracle::Violation;
 use plurix_wire::{CommitId, CommitNumber};
 
 use super::evidence::{History, InitialState};
-use super::require;
+use super::{fail, require};
 use crate::history::{Access, Attempt, Entry, TransactionKind};
 
-const TASKS_ORACLE: &str = "tasks";
-const EFFECTS_ORACLE: &str = "on_commit";
+const TASKS: &str = "tasks";
+const EFFECTS: &str = "on_commit";
 
 /// The commit numbers at which each task was spawned and completed.
 #[derive(Debug, Default)]
 pub(super) struct ExactlyOnce {
-    spawned: BTreeMap<u64, CommitNumber>,
+    pub(super) spawned: BTreeMap<u64, CommitNumber>,
     completed: BTreeMap<u64, CommitNumber>,
 }
 
@@ -33,15 +33,12 @@ impl ExactlyOnce {
         if let TransactionKind::Task(task) = attempt.kind {
             require!(
                 self.spawned.contains_key(&task),
-                TASKS_ORACLE,
+                TASKS,
                 "task {task} completed at {number}, but was never spawned"
             );
-            let before = self.completed.insert(task, number);
-            require!(
-                before.is_none(),
-                TASKS_ORACLE,
-                "task {task} completed twice, at {before:?} and {number}"
-            );
+            if let Some(first) = self.completed.insert(task, number) {
+                fail!(TASKS, "task {task} ran twice: at {first} and {number}");
+            }
         }
         for access in &attempt.accesses {
             if let Access::Write(at, _) = access
@@ -56,59 +53,39 @@ impl ExactlyOnce {
 
     /// Checks that every spawned task has completed.
     pub(super) fn check_all_completed(&self) -> Result<(), Violation> {
-        let pending = self
-            .spawned
-            .iter()
-            .find(|(task, _)| !self.completed.contains_key(task));
-        require!(
-            pending.is_none(),
-            TASKS_ORACLE,
-            "task {pending:?} was spawned and never completed, but no tasks are pending"
-        );
-        Ok(())
-    }
-
-    /// Checks the `on_commit` callbacks and corruption reports in `history`. `ids` maps the WAL's
-    /// commit IDs to commit numbers.
-    pub(super) fn check_effects(
-        &self,
-        history: &History,
-        ids: &BTreeMap<CommitId, u64>,
-    ) -> Result<(), Violation> {
-        let mut done = BTreeSet::new();
-        for entry in &history.entries {
-            match entry {
-                Entry::Effect { attempt } => require!(
-                    done.insert(*attempt),
-                    EFFECTS_ORACLE,
-                    "the callback of attempt {attempt} in {} ran twice",
-                    history.path.display()
-                ),
-                Entry::Corruption { description } => {
-                    require!(
-                        false,
-                        "allocator",
-                        "{description} ({})",
-                        history.path.display()
-                    )
-                }
-                _ => {}
+        for (task, number) in &self.spawned {
+            if !self.completed.contains_key(task) {
+                fail!(TASKS, "task {task}, spawned at {number}, never completed");
             }
         }
-        for (attempt, outcome) in history.outcomes(ids) {
-            require!(
-                outcome.number().is_some() || !done.contains(&attempt.number),
-                EFFECTS_ORACLE,
-                "the callback of attempt {} in {} ran, but the attempt did not commit",
-                attempt.number,
-                history.path.display()
-            );
-        }
         Ok(())
     }
+}
 
-    /// Returns the numbers of all spawned tasks.
-    pub(super) fn spawned(&self) -> impl Iterator<Item = u64> {
-        self.spawned.keys().copied()
+/// Checks the `on_commit` callbacks and corruption reports in `history`. `ids` maps the WAL's
+/// commit IDs to commit numbers.
+pub(super) fn check_effects(
+    history: &History,
+    ids: &BTreeMap<CommitId, u64>,
+) -> Result<(), Violation> {
+    let (path, mut done) = (history.path.display(), BTreeSet::new());
+    for entry in &history.entries {
+        match entry {
+            Entry::Effect { attempt } => require!(
+                done.insert(*attempt),
+                EFFECTS,
+                "the callback of attempt {attempt} in {path} ran twice"
+            ),
+            Entry::Corruption { description } => fail!("allocator", "{description} ({path})"),
+            _ => {}
+        }
     }
+    for (Attempt { number, .. }, outcome) in history.outcomes(ids) {
+        require!(
+            outcome.number().is_some() || !done.contains(number),
+            EFFECTS,
+            "the callback of attempt {number} in {path} ran, but the attempt did not commit"
+        );
+    }
+    Ok(())
 }

@@ -7,7 +7,8 @@ use clap::ValueEnum;
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{PageNumber, WriteSet, WriteSetBuilder};
 
-use super::evidence::Evidence;
+use super::evidence::{Evidence, History};
+use super::wal::extents;
 use crate::history::{Access, Attempt, Entry, TransactionKind};
 
 /// A deliberate corruption of the evidence.
@@ -66,14 +67,14 @@ impl Falsification {
 
     /// Corrupts `evidence`. Returns `false` if it contains nothing to which this corruption
     /// applies.
-    pub fn apply(self, evidence: &mut Evidence) -> bool {
+    pub(crate) fn apply(self, evidence: &mut Evidence) -> bool {
         match self {
             Self::LostCommit | Self::RepeatedCommit => self.falsify_wal(evidence),
             Self::StaleRead => insert_conflicting_write(evidence),
-            Self::RepeatedEffect | Self::EarlyEffect => self.falsify_effects(evidence),
-            Self::Phantom => remove_acked_attempt(evidence, |attempt| {
-                attempt.kind == TransactionKind::BlindWrite
-            }),
+            Self::RepeatedEffect | Self::EarlyEffect => {
+                evidence.histories.iter_mut().any(|it| self.add_effect(it))
+            }
+            Self::Phantom => evidence.histories.iter_mut().any(remove_blind_write),
             Self::NotRun | Self::RanTwice => self.falsify_tasks(evidence),
             _ => self.falsify_attempts(evidence),
         }
@@ -100,37 +101,32 @@ impl Falsification {
         true
     }
 
-    fn falsify_effects(self, evidence: &mut Evidence) -> bool {
-        for history in &mut evidence.histories {
-            let entries = &mut history.entries;
-            let is_target = |entry: &Entry| match self {
-                Self::EarlyEffect => is_rejected(entry, entries),
-                _ => matches!(entry, Entry::Effect { .. }),
-            };
-            if let Some(index) = entries.iter().position(is_target) {
-                let attempt = match &entries[index] {
-                    Entry::Attempt(attempt) => attempt.number,
-                    Entry::Effect { attempt } => *attempt,
-                    _ => continue,
-                };
-                entries.insert(index + 1, Entry::Effect { attempt });
-                return true;
-            }
-        }
-        false
+    /// Inserts a callback record after an existing one, or after a rejected attempt.
+    fn add_effect(self, history: &mut History) -> bool {
+        let entries = &mut history.entries;
+        let is_target = |entry: &Entry| match self {
+            Self::EarlyEffect => is_rejected(entry, entries),
+            _ => matches!(entry, Entry::Effect { .. }),
+        };
+        let Some(index) = entries.iter().position(is_target) else {
+            return false;
+        };
+        let attempt = entries[index].attempt();
+        entries.insert(index + 1, Entry::Effect { attempt });
+        true
     }
 
     fn falsify_tasks(self, evidence: &mut Evidence) -> bool {
         let mut first = None;
         for history in &mut evidence.histories {
-            let tasks = history.attempts().filter_map(|attempt| {
-                let is_acked = history.acked_commit(attempt).is_some();
-                let TransactionKind::Task(task) = attempt.kind else {
-                    return None;
+            for index in 0..history.entries.len() {
+                let Entry::Attempt(attempt) = &history.entries[index] else {
+                    continue;
                 };
-                is_acked.then_some((attempt.number, task))
-            });
-            for (number, task) in Vec::from_iter(tasks) {
+                let acked = history.acked_commit(attempt);
+                let (TransactionKind::Task(task), Some(_)) = (attempt.kind, acked) else {
+                    continue;
+                };
                 let kind = match (self, first) {
                     (Self::NotRun, _) => TransactionKind::Churn,
                     (_, Some(first)) => TransactionKind::Task(first),
@@ -139,21 +135,18 @@ impl Falsification {
                         continue;
                     }
                 };
-                let mut entries = history.entries.iter_mut();
-                return entries.any(|entry| match entry {
-                    Entry::Attempt(attempt) if attempt.number == number => {
-                        attempt.kind = kind;
-                        true
-                    }
-                    _ => false,
+                history.entries[index] = Entry::Attempt(Attempt {
+                    kind,
+                    ..attempt.clone()
                 });
+                return true;
             }
         }
         false
     }
 
     fn falsify_attempts(self, evidence: &mut Evidence) -> bool {
-        let newest = acked_commits(evidence).last().copied().unwrap_or_default();
+        let latest = acked_commits(evidence).last().copied().unwrap_or_default();
         for history in &mut evidence.histories {
             let entries = &mut history.entries;
             for index in (1..entries.len()).rev() {
@@ -163,19 +156,15 @@ impl Falsification {
                 else {
                     continue;
                 };
-                if self.falsify_attempt(attempt, at, number, newest) {
+                if self.falsify_attempt(attempt, at, number, latest) {
                     if self == Self::Refused {
                         // Replace the acknowledgment with a retry that aborted.
-                        let Entry::Attempt(attempt) = entries[index - 1].clone() else {
-                            unreachable!("matched above");
-                        };
-                        let retry = Attempt {
+                        rest[0] = Entry::Attempt(Attempt {
                             sequence: u64::MAX,
                             completed: false,
                             accesses: Vec::new(),
-                            ..attempt
-                        };
-                        entries[index] = Entry::Attempt(retry);
+                            ..attempt.clone()
+                        });
                     }
                     return true;
                 }
@@ -190,7 +179,7 @@ impl Falsification {
         attempt: &mut Attempt,
         acked_at: &mut u64,
         number: &mut Option<u64>,
-        newest: u64,
+        latest: u64,
     ) -> bool {
         let kind = attempt.kind;
         let first_read = attempt.accesses.iter_mut().find_map(|access| match access {
@@ -199,16 +188,10 @@ impl Falsification {
         });
         match (self, number) {
             (Self::WrongRead, _) if kind == TransactionKind::ReadOnly => {
-                first_read.is_some_and(|value| {
-                    *value ^= 1 << 40;
-                    true
-                })
+                first_read.map(|value| *value ^= 1 << 40).is_some()
             }
             (Self::WrongSum, _) if kind == TransactionKind::Audit => {
-                first_read.is_some_and(|value| {
-                    *value += 1;
-                    true
-                })
+                first_read.map(|value| *value += 1).is_some()
             }
             (Self::WrongWrite, Some(_)) if kind == TransactionKind::BlindWrite => {
                 let Some(Access::Write(_, value)) = attempt.accesses.last_mut() else {
@@ -226,7 +209,7 @@ impl Falsification {
                 true
             }
             (Self::Refused, Some(_)) => kind.is_fully_recorded(),
-            (Self::OutOfOrder, Some(number)) if *number < newest => {
+            (Self::OutOfOrder, Some(number)) if *number < latest => {
                 attempt.at = u64::MAX;
                 *acked_at = u64::MAX;
                 true
@@ -237,7 +220,7 @@ impl Falsification {
             }
             (Self::StaleLatest, _) if kind == TransactionKind::Audit => {
                 attempt.latest_requested_at = Some(u64::MAX);
-                attempt.snapshot < newest
+                attempt.snapshot < latest
             }
             _ => false,
         }
@@ -255,23 +238,14 @@ fn is_rejected(entry: &Entry, entries: &[Entry]) -> bool {
     })
 }
 
-/// Removes the first acknowledged attempt that matches `predicate`, with its acknowledgment.
-fn remove_acked_attempt(evidence: &mut Evidence, predicate: impl Fn(&Attempt) -> bool) -> bool {
-    for history in &mut evidence.histories {
-        let found = history
-            .attempts()
-            .find(|attempt| predicate(attempt) && history.acked_commit(attempt).is_some());
-        let Some(removed) = found.map(|attempt| attempt.number) else {
-            continue;
-        };
-        history.entries.retain(|entry| match entry {
-            Entry::Attempt(attempt) => attempt.number != removed,
-            Entry::Done { attempt, .. } | Entry::Effect { attempt } => *attempt != removed,
-            _ => true,
-        });
-        return true;
-    }
-    false
+/// Removes the first acknowledged blind write from `history`. Returns `false` if there is none.
+fn remove_blind_write(history: &mut History) -> bool {
+    let is_target = |attempt: &&Attempt| {
+        attempt.kind == TransactionKind::BlindWrite && history.acked_commit(attempt).is_some()
+    };
+    let removed = history.attempts().find(is_target).map(|it| it.number);
+    history.entries.retain(|it| Some(it.attempt()) != removed);
+    removed.is_some()
 }
 
 /// Adds a conflicting write to a commit that lies between another transaction's snapshot and its
@@ -304,18 +278,14 @@ fn insert_conflicting_write(evidence: &mut Evidence) -> bool {
 
 /// Returns the numbers of all acknowledged commits.
 fn acked_commits(evidence: &Evidence) -> BTreeSet<u64> {
-    let acks = evidence.histories.iter().flat_map(|history| history.acks());
-    acks.map(|(_, number)| number).collect()
+    evidence.acks().map(|(_, number)| number).collect()
 }
 
 /// Returns `writes` with an additional write of `value` at offset `at`.
 fn with_word(writes: &WriteSet, at: u64, value: u64) -> WriteSet {
     let mut bytes: BTreeMap<u64, u8> = (at..).zip(value.to_le_bytes()).collect();
-    for section in writes.sections() {
-        for extent in section.extents() {
-            let start = section.page().offset() + u64::from(extent.offset);
-            bytes.extend((start..).zip(extent.bytes.iter().copied()));
-        }
+    for (start, extent) in extents(writes) {
+        bytes.extend((start..).zip(extent.iter().copied()));
     }
     let mut builder = WriteSetBuilder::new();
     for (at, byte) in bytes {

@@ -20,8 +20,8 @@ use std::ops::Range;
 use plurix_sim::oracle::Violation;
 
 use super::evidence::History;
-use super::require;
-use crate::history::{Access, Attempt, TransactionKind};
+use super::{fail, require};
+use crate::history::{Access, TransactionKind};
 use crate::tables::LIST_WORDS;
 
 const ORACLE: &str = "list-append";
@@ -41,67 +41,36 @@ pub(super) struct Transaction {
     pub(super) appends: BTreeMap<u64, u64>,
 }
 
-/// All list transactions since the start of the run.
-#[derive(Debug, Default)]
-pub(super) struct ListAppend(Vec<Transaction>);
-
-impl ListAppend {
-    /// Adds the list transactions in `history`. `lists` is the heap byte range of the lists.
-    pub(super) fn add(&mut self, history: &History, lists: &Range<u64>) {
-        let attempts: Vec<_> = history.attempts().collect();
-        for (index, attempt) in attempts.iter().enumerate() {
-            let next = attempts.get(index + 1);
-            let is_retried = next.is_some_and(|next| next.transaction == attempt.transaction);
-            if attempt.kind != TransactionKind::List || !attempt.completed || is_retried {
-                continue;
-            }
-            let (reads, appends) = list_operations(attempt, lists);
-            self.0.push(Transaction {
-                session: attempt.incarnation,
-                started_at: attempt
-                    .latest_requested_at
-                    .or((!appends.is_empty()).then_some(attempt.at)),
-                acked_at: history.acked_at(attempt.number),
-                reads,
-                appends,
-            });
+/// Returns the list transactions in `history` that may have committed. `lists` is the heap byte
+/// range of the lists.
+pub(super) fn transactions(history: &History, lists: &Range<u64>) -> Vec<Transaction> {
+    let mut transactions = Vec::new();
+    for (attempt, is_retried) in history.attempts_with_retries() {
+        if attempt.kind != TransactionKind::List || !attempt.completed || is_retried {
+            continue;
         }
-    }
-
-    pub(super) fn count(&self) -> u64 {
-        self.0.len() as u64
-    }
-
-    pub(super) fn check(&self) -> Result<(), Violation> {
-        check(&self.0)
-    }
-}
-
-/// Returns an attempt's reads and appends, by list index.
-fn list_operations(
-    attempt: &Attempt,
-    lists: &Range<u64>,
-) -> (BTreeMap<u64, Vec<u64>>, BTreeMap<u64, u64>) {
-    let (mut reads, mut appends) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
-    for access in &attempt.accesses {
-        let (Access::Read(at, _) | Access::Write(at, _)) = access;
-        let word = (at - lists.start) / 8;
-        let (list, is_length) = (
-            word / LIST_WORDS as u64,
-            word.is_multiple_of(LIST_WORDS as u64),
-        );
-        match access {
-            Access::Read(..) if is_length => {
-                reads.entry(list).or_default();
-            }
-            Access::Read(_, value) => reads.entry(list).or_default().push(*value),
-            Access::Write(..) if is_length => {}
-            Access::Write(_, value) => {
-                appends.insert(list, *value);
+        let (mut reads, mut appends) = (BTreeMap::<_, Vec<_>>::new(), BTreeMap::new());
+        for access in &attempt.accesses {
+            let (Access::Read(at, value) | Access::Write(at, value)) = *access;
+            let word = (at - lists.start) / 8;
+            let list = word / LIST_WORDS as u64;
+            // The first word of a list is its length, which is not one of its values.
+            let value = (!word.is_multiple_of(LIST_WORDS as u64)).then_some(value);
+            match access {
+                Access::Read(..) => reads.entry(list).or_default().extend(value),
+                Access::Write(..) => appends.extend(value.map(|value| (list, value))),
             }
         }
+        let commit_requested_at = (!appends.is_empty()).then_some(attempt.at);
+        transactions.push(Transaction {
+            session: attempt.incarnation,
+            started_at: attempt.latest_requested_at.or(commit_requested_at),
+            acked_at: history.reply(attempt).map(|(at, _)| at),
+            reads,
+            appends,
+        });
     }
-    (reads, appends)
+    transactions
 }
 
 /// Checks that `history` is strictly serializable.
@@ -129,12 +98,12 @@ pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
         let mut appends = tx.appends.iter();
         tx.acked_at.is_some() || appends.any(|(list, value)| seen.contains(&(*list, *value)))
     };
-    let mut graph = Graph::new(history.len());
-    for (index, transaction) in history
-        .iter()
-        .enumerate()
-        .filter(|(_, tx)| is_committed(tx))
-    {
+    let mut committed: Vec<_> = history.iter().enumerate().collect();
+    committed.retain(|(_, transaction)| is_committed(transaction));
+    let mut graph = Graph {
+        successors: vec![Vec::new(); history.len()],
+    };
+    for &(index, transaction) in &committed {
         for (list, read) in &transaction.reads {
             let order = &orders[list];
             if let Some(last) = read.last() {
@@ -158,7 +127,7 @@ pub(super) fn check(history: &[Transaction]) -> Result<(), Violation> {
             }
         }
     }
-    graph.add_order_edges(history, &is_committed);
+    graph.add_order_edges(&committed);
     graph.find_cycle(history)
 }
 
@@ -191,32 +160,20 @@ fn version_orders(history: &[Transaction]) -> Result<BTreeMap<u64, Vec<u64>>, Vi
 /// The dependency graph. It has one node per transaction, followed by one per acknowledgment time.
 struct Graph {
     successors: Vec<Vec<usize>>,
-    transactions: usize,
 }
 
 impl Graph {
-    fn new(transactions: usize) -> Self {
-        Self {
-            successors: vec![Vec::new(); transactions],
-            transactions,
-        }
-    }
-
     fn add_edge(&mut self, before: usize, after: usize) {
         if before != after {
             self.successors[before].push(after);
         }
     }
 
-    /// Adds the edges for real-time order and session order.
-    fn add_order_edges(
-        &mut self,
-        history: &[Transaction],
-        is_committed: &dyn Fn(&Transaction) -> bool,
-    ) {
-        let acks = history.iter().enumerate();
-        let acks = acks.filter_map(|(index, tx)| Some((tx.acked_at?, index)));
-        let mut acks: Vec<_> = acks.collect();
+    /// Adds the edges for real-time order and session order between the `committed` transactions,
+    /// which are paired with their nodes.
+    fn add_order_edges(&mut self, committed: &[(usize, &Transaction)]) {
+        let ack = |(index, tx): &(usize, &Transaction)| Some((tx.acked_at?, *index));
+        let mut acks: Vec<_> = committed.iter().filter_map(ack).collect();
         acks.sort_unstable();
         let first = self.successors.len();
         self.successors.resize(first + acks.len(), Vec::new());
@@ -227,11 +184,7 @@ impl Graph {
             }
         }
         let mut last = BTreeMap::new();
-        for (index, transaction) in history
-            .iter()
-            .enumerate()
-            .filter(|(_, tx)| is_committed(tx))
-        {
+        for &(index, transaction) in committed {
             let started_at = transaction.started_at.unwrap_or(0);
             let before = acks.partition_point(|(acked_at, _)| *acked_at < started_at);
             if before > 0 {
@@ -247,10 +200,9 @@ impl Graph {
     /// networks", CACM 1962). Any remaining nodes contain a cycle.
     fn find_cycle(&self, history: &[Transaction]) -> Result<(), Violation> {
         let mut in_degree = vec![0; self.successors.len()];
-        self.successors
-            .iter()
-            .flatten()
-            .for_each(|node| in_degree[*node] += 1);
+        for node in self.successors.iter().flatten() {
+            in_degree[*node] += 1;
+        }
         let free = |node: &usize| in_degree[*node] == 0;
         let mut ready: VecDeque<_> = (0..in_degree.len()).filter(free).collect();
         while let Some(node) = ready.pop_front() {
@@ -279,10 +231,8 @@ impl Graph {
             }
             path.push(previous);
         };
-        let members = cycle.iter().rev().filter(|node| **node < self.transactions);
-        let members: Vec<_> = members.map(|node| &history[*node]).collect();
-        require!(false, ORACLE, "dependency cycle: {members:x?}");
-        Ok(())
+        let members = cycle.iter().rev().filter_map(|node| history.get(*node));
+        fail!(ORACLE, "dependency cycle: {:x?}", Vec::from_iter(members))
     }
 }
 
@@ -327,10 +277,8 @@ mod tests {
     #[test]
     fn detects_each_anomaly() {
         let first = transaction(1, (1, 2), &[(0, &[])], &[(0, 7)]);
-        let lost_update = [
-            first.clone(),
-            transaction(2, (1, 3), &[(0, &[])], &[(0, 8)]),
-        ];
+        let second = transaction(2, (1, 3), &[(0, &[])], &[(0, 8)]);
+        let lost_update = [first.clone(), second];
         assert!(verdict(&lost_update).contains("at index 0"));
         let stale_read = [first.clone(), transaction(2, (3, 4), &[(0, &[])], &[])];
         assert!(verdict(&stale_read).contains("dependency cycle"));

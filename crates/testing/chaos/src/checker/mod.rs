@@ -10,7 +10,7 @@
 //! The outcome of an attempt that received no reply is never assumed. It is looked up in the WAL by
 //! its commit ID.
 
-pub mod evidence;
+pub(crate) mod evidence;
 mod exactly_once;
 pub mod falsify;
 mod list_append;
@@ -21,33 +21,38 @@ mod wal;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
+use anyhow::Context;
 use plurix_sim::oracle::numbering::Numbering;
 use plurix_sim::oracle::session::SessionTracker;
-use plurix_sim::oracle::{
-    Attempt as Judged, CommitPoint, Model, Violation, opacity, serializability,
-};
+use plurix_sim::oracle::{self, CommitPoint, Model, Violation, opacity, serializability};
+use plurix_wire::wal_record::Body;
 use plurix_wire::{
     CommitId, CommitNumber, CommitSequence, Generation, Incarnation, PageBytes, PageNumber,
 };
 use serde::Serialize;
 
-use crate::history::{Access, Attempt, TransactionKind};
+use crate::history::{Access, Attempt, HistoryReader, TransactionKind};
 use crate::tables::{ACCOUNTS, INITIAL_BALANCE};
-use evidence::{Evidence, HistoryFiles, InitialState, Outcome};
+use evidence::{Evidence, History, InitialState, Outcome};
 use exactly_once::ExactlyOnce;
-use list_append::ListAppend;
 use wal::WalChecker;
 
-/// Returns a violation unless the condition holds.
+/// Returns from the function with a violation that is attributed to an oracle.
+macro_rules! fail {
+    ($oracle:expr, $($what:tt)+) => {
+        return Err(plurix_sim::oracle::Violation::new($oracle, format_args!($($what)+)))
+    };
+}
+
+/// Like `fail!`, unless the condition holds.
 macro_rules! require {
-    ($condition:expr, $oracle:expr, $($what:tt)+) => {
+    ($condition:expr, $($violation:tt)+) => {
         if !$condition {
-            let what = format_args!($($what)+);
-            return Err(plurix_sim::oracle::Violation::new($oracle, what));
+            $crate::checker::fail!($($violation)+);
         }
     };
 }
-use require;
+use {fail, require};
 
 /// Counts of the items that the checker has verified.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
@@ -81,17 +86,17 @@ pub struct CheckStats {
 }
 
 /// Checks a run incrementally, one round at a time.
-#[derive(Debug)]
-pub struct Checker {
-    initial: InitialState,
-    files: HistoryFiles,
+#[derive(Debug, Default)]
+pub(crate) struct Checker {
+    readers: BTreeMap<PathBuf, HistoryReader>,
     model: Model,
     numbering: Numbering,
     wal: WalChecker,
     /// Session state of each worker process, keyed by history file. A process has one `Station`.
     sessions: BTreeMap<PathBuf, SessionTracker>,
     exactly_once: ExactlyOnce,
-    appends: ListAppend,
+    /// All list-append transactions since the start of the run.
+    appends: Vec<list_append::Transaction>,
     /// Acknowledgment times, each with the highest commit number acknowledged up to then.
     acks: Vec<(u64, u64)>,
     stats: CheckStats,
@@ -99,110 +104,110 @@ pub struct Checker {
 
 impl Checker {
     /// Creates a checker for a run that starts from `initial`.
-    #[must_use]
-    pub fn new(initial: InitialState) -> Self {
-        Self {
-            wal: WalChecker::new(initial.clone()),
-            initial,
-            files: HistoryFiles::default(),
-            model: Model::default(),
-            numbering: Numbering::default(),
-            sessions: BTreeMap::new(),
-            exactly_once: ExactlyOnce::default(),
-            appends: ListAppend::default(),
-            acks: Vec::new(),
-            stats: CheckStats::default(),
-        }
+    pub(crate) fn new(initial: InitialState) -> Self {
+        let mut checker = Self::default();
+        checker.wal.initial = initial;
+        checker
     }
 
     /// Returns the statistics of all checks so far.
-    #[must_use]
-    pub fn stats(&self) -> CheckStats {
+    pub(crate) fn stats(&self) -> CheckStats {
         CheckStats {
-            incarnations: self.files.count(),
-            lists: self.appends.count(),
+            incarnations: self.readers.len() as u64,
+            lists: self.appends.len() as u64,
             ..self.stats
         }
     }
 
-    /// Reads the new entries of the files in `histories`, and the whole WAL in `heap`, which must
-    /// be a copy of the heap directory.
-    pub fn collect_evidence(&mut self, histories: &Path, heap: &Path) -> anyhow::Result<Evidence> {
-        Ok(Evidence {
-            histories: self.files.read_new(histories)?,
-            records: evidence::read_wal(heap)?,
-        })
+    /// Reads the new entries of the history files in `directory`, and the whole WAL in `heap`,
+    /// which must be a copy of the heap directory.
+    pub(crate) fn collect_evidence(
+        &mut self,
+        directory: &Path,
+        heap: &Path,
+    ) -> anyhow::Result<Evidence> {
+        for entry in std::fs::read_dir(directory).context("cannot list the histories")? {
+            self.readers.entry(entry?.path()).or_default();
+        }
+        let mut histories = Vec::new();
+        for (path, reader) in &mut self.readers {
+            let (path, entries) = (path.clone(), reader.read_new(path)?);
+            histories.push(History { path, entries });
+        }
+        let records = evidence::read_wal(heap)?;
+        Ok(Evidence { histories, records })
     }
 
     /// Checks `evidence`. All workers must be idle, and no tasks may be pending.
-    pub fn check(&mut self, evidence: &Evidence) -> Result<(), Violation> {
+    pub(crate) fn check(&mut self, evidence: &Evidence) -> Result<(), Violation> {
         let new_records = self.wal.check_prefix(&evidence.records)?;
-        let ids = self.wal.index(new_records);
+        let ids = wal::commit_numbers(new_records);
         self.record_acks(evidence);
         let mut by_commit: BTreeMap<u64, Vec<(&Attempt, Outcome)>> = BTreeMap::new();
         let mut requested = BTreeSet::new();
         for history in &evidence.histories {
             self.check_session(history)?;
-            self.exactly_once.check_effects(history, &ids)?;
-            self.appends.add(history, &self.initial.lists);
+            exactly_once::check_effects(history, &ids)?;
+            let appends = list_append::transactions(history, &self.wal.initial.lists);
+            self.appends.extend(appends);
             for (attempt, outcome) in history.outcomes(&ids) {
-                self.check_rejected(history, attempt, outcome)?;
+                // An attempt whose transaction was retried must never commit.
+                let is_rejected = outcome == Outcome::Failed && attempt.completed;
+                if is_rejected && attempt.writes() && history.has_unique_id(attempt) {
+                    let rejected = self.to_oracle_attempt(attempt);
+                    self.numbering.on_commit_rejected(&self.model, &rejected)?;
+                }
                 self.count(attempt, outcome);
                 let at = outcome.number().unwrap_or(attempt.snapshot);
                 by_commit.entry(at).or_default().push((attempt, outcome));
                 requested.insert(commit_id(attempt));
             }
         }
-        // Attempts at an already replayed snapshot do not depend on the new records.
-        let newest = self.model.newest().number.0;
-        let later = by_commit.split_off(&(newest + 1));
-        self.check_attempts(by_commit.into_values().flatten())?;
-        let mut later = later;
+        // First check the attempts whose snapshot was replayed in an earlier round.
+        let mut later = by_commit.split_off(&(self.model.newest().number.0 + 1));
+        for (attempt, outcome) in by_commit.into_values().flatten() {
+            self.check_attempt(attempt, outcome)?;
+        }
         for record in new_records {
-            let terms = self
-                .wal
+            self.wal
                 .append(&self.model, &mut self.numbering, record, &requested)?;
             self.model.replay(record);
-            self.stats.terms += terms;
+            self.stats.terms += u64::from(matches!(record.body, Body::Term));
             let number = self.model.newest().number.0;
-            self.check_attempts(later.remove(&number).into_iter().flatten())?;
+            for (attempt, outcome) in later.remove(&number).unwrap_or_default() {
+                self.check_attempt(attempt, outcome)?;
+            }
         }
-        let newest = self.model.newest();
-        self.stats.commits = newest.number.0;
-        if let Some((number, _)) = later.first_key_value() {
-            require!(
-                false,
-                "durability",
-                "a worker observed c{number}, but the WAL ends at {newest}"
-            );
+        let end = self.model.newest();
+        self.stats.commits = end.number.0;
+        if let Some((seen, _)) = later.first_key_value() {
+            fail!("durability", "a worker saw c{seen}; the WAL ends at {end}");
         }
         self.exactly_once.check_all_completed()?;
-        self.appends.check()
+        list_append::check(&self.appends)
     }
 
     /// Returns every page that the WAL modifies, with its expected content.
-    pub fn pages(&self) -> impl Iterator<Item = (PageNumber, Box<PageBytes>)> {
+    pub(crate) fn pages(&self) -> impl Iterator<Item = (PageNumber, Box<PageBytes>)> {
         let model = &self.model;
-        let pages = self.wal.pages().iter();
+        let pages = self.wal.pages.iter();
         pages.map(|page| (*page, model.page(*page, model.newest())))
     }
 
     /// Returns the numbers of all spawned tasks.
-    pub fn spawned(&self) -> impl Iterator<Item = u64> {
-        self.exactly_once.spawned()
+    pub(crate) fn spawned(&self) -> impl Iterator<Item = u64> {
+        self.exactly_once.spawned.keys().copied()
     }
 
     /// Indexes acknowledgments by time. A commit that is requested after an acknowledgment must
     /// have a higher number.
     fn record_acks(&mut self, evidence: &Evidence) {
-        let histories = evidence.histories.iter();
-        let acks = histories.flat_map(|history| history.acks());
-        self.acks.extend(acks);
+        self.acks.extend(evidence.acks());
         self.acks.sort_unstable();
-        let mut newest = 0;
+        let mut highest = 0;
         for (_, number) in &mut self.acks {
-            newest = newest.max(*number);
-            *number = newest;
+            highest = highest.max(*number);
+            *number = highest;
         }
     }
 
@@ -210,53 +215,23 @@ impl Checker {
     fn latest_acked_before(&self, time: u64) -> CommitPoint {
         let after = self.acks.partition_point(|(at, _)| *at < time);
         let last = after.checked_sub(1);
-        moment(last.map_or(0, |last| self.acks[last].1))
+        commit_point(last.map_or(0, |last| self.acks[last].1))
     }
 
-    fn check_session(&mut self, history: &evidence::History) -> Result<(), Violation> {
+    fn check_session(&mut self, history: &History) -> Result<(), Violation> {
         for attempt in history.attempts() {
             let incarnation = Incarnation(attempt.incarnation);
-            let at = moment(attempt.snapshot);
-            let strict = attempt
-                .latest_requested_at
-                .map(|asked| self.latest_acked_before(asked));
+            let at = commit_point(attempt.snapshot);
+            let requested_at = attempt.latest_requested_at;
+            let strict = requested_at.map(|time| self.latest_acked_before(time));
             let session = self.sessions.entry(history.path.clone()).or_default();
             session.on_begin(incarnation, at)?;
             if let Some(answered) = strict {
                 session.check_latest(at, answered)?;
             }
             if let Some(number) = history.acked_commit(attempt) {
-                session.on_commit(moment(number));
+                session.on_commit(commit_point(number));
             }
-        }
-        Ok(())
-    }
-
-    /// Checks that an attempt whose transaction was retried never commits.
-    fn check_rejected(
-        &mut self,
-        history: &evidence::History,
-        attempt: &Attempt,
-        outcome: Outcome,
-    ) -> Result<(), Violation> {
-        if outcome == Outcome::Failed
-            && attempt.completed
-            && attempt.writes()
-            && history.has_unique_id(attempt)
-        {
-            let oracle_attempt = self.to_oracle_attempt(attempt);
-            self.numbering
-                .on_commit_rejected(&self.model, &oracle_attempt)?;
-        }
-        Ok(())
-    }
-
-    fn check_attempts<'a>(
-        &mut self,
-        attempts: impl Iterator<Item = (&'a Attempt, Outcome)>,
-    ) -> Result<(), Violation> {
-        for (attempt, outcome) in attempts {
-            self.check_attempt(attempt, outcome)?;
         }
         Ok(())
     }
@@ -265,45 +240,36 @@ impl Checker {
         if attempt.kind == TransactionKind::Audit && attempt.completed {
             check_audit(attempt)?;
         }
-        let mut oracle_attempt = self.to_oracle_attempt(attempt);
+        let mut checked = self.to_oracle_attempt(attempt);
         let model = &self.model;
         for access in &attempt.accesses {
             match *access {
                 Access::Read(at, value) => {
-                    let range = at..at + 8;
-                    opacity::check_read(
-                        model,
-                        &oracle_attempt,
-                        range.clone(),
-                        &value.to_le_bytes(),
-                    )?;
-                    oracle_attempt.reads.push(range);
+                    opacity::check_read(model, &checked, at..at + 8, &value.to_le_bytes())?;
+                    checked.reads.push(at..at + 8);
                 }
-                Access::Write(at, value) => oracle_attempt
-                    .writes
-                    .extend((at..).zip(value.to_le_bytes())),
+                Access::Write(at, value) => checked.writes.extend((at..).zip(value.to_le_bytes())),
             }
         }
         let Some(number) = outcome.number() else {
             return Ok(());
         };
-        if !attempt.kind.is_fully_recorded() {
-            self.wal
-                .add_unrecorded_writes(model, moment(number), &mut oracle_attempt.writes);
+        if !attempt.kind.is_fully_recorded()
+            && let Some(commit) = model.commit(commit_point(number))
+        {
+            self.wal.add_unrecorded(&commit.writes, &mut checked.writes);
         }
-        serializability::check_commit(model, &oracle_attempt, moment(number))?;
+        serializability::check_commit(model, &checked, commit_point(number))?;
         self.exactly_once
-            .on_commit(&self.initial, attempt, CommitNumber(number))
+            .on_commit(&self.wal.initial, attempt, CommitNumber(number))
     }
 
-    fn to_oracle_attempt(&self, attempt: &Attempt) -> Judged {
-        Judged {
-            is_rolled_back: false,
-            at: moment(attempt.snapshot),
+    fn to_oracle_attempt(&self, attempt: &Attempt) -> oracle::Attempt {
+        oracle::Attempt {
+            at: commit_point(attempt.snapshot),
             acknowledged_before: self.latest_acked_before(attempt.at),
-            reads: Vec::new(),
-            writes: BTreeMap::new(),
             id: Some(commit_id(attempt)),
+            ..oracle::Attempt::default()
         }
     }
 
@@ -344,14 +310,12 @@ fn check_audit(attempt: &Attempt) -> Result<(), Violation> {
 
 /// Returns the ID of the attempt's commit request.
 fn commit_id(attempt: &Attempt) -> CommitId {
-    CommitId::new(
-        Incarnation(attempt.incarnation),
-        CommitSequence(attempt.sequence),
-    )
+    let sequence = CommitSequence(attempt.sequence);
+    CommitId::new(Incarnation(attempt.incarnation), sequence)
 }
 
-/// Converts a commit number. Process failures never cause a rollback, so the generation is always
-/// 0.
-fn moment(number: u64) -> CommitPoint {
+/// Returns the commit point of a commit number. Process failures never cause a rollback, so the
+/// generation is always 0.
+fn commit_point(number: u64) -> CommitPoint {
     CommitPoint::new(Generation(0), CommitNumber(number))
 }

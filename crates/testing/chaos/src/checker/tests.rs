@@ -14,8 +14,7 @@ use crate::cluster::copy_dir;
 use crate::final_check;
 use crate::history::{Entry, HistoryWriter};
 use crate::runner::set_up;
-use crate::tables::Tables;
-use crate::workload::{ChaosTask, Workload};
+use crate::workload::Workload;
 
 const WORKERS: u32 = 3;
 const STEPS: u32 = 250;
@@ -24,14 +23,19 @@ const STEPS: u32 = 250;
 fn run_worker(address: &Address, directory: &Path, worker: u32) {
     let mut station = Station::join(address, Options::default()).unwrap();
     let history = HistoryWriter::create(&directory.join(format!("{worker}"))).unwrap();
-    let tables = Tables::open(&mut station).unwrap();
-    ChaosTask::register(&mut station, &history, tables);
-    let mut workload = Workload::new(1, worker, 1, history, tables);
+    let mut workload = Workload::new(&mut station, 1, (worker, 1), history).unwrap();
     for _ in 0..STEPS {
         workload.step(&mut station).unwrap();
     }
     workload.drain(&mut station).unwrap();
     workload.audit(&mut station, true).unwrap();
+}
+
+/// Returns a new checker, and the evidence that a run left in `directory`.
+fn collect(directory: &Path, initial: &InitialState) -> (Checker, Evidence) {
+    let mut checker = Checker::new(initial.clone());
+    let evidence = checker.collect_evidence(&directory.join("histories"), &directory.join("copy"));
+    (checker, evidence.unwrap())
 }
 
 /// Runs the workload to completion, leaving the histories and the heap in `directory`.
@@ -56,10 +60,7 @@ fn run(directory: &Path) -> InitialState {
 
     // The live heap must match the checker's replay of the live WAL.
     copy_dir(&directory.join("heap"), &directory.join("copy")).unwrap();
-    let mut checker = Checker::new(initial.clone());
-    let evidence = checker
-        .collect_evidence(&histories, &directory.join("copy"))
-        .unwrap();
+    let (mut checker, evidence) = collect(directory, &initial);
     checker.check(&evidence).unwrap();
     assert!(final_check::compare_with_wal(&mut observer, &checker).unwrap() > 0);
     final_check::free_and_check_leaks(&mut observer, &tables, &checker, &heap).unwrap();
@@ -73,33 +74,17 @@ fn run(directory: &Path) -> InitialState {
 fn accepts_valid_run_and_detects_every_falsification() {
     let directory = tempfile::tempdir().unwrap();
     let initial = run(directory.path());
-    let (histories, heap) = (
-        directory.path().join("histories"),
-        directory.path().join("copy"),
-    );
-    let trial = |falsification: Option<Falsification>| {
-        let mut checker = Checker::new(initial.clone());
-        let mut evidence = checker.collect_evidence(&histories, &heap).unwrap();
-        let applied = falsification.is_none_or(|falsification| falsification.apply(&mut evidence));
-        assert!(
-            applied,
-            "the run has no data to which {falsification:?} applies"
-        );
-        let verdict = checker.check(&evidence);
-        (verdict, checker.stats())
-    };
-    let (verdict, stats) = trial(None);
-    verdict.unwrap();
+    let (mut checker, evidence) = collect(directory.path(), &initial);
+    checker.check(&evidence).unwrap();
+    let stats = checker.stats();
     assert!(stats.tasks > 0 && stats.failed > 0 && stats.audits > 0);
-    for falsification in Falsification::value_variants() {
-        let Err(violation) = trial(Some(*falsification)).0 else {
-            panic!("the checker did not detect {falsification:?}");
+    for kind in Falsification::value_variants() {
+        let (mut checker, mut evidence) = collect(directory.path(), &initial);
+        assert!(kind.apply(&mut evidence), "nothing to falsify for {kind:?}");
+        let Err(violation) = checker.check(&evidence) else {
+            panic!("the checker did not detect {kind:?}");
         };
-        assert_eq!(
-            violation.oracle,
-            falsification.oracle(),
-            "{falsification:?}: {violation}"
-        );
+        assert_eq!(violation.oracle, kind.oracle(), "{kind:?}: {violation}");
     }
 }
 
@@ -107,11 +92,7 @@ fn accepts_valid_run_and_detects_every_falsification() {
 fn truncated_wal_is_a_durability_violation() {
     let directory = tempfile::tempdir().unwrap();
     let initial = run(directory.path());
-    let histories = directory.path().join("histories");
-    let mut checker = Checker::new(initial);
-    let mut evidence = checker
-        .collect_evidence(&histories, &directory.path().join("copy"))
-        .unwrap();
+    let (mut checker, mut evidence) = collect(directory.path(), &initial);
     checker.check(&evidence).unwrap();
     evidence.histories.clear();
     checker.check(&evidence).unwrap();
@@ -121,12 +102,11 @@ fn truncated_wal_is_a_durability_violation() {
 
 #[test]
 fn reported_corruption_is_a_violation() {
-    let history = evidence::History {
+    let description = "a block".to_owned();
+    let history = History {
         path: "history".into(),
-        entries: vec![Entry::Corruption {
-            description: "a block".to_owned(),
-        }],
+        entries: vec![Entry::Corruption { description }],
     };
-    let verdict = ExactlyOnce::default().check_effects(&history, &BTreeMap::new());
+    let verdict = exactly_once::check_effects(&history, &BTreeMap::new());
     assert_eq!(verdict.unwrap_err().oracle, "allocator");
 }

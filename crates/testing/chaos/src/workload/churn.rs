@@ -6,7 +6,7 @@ use plurix::{Ptr, Result, Station};
 use super::Workload;
 use super::registers::element;
 use crate::history::TransactionKind;
-use crate::recorder::{Recorder, run_transaction};
+use crate::recorder::Recorder;
 use crate::tables::SLOTS;
 
 /// Number of leading words of a block that the history records. The rest is only compared with the
@@ -23,7 +23,7 @@ impl Workload {
             _ => self.random.within(1..24),
         };
         let tag = self.unique_value();
-        run_transaction(&self.history, station, TransactionKind::Churn, None, |tx| {
+        self.run(station, TransactionKind::Churn, |tx| {
             let block = tx.get_plain(slot)?;
             if block.is_null() {
                 let block = fill(tx, words as usize, tag)?;
@@ -59,10 +59,7 @@ fn check(tx: &Recorder<'_, '_>, block: Ptr<[u64]>) -> Result<()> {
 /// Returns whether a block still contains its fill pattern.
 pub(crate) fn is_intact(words: &[u64]) -> bool {
     let tag = words.first().copied().unwrap_or_default();
-    words
-        .iter()
-        .zip(0..)
-        .all(|(word, index)| *word == pattern(tag, index))
+    (0..).zip(words).all(|(at, word)| *word == pattern(tag, at))
 }
 
 /// Returns word `index` of the fill pattern for `tag`. Word 0 is the tag itself.

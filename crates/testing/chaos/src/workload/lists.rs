@@ -5,8 +5,7 @@ use plurix::{Result, Station};
 
 use super::Workload;
 use super::registers::element;
-use crate::history::{TransactionKind, now_ns};
-use crate::recorder::run_transaction;
+use crate::history::TransactionKind;
 use crate::tables::{LIST_WORDS, LISTS};
 
 /// Number of lists in use at a time. Full lists are replaced by the following ones.
@@ -21,37 +20,29 @@ impl Workload {
         if second != first {
             lists.push((second, self.random.chance(30)));
         }
-        let appends = lists.iter().any(|(_, appends)| *appends);
-        let latest_requested_at = (!appends).then(now_ns);
-        if !appends {
-            station.latest()?;
+        if !lists.iter().any(|(_, appends)| *appends) {
+            self.request_latest(station)?;
         }
         let (table, value) = (self.tables.lists, self.unique_value());
         let mut is_full = false;
-        run_transaction(
-            &self.history,
-            station,
-            TransactionKind::List,
-            latest_requested_at,
-            |tx| {
-                is_full = false;
-                for (list, appends) in &lists {
-                    let begin = (*list as usize % LISTS) * LIST_WORDS;
-                    let word = |index| element(table, begin + index);
-                    let length = tx.get(word(0))?;
-                    for index in 1..=length as usize {
-                        tx.get(word(index))?;
-                    }
-                    let last = length as usize + 1;
-                    is_full |= last == LIST_WORDS;
-                    if *appends && last < LIST_WORDS {
-                        tx.set(word(last), value)?;
-                        tx.set(word(0), last as u64)?;
-                    }
+        self.run(station, TransactionKind::List, |tx| {
+            is_full = false;
+            for (list, appends) in &lists {
+                let begin = (*list as usize % LISTS) * LIST_WORDS;
+                let word = |index| element(table, begin + index);
+                let length = tx.get(word(0))?;
+                for index in 1..=length as usize {
+                    tx.get(word(index))?;
                 }
-                Ok(())
-            },
-        )?;
+                let last = length as usize + 1;
+                is_full |= last == LIST_WORDS;
+                if *appends && last < LIST_WORDS {
+                    tx.set(word(last), value)?;
+                    tx.set(word(0), last as u64)?;
+                }
+            }
+            Ok(())
+        })?;
         self.full_lists += u64::from(is_full);
         Ok(())
     }

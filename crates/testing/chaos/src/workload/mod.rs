@@ -6,17 +6,21 @@ mod lists;
 mod registers;
 mod tasks;
 
+use std::sync::Arc;
+
 use plurix::{Result, Station};
 use plurix_sim::Random;
 
-use crate::history::HistoryWriter;
+use crate::history::{HistoryWriter, now_ns};
 use crate::tables::Tables;
 pub(crate) use churn::is_intact;
-pub(crate) use tasks::{ChaosTask, expected_result, run_one};
+pub(crate) use tasks::expected_result;
 
 /// The workload state of one worker process.
 pub(crate) struct Workload {
-    history: HistoryWriter,
+    pub(crate) history: Arc<HistoryWriter>,
+    /// When the worker requested the latest snapshot for its next transaction, if it did.
+    pub(crate) latest_requested_at: Option<u64>,
     tables: Tables,
     random: Random,
     /// High bits that make this process's written values unique in the run.
@@ -44,35 +48,35 @@ const OPERATIONS: [(u64, Operation); 8] = [
 ];
 
 impl Workload {
-    /// Creates the workload for the given incarnation of `worker`.
+    /// Creates the workload for the given incarnation of `worker`, and registers its task with
+    /// `station`, which must be used on the calling thread.
     pub(crate) fn new(
+        station: &mut Station,
         seed: u64,
-        worker: u32,
-        incarnation: u32,
-        history: HistoryWriter,
-        tables: Tables,
-    ) -> Self {
+        (worker, incarnation): (u32, u32),
+        history: Arc<HistoryWriter>,
+    ) -> Result<Self> {
+        let tables = Tables::open(station)?;
+        tasks::register(station, Arc::clone(&history), tables);
         let value_prefix = u64::from(worker) << 48 | u64::from(incarnation) << 32;
         // Depending on the seed, some operations are much more frequent than others.
         let mut mix_random = Random::from_stream(seed, 1);
-        Self {
+        Ok(Self {
             history,
+            latest_requested_at: None,
             tables,
             random: Random::from_stream(seed, 16 + value_prefix),
             value_prefix,
             written: 0,
             full_lists: 0,
-            mix: OPERATIONS.map(|(base_weight, operation)| {
-                (base_weight * mix_random.pick(&[1, 2, 4]), operation)
-            }),
-        }
+            mix: OPERATIONS.map(|(weight, it)| (weight * mix_random.pick(&[1, 2, 4]), it)),
+        })
     }
 
     /// Runs one random operation, and sometimes a pending task.
     pub(crate) fn step(&mut self, station: &mut Station) -> Result<()> {
-        let mut drawn = self
-            .random
-            .within(0..self.mix.iter().map(|operation| operation.0).sum());
+        let total = self.mix.iter().map(|(weight, _)| weight).sum();
+        let mut drawn = self.random.within(0..total);
         for (weight, operation) in self.mix {
             if drawn < weight {
                 operation(self, station)?;
@@ -81,8 +85,16 @@ impl Workload {
             drawn -= weight;
         }
         if self.random.chance(20) {
-            run_one(&self.history, station)?;
+            self.run_task(station)?;
         }
+        Ok(())
+    }
+
+    /// Advances the station to the latest commit, which the next transaction must then observe.
+    fn request_latest(&mut self, station: &mut Station) -> Result<()> {
+        let requested_at = now_ns();
+        station.latest()?;
+        self.latest_requested_at = Some(requested_at);
         Ok(())
     }
 

@@ -3,8 +3,7 @@
 use plurix::{Ptr, Result, Station};
 
 use super::Workload;
-use crate::history::{TransactionKind, now_ns};
-use crate::recorder::run_transaction;
+use crate::history::TransactionKind;
 
 impl Workload {
     /// Moves money between two accounts.
@@ -18,17 +17,11 @@ impl Workload {
             }
         };
         let amount = self.random.within(1..20);
-        run_transaction(
-            &self.history,
-            station,
-            TransactionKind::Transfer,
-            None,
-            |tx| {
-                // Negative balances are allowed, because only the total is checked.
-                tx.add(from, amount.wrapping_neg())?;
-                tx.add(to, amount)
-            },
-        )
+        self.run(station, TransactionKind::Transfer, |tx| {
+            // Negative balances are allowed, because only the total is checked.
+            tx.add(from, amount.wrapping_neg())?;
+            tx.add(to, amount)
+        })
     }
 
     /// Runs an audit that is strict with a probability of 50%.
@@ -40,41 +33,25 @@ impl Workload {
     /// Reads all accounts. If `strict` is set, first synchronizes with the latest commit.
     pub(crate) fn audit(&mut self, station: &mut Station, strict: bool) -> Result<()> {
         let accounts = self.tables.accounts;
-        let latest_requested_at = strict.then(now_ns);
         if strict {
-            station.latest()?;
+            self.request_latest(station)?;
         }
-        run_transaction(
-            &self.history,
-            station,
-            TransactionKind::Audit,
-            latest_requested_at,
-            |tx| {
-                for index in 0..accounts.len() {
-                    tx.get(element(accounts, index))?;
-                }
-                Ok(())
-            },
-        )
+        self.run(station, TransactionKind::Audit, |tx| {
+            (0..accounts.len()).try_for_each(|index| tx.get(element(accounts, index)).map(drop))
+        })
     }
 
     /// Increments one or two counters.
     pub(super) fn increment(&mut self, station: &mut Station) -> Result<()> {
         let counters = self.tables.counters;
         let (first, second) = (self.random_word(counters), self.random_word(counters));
-        run_transaction(
-            &self.history,
-            station,
-            TransactionKind::Increment,
-            None,
-            |tx| {
-                tx.add(first, 1)?;
-                if second != first {
-                    tx.add(second, 1)?;
-                }
-                Ok(())
-            },
-        )
+        self.run(station, TransactionKind::Increment, |tx| {
+            tx.add(first, 1)?;
+            if second != first {
+                tx.add(second, 1)?;
+            }
+            Ok(())
+        })
     }
 
     /// Writes random registers without reading them.
@@ -83,17 +60,9 @@ impl Workload {
         let writes: Vec<_> = (0..self.random.within(1..4))
             .map(|_| (self.random_word(registers), self.unique_value()))
             .collect();
-        run_transaction(
-            &self.history,
-            station,
-            TransactionKind::BlindWrite,
-            None,
-            |tx| {
-                writes
-                    .iter()
-                    .try_for_each(|(at, value)| tx.set(*at, *value))
-            },
-        )
+        self.run(station, TransactionKind::BlindWrite, |tx| {
+            writes.iter().try_for_each(|&(at, value)| tx.set(at, value))
+        })
     }
 
     /// Reads random registers, counters and accounts.
@@ -103,13 +72,9 @@ impl Workload {
         for slice in [tables.registers, tables.counters, tables.accounts] {
             words.extend((0..3).map(|_| self.random_word(slice)));
         }
-        run_transaction(
-            &self.history,
-            station,
-            TransactionKind::ReadOnly,
-            None,
-            |tx| words.iter().try_for_each(|at| tx.get(*at).map(drop)),
-        )
+        self.run(station, TransactionKind::ReadOnly, |tx| {
+            words.iter().try_for_each(|at| tx.get(*at).map(drop))
+        })
     }
 
     fn random_word(&mut self, slice: Ptr<[u64]>) -> Ptr<u64> {

@@ -11,14 +11,16 @@
 //! ```
 
 use std::cell::RefCell;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
 use plurix::task::{Done, Task, TaskContext};
 use plurix::{Result, Station};
 
 use super::Workload;
 use super::registers::element;
-use crate::history::{Entry, HistoryWriter, TransactionKind, now_ns};
-use crate::recorder::{Recorder, run_attempt, run_transaction};
+use crate::history::{HistoryWriter, TransactionKind};
+use crate::recorder::{Recorder, run_attempt};
 use crate::tables::{MAX_TASKS, Tables};
 
 /// Number of task numbers reserved for a root task and its descendants.
@@ -29,18 +31,16 @@ const CHILDREN: u64 = 3;
 thread_local! {
     /// The history and tables for tasks that run on this thread. The library passes a task only its
     /// argument.
-    static TASK_STATE: RefCell<Option<(HistoryWriter, Tables)>> = const { RefCell::new(None) };
+    static TASK_STATE: RefCell<Option<(Arc<HistoryWriter>, Tables)>> = const { RefCell::new(None) };
 }
 
 /// The task that the workload spawns.
-pub(crate) struct ChaosTask;
+struct ChaosTask;
 
-impl ChaosTask {
-    /// Registers the task with `station`, which must be used on the calling thread.
-    pub(crate) fn register(station: &mut Station, history: &HistoryWriter, tables: Tables) {
-        TASK_STATE.set(Some((history.clone(), tables)));
-        station.register::<Self>();
-    }
+/// Registers the task with `station`, which must be used on the calling thread.
+pub(super) fn register(station: &mut Station, history: Arc<HistoryWriter>, tables: Tables) {
+    TASK_STATE.set(Some((history, tables)));
+    station.register::<ChaosTask>();
 }
 
 impl Task for ChaosTask {
@@ -50,11 +50,10 @@ impl Task for ChaosTask {
     const STATION_FAILURES_MAX: u16 = 64;
 
     fn run(context: TaskContext<'_, Self>, number: u64) -> Result<Done<Self>> {
-        let (history, tables) = TASK_STATE
-            .with_borrow(Clone::clone)
-            .expect("set when the task is registered");
-        let transaction = history.begin_transaction();
-        let label = (TransactionKind::Task(number), transaction, None);
+        let state = TASK_STATE.with_borrow(Clone::clone);
+        let (history, tables) = state.expect("set when the task is registered");
+        history.transactions.fetch_add(1, Relaxed);
+        let label = (TransactionKind::Task(number), None);
         context.complete(|tx| {
             run_attempt(&history, tx, label, &mut |tx| {
                 tx.add(element(tables.runs, number as usize), 1)?;
@@ -80,29 +79,25 @@ fn spawn(tx: &mut Recorder<'_, '_>, tables: Tables, number: u64) -> Result<()> {
     tx.set_plain(element(tables.results, number as usize), result)
 }
 
-/// Runs one pending task and records its outcome. Returns `false` if no task was pending.
-pub(crate) fn run_one(history: &HistoryWriter, station: &mut Station) -> Result<bool> {
-    let before = history.last_attempt();
-    let ran = station.run_next_task()?;
-    let attempt = history.last_attempt();
-    // Otherwise another station has claimed the task, or the outcome is unknown.
-    if attempt > before && history.last_effect() == attempt {
-        let number = Some(station.statistics().last_commit.0);
-        let at = now_ns();
-        history.write(&Entry::Done {
-            attempt,
-            at,
-            number,
-        });
-    }
-    Ok(ran)
-}
-
 impl Workload {
+    /// Runs one pending task and records its outcome. Returns `false` if no task was pending.
+    pub(super) fn run_task(&self, station: &mut Station) -> Result<bool> {
+        let before = self.history.attempts.load(Relaxed);
+        let ran = station.run_next_task()?;
+        let attempt = self.history.attempts.load(Relaxed);
+        // The task is known to have committed only if its `on_commit` callback ran. If not, another
+        // station has claimed the task, or the outcome is unknown.
+        if attempt > before && self.history.last_effect.load(Relaxed) == attempt {
+            let number = station.statistics().last_commit.0;
+            self.history.write_done(attempt, Some(number));
+        }
+        Ok(ran)
+    }
+
     /// Spawns a root task, unless the task numbers are exhausted.
     pub(super) fn spawn(&mut self, station: &mut Station) -> Result<()> {
         let tables = self.tables;
-        run_transaction(&self.history, station, TransactionKind::Spawn, None, |tx| {
+        self.run(station, TransactionKind::Spawn, |tx| {
             let number = tx.get(tables.next_task)?;
             if number + TREE_SIZE > MAX_TASKS as u64 {
                 return Ok(());
@@ -114,7 +109,7 @@ impl Workload {
 
     /// Runs tasks until none is pending on any station.
     pub(crate) fn drain(&mut self, station: &mut Station) -> Result<()> {
-        while run_one(&self.history, station)? {}
+        while self.run_task(station)? {}
         station.wait_all()
     }
 }
