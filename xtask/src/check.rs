@@ -6,9 +6,12 @@ use std::path::Path;
 use anyhow::{Context as _, Result, bail};
 use cargo_metadata::Metadata;
 
-use crate::shell::{command, run_checked};
+use crate::shell::{cargo, command, run_checked, text_of};
 use crate::verify::{Step, verify};
 use crate::{metadata, runners};
+
+/// The cargo profile for fast incremental rebuilds.
+const PROFILE: &str = "edit";
 
 /// Crates that the simulator is built from.
 const SIMULATOR_CRATES: [&str; 8] = [
@@ -34,19 +37,13 @@ pub(crate) fn check(root: &Path) -> Result<()> {
         return Ok(());
     }
     println!("── tests of {}", packages.join(", "));
-    let mut test = command("cargo", root);
-    test.args(["test", "--quiet", "--profile", runners::EDIT_PROFILE])
-        .args(packages.iter().flat_map(|name| ["--package", name]));
+    let mut test = cargo(root, &format!("test --quiet --profile {PROFILE}"));
+    test.args(packages.iter().flat_map(|name| ["--package", name]));
     run_checked(&mut test, "a test failed")?;
-    if packages
-        .iter()
-        .any(|name| SIMULATOR_CRATES.contains(&name.as_str()))
-    {
+    let is_simulated = |name: &String| SIMULATOR_CRATES.contains(&name.as_str());
+    if packages.iter().any(is_simulated) {
         println!("── simulator");
-        return runners::simulator_with_edit_profile(
-            root,
-            &["--seeds".to_owned(), "50".to_owned()],
-        );
+        return runners::simulator(root, PROFILE, &["--seeds", "50"].map(String::from));
     }
     Ok(())
 }
@@ -54,12 +51,10 @@ pub(crate) fn check(root: &Path) -> Result<()> {
 /// Returns the changed and untracked files, relative to the repository root.
 fn changed_files(root: &Path) -> Result<Vec<String>> {
     let git = |arguments: &[&str]| -> Result<Option<String>> {
-        let output = command("git", root)
-            .args(arguments)
-            .output()
-            .context("git could not be started")?;
-        let text = String::from_utf8_lossy(&output.stdout).trim().to_owned();
-        Ok(output.status.success().then_some(text))
+        let output = command("git", root).args(arguments).output();
+        let output = output.context("git could not be started")?;
+        let [stdout, _] = text_of(&output);
+        Ok(output.status.success().then(|| stdout.trim().to_owned()))
     };
     let base = git(&["merge-base", "HEAD", "@{upstream}"])?;
     let base = base.unwrap_or_else(|| "HEAD".to_owned());
@@ -77,11 +72,7 @@ fn changed_packages(files: &[String], metadata: &Metadata) -> Vec<String> {
     let is_changed = |package: &&cargo_metadata::Package| {
         let directory = package.manifest_path.parent();
         let directory = directory.and_then(|path| path.strip_prefix(root).ok());
-        directory.is_some_and(|directory| {
-            files
-                .iter()
-                .any(|file| Path::new(file).starts_with(directory))
-        })
+        directory.is_some_and(|dir| files.iter().any(|file| Path::new(file).starts_with(dir)))
     };
     let packages = metadata.workspace_packages().into_iter();
     let changed = packages.filter(is_changed);

@@ -1,14 +1,14 @@
 //! Runs every team application under every consistency model, both failure-free and with a station
 //! killed mid-run, and checks that all results are equal. Prints a table of the run times.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
 
 use crate::metadata;
-use crate::shell::{command, run_checked};
+use crate::shell::{cargo, command, run_checked, text_of};
 
 /// Options of `cargo xtask compare`.
 #[derive(Debug, Clone, clap::Args)]
@@ -73,8 +73,7 @@ struct Run {
 
 /// Runs the comparison, and returns an error if any results differ.
 pub(crate) fn compare(root: &Path, options: &Options) -> Result<()> {
-    let mut build = command("cargo", root);
-    build.args(["build", "--quiet", "--workspace", "--bin", "plurix"]);
+    let mut build = cargo(root, "build --quiet --workspace --bin plurix");
     run_checked(&mut build, "plurix could not be built")?;
     let plurix = metadata(root)?.target_directory.join("debug/plurix");
     let directory = std::env::temp_dir().join(format!("plurix-compare-{}", std::process::id()));
@@ -89,6 +88,7 @@ fn print_table(options: &Options, plurix: &Path, directory: &Path) -> Result<()>
         "| program | model | s | MiB sent | retries | with a kill, s | MiB sent | rollbacks | retries |"
     );
     println!("|---|---|---|---|---|---|---|---|---|");
+    let path = |name| directory.join(name).display().to_string();
     let is_chosen = |name: &str| {
         let name = name.split(' ').next().unwrap_or(name);
         options.programs.is_empty() || options.programs.iter().any(|chosen| chosen == name)
@@ -100,18 +100,15 @@ fn print_table(options: &Options, plurix: &Path, directory: &Path) -> Result<()>
         for model in MODELS.into_iter().filter(is_supported) {
             let command_line =
                 format!("run {program} {size} --model {model} --stations 2 --timeout 2min --json");
-            let command_line = command_line.replace("KEYS", &path(directory, "keys"));
-            let command_line = command_line.replace("IMAGE", &path(directory, "image.png"));
+            let command_line = command_line.replace("KEYS", &path("keys"));
+            let command_line = command_line.replace("IMAGE", &path("image.png"));
             let rounds = if options.short { 1 } else { options.rounds };
             let (mut failure_free, mut killed) = (Vec::new(), Vec::new());
             for _ in 0..rounds {
-                let run = run(plurix, &command_line)?;
-                let ms = (run.time.as_millis() * 2 / 5).max(1);
-                failure_free.push(run);
-                killed.push(self::run(
-                    plurix,
-                    &format!("{command_line} --kill 1@{ms}ms"),
-                )?);
+                let baseline = run(plurix, &command_line)?;
+                let ms = (baseline.time.as_millis() * 2 / 5).max(1);
+                failure_free.push(baseline);
+                killed.push(run(plurix, &format!("{command_line} --kill 1@{ms}ms"))?);
             }
             for run in failure_free.iter().chain(&killed) {
                 let expected = first_checksum.get_or_insert_with(|| run.checksum.clone());
@@ -141,25 +138,15 @@ fn print_table(options: &Options, plurix: &Path, directory: &Path) -> Result<()>
     Ok(())
 }
 
-fn path(directory: &Path, name: &str) -> String {
-    let path: PathBuf = directory.join(name);
-    path.display().to_string()
-}
-
 fn run(plurix: &Path, command_line: &str) -> Result<Run> {
     let output = command(plurix, Path::new("."))
         .args(command_line.split_whitespace())
         .output()?;
-    let stderr = String::from_utf8_lossy(&output.stderr);
-    ensure!(
-        output.status.success(),
-        "plurix {command_line} failed: {stderr}"
-    );
-    let run: Value = serde_json::from_slice(&output.stdout)?;
-    ensure!(
-        run["verified"] != false,
-        "plurix {command_line}: the result is wrong"
-    );
+    let ([stdout, stderr], succeeded) = (text_of(&output), output.status.success());
+    ensure!(succeeded, "plurix {command_line} failed: {stderr}");
+    let run: Value = serde_json::from_str(&stdout)?;
+    let is_correct = run["verified"] != false;
+    ensure!(is_correct, "plurix {command_line}: the result is wrong");
     let fact = |name: &str| run["facts"][name].as_u64().unwrap_or(0);
     let checksums = ["checksum", "sha256"].map(|name| run["facts"][name].as_str());
     Ok(Run {

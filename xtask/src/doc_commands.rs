@@ -6,20 +6,15 @@ use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, bail};
 
-use crate::markdown;
+use crate::markdown::{self, DocumentedCommand};
 use crate::repository::Repository;
 use crate::shell;
 
 /// Timeout per command. The full test suite takes over ten minutes on a slow machine.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1800);
 
-/// The result of running a command.
-#[derive(Debug, PartialEq, Eq)]
-enum Outcome {
-    Succeeded,
-    Failed(String),
-    TimedOut,
-}
+/// The result of running a command. An error describes the failure for the summary.
+type Outcome = Result<(), String>;
 
 /// Runs every tagged command of README.md and docs/ in the repository root, and prints a summary.
 pub(crate) fn run_all(root: &Path, repository: &Repository) -> Result<()> {
@@ -27,43 +22,24 @@ pub(crate) fn run_all(root: &Path, repository: &Repository) -> Result<()> {
     if markdown::commands(readme).is_empty() {
         bail!("README.md has no runnable commands; tag its quick-start code block with `sh run`");
     }
-    let mut report = Vec::new();
-    for (path, text) in documents(repository) {
-        for command in markdown::commands(text) {
-            println!("── {path}:{}: {}", command.line, command.text);
+    let (mut report, mut failed) = (Vec::new(), 0);
+    let readme = repository.files_under("README.md", "");
+    for (path, document) in readme.chain(repository.files_under("docs/", ".md")) {
+        for DocumentedCommand { line, text } in markdown::commands(document) {
+            println!("── {path}:{line}: {text}");
             let started = Instant::now();
-            let outcome = run(root, &command.text, COMMAND_TIMEOUT)?;
-            report.push((path, command, outcome, started.elapsed()));
+            let outcome = run(root, &text, COMMAND_TIMEOUT)?;
+            let seconds = started.elapsed().as_secs_f64();
+            failed += usize::from(outcome.is_err());
+            let verdict = outcome.err().unwrap_or_else(|| "ok".to_owned());
+            report.push(format!("{path}:{line}: {verdict}, {seconds:.1} s: {text}"));
         }
     }
-    println!();
-    for (path, command, outcome, elapsed) in &report {
-        let verdict = match outcome {
-            Outcome::Succeeded => "ok".to_owned(),
-            Outcome::Failed(status) => format!("FAILED ({status})"),
-            Outcome::TimedOut => format!("TIMED OUT after {} s", COMMAND_TIMEOUT.as_secs()),
-        };
-        let seconds = elapsed.as_secs_f64();
-        println!(
-            "{path}:{}: {verdict}, {seconds:.1} s: {}",
-            command.line, command.text
-        );
-    }
-    let failed = report
-        .iter()
-        .filter(|(_, _, outcome, _)| *outcome != Outcome::Succeeded)
-        .count();
+    println!("\n{}", report.join("\n"));
     if failed > 0 {
         bail!("{failed} of {} documented commands failed", report.len());
     }
     Ok(())
-}
-
-/// Returns README.md followed by the Markdown files in docs/.
-fn documents(repository: &Repository) -> impl Iterator<Item = (&str, &str)> {
-    repository
-        .files_under("README.md", "")
-        .chain(repository.files_under("docs/", ".md"))
 }
 
 /// Runs a command with bash and no standard input. Kills it and its children after `timeout`.
@@ -76,9 +52,9 @@ fn run(root: &Path, command: &str, timeout: Duration) -> Result<Outcome> {
         .status()
         .context("timeout (of coreutils) could not be started")?;
     Ok(match status.code() {
-        Some(0) => Outcome::Succeeded,
-        Some(124 | 137) => Outcome::TimedOut,
-        _ => Outcome::Failed(status.to_string()),
+        Some(0) => Ok(()),
+        Some(124 | 137) => Err(format!("TIMED OUT after {} s", timeout.as_secs())),
+        _ => Err(format!("FAILED ({status})")),
     })
 }
 
@@ -92,23 +68,19 @@ mod tests {
 
     #[test]
     fn a_command_succeeds_fails_or_times_out() {
-        assert_eq!(
-            outcome("test $PWD = / && ! read line", 60),
-            Outcome::Succeeded
-        );
-        assert!(matches!(outcome("exit 3", 60), Outcome::Failed(_)));
-        assert!(matches!(outcome("false | true", 60), Outcome::Failed(_)));
-        assert_eq!(outcome("sleep 60 | cat", 1), Outcome::TimedOut);
+        assert_eq!(outcome("test $PWD = / && ! read line", 60), Ok(()));
+        let failure = |command, seconds| outcome(command, seconds).unwrap_err();
+        assert!(failure("exit 3", 60).starts_with("FAILED"));
+        assert!(failure("false | true", 60).starts_with("FAILED"));
+        assert_eq!(failure("sleep 60 | cat", 1), "TIMED OUT after 1 s");
     }
 
     #[test]
     fn failing_command_fails_the_check_but_others_still_run() {
         let root = tempfile::tempdir().unwrap();
         let run = |readme: &str, guide: &str| {
-            run_all(
-                root.path(),
-                &Repository::from_files([("README.md", readme), ("docs/a.md", guide)]),
-            )
+            let files = [("README.md", readme), ("docs/a.md", guide)];
+            run_all(root.path(), &Repository::from_files(files))
         };
         assert!(run("```sh\ntrue\n```\n", "").is_err(), "no command");
         assert!(run("```sh run\ntrue\n```\n", "```sh run\ntrue\n```\n").is_ok());

@@ -3,14 +3,14 @@
 //! is a C++ compiler to build libFuzzer.
 
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 use std::{env, fs};
 
 use anyhow::{Context as _, Result, bail};
 use clap::Args;
 
 use crate::metadata;
-use crate::shell::{command, run_checked};
+use crate::shell::{cargo, command, run_checked};
 
 /// A rustc wrapper that adds coverage instrumentation to workspace crates only.
 const WRAPPER: &str = "fuzz/instrument";
@@ -62,11 +62,7 @@ fn targets(root: &Path) -> Result<Vec<String>> {
         fs::read_dir(&directory).with_context(|| format!("cannot list {}", directory.display()))?;
     let mut names = Vec::new();
     for entry in entries {
-        let path = entry?.path();
-        names.extend(
-            path.file_name()
-                .map(|name| name.to_string_lossy().into_owned()),
-        );
+        names.push(entry?.file_name().to_string_lossy().into_owned());
     }
     names.sort();
     Ok(names)
@@ -74,20 +70,13 @@ fn targets(root: &Path) -> Result<Vec<String>> {
 
 fn has_cpp_compiler() -> bool {
     let compiler = env::var("CXX").unwrap_or_else(|_| "c++".to_owned());
-    let status = Command::new(compiler)
-        .arg("--version")
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .status();
-    status.is_ok_and(|status| status.success())
+    let output = Command::new(compiler).arg("--version").output();
+    output.is_ok_and(|output| output.status.success())
 }
 
 fn build(root: &Path) -> Result<()> {
-    let mut build = command("cargo", root);
-    build
-        .args(["build", "--package", "plurix-fuzz", "--bins"])
-        .args(["--features", "libfuzzer"])
-        .env("RUSTC_WORKSPACE_WRAPPER", root.join(WRAPPER));
+    let mut build = cargo(root, "build -p plurix-fuzz --bins --features libfuzzer");
+    build.env("RUSTC_WORKSPACE_WRAPPER", root.join(WRAPPER));
     let error_message = "the fuzz targets could not be built; libFuzzer needs a C++ compiler";
     run_checked(&mut build, error_message)
 }

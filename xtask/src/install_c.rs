@@ -11,19 +11,34 @@
 //!   cc ─────► separate objects ────────────────────────────────────┘
 //! ```
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 
-use crate::shell::{command, run_checked};
+use crate::shell::{cargo, profile_dir, run_checked, text_of};
 
 /// C files that stay separate archive members, either because they are linked only on demand, or
 /// because their data must be placed among the program's variables.
 const SEPARATE_OBJECTS: [&str; 5] = ["mark", "threads", "processes", "signals", "syscalls"];
 /// C files that are merged into `plurix.o`.
 const MERGED_OBJECTS: [&str; 1] = ["files"];
+
+/// The description, compiler flags and linker flags in `plurix.pc`.
+const LIBRARY_PC: [&str; 3] = [
+    "Fault-tolerant distributed shared memory",
+    "-I${includedir} -fno-pie -fdata-sections",
+    "-no-pie -static-libstdc++ -Wl,@${libdir}/plurix.options -Wl,-T,${libdir}/plurix.ld \
+     ${libdir}/libplurix.a -lpthread -ldl -lm",
+];
+/// The description, compiler flags and linker flags in `plurix-client.pc`.
+const CLIENT_PC: [&str; 3] = [
+    "Stations of a Plurix cluster",
+    "-I${includedir}",
+    "-L${libdir} -Wl,-rpath,${libdir} -lplurix",
+];
 
 #[derive(clap::Args)]
 pub(crate) struct Options {
@@ -41,31 +56,21 @@ pub(crate) struct Options {
 }
 
 impl Options {
-    /// Returns options that install a build with debug assertions in `prefix`.
-    pub(crate) fn with_assertions(prefix: &Path) -> Self {
+    /// Returns options that install a build with the cargo profile `profile` in `prefix`, and also
+    /// build the `plurix` binary.
+    pub(crate) fn for_tests(prefix: &Path, profile: &str) -> Self {
         Self {
             prefix: prefix.to_owned(),
-            profile: "dev".to_owned(),
+            profile: profile.to_owned(),
             with_workspace: true,
             builds_cli: true,
-        }
-    }
-
-    /// Returns options that install a release build in `prefix` and also build the `plurix` binary.
-    pub(crate) fn optimized(prefix: &Path) -> Self {
-        Self {
-            profile: "release".to_owned(),
-            ..Self::with_assertions(prefix)
         }
     }
 }
 
 /// Returns cargo's target directory.
 pub(crate) fn target_dir(root: &Path) -> PathBuf {
-    match std::env::var_os("CARGO_TARGET_DIR") {
-        Some(target) => root.join(target),
-        None => root.join("target"),
-    }
+    root.join(std::env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
 /// Returns the compiler flags for the library in `prefix`, the same as in `plurix.pc`.
@@ -91,21 +96,10 @@ pub(crate) fn flags(prefix: &Path) -> Vec<String> {
 /// Compiles one of the library's C files into the directory `work`.
 fn compile(source: &Path, work: &Path, name: &str) -> Result<PathBuf> {
     let object = work.join(name).with_extension("o");
-    let options = [
-        "-std=gnu11",
-        "-O2",
-        "-Wall",
-        "-Wextra",
-        "-fPIC",
-        "-fno-stack-protector",
-        "-U_FORTIFY_SOURCE",
-        "-fno-builtin",
-        "-ffunction-sections",
-        "-c",
-        "-o",
-    ];
     run(Command::new("cc")
-        .args(options)
+        .args(["-std=gnu11", "-O2", "-Wall", "-Wextra", "-fPIC"])
+        .args(["-fno-stack-protector", "-U_FORTIFY_SOURCE", "-fno-builtin"])
+        .args(["-ffunction-sections", "-c", "-o"])
         .args([&object, &source.join(name).with_extension("c")]))?;
     Ok(object)
 }
@@ -113,8 +107,7 @@ fn compile(source: &Path, work: &Path, name: &str) -> Result<PathBuf> {
 pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
     let target = target_dir(root);
     let profile = &options.profile;
-    let mut build = command("cargo", root);
-    build.args(["build", "--quiet", "--profile", profile]);
+    let mut build = cargo(root, &format!("build --quiet --profile {profile}"));
     if options.with_workspace {
         build.args(["--workspace", "--lib"]);
     } else {
@@ -125,10 +118,7 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
         build.args(["--bin", "plurix"]);
     }
     run_checked(&mut build, "the library for C programs could not be built")?;
-    let profile_dir = match profile.as_str() {
-        "dev" => "debug",
-        profile => profile,
-    };
+    let profile_dir = profile_dir(profile);
     let archive = target.join(profile_dir).join("libplurix_capi.a");
     let source = root.join("crates/frontends/capi/c");
     let work = target.join("capi").join(profile_dir);
@@ -142,14 +132,15 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
     let object = merge_objects(&work, &archive, &merged, &symbols)?;
 
     let prefix = std::path::absolute(&options.prefix)?;
-    let [include, lib, share] =
-        ["include", "lib", "share/plurix"].map(|directory| prefix.join(directory));
-    for directory in [
-        &include,
-        &lib.join("pkgconfig"),
-        &lib.join("cmake/plurix"),
-        &share,
-    ] {
+    let directories = [
+        "include",
+        "lib/pkgconfig",
+        "lib/cmake/plurix",
+        "share/plurix",
+    ];
+    let directories = directories.map(|directory| prefix.join(directory));
+    let ([include, pkgconfig, cmake, share], lib) = (&directories, prefix.join("lib"));
+    for directory in &directories {
         let created = fs::create_dir_all(directory);
         created.with_context(|| format!("cannot create {}", directory.display()))?;
     }
@@ -163,33 +154,24 @@ pub(crate) fn install(root: &Path, options: &Options) -> Result<()> {
         .args(&separate))?;
     let shared = lib.join("libplurix.so");
     run(Command::new("cc")
-        .args([
-            "-shared",
-            "-s",
-            "-Wl,--gc-sections",
-            "-Wl,-soname,libplurix.so",
-            "-o",
-        ])
+        .args(["-shared", "-s", "-Wl,--gc-sections"])
+        .args(["-Wl,-soname,libplurix.so", "-o"])
         .arg(&shared)
         .args(client_linker_options(&source, &work)?)
         .arg(&archive)
         .args(["-lpthread", "-ldl", "-lm"]))?;
-    fs::copy(source.join("plurix.h"), include.join("plurix.h"))?;
-    fs::copy(
-        source.join("plurix-config.cmake"),
-        lib.join("cmake/plurix/plurix-config.cmake"),
-    )?;
-    for file in ["c.m4", "pthreads.m4"] {
-        fs::copy(source.join(file), share.join(file))?;
-    }
-    fs::copy(source.join("plurix.ld"), lib.join("plurix.ld"))?;
+    let copy = |file: &str, directory: &Path| fs::copy(source.join(file), directory.join(file));
+    copy("plurix.h", include)?;
+    copy("plurix-config.cmake", cmake)?;
+    copy("c.m4", share)?;
+    copy("pthreads.m4", share)?;
+    copy("plurix.ld", &lib)?;
     fs::write(lib.join("plurix.options"), symbols.linker_options())?;
     fs::write(lib.join("plurix.flags"), flags(&prefix).join("\n"))?;
-    fs::write(lib.join("pkgconfig/plurix.pc"), pkg_config(&prefix))?;
-    fs::write(
-        lib.join("pkgconfig/plurix-client.pc"),
-        client_pkg_config(&prefix),
-    )?;
+    for (name, fields) in [("plurix", LIBRARY_PC), ("plurix-client", CLIENT_PC)] {
+        let text = pkg_config(&prefix, name, fields);
+        fs::write(pkgconfig.join(name).with_extension("pc"), text)?;
+    }
     println!(
         "installed in {0}; compile with: cc program.c $(PKG_CONFIG_PATH={0}/lib/pkgconfig pkg-config --cflags --libs plurix)",
         prefix.display()
@@ -235,11 +217,8 @@ impl Symbols {
 
     /// Returns the `objcopy --redefine-syms` table for `plurix.o`.
     fn rename_table(&self) -> String {
-        let wrapped = self
-            .wrapped
-            .iter()
-            .filter(|name| *name != "main")
-            .chain(&self.separate);
+        let wrapped = self.wrapped.iter().filter(|name| *name != "main");
+        let wrapped = wrapped.chain(&self.separate);
         let real = wrapped.map(|name| format!("{name} __real_{name}\n"));
         real.chain([self.renamed.clone()]).collect()
     }
@@ -252,38 +231,25 @@ fn merge_objects(
     merged: &[PathBuf],
     symbols: &Symbols,
 ) -> Result<PathBuf> {
-    let interface = api_symbols(archive)?;
-    let wrapped = symbols.wrapped.iter().map(|name| format!("__wrap_{name}"));
+    let mut exported = api_symbols(archive)?;
+    exported.extend(symbols.wrapped.iter().map(|name| format!("__wrap_{name}")));
     let combined = work.join("whole.o");
     let mut link = Command::new("ld");
     link.args(["-r", "--gc-sections", "-o"]).arg(&combined);
-    let aliases = symbols.aliases().map(|(name, _)| name.to_owned());
-    for name in interface
-        .iter()
-        .cloned()
-        .chain(wrapped.clone())
-        .chain(aliases)
-    {
+    let aliased = symbols.aliases().map(|(name, _)| name);
+    for name in exported.iter().map(String::as_str).chain(aliased) {
         link.arg(format!("--undefined={name}"));
     }
     run(link.args(merged).arg(archive))?;
     let (renamed, globals) = (work.join("renamed.txt"), work.join("kept.txt"));
     fs::write(&renamed, symbols.rename_table())?;
-    let aliases = symbols.aliases().map(|(_, name)| name.to_owned());
-    let all: Vec<String> = interface
-        .into_iter()
-        .chain(wrapped)
-        .chain(aliases)
-        .collect();
-    fs::write(&globals, all.join("\n"))?;
+    exported.extend(symbols.aliases().map(|(_, alias)| alias.to_owned()));
+    fs::write(&globals, exported.join("\n"))?;
     let object = work.join("plurix.o");
     run(Command::new("objcopy")
+        .arg("--strip-debug")
         // Remove the LLVM bitcode that the Rust standard library embeds.
-        .args([
-            "--strip-debug",
-            "--remove-section=.llvmbc",
-            "--remove-section=.llvmcmd",
-        ])
+        .args(["--remove-section=.llvmbc", "--remove-section=.llvmcmd"])
         .arg(format!("--redefine-syms={}", renamed.display()))
         .args([&combined, &object]))?;
     run(Command::new("objcopy")
@@ -295,28 +261,16 @@ fn merge_objects(
 /// Returns the `plurix_*` symbols that `archive` defines.
 fn api_symbols(archive: &Path) -> Result<Vec<String>> {
     let listed = Command::new("nm")
-        .args([
-            "--defined-only",
-            "--extern-only",
-            "--format=posix",
-            "--quiet",
-        ])
+        .args(["--defined-only", "--extern-only"])
+        .args(["--format=posix", "--quiet"])
         .arg(archive)
         .output()?;
-    let text = String::from_utf8_lossy(&listed.stdout).into_owned();
+    let [text, _] = text_of(&listed);
     let names = text.lines().filter_map(|line| line.split(' ').next());
-    let mut names: Vec<String> = names
-        .filter(|name| name.starts_with("plurix_"))
-        .map(str::to_owned)
-        .collect();
-    names.sort();
-    names.dedup();
-    ensure!(
-        !names.is_empty(),
-        "{} defines no plurix_* symbols",
-        archive.display()
-    );
-    Ok(names)
+    let names: BTreeSet<_> = names.filter(|name| name.starts_with("plurix_")).collect();
+    let archive = archive.display();
+    ensure!(!names.is_empty(), "{archive} defines no plurix_* symbols");
+    Ok(names.into_iter().map(str::to_owned).collect())
 }
 
 /// Returns linker options that make the shared client library export only the symbols in
@@ -325,43 +279,24 @@ fn client_linker_options(source: &Path, work: &Path) -> Result<Vec<String>> {
     let names = fs::read_to_string(source.join("client.txt"))?;
     let names: Vec<&str> = names.lines().collect();
     let script = work.join("client.map");
-    fs::write(
-        &script,
-        format!("{{ global: {}; local: *; }};\n", names.join("; ")),
-    )?;
+    let text = format!("{{ global: {}; local: *; }};\n", names.join("; "));
+    fs::write(&script, text)?;
     let mut options = vec![format!("-Wl,--version-script={}", script.display())];
     options.extend(names.iter().map(|name| format!("-Wl,--undefined={name}")));
     Ok(options)
 }
 
-fn client_pkg_config(prefix: &Path) -> String {
-    let prefix = prefix.display();
+/// Returns the contents of a pkg-config file.
+fn pkg_config(prefix: &Path, name: &str, [description, cflags, libs]: [&str; 3]) -> String {
+    let (prefix, version) = (prefix.display(), env!("CARGO_PKG_VERSION"));
     format!(
         "prefix={prefix}\nlibdir=${{prefix}}/lib\nincludedir=${{prefix}}/include\n\n\
-         Name: plurix-client\nDescription: Stations of a Plurix cluster\nVersion: {}\n\
-         Cflags: -I${{includedir}}\nLibs: -L${{libdir}} -Wl,-rpath,${{libdir}} -lplurix\n",
-        env!("CARGO_PKG_VERSION")
-    )
-}
-
-fn pkg_config(prefix: &Path) -> String {
-    let prefix = prefix.display();
-    format!(
-        "prefix={prefix}\nlibdir=${{prefix}}/lib\nincludedir=${{prefix}}/include\n\n\
-         Name: plurix\nDescription: Fault-tolerant distributed shared memory\nVersion: {}\n\
-         Cflags: -I${{includedir}} -fno-pie -fdata-sections\n\
-         Libs: -no-pie -static-libstdc++ -Wl,@${{libdir}}/plurix.options -Wl,-T,${{libdir}}/plurix.ld ${{libdir}}/libplurix.a -lpthread \
-         -ldl -lm\n",
-        env!("CARGO_PKG_VERSION")
+         Name: {name}\nDescription: {description}\nVersion: {version}\n\
+         Cflags: {cflags}\nLibs: {libs}\n"
     )
 }
 
 fn run(command: &mut Command) -> Result<()> {
-    let status = command
-        .status()
-        .with_context(|| format!("cannot run {command:?}"))?;
-    if !status.success() {
-        bail!("{command:?} failed");
-    }
-    Ok(())
+    let error_message = format!("{command:?} failed");
+    run_checked(command, &error_message)
 }

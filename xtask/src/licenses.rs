@@ -4,9 +4,11 @@
 //! This is the subset of cargo-deny that works offline, and it avoids cargo-deny's build time.
 //! Security advisories are not checked, because their database requires network access.
 
-use cargo_metadata::{Metadata, Package};
+use std::path::Path;
 
-use crate::violation::Violation;
+use cargo_metadata::Package;
+
+use crate::violation::{Violation, report};
 
 /// SPDX identifiers that are compatible with MIT OR Apache-2.0.
 const ALLOWED_LICENSES: [&str; 9] = [
@@ -34,68 +36,48 @@ const ALLOWED_LINKS: [&str; 5] = [
 /// Banned crates, each with the reason.
 const BANNED: [(&str, &str); 5] = [
     ("bincode", "no longer maintained; use postcard"),
-    (
-        "bindgen",
-        "needs libclang; write the few declarations on rustix or libc",
-    ),
-    (
-        "madsim",
-        "replaces the standard library underneath; use the simulator in crates/testing/sim",
-    ),
+    ("bindgen", "needs libclang; declare the functions by hand"),
+    ("madsim", "replaces std; use crates/testing/sim"),
     ("native-tls", "needs a C library; use rustls"),
-    (
-        "userfaultfd",
-        "needs libclang; write the few ioctls on rustix",
-    ),
+    ("userfaultfd", "needs libclang; use rustix's ioctl"),
 ];
 
-/// Checks every package of the resolved graph.
-pub(crate) fn check(metadata: &Metadata) -> Vec<Violation> {
-    let mut violations: Vec<_> = metadata.packages.iter().flat_map(check_package).collect();
+/// Reports the violations of every package in the resolved dependency graph.
+pub(crate) fn run(root: &Path) -> anyhow::Result<()> {
+    let packages = crate::metadata(root)?.packages;
+    let mut violations: Vec<_> = packages.iter().flat_map(check_package).collect();
     violations.sort();
-    violations
+    report("licenses", &violations)
 }
 
 fn check_package(package: &Package) -> Vec<Violation> {
     let name = package.name.as_str();
-    let is_external = package.source.is_some();
-    let mut found = Vec::new();
+    let mut violations = Vec::new();
+    let mut reject = |message: &str, remedy: &str| {
+        let message = format!("{name} {} {message}", package.version);
+        violations.push(Violation::new("Cargo.lock", 1, message, remedy));
+    };
     if let Err(message) = check_license(package.license.as_deref()) {
-        found.push((message, "replace the crate".to_owned()));
+        reject(&message, "replace the crate");
     }
-    if is_external
-        && !package
-            .source
-            .as_ref()
-            .is_some_and(cargo_metadata::Source::is_crates_io)
-    {
-        let message = "does not come from crates.io".to_owned();
-        found.push((message, "depend on a published version".to_owned()));
+    if package.source.as_ref().is_some_and(|it| !it.is_crates_io()) {
+        let message = "does not come from crates.io";
+        reject(message, "depend on a published version");
     }
     if let Some(library) = &package.links
         && !ALLOWED_LINKS.contains(&name)
     {
-        found.push((
-            format!("links the C library {library}"),
-            "replace the crate".to_owned(),
-        ));
+        let message = format!("links the C library {library}");
+        reject(&message, "replace the crate");
     }
     if let Some((_, reason)) = BANNED.iter().find(|(banned, _)| *banned == name) {
-        found.push(("is banned".to_owned(), (*reason).to_owned()));
+        reject("is banned", reason);
     }
-    found
-        .into_iter()
-        .map(|(message, remedy)| {
-            let message = format!("{name} {} {message}", package.version);
-            Violation::new("Cargo.lock", 1, message, remedy)
-        })
-        .collect()
+    violations
 }
 
 fn check_license(declared: Option<&str>) -> Result<(), String> {
-    let Some(declared) = declared else {
-        return Err("declares no license".to_owned());
-    };
+    let declared = declared.ok_or("declares no license")?;
     let expression = spdx::Expression::parse_mode(declared, spdx::ParseMode::LAX)
         .map_err(|error| format!("has an invalid license expression: {}", error.reason))?;
     if expression.evaluate(|required| ALLOWED_LICENSES.contains(&required.to_string().as_str())) {
@@ -112,7 +94,7 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    /// A package as `cargo metadata` prints it, with one field changed.
+    /// Returns a valid package, in the format of `cargo metadata`, with `field` set to `value`.
     fn package(field: &str, value: Value) -> Package {
         let mut package = json!({
             "name": "good",

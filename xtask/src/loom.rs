@@ -6,10 +6,10 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::metadata;
-use crate::shell::command;
+use crate::shell::cargo;
 
 /// Crates that have loom models, which are all in modules named `models`.
 const PACKAGES: [&str; 2] = ["plurix-sys", "plurix"];
@@ -18,8 +18,7 @@ const PACKAGES: [&str; 2] = ["plurix-sys", "plurix"];
 pub(crate) fn run(root: &Path) -> Result<()> {
     let target = metadata(root)?.target_directory.join("loom");
     let rustflags = std::env::var("RUSTFLAGS").unwrap_or_default();
-    let mut command = command("cargo", root);
-    command.args(["test", "--quiet", "--lib"]);
+    let mut command = cargo(root, "test --quiet --lib");
     command.args(PACKAGES.iter().flat_map(|name| ["--package", name]));
     // Each model uses one CPU and prints a one-line result.
     command.args(["--", "models::"]);
@@ -40,9 +39,8 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         }
     }
     let status = child.wait()?;
-    if !status.success() {
-        bail!("a loom model failed, or a deliberately broken model passed ({status})");
-    }
+    let failure = "a loom model failed, or a deliberately broken model passed";
+    ensure!(status.success(), "{failure} ({status})");
     ensure!(models > 0, "no model was run");
     let seconds = started.elapsed().as_secs_f64();
     println!("loom: {models} models hold, in {interleavings} interleavings ({seconds:.0} s)");

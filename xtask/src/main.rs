@@ -21,11 +21,10 @@ mod violation;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result};
 use clap::{Parser, Subcommand};
 
 use crate::repository::Repository;
-use crate::violation::Violation;
 
 #[derive(Parser)]
 #[command(name = "cargo xtask", about = "CI checks and development tasks.")]
@@ -119,11 +118,8 @@ fn run(task: Task) -> Result<()> {
     let root = root()?;
     match task {
         Task::Check => check::check(&root),
-        Task::Tidy => report(
-            "tidy",
-            &tidy::check(&Repository::read(&root)?, &metadata(&root)?),
-        ),
-        Task::Licenses => report("licenses", &licenses::check(&metadata(&root)?)),
+        Task::Tidy => tidy::run(&root),
+        Task::Licenses => licenses::run(&root),
         Task::Commands => doc_commands::run_all(&root, &Repository::read(&root)?),
         Task::Verify { steps } => verify::verify(&root, &steps),
         Task::Bench { profile, arguments } => runners::bench(&root, &profile, &arguments),
@@ -133,7 +129,7 @@ fn run(task: Task) -> Result<()> {
         Task::InstallC(options) => install_c::install(&root, &options),
         Task::Fix => verify::fix(&root),
         Task::Fuzz(options) => fuzz::fuzz(&root, &options),
-        Task::Sim { arguments } => runners::simulator(&root, &arguments),
+        Task::Sim { arguments } => runners::simulator(&root, "dev", &arguments),
         Task::Model { filter } => runners::models(&root, filter),
         Task::Chaos { arguments } => runners::chaos(&root, &arguments),
         Task::Compare(options) => compare::compare(&root, &options),
@@ -141,35 +137,18 @@ fn run(task: Task) -> Result<()> {
     }
 }
 
-/// Prints the violations, and returns an error if there are any.
-fn report(check: &str, violations: &[Violation]) -> Result<()> {
-    for violation in violations {
-        println!("{violation}");
-    }
-    if !violations.is_empty() {
-        bail!("{check}: {} violation(s)", violations.len());
-    }
-    println!("{check}: ok");
-    Ok(())
-}
-
 /// Returns the repository root, regardless of the current directory.
 fn root() -> Result<PathBuf> {
-    let manifest = Path::new(env!("CARGO_MANIFEST_DIR"));
-    Ok(manifest
-        .parent()
-        .context("xtask must be a direct subdirectory of the repository root")?
-        .to_owned())
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent();
+    let root = root.context("xtask must be a direct subdirectory of the repository root")?;
+    Ok(root.to_owned())
 }
 
 /// Returns the workspace metadata, with dependencies resolved for x86-64 Linux.
 fn metadata(root: &Path) -> Result<cargo_metadata::Metadata> {
     cargo_metadata::MetadataCommand::new()
         .manifest_path(root.join("Cargo.toml"))
-        .other_options([
-            "--filter-platform".to_owned(),
-            "x86_64-unknown-linux-gnu".to_owned(),
-        ])
+        .other_options(["--filter-platform=x86_64-unknown-linux-gnu".to_owned()])
         .exec()
         .context("cargo metadata failed; does every crate's Cargo.toml parse?")
 }

@@ -30,32 +30,22 @@ pub(crate) fn check_links(repository: &Repository) -> Vec<Violation> {
                 continue;
             }
             let (file, fragment) = link.split_once('#').unwrap_or((link.as_str(), ""));
-            let target = if file.is_empty() {
-                Some(path.to_owned())
-            } else {
-                resolve(path, file)
+            let target = match file {
+                "" => Some(path.to_owned()),
+                _ => resolve(path, file),
+            };
+            let mut reject = |message: String, remedy: &str| {
+                violations.push(Violation::new(path, line, message, remedy));
             };
             let Some(target) = target.filter(|target| repository.exists(target)) else {
                 let message = format!("broken link to {link}");
-                violations.push(Violation::new(
-                    path,
-                    line,
-                    message,
-                    "link to a file that exists",
-                ));
+                reject(message, "link to a file that exists");
                 continue;
             };
-            let anchors = headings.get(target.as_str());
-            if !fragment.is_empty()
-                && anchors.is_some_and(|anchors| anchors.iter().all(|anchor| anchor != fragment))
-            {
+            let lacks_fragment = |anchors: &Vec<String>| anchors.iter().all(|it| it != fragment);
+            if !fragment.is_empty() && headings.get(target.as_str()).is_some_and(lacks_fragment) {
                 let message = format!("{target} has no heading #{fragment}");
-                violations.push(Violation::new(
-                    path,
-                    line,
-                    message,
-                    "link to an existing heading",
-                ));
+                reject(message, "link to an existing heading");
             }
         }
     }
@@ -156,11 +146,9 @@ fn anchors(text: &str) -> Vec<String> {
 /// Resolves `link` relative to the document at `path`. Returns `None` if the target is outside the
 /// repository.
 fn resolve(path: &str, link: &str) -> Option<String> {
-    let directory = path.rsplit_once('/').map_or("", |(directory, _)| directory);
-    let mut parts: Vec<&str> = directory
-        .split('/')
-        .filter(|part| !part.is_empty())
-        .collect();
+    let mut parts: Vec<&str> = path.split('/').collect();
+    // Remove the document's file name.
+    parts.pop();
     for part in link.split('/') {
         match part {
             "" | "." => {}
@@ -201,10 +189,7 @@ mod tests {
             "[a][r]\n\n[r]: gone.md",
         ] {
             let readme = format!("# Title\n\n{bad}\n");
-            let files = [
-                ("docs/guide.md", "# There\n"),
-                ("README.md", readme.as_str()),
-            ];
+            let files = [("docs/guide.md", "# There\n"), ("README.md", &readme)];
             assert_eq!(broken(files), [("README.md".to_owned(), 3)], "{bad}");
         }
     }

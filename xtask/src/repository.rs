@@ -26,10 +26,9 @@ impl Repository {
     /// Creates a repository from pairs of path and text.
     #[cfg(test)]
     pub(crate) fn from_files<const N: usize>(files: [(&str, &str); N]) -> Self {
+        let files = files.map(|(path, text)| (path.to_owned(), text.to_owned()));
         Self {
-            files: files
-                .map(|(path, text)| (path.to_owned(), text.to_owned()))
-                .into(),
+            files: files.into(),
         }
     }
 
@@ -57,12 +56,9 @@ impl Repository {
 
     /// Returns whether `path`, given without a trailing slash, is a file or a non-empty directory.
     pub(crate) fn exists(&self, path: &str) -> bool {
-        path.is_empty()
-            || self.files.contains_key(path)
-            || self.files.keys().any(|file| {
-                file.strip_prefix(path)
-                    .is_some_and(|rest| rest.starts_with('/'))
-            })
+        let directory = format!("{path}/");
+        let is_match = |file: &String| file == path || file.starts_with(&directory);
+        path.is_empty() || self.files.keys().any(is_match)
     }
 
     fn read_directory(&mut self, directory: &Path, prefix: &str) -> Result<()> {
@@ -107,10 +103,8 @@ mod tests {
             std::fs::write(path, "text").unwrap();
         }
         let repository = Repository::read(root.path()).unwrap();
-        assert_eq!(
-            repository.files().collect::<Vec<_>>(),
-            [(".ci/run", "text"), ("a/b.rs", "text")]
-        );
+        let files: Vec<_> = repository.files().collect();
+        assert_eq!(files, [(".ci/run", "text"), ("a/b.rs", "text")]);
         assert!(repository.exists("a") && repository.exists("a/b.rs"));
         assert!(!repository.exists("a/b") && !repository.exists("a/c.rs"));
     }

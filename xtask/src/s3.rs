@@ -3,13 +3,13 @@
 use std::fs;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
 
 use crate::metadata;
-use crate::shell::{command, run_checked};
+use crate::shell::{KillOnDrop, cargo, run_checked};
 
 const STORE: &str = "s3s-fs";
 const VERSION: &str = "0.14.1";
@@ -18,28 +18,15 @@ const BUCKET: &str = "copies";
 const KEY: &str = "for-tests";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A child process that is killed on drop.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        // Ignore errors: if the server exited early, the tests have already failed.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// Installs the S3 server if necessary, starts it, and runs the tests.
 pub(crate) fn run(root: &Path) -> Result<()> {
     let target = metadata(root)?.target_directory.into_std_path_buf();
     let tools = target.join("tools");
-    let mut install = command("cargo", root);
-    install.args(["install", STORE, "--version", VERSION, "--locked"]);
-    install.args(["--features", "binary", "--profile", "dev", "--root"]);
-    install
-        .arg(&tools)
-        .env("CARGO_TARGET_DIR", tools.join("build"));
-    run_checked(&mut install, "the object store could not be built")?;
+    let mut install = cargo(root, "install --locked --features binary --profile dev");
+    install.args([STORE, "--version", VERSION, "--root"]);
+    let install = install.arg(&tools);
+    install.env("CARGO_TARGET_DIR", tools.join("build"));
+    run_checked(install, "the object store could not be built")?;
 
     let objects = tools.join("objects");
     if objects.exists() {
@@ -65,9 +52,8 @@ pub(crate) fn run(root: &Path) -> Result<()> {
         "test --package plurix-backup",
         "test --package plurix-cli --test all backup_restore::",
     ] {
-        let mut test = command("cargo", root);
-        test.args(tests.split(' '))
-            .env("PLURIX_TEST_S3", BUCKET)
+        let mut test = cargo(root, tests);
+        test.env("PLURIX_TEST_S3", BUCKET)
             .env("AWS_ENDPOINT_URL", format!("http://127.0.0.1:{port}"))
             .envs([("AWS_ACCESS_KEY_ID", KEY), ("AWS_SECRET_ACCESS_KEY", KEY)]);
         run_checked(&mut test, "a backup test failed against the object store")?;

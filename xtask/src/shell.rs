@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command, Output};
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -15,15 +15,24 @@ pub(crate) fn command(program: impl AsRef<OsStr>, root: &Path) -> Command {
     let mut command = Command::new(program);
     command.current_dir(root);
     for (name, _) in std::env::vars_os() {
-        let text = name.to_string_lossy();
-        if PACKAGE_ENV_PREFIXES
-            .iter()
-            .any(|prefix| text.starts_with(prefix))
-        {
+        let is_prefix = |prefix| name.to_string_lossy().starts_with(prefix);
+        if PACKAGE_ENV_PREFIXES.into_iter().any(is_prefix) {
             command.env_remove(name);
         }
     }
     command
+}
+
+/// Creates a cargo command that runs in `root`. `arguments` are separated by spaces.
+pub(crate) fn cargo(root: &Path, arguments: &str) -> Command {
+    let mut cargo = command("cargo", root);
+    cargo.args(arguments.split(' '));
+    cargo
+}
+
+/// Returns the subdirectory of the target directory that holds the artifacts of a cargo profile.
+pub(crate) fn profile_dir(profile: &str) -> &str {
+    if profile == "dev" { "debug" } else { profile }
 }
 
 /// Runs `command` to completion, and fails with `error_message` if it exits unsuccessfully.
@@ -33,4 +42,20 @@ pub(crate) fn run_checked(command: &mut Command, error_message: &str) -> Result<
     let status = status.with_context(|| format!("{program} could not be started"))?;
     ensure!(status.success(), "{error_message} ({status})");
     Ok(())
+}
+
+/// Returns the standard output and the standard error of a finished process as text.
+pub(crate) fn text_of(output: &Output) -> [String; 2] {
+    [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes).into_owned())
+}
+
+/// A child process that is killed on drop.
+pub(crate) struct KillOnDrop(pub(crate) Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        // Ignore errors, because the process may already have exited.
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
 }

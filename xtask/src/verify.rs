@@ -7,11 +7,10 @@ use std::time::Instant;
 use anyhow::{Context as _, Result};
 use clap::ValueEnum;
 
-use crate::repository::Repository;
-use crate::shell::{command, run_checked};
-use crate::{licenses, metadata, report, tidy};
+use crate::shell::{self, run_checked};
+use crate::{licenses, tidy};
 
-/// One check.
+/// One of the checks that `cargo xtask verify` runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Step {
     /// Source formatting (rustfmt).
@@ -56,11 +55,8 @@ pub(crate) fn fix(root: &Path) -> Result<()> {
 fn run(root: &Path, step: Step) -> Result<()> {
     match step {
         Step::Format => cargo(root, "fmt --all --check"),
-        Step::Tidy => report(
-            "tidy",
-            &tidy::check(&Repository::read(root)?, &metadata(root)?),
-        ),
-        Step::Licenses => report("licenses", &licenses::check(&metadata(root)?)),
+        Step::Tidy => tidy::run(root),
+        Step::Licenses => licenses::run(root),
         Step::Lints => cargo(root, "clippy --workspace --all-targets -- -D warnings"),
         Step::Tests => cargo(root, "test --workspace"),
         Step::Docs => cargo(root, "doc --workspace --no-deps --document-private-items"),
@@ -68,8 +64,7 @@ fn run(root: &Path, step: Step) -> Result<()> {
 }
 
 fn cargo(root: &Path, arguments: &str) -> Result<()> {
-    let mut cargo = command("cargo", root);
-    cargo.args(arguments.split(' '));
+    let mut cargo = shell::cargo(root, arguments);
     cargo.env("RUSTDOCFLAGS", "-D warnings");
     run_checked(&mut cargo, &format!("cargo {arguments} failed"))
 }

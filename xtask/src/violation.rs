@@ -1,6 +1,6 @@
 //! A rule violation, printed as `path:line: ...` so that editors and terminals can link to it.
 
-use std::fmt;
+use anyhow::{Result, ensure};
 
 /// The location and description of a rule violation, with a suggested fix.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -32,12 +32,14 @@ impl Violation {
     }
 }
 
-impl fmt::Display for Violation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "{}:{}: {}; {}",
-            self.path, self.line, self.message, self.remedy
-        )
+/// Prints the violations that `check` found, and returns an error if there are any.
+pub(crate) fn report(check: &str, violations: &[Violation]) -> Result<()> {
+    for found in violations {
+        let Violation { path, line, .. } = found;
+        println!("{path}:{line}: {}; {}", found.message, found.remedy);
     }
+    let count = violations.len();
+    ensure!(count == 0, "{check}: {count} violation(s)");
+    println!("{check}: ok");
+    Ok(())
 }

@@ -3,82 +3,59 @@
 
 use std::fs;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
 
+use super::Harness;
+use crate::shell::{KillOnDrop, text_of};
+
 /// Maximum time to wait for the cluster to reach an expected state.
 const TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// A group of child processes that are killed on drop.
-struct Processes {
-    children: Vec<Child>,
-}
-
-impl Processes {
-    /// Starts one `plurix` process for each argument list.
-    fn start(plurix: &Path, commands: &[&[String]]) -> Result<Self> {
-        let spawn = |arguments: &&[String]| {
-            let quiet = || Stdio::null();
-            Command::new(plurix)
-                .args(*arguments)
-                .stdin(quiet())
-                .stdout(quiet())
-                .stderr(quiet())
-                .spawn()
-        };
-        let children = commands.iter().map(spawn).collect::<Result<_, _>>()?;
-        Ok(Self { children })
-    }
-}
-
-impl Drop for Processes {
-    fn drop(&mut self) {
-        for child in &mut self.children {
-            // Ignore errors: the process may already have exited.
-            let _ = child.kill();
-            let _ = child.wait();
-        }
-    }
-}
-
 /// The configuration of a cluster that jobs are submitted to.
 struct TestCluster<'p> {
     plurix: &'p Path,
-    /// Command-line arguments of the page server.
-    server_arguments: Vec<String>,
+    coherence: &'p str,
+    heap: String,
     address: String,
 }
 
 impl<'p> TestCluster<'p> {
-    /// Prepares a cluster with an empty heap in `work_dir`.
-    fn new(plurix: &'p Path, work_dir: &Path, coherence: &str) -> Result<Self> {
-        let heap = work_dir.join("heap");
+    /// Prepares a cluster with an empty heap in the work directory.
+    fn new(harness: &'p Harness, coherence: &'p str) -> Result<Self> {
+        let heap = harness.work_dir.join("heap");
         if heap.exists() {
             fs::remove_dir_all(&heap)?;
         }
-        let address = format!("unix:{}", work_dir.join("socket").display());
-        let heap = heap.display().to_string();
-        let server = ["page-server", "--coherence", coherence, "--dir", &heap];
-        let server = server.into_iter().chain(["--listen", &address]);
         Ok(Self {
-            plurix,
-            server_arguments: server.map(str::to_owned).collect(),
-            address,
+            plurix: &harness.plurix,
+            coherence,
+            heap: heap.display().to_string(),
+            address: format!("unix:{}", harness.work_dir.join("socket").display()),
         })
     }
 
-    fn start_server(&self) -> Result<Processes> {
-        Processes::start(self.plurix, &[&self.server_arguments])
+    /// Starts a `plurix` process without input or output.
+    fn start(&self, arguments: &[&str]) -> Result<KillOnDrop> {
+        let mut command = Command::new(self.plurix);
+        command.args(arguments).stdin(Stdio::null());
+        command.stdout(Stdio::null()).stderr(Stdio::null());
+        Ok(KillOnDrop(command.spawn()?))
     }
 
-    /// Starts two stations.
-    fn start_stations(&self) -> Result<Processes> {
-        let station = ["station", "--join", &self.address].map(str::to_owned);
-        Processes::start(self.plurix, &[&station[..]; 2])
+    fn start_server(&self) -> Result<KillOnDrop> {
+        let server = ["page-server", "--coherence", self.coherence];
+        let location = ["--dir", &self.heap, "--listen", &self.address];
+        self.start(&[&server[..], &location].concat())
+    }
+
+    fn start_stations(&self) -> Result<[KillOnDrop; 2]> {
+        let station = || self.start(&["station", "--join", &self.address]);
+        Ok([station()?, station()?])
     }
 
     /// Runs a `plurix` command repeatedly until it succeeds and its output satisfies `predicate`.
@@ -95,7 +72,7 @@ impl<'p> TestCluster<'p> {
                 .args(&arguments[1..])
                 .stdin(Stdio::null())
                 .output()?;
-            let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+            let [stdout, _] = text_of(&output);
             if output.status.success() && predicate(&stdout) {
                 return Ok(stdout);
             }
@@ -110,13 +87,8 @@ impl<'p> TestCluster<'p> {
     /// Submits a job with the given checkpoint interval and returns its id.
     fn submit(&self, interval: &str, program: &Path, arguments: &[&str]) -> Result<String> {
         let program = program.to_string_lossy();
-        let submit = [
-            "submit",
-            "--workers=2",
-            "--checkpoint-interval",
-            interval,
-            &program,
-        ];
+        let interval = format!("--checkpoint-interval={interval}");
+        let submit = ["submit", "--workers=2", &interval, &program];
         let job_id = self.wait_for("submission", &[&submit, arguments].concat(), |_| true)?;
         Ok(job_id.trim().to_owned())
     }
@@ -130,8 +102,9 @@ impl<'p> TestCluster<'p> {
 
 /// Submits the `grid` program, kills the cluster's processes after the first checkpoint, and checks
 /// that new processes finish the job correctly.
-pub(super) fn job_survives_restart(plurix: &Path, work_dir: &Path, coherence: &str) -> Result<()> {
-    let cluster = TestCluster::new(plurix, work_dir, coherence)?;
+pub(super) fn job_survives_restart(harness: &Harness, coherence: &str) -> Result<()> {
+    let work_dir = &harness.work_dir;
+    let cluster = TestCluster::new(harness, coherence)?;
     let arguments = ["-p2", "-n200", "-s6000"];
     let (server, stations) = (cluster.start_server()?, cluster.start_stations()?);
     let job_id = cluster.submit("50ms", &work_dir.join("grid.stations"), &arguments)?;
@@ -150,10 +123,8 @@ pub(super) fn job_survives_restart(plurix: &Path, work_dir: &Path, coherence: &s
     };
     let _stations = cluster.start_stations()?;
     let found = cluster.output(&job_id)?;
-    let expected = Command::new(work_dir.join("grid.threads"))
-        .args(arguments)
-        .output()?;
-    let expected = String::from_utf8_lossy(&expected.stdout);
+    let mut threads = Command::new(work_dir.join("grid.threads"));
+    let [expected, _] = text_of(&threads.args(arguments).output()?);
     ensure!(
         found == expected,
         "unexpected job output:\n{found}\nexpected:\n{expected}"
@@ -164,13 +135,9 @@ pub(super) fn job_survives_restart(plurix: &Path, work_dir: &Path, coherence: &s
 
 /// Checks that a worker that rolls back after another worker's failure keeps its committed
 /// transactions, although in invalidate mode only its own station has their data.
-pub(super) fn commits_survive_rollback(
-    plurix: &Path,
-    work_dir: &Path,
-    ledger: &Path,
-) -> Result<()> {
-    let cluster = TestCluster::new(plurix, work_dir, "invalidate")?;
-    let marker = work_dir.join("ledger.died");
+pub(super) fn commits_survive_rollback(harness: &Harness, ledger: &Path) -> Result<()> {
+    let cluster = TestCluster::new(harness, "invalidate")?;
+    let marker = harness.work_dir.join("ledger.died");
     if marker.exists() {
         fs::remove_dir(&marker)?;
     }

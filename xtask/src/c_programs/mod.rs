@@ -9,26 +9,19 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Instant;
 
-use anyhow::{Context as _, Result, bail, ensure};
+use anyhow::{Context as _, Result, ensure};
 
 use crate::install_c;
+use crate::shell::{profile_dir, run_checked, text_of};
 
 /// A test program, its arguments, and the consistency models to test it under when stations do not
 /// share host memory. `P` in an argument stands for the number of workers.
 struct Program {
     name: &'static str,
-    arguments: &'static [&'static str],
+    arguments: &'static str,
     /// Arguments for a run that lasts long enough to be hit by the kills.
-    long_arguments: &'static [&'static str],
+    long_arguments: &'static str,
     models: &'static [&'static str],
-}
-
-/// The configuration of one run.
-struct RunConfig<'w> {
-    model: &'w str,
-    coherence: &'w str,
-    stations: u32,
-    kills: bool,
 }
 
 const WEAK_AND_TSO: &[&str] = &["weak", "tso"];
@@ -43,99 +36,38 @@ fn model_flags(model: &str) -> Vec<String> {
     }
 }
 
+const fn program(
+    name: &'static str,
+    arguments: &'static str,
+    long_arguments: &'static str,
+    models: &'static [&'static str],
+) -> Program {
+    Program {
+        name,
+        arguments,
+        long_arguments,
+        models,
+    }
+}
+
 const PROGRAMS: [Program; 15] = [
-    Program {
-        name: "grid",
-        arguments: &["-pP", "-n200", "-s50"],
-        long_arguments: &["-pP", "-n200", "-s4000"],
-        models: WEAK_AND_TSO,
-    },
-    Program {
-        name: "blocks",
-        arguments: &["-pP", "-n256"],
-        long_arguments: &["-pP", "-n768"],
-        models: WEAK_AND_TSO,
-    },
-    Program {
-        name: "exchange",
-        arguments: &["P", "128", "5"],
-        long_arguments: &["P", "256", "60"],
-        models: WEAK_AND_TSO,
-    },
-    Program {
-        name: "radix",
-        arguments: &["P", "20000"],
-        long_arguments: &["P", "1500000"],
-        models: WEAK_AND_TSO,
-    },
-    Program {
-        name: "tree",
-        arguments: &["P", "500", "2"],
-        long_arguments: &["P", "1000", "6"],
-        models: WEAK_AND_TSO,
-    },
-    Program {
-        name: "bodies",
-        arguments: &["P", "1000", "3"],
-        long_arguments: &["P", "5000", "30"],
-        // The workers spin on each other's stores without a lock, which rules out the weak model.
-        models: &["tso", "sequential"],
-    },
-    Program {
-        name: "stars",
-        arguments: &["P", "2000", "3"],
-        long_arguments: &["P", "4000", "20"],
-        // Under sequential consistency, its pages thrash for many seconds.
-        models: &["tso"],
-    },
-    Program {
-        name: "tasks",
-        arguments: &["P", "7"],
-        long_arguments: &["P", "10"],
-        models: WEAK_AND_TSO,
-    },
-    Program {
-        name: "large",
-        arguments: &["P", "3"],
-        long_arguments: &["P", "30"],
-        models: WEAK_AND_TSO,
-    },
-    Program {
-        name: "late",
-        arguments: &["P", "40"],
-        long_arguments: &["P", "600"],
-        models: WEAK_AND_TSO,
-    },
-    Program {
-        name: "input",
-        arguments: &["P"],
-        long_arguments: &["P", "other.txt"],
-        models: WEAK_AND_TSO,
-    },
-    Program {
-        name: "files",
-        arguments: &["P", "50"],
-        long_arguments: &["P", "4000"],
-        models: WEAK_AND_TSO,
-    },
-    Program {
-        name: "offsets",
-        arguments: &["P", "5"],
-        long_arguments: &["P", "400"],
-        models: WEAK_AND_TSO,
-    },
-    Program {
-        name: "chatter",
-        arguments: &["P", "5"],
-        long_arguments: &["P", "200"],
-        models: WEAK_AND_TSO,
-    },
-    Program {
-        name: "sections",
-        arguments: &["P"],
-        long_arguments: &["P"],
-        models: WEAK_AND_TSO,
-    },
+    program("grid", "-pP -n200 -s50", "-pP -n200 -s4000", WEAK_AND_TSO),
+    program("blocks", "-pP -n256", "-pP -n768", WEAK_AND_TSO),
+    program("exchange", "P 128 5", "P 256 60", WEAK_AND_TSO),
+    program("radix", "P 20000", "P 1500000", WEAK_AND_TSO),
+    program("tree", "P 500 2", "P 1000 6", WEAK_AND_TSO),
+    // The workers spin on each other's stores without a lock, which rules out the weak model.
+    program("bodies", "P 1000 3", "P 5000 30", &["tso", "sequential"]),
+    // Sequential consistency is omitted, because this program's pages would thrash for seconds.
+    program("stars", "P 2000 3", "P 4000 20", &["tso"]),
+    program("tasks", "P 7", "P 10", WEAK_AND_TSO),
+    program("large", "P 3", "P 30", WEAK_AND_TSO),
+    program("late", "P 40", "P 600", WEAK_AND_TSO),
+    program("input", "P", "P other.txt", WEAK_AND_TSO),
+    program("files", "P 50", "P 4000", WEAK_AND_TSO),
+    program("offsets", "P 5", "P 400", WEAK_AND_TSO),
+    program("chatter", "P 5", "P 200", WEAK_AND_TSO),
+    program("sections", "P", "P", WEAK_AND_TSO),
 ];
 
 /// Expected output of `accounts.c`.
@@ -173,34 +105,37 @@ pub(crate) struct Options {
     rounds: u32,
 }
 
+impl Options {
+    /// Returns whether `--only` is absent or names `program`.
+    fn selects(&self, program: &str) -> bool {
+        self.only.is_empty() || self.only.iter().any(|name| name == program)
+    }
+}
+
 pub(crate) fn check(root: &Path, options: &Options) -> Result<()> {
     if !plurix_skip::require_program("m4", &["--version"]) {
         return Ok(());
     }
     let target = install_c::target_dir(root);
-    let source = root.join("crates/frontends/capi/tests/programs");
-    if options.speed {
-        let work_dir = target.join("c-programs-speed");
-        install_c::install(root, &install_c::Options::optimized(&work_dir))?;
-        let harness = Harness {
-            source,
-            plurix: target.join("release/plurix"),
-            work_dir,
-        };
-        return speed::measure(&harness, options);
-    }
-    let work_dir = target.join("c-programs");
-    install_c::install(root, &install_c::Options::with_assertions(&work_dir))?;
+    let (directory, profile) = match options.speed {
+        true => ("c-programs-speed", "release"),
+        false => ("c-programs", "dev"),
+    };
+    let work_dir = target.join(directory);
+    install_c::install(root, &install_c::Options::for_tests(&work_dir, profile))?;
     let harness = Harness {
-        source,
-        plurix: target.join("debug/plurix"),
+        source: root.join("crates/frontends/capi/tests/programs"),
+        plurix: target.join(profile_dir(profile)).join("plurix"),
         work_dir,
     };
+    if options.speed {
+        return speed::measure(&harness, options);
+    }
     harness.write_input()?;
     let started = Instant::now();
     let mut runs = 0;
     for program in &PROGRAMS {
-        if options.only.is_empty() || options.only.iter().any(|name| name == program.name) {
+        if options.selects(program.name) {
             harness.build(program.name)?;
             runs += harness.run_all(program, options)?;
         }
@@ -210,18 +145,16 @@ pub(crate) fn check(root: &Path, options: &Options) -> Result<()> {
         harness.run_api_program("cc", "gone.c", GONE_OUTPUT)?;
         harness.run_api_program("c++", "shapes.cc", SHAPES_OUTPUT)?;
         for coherence in ["update", "invalidate"] {
-            jobs::job_survives_restart(&harness.plurix, &harness.work_dir, coherence)?;
+            jobs::job_survives_restart(&harness, coherence)?;
         }
         if let Some(ledger) = harness.build_api_program("cc", "ledger.c")? {
-            jobs::commits_survive_rollback(&harness.plurix, &harness.work_dir, &ledger)?;
+            jobs::commits_survive_rollback(&harness, &ledger)?;
         }
         runs += 6;
     }
     ensure!(runs > 0, "no program matches --only");
-    println!(
-        "{runs} runs produced the expected output in {:.0} s",
-        started.elapsed().as_secs_f64()
-    );
+    let seconds = started.elapsed().as_secs_f64();
+    println!("{runs} runs produced the expected output in {seconds:.0} s");
     Ok(())
 }
 
@@ -238,29 +171,21 @@ impl Harness {
         let values: Vec<String> = (0..2000)
             .map(|at| format!("{:.3}", f64::from(at * 37 % 1000) / 1e3))
             .collect();
-        fs::write(
-            self.work_dir.join("values.txt"),
-            format!("2000\n{}\n", values.join("\n")),
-        )?;
+        let text = format!("2000\n{}\n", values.join("\n"));
+        fs::write(self.work_dir.join("values.txt"), text)?;
         fs::write(self.work_dir.join("parameters"), "values.txt 300\n")?;
         Ok(())
     }
 
-    /// Compiles a program as `NAME.stations` for Plurix and as `NAME.run_on_threads` for pthreads.
+    /// Compiles a program as `NAME.stations` for Plurix and as `NAME.threads` for pthreads.
     fn build(&self, name: &str) -> Result<()> {
         let source = self.source.join(name).with_extension("C");
         for (macros, variant) in [("c.m4", "stations"), ("pthreads.m4", "threads")] {
-            let expanded = Command::new("m4")
-                .arg(self.work_dir.join("share/plurix").join(macros))
-                .arg(&source)
-                .output()?;
-            ensure!(
-                expanded.status.success(),
-                "m4 {macros} {} failed",
-                source.display()
-            );
             let file = self.work_dir.join(format!("{name}.{variant}.c"));
-            fs::write(&file, expanded.stdout)?;
+            let mut m4 = Command::new("m4");
+            m4.arg(self.work_dir.join("share/plurix").join(macros));
+            m4.arg(&source).stdout(File::create(&file)?);
+            run_checked(&mut m4, &format!("m4 {macros} {} failed", source.display()))?;
             let flags = match variant {
                 "threads" => vec!["-pthread".to_owned()],
                 _ => install_c::flags(&self.work_dir),
@@ -305,8 +230,7 @@ impl Harness {
             .arg(&program)
             .stdin(Stdio::null())
             .output()?;
-        let found = String::from_utf8_lossy(&run.stdout);
-        let stderr = String::from_utf8_lossy(&run.stderr);
+        let [found, stderr] = text_of(&run);
         ensure!(
             found == expected,
             "unexpected output from {file}:\n{found}\n{stderr}"
@@ -315,105 +239,70 @@ impl Harness {
         Ok(())
     }
 
+    /// Runs `program` in every configuration that `options` selects. Returns the number of runs.
     fn run_all(&self, program: &Program, options: &Options) -> Result<u32> {
         let mut runs = 0;
         for &stations in &options.stations {
-            for kills in [false, true] {
-                if kills && options.without_kills {
-                    continue;
-                }
-                let arguments = match kills {
-                    true => program.long_arguments,
-                    false => program.arguments,
-                };
-                let arguments: Vec<String> = arguments
-                    .iter()
-                    .map(|word| word.replace('P', &stations.to_string()))
-                    .collect();
-                let expected = self.run_on_threads(program.name, &arguments)?;
-                let models = std::iter::once(&HOST_SHARED).chain(program.models);
-                let models = models.map(|model| (*model, "update"));
-                let invalidate = (stations == 2).then_some((HOST_SHARED, "invalidate"));
-                for (model, coherence) in models.chain(invalidate) {
-                    let started = Instant::now();
-                    let config = RunConfig {
-                        model,
-                        coherence,
-                        stations,
-                        kills,
-                    };
-                    let found = self.run_on_stations(program.name, &arguments, &config)?;
-                    if found.stdout != expected.stdout
-                        || found.status.code() != expected.status.code()
-                    {
-                        let text = |output: &[u8]| String::from_utf8_lossy(output).into_owned();
-                        bail!(
-                            "{} {} on {stations} stations ({model}, {coherence}, {}) differs from \
-                             the pthreads run.\nthreads:\n{}\nstations ({}):\n{}\n{}",
-                            program.name,
-                            arguments.join(" "),
-                            if kills { "with kills" } else { "without kills" },
-                            text(&expected.stdout),
-                            found.status,
-                            text(&found.stdout),
-                            text(&found.stderr)
-                        );
-                    }
-                    let failures = String::from_utf8_lossy(&found.stderr)
-                        .matches(" failed (")
-                        .count();
-                    println!(
-                        "{:9} {stations} stations, {model:10} {coherence:10} {failures} failures {:5.2} s",
-                        program.name,
-                        started.elapsed().as_secs_f64()
-                    );
-                    runs += 1;
-                }
+            runs += self.compare(program, stations, false)?;
+            if !options.without_kills {
+                runs += self.compare(program, stations, true)?;
             }
         }
         Ok(runs)
     }
 
-    fn input(&self) -> Result<File> {
-        File::open(self.work_dir.join("parameters")).context("cannot open the input file")
-    }
-
-    fn run_on_threads(&self, name: &str, arguments: &[String]) -> Result<Output> {
-        let program = self.work_dir.join(format!("{name}.threads"));
-        let run = Command::new(program)
-            .args(arguments)
-            .stdin(self.input()?)
-            .current_dir(&self.work_dir)
-            .output();
-        Ok(run?)
-    }
-
-    fn run_on_stations(
-        &self,
-        name: &str,
-        arguments: &[String],
-        config: &RunConfig<'_>,
-    ) -> Result<Output> {
-        let mut command = Command::new(&self.plurix);
-        command
-            .args(["run", "--timeout=60s", "--checkpoint-interval=100ms"])
-            .args(model_flags(config.model))
-            .arg(format!("--coherence={}", config.coherence))
-            .arg(format!("--stations={}", config.stations));
-        if config.kills {
-            let second = 2.min(config.stations);
-            command.args([
-                "--kill=1@100ms",
-                &format!("--kill={second}@250ms"),
-                "--kill=server@400ms",
-            ]);
+    /// Runs `program` on `stations` stations under each of its models, and compares the output
+    /// with that of the pthreads build. Returns the number of runs on stations.
+    fn compare(&self, program: &Program, stations: u32, kills: bool) -> Result<u32> {
+        let name = program.name;
+        let (arguments, faults) = match kills {
+            true => (program.long_arguments, "with kills"),
+            false => (program.arguments, "without kills"),
+        };
+        let arguments = arguments.replace('P', &stations.to_string());
+        let mut threads = Command::new(self.work_dir.join(format!("{name}.threads")));
+        let expected = self.run(&mut threads, &arguments)?;
+        let models = std::iter::once(&HOST_SHARED).chain(program.models);
+        let mut configs: Vec<_> = models.map(|model| (*model, "update")).collect();
+        configs.extend((stations == 2).then_some((HOST_SHARED, "invalidate")));
+        for (model, coherence) in &configs {
+            let started = Instant::now();
+            let mut command = Command::new(&self.plurix);
+            command
+                .args(["run", "--timeout=60s", "--checkpoint-interval=100ms"])
+                .args(model_flags(model))
+                .arg(format!("--coherence={coherence}"))
+                .arg(format!("--stations={stations}"));
+            if kills {
+                let second = format!("--kill={}@250ms", stations.min(2));
+                command.args(["--kill=1@100ms", &second, "--kill=server@400ms"]);
+            }
+            command.arg(self.work_dir.join(format!("{name}.stations")));
+            let found = self.run(&mut command, &arguments)?;
+            let ([expected_stdout, _], [stdout, stderr]) = (text_of(&expected), text_of(&found));
+            ensure!(
+                found.stdout == expected.stdout && found.status.code() == expected.status.code(),
+                "{name} {arguments} on {stations} stations ({model}, {coherence}, {faults}) \
+                 differs from the pthreads run.\nthreads:\n{expected_stdout}\n\
+                 stations ({}):\n{stdout}\n{stderr}",
+                found.status
+            );
+            let failures = stderr.matches(" failed (").count();
+            let seconds = started.elapsed().as_secs_f64();
+            println!(
+                "{name:9} {stations} stations, {model:10} {coherence:10} {failures} failures \
+                 {seconds:5.2} s"
+            );
         }
-        let program = self.work_dir.join(format!("{name}.stations"));
-        command
-            .arg(program)
-            .args(arguments)
-            .stdin(self.input()?)
-            .current_dir(&self.work_dir);
-        Ok(command.output()?)
+        Ok(configs.len() as u32)
+    }
+
+    /// Runs `command` in the work directory, with further space-separated `arguments` and the
+    /// `parameters` file as standard input.
+    fn run(&self, command: &mut Command, arguments: &str) -> Result<Output> {
+        let input = File::open(self.work_dir.join("parameters"));
+        command.stdin(input.context("cannot open the input file")?);
+        command.args(arguments.split(' '));
+        Ok(command.current_dir(&self.work_dir).output()?)
     }
 }

@@ -60,8 +60,8 @@ const CASES: [Case; 14] = [
 
 /// Maximum acceptable slowdown factor with a checkpoint at every barrier.
 const MAX_CHECKPOINT_SLOWDOWN: f64 = 1.05;
-/// Arguments of the `workload` program for iterations of about 25, 100 and 250 ms. It shares 100 MB
-/// and modifies 1% of the pages per iteration.
+/// Arguments of `checkpoints.C` for iterations of about 25, 100 and 250 ms. The program shares
+/// 100 MB and modifies 1% of the pages per iteration.
 const CHECKPOINT_WORKLOADS: [&str; 3] = ["2 25600 120 15", "2 25600 45 70", "2 25600 21 200"];
 /// A checkpoint interval short enough to trigger a checkpoint at every barrier.
 const CHECKPOINT_EVERY_BARRIER: &str = "--team-checkpoint-interval=10ms";
@@ -70,33 +70,26 @@ const MAX_RECOVERY_MS: f64 = 100.0;
 
 /// Runs the benchmarks and prints the results as Markdown tables.
 pub(super) fn measure(harness: &Harness, options: &Options) -> Result<()> {
-    let Options { only, rounds, .. } = options;
-    let rounds = *rounds;
-    let is_wanted = |name: &str| only.is_empty() || only.iter().any(|only| only == name);
     println!(
         "| program | arguments | model | threads | stations | speed vs. threads (min–max) | target | met |"
     );
     println!("|---|---|---|---|---|---|---|---|");
-    for case in CASES.iter().filter(|case| is_wanted(case.program)) {
+    for case in CASES.iter().filter(|case| options.selects(case.program)) {
         harness.build(case.program)?;
         for model in models(case, options) {
-            let pairs = repeat_after_warmup(rounds, || {
+            let pairs = repeat_after_warmup(options.rounds, || {
                 let threads = time_on_threads(harness, case)?;
-                let run_flags = ["--checkpoint=none"];
-                Ok((
-                    threads,
-                    time_on_stations(harness, case, model, &run_flags, &[])?,
-                ))
+                let stations = time_on_stations(harness, case, model, "--checkpoint=none", None)?;
+                Ok((threads, stations))
             })?;
             let speed = Summary::of(pairs.iter().map(|(threads, stations)| threads / stations));
+            let note = match case.stations {
+                1 => ", one worker",
+                _ => "",
+            };
             println!(
-                "| `{}`{} | `{}` | {model} | {:.2} s | {:.2} s | {speed:.2} | ≥ {} | {} |",
+                "| `{}`{note} | `{}` | {model} | {:.2} s | {:.2} s | {speed:.2} | ≥ {} | {} |",
                 case.program,
-                if case.stations == 1 {
-                    ", one worker"
-                } else {
-                    ""
-                },
                 case.arguments,
                 Summary::of(pairs.iter().map(|pair| pair.0)).median,
                 Summary::of(pairs.iter().map(|pair| pair.1)).median,
@@ -105,8 +98,8 @@ pub(super) fn measure(harness: &Harness, options: &Options) -> Result<()> {
             );
         }
     }
-    if is_wanted("cuts") {
-        harness.build("cuts")?;
+    if options.selects("checkpoints") {
+        harness.build("checkpoints")?;
         println!();
         measure_checkpoints(harness, options)?;
     }
@@ -123,16 +116,15 @@ fn models<'c>(case: &Case, options: &Options) -> &'c [&'static str] {
 
 /// Measures the checkpoint overhead and the recovery time.
 fn measure_checkpoints(harness: &Harness, options: &Options) -> Result<()> {
-    let workload = |arguments| case("cuts", arguments, WEAK_AND_TSO, 0.0);
+    let workload = |arguments| case("checkpoints", arguments, WEAK_AND_TSO, 0.0);
+    let shortest = workload(CHECKPOINT_WORKLOADS[0]);
     println!(
         "| model | iteration | checkpoint at every barrier | checkpoint cost | target | met |"
     );
     println!("|---|---|---|---|---|---|");
-    for model in models(&workload(CHECKPOINT_WORKLOADS[0]), options) {
+    for model in models(&shortest, options) {
         for arguments in CHECKPOINT_WORKLOADS {
-            let run = |run_flags| {
-                time_on_stations(harness, &workload(arguments), model, &[run_flags], &[])
-            };
+            let run = |flag| time_on_stations(harness, &workload(arguments), model, flag, None);
             let pairs = repeat_after_warmup(options.rounds, || {
                 Ok((run("--checkpoint=none")?, run(CHECKPOINT_EVERY_BARRIER)?))
             })?;
@@ -148,17 +140,12 @@ fn measure_checkpoints(harness: &Harness, options: &Options) -> Result<()> {
     }
     println!();
     let marker_file = harness.work_dir.join("death");
-    for model in models(&workload(CHECKPOINT_WORKLOADS[0]), options) {
+    for model in models(&shortest, options) {
         let times = repeat_after_warmup(options.rounds, || {
             // The file does not exist before the first run.
             let _ = std::fs::remove_file(&marker_file);
-            time_on_stations(
-                harness,
-                &workload(CHECKPOINT_WORKLOADS[0]),
-                model,
-                &[CHECKPOINT_EVERY_BARRIER],
-                &[&marker_file],
-            )
+            let marker = Some(marker_file.as_path());
+            time_on_stations(harness, &shortest, model, CHECKPOINT_EVERY_BARRIER, marker)
         })?;
         let time = Summary::of(times.iter().map(|seconds| 1e3 * seconds));
         println!(
@@ -187,42 +174,35 @@ fn time_on_threads(harness: &Harness, case: &Case) -> Result<f64> {
 }
 
 /// Returns the run time on stations in seconds: the time that the program prints, or else the
-/// duration of `main`. `files` are appended to the program's arguments.
+/// duration of `main`. `file` is appended to the program's arguments.
 fn time_on_stations(
     harness: &Harness,
     case: &Case,
     model: &str,
-    run_flags: &[&str],
-    files: &[&Path],
+    checkpoint_flag: &str,
+    file: Option<&Path>,
 ) -> Result<f64> {
     let run = Command::new(&harness.plurix)
         .args(["run", "--json", "--quiet", "--timeout=5min"])
         .arg(format!("--stations={}", case.stations))
         .args(model_flags(model))
-        .args(run_flags)
+        .arg(checkpoint_flag)
         .arg(harness.work_dir.join(format!("{}.stations", case.program)))
         .args(case.arguments.split(' '))
-        .args(files)
+        .args(file)
         .stdin(Stdio::null())
         .output()?;
     let stderr = String::from_utf8_lossy(&run.stderr);
-    ensure!(
-        run.status.success(),
-        "{} on stations: {stderr}",
-        case.program
-    );
+    let program = case.program;
+    ensure!(run.status.success(), "{program} on stations: {stderr}");
     let summary: Value = serde_json::from_slice(&run.stdout)?;
     let facts = &summary["facts"];
     let printed = facts["output"].as_str().unwrap_or_default();
-    let self_reported = printed
-        .split_once("seconds ")
-        .map(|(_, seconds)| seconds.trim().parse());
-    match self_reported {
-        Some(self_reported) => Ok(self_reported?),
-        None => facts["program seconds"]
-            .as_f64()
-            .context("the summary has no time"),
+    if let Some((_, seconds)) = printed.split_once("seconds ") {
+        return Ok(seconds.trim().parse()?);
     }
+    let seconds = facts["program seconds"].as_f64();
+    seconds.context("the summary has no time")
 }
 
 fn format_verdict(is_met: bool) -> &'static str {

@@ -11,47 +11,32 @@ const MAP: &str = "ARCHITECTURE.md";
 /// Compares the code map with the directory tree.
 pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
     let Some(text) = repository.text(MAP) else {
-        return vec![Violation::new(
-            MAP,
-            1,
-            "missing",
-            "write it, with a map of the crates",
-        )];
+        let remedy = "write it, with a map of the crates";
+        return vec![Violation::new(MAP, 1, "missing", remedy)];
     };
-    let named: Vec<(usize, &str)> = text
-        .lines()
-        .enumerate()
-        .flat_map(|(index, line)| paths(line).map(move |path| (index + 1, path)))
-        .collect();
-    let missing = crates(repository)
-        .into_iter()
-        .filter(|directory| !named.iter().any(|(_, path)| path == directory));
-    let stale = named.iter().filter(|(_, path)| !repository.exists(path));
-    let missing = missing.map(|directory| {
-        Violation::new(
-            MAP,
-            1,
-            format!("the code map does not name {directory}"),
-            "add it",
-        )
-    });
-    let stale = stale.map(|(line, path)| {
-        Violation::new(
-            MAP,
-            *line,
-            format!("{path} does not exist"),
-            "update or remove the path",
-        )
-    });
-    missing.chain(stale).collect()
+    let mut unnamed = crates(repository);
+    let mut violations = Vec::new();
+    for (line, number) in text.lines().zip(1..) {
+        for path in paths(line) {
+            unnamed.remove(path);
+            if !repository.exists(path) {
+                let (message, remedy) = (format!("{path} does not exist"), "update or remove it");
+                violations.push(Violation::new(MAP, number, message, remedy));
+            }
+        }
+    }
+    for directory in unnamed {
+        let message = format!("the code map does not name {directory}");
+        violations.push(Violation::new(MAP, 1, message, "add it"));
+    }
+    violations
 }
 
 /// Returns the directories of all crates.
 fn crates(repository: &Repository) -> BTreeSet<&str> {
-    let manifests = repository
+    repository
         .files()
-        .filter_map(|(path, _)| path.strip_suffix("/Cargo.toml"));
-    manifests
+        .filter_map(|(path, _)| path.strip_suffix("/Cargo.toml"))
         .filter(|directory| directory.starts_with("crates/") || *directory == "xtask")
         .collect()
 }
@@ -61,9 +46,7 @@ fn crates(repository: &Repository) -> BTreeSet<&str> {
 fn paths(line: &str) -> impl Iterator<Item = &str> {
     line.split(|c: char| !c.is_ascii_alphanumeric() && !"/_-.".contains(c))
         .map(|word| word.trim_end_matches(['.', '/']))
-        .filter(|word| {
-            word.starts_with("crates/") || *word == "xtask" || word.starts_with("xtask/")
-        })
+        .filter(|word| word.starts_with("crates/") || word.split('/').next() == Some("xtask"))
 }
 
 #[cfg(test)]
@@ -77,36 +60,28 @@ mod tests {
             ("crates/core/wire/src/lib.rs", ""),
             ("xtask/Cargo.toml", ""),
         ]);
-        check(&repository)
-            .into_iter()
-            .map(|v| (v.line, v.message))
-            .collect()
+        let violations = check(&repository).into_iter();
+        violations.map(|v| (v.line, v.message)).collect()
     }
 
     #[test]
     fn complete_map_passes() {
-        assert!(
-            found("`crates/core/wire/` and [wire](crates/core/wire/src/lib.rs), `xtask`.")
-                .is_empty()
-        );
+        let map = "`crates/core/wire/` and [wire](crates/core/wire/src/lib.rs), `xtask`.";
+        assert_eq!(found(map), []);
     }
 
     #[test]
     fn missing_crate_is_reported() {
         let message = "the code map does not name crates/core/wire".to_owned();
-        assert_eq!(
-            found("`crates/core/wire/src/lib.rs` and `xtask`"),
-            [(1, message)]
-        );
+        let map = "`crates/core/wire/src/lib.rs` and `xtask`";
+        assert_eq!(found(map), [(1, message)]);
     }
 
     #[test]
     fn stale_path_is_reported_with_its_line_number() {
         let message = "crates/gone does not exist".to_owned();
-        assert_eq!(
-            found("`crates/core/wire`, xtask\n\n`crates/gone`"),
-            [(3, message)]
-        );
+        let map = "`crates/core/wire`, xtask\n\n`crates/gone`";
+        assert_eq!(found(map), [(3, message)]);
     }
 
     #[test]

@@ -4,72 +4,46 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use cargo_metadata::{DependencyKind, Metadata, Package, PackageId};
+use cargo_metadata::camino::Utf8Path;
+use cargo_metadata::{DependencyKind, Metadata, NodeDep, Package};
 
 use super::PURE_CRATES;
 use crate::repository::{Repository, line_starting_with};
 use crate::violation::Violation;
 
-/// Each crate, by the name of its directory, with the workspace crates that it may depend on.
-const ALLOWED_DEPENDENCIES: [(&str, &[&str]); 24] = [
-    ("sys", &[]),
-    ("wire", &[]),
-    ("protocol", &["wire"]),
+/// Each crate, by the name of its directory, with a space-separated list of the workspace crates
+/// that it may depend on.
+const ALLOWED_DEPENDENCIES: [(&str, &str); 24] = [
+    ("sys", ""),
+    ("wire", ""),
+    ("protocol", "wire"),
     // Implements the protocol's page access traits.
-    ("memory", &["sys", "wire", "protocol"]),
-    ("store", &["sys", "wire"]),
-    ("backup", &["wire", "store"]),
-    ("net", &["sys", "wire", "net"]),
-    (
-        "server",
-        &["sys", "wire", "protocol", "memory", "store", "net"],
-    ),
-    ("derive", &[]),
-    (
-        "plurix",
-        &[
-            "sys", "wire", "derive", "protocol", "memory", "net", "server",
-        ],
-    ),
+    ("memory", "sys wire protocol"),
+    ("store", "sys wire"),
+    ("backup", "wire store"),
+    ("net", "sys wire net"),
+    ("server", "sys wire protocol memory store net"),
+    ("derive", ""),
+    ("plurix", "sys wire derive protocol memory net server"),
     // Shared by stations and the jobs that they run.
-    ("jobs", &["plurix"]),
+    ("jobs", "plurix"),
     // Linked into C programs, so it must not include the page server or the CLI.
-    ("capi", &["plurix", "jobs"]),
-    ("trace", &["plurix"]),
-    ("apps", &["plurix", "trace"]),
+    ("capi", "plurix jobs"),
+    ("trace", "plurix"),
+    ("apps", "plurix trace"),
     // Replays recorded traces directly on the protocol state machines.
-    ("estimate", &["plurix", "protocol", "wire"]),
+    ("estimate", "plurix protocol wire"),
     // Plans runs and evaluates their results, but starts no processes.
-    ("compare", &["estimate"]),
-    (
-        "cli",
-        &[
-            "plurix", "jobs", "apps", "backup", "compare", "estimate", "trace",
-        ],
-    ),
+    ("compare", "estimate"),
+    ("cli", "plurix jobs apps backup compare estimate trace"),
     // Examples may use only the public API.
-    ("examples", &["plurix"]),
-    (
-        "sim",
-        &[
-            "sys", "wire", "protocol", "memory", "store", "server", "plurix",
-        ],
-    ),
-    ("chaos", &["wire", "store", "plurix", "sim", "skip"]),
-    ("skip", &[]),
-    (
-        "bench",
-        &[
-            "sys", "wire", "protocol", "memory", "store", "plurix", "apps", "sim",
-        ],
-    ),
-    (
-        "fuzz",
-        &[
-            "wire", "protocol", "memory", "store", "server", "plurix", "apps",
-        ],
-    ),
-    ("xtask", &["skip"]),
+    ("examples", "plurix"),
+    ("sim", "sys wire protocol memory store server plurix"),
+    ("chaos", "wire store plurix sim skip"),
+    ("skip", ""),
+    ("bench", "sys wire protocol memory store plurix apps sim"),
+    ("fuzz", "wire protocol memory store server plurix apps"),
+    ("xtask", "skip"),
 ];
 
 /// Crates that any crate may use as dev-dependencies: test harnesses, and the wire protocol for
@@ -95,22 +69,13 @@ const PURE_EXTERNAL_CRATES: [&str; 11] = [
 /// Checks the direct dependencies of all workspace crates and the transitive dependencies of the
 /// pure crates.
 pub(crate) fn check(repository: &Repository, metadata: &Metadata) -> Vec<Violation> {
-    let members: Vec<Member> = metadata
-        .workspace_packages()
-        .into_iter()
-        .map(|p| Member::new(p, metadata))
-        .collect();
-    let mut violations: Vec<_> = members
-        .iter()
-        .flat_map(|member| check_member(member, repository))
-        .collect();
     let links = links(metadata);
-    for member in &members {
-        if PURE_CRATES
-            .iter()
-            .any(|name| member.directory == format!("crates/core/{name}"))
-        {
-            violations.extend(check_transitive_purity(member, &links));
+    let mut violations = Vec::new();
+    for package in metadata.workspace_packages() {
+        let member = Member::new(package, metadata);
+        violations.extend(check_member(&member, repository));
+        if PURE_CRATES.contains(&short_name(&member.directory)) {
+            violations.extend(check_transitive_purity(&member, &links));
         }
     }
     violations
@@ -127,22 +92,14 @@ struct Member {
 
 impl Member {
     fn new(package: &Package, metadata: &Metadata) -> Self {
-        let relative = |path: &cargo_metadata::camino::Utf8Path| {
-            path.strip_prefix(&metadata.workspace_root)
-                .unwrap_or(path)
-                .to_string()
-        };
-        let uses = package
-            .dependencies
-            .iter()
-            .filter_map(|dependency| Some((relative(dependency.path.as_ref()?), dependency.kind)));
+        let root = &metadata.workspace_root;
+        let relative = |path: &Utf8Path| path.strip_prefix(root).unwrap_or(path).to_string();
+        let uses = package.dependencies.iter();
+        let uses = uses.filter_map(|used| Some((relative(used.path.as_ref()?), used.kind)));
+        let directory = package.manifest_path.parent();
         Self {
             name: package.name.to_string(),
-            directory: package
-                .manifest_path
-                .parent()
-                .map(relative)
-                .unwrap_or_default(),
+            directory: directory.map(relative).unwrap_or_default(),
             uses: uses.collect(),
         }
     }
@@ -156,35 +113,25 @@ fn short_name(directory: &str) -> &str {
 fn check_member(member: &Member, repository: &Repository) -> Vec<Violation> {
     let manifest = format!("{}/Cargo.toml", member.directory);
     let text = repository.text(&manifest).unwrap_or_default();
-    let Some((_, allowed)) = ALLOWED_DEPENDENCIES
-        .iter()
-        .find(|(name, _)| *name == short_name(&member.directory))
-    else {
+    let own_name = short_name(&member.directory);
+    let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|rule| rule.0 == own_name) else {
         let message = format!("{} is missing from the dependency rules", member.directory);
-        return vec![Violation::new(
-            &manifest,
-            1,
-            message,
-            format!("add it to {}", file!()),
-        )];
+        let remedy = format!("add it to {}", file!());
+        return vec![Violation::new(&manifest, 1, message, remedy)];
     };
     let forbidden = member.uses.iter().filter(|(used, kind)| {
         let name = short_name(used);
         let for_tests =
             *kind == DependencyKind::Development && ALLOWED_DEV_DEPENDENCIES.contains(&name);
-        !allowed.contains(&name) && !for_tests
+        !allowed.split(' ').any(|allowed| allowed == name) && !for_tests
     });
     forbidden
         .map(|(used, _)| {
             let crate_name = format!("plurix-{}", short_name(used)).replace("-plurix", "");
             let message = format!("{} must not depend on {used}", member.directory);
             let remedy = "move the code to a crate that may use it, or pass the value in";
-            Violation::new(
-                &manifest,
-                line_starting_with(text, &crate_name),
-                message,
-                remedy,
-            )
+            let line = line_starting_with(text, &crate_name);
+            Violation::new(&manifest, line, message, remedy)
         })
         .collect()
 }
@@ -193,26 +140,19 @@ fn check_member(member: &Member, repository: &Repository) -> Vec<Violation> {
 type Links = BTreeMap<String, BTreeSet<String>>;
 
 fn links(metadata: &Metadata) -> Links {
-    let packages: BTreeMap<&PackageId, &Package> = metadata
-        .packages
-        .iter()
-        .map(|package| (&package.id, package))
-        .collect();
-    let is_macro = |id: &PackageId| packages[id].targets.iter().any(|t| t.is_proc_macro());
+    let is_linked = |used: &&NodeDep| {
+        let mut targets = metadata[&used.pkg].targets.iter();
+        let is_macro = targets.any(|target| target.is_proc_macro());
+        let mut kinds = used.dep_kinds.iter();
+        !is_macro && kinds.any(|info| info.kind == DependencyKind::Normal)
+    };
+    let name = |id| metadata[id].name.to_string();
     let mut links = Links::new();
     for node in metadata.resolve.iter().flat_map(|resolve| &resolve.nodes) {
-        let linked = node.deps.iter().filter(|dependency| {
-            !is_macro(&dependency.pkg)
-                && dependency
-                    .dep_kinds
-                    .iter()
-                    .any(|d| d.kind == DependencyKind::Normal)
-        });
+        let linked = node.deps.iter().filter(is_linked);
         // Multiple versions of a crate share one entry.
-        let names = links
-            .entry(packages[&node.id].name.to_string())
-            .or_default();
-        names.extend(linked.map(|dependency| packages[&dependency.pkg].name.to_string()));
+        let names = links.entry(name(&node.id)).or_default();
+        names.extend(linked.map(|used| name(&used.pkg)));
     }
     links
 }
@@ -233,11 +173,8 @@ fn check_transitive_purity(member: &Member, links: &Links) -> Vec<Violation> {
                 paths.push(extended);
                 continue;
             }
-            let message = format!(
-                "{} is linked into a pure crate ({})",
-                used,
-                extended.join(" → ")
-            );
+            let chain = extended.join(" → ");
+            let message = format!("{used} is linked into a pure crate ({chain})");
             let remedy = format!(
                 "remove it, or list it in {} if it uses no clocks, I/O, threads or randomness",
                 file!()
@@ -256,10 +193,7 @@ mod tests {
         Member {
             name: format!("plurix-{}", short_name(directory)),
             directory: directory.to_owned(),
-            uses: uses
-                .iter()
-                .map(|(used, kind)| ((*used).to_owned(), *kind))
-                .collect(),
+            uses: uses.iter().map(|used| (used.0.into(), used.1)).collect(),
         }
     }
 
@@ -297,11 +231,8 @@ mod tests {
             ("xtask", "wire", Normal, false),
         ] {
             let found = check_member(&member(directory, &[(used, kind)]), &Repository::default());
-            assert_eq!(
-                found.is_empty(),
-                allowed,
-                "{directory} → {used} ({kind}): {found:?}"
-            );
+            let case = format!("{directory} → {used} ({kind})");
+            assert_eq!(found.is_empty(), allowed, "{case}: {found:?}");
         }
     }
 
@@ -311,39 +242,29 @@ mod tests {
         let repository = Repository::from_files([("crates/core/protocol/Cargo.toml", text)]);
         let uses = [("crates/core/memory", DependencyKind::Normal)];
         let found = check_member(&member("crates/core/protocol", &uses), &repository);
-        assert_eq!(
-            (found[0].path.as_str(), found[0].line),
-            ("crates/core/protocol/Cargo.toml", 4)
-        );
+        assert_eq!(found[0].path, "crates/core/protocol/Cargo.toml");
+        assert_eq!(found[0].line, 4);
     }
 
     #[test]
     fn unlisted_crate_is_rejected() {
-        assert_eq!(
-            check_member(&member("crates/new", &[]), &Repository::default()).len(),
-            1
-        );
+        let found = check_member(&member("crates/new", &[]), &Repository::default());
+        assert_eq!(found.len(), 1);
     }
 
     #[test]
     fn transitive_impure_dependency_is_reported() {
-        let linked = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect();
+        let linked = |names: &str| names.split(' ').map(String::from).collect();
         let mut links = Links::from([
-            (
-                "plurix-protocol".to_owned(),
-                linked(&["plurix-wire", "rustc-hash"]),
-            ),
-            ("plurix-wire".to_owned(), linked(&["bytes"])),
+            ("plurix-protocol".into(), linked("plurix-wire rustc-hash")),
+            ("plurix-wire".into(), linked("bytes")),
         ]);
         let protocol = member("crates/core/protocol", &[]);
         assert_eq!(check_transitive_purity(&protocol, &links), []);
-        links.insert("bytes".to_owned(), linked(&["getrandom"]));
+        links.insert("bytes".to_owned(), linked("getrandom"));
         let found = check_transitive_purity(&protocol, &links);
         assert_eq!(found.len(), 1);
-        assert!(
-            found[0]
-                .message
-                .contains("plurix-protocol → plurix-wire → bytes → getrandom")
-        );
+        let chain = "plurix-protocol → plurix-wire → bytes → getrandom";
+        assert!(found[0].message.contains(chain));
     }
 }

@@ -8,23 +8,24 @@ mod purity;
 mod sources;
 mod tokens;
 
-use cargo_metadata::Metadata;
+use std::path::Path;
 
-use crate::markdown;
 use crate::repository::Repository;
-use crate::violation::Violation;
+use crate::violation::report;
+use crate::{markdown, metadata};
 
 /// The pure (sans-I/O) crates, which must not depend on the operating system.
 const PURE_CRATES: [&str; 2] = ["wire", "protocol"];
 
-/// Returns all violations in the repository, sorted by path and line.
-pub(crate) fn check(repository: &Repository, metadata: &Metadata) -> Vec<Violation> {
-    let mut violations = dependencies::check(repository, metadata);
+/// Reports all violations in the repository at `root`, sorted by path and line.
+pub(crate) fn run(root: &Path) -> anyhow::Result<()> {
+    let repository = &Repository::read(root)?;
+    let mut violations = dependencies::check(repository, &metadata(root)?);
     violations.extend(purity::check(repository));
     violations.extend(sources::check(repository));
     violations.extend(layers::check(repository));
     violations.extend(code_map::check(repository));
     violations.extend(markdown::check_links(repository));
     violations.sort();
-    violations
+    report("tidy", &violations)
 }

@@ -56,12 +56,11 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
         for (path, text) in repository.files_under(&format!("crates/core/{name}/"), ".rs") {
             match text.parse::<TokenStream>() {
                 Ok(tokens) => violations.extend(check_file(path, tokens)),
-                Err(error) => violations.push(Violation::new(
-                    path,
-                    error.span().start().line,
-                    format!("cannot tokenize the file: {error}"),
-                    "make it compile",
-                )),
+                Err(error) => {
+                    let line = error.span().start().line;
+                    let message = format!("cannot tokenize the file: {error}");
+                    violations.push(Violation::new(path, line, message, "make it compile"));
+                }
             }
         }
     }
@@ -71,17 +70,11 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
 fn check_clippy_config(repository: &Repository, name: &str) -> Option<Violation> {
     let path = format!("crates/{name}/clippy.toml");
     let text = repository.text(&path).unwrap_or_default();
-    let is_configured = ["Instant::now", "HashMap"]
-        .iter()
-        .all(|banned| text.contains(banned));
+    let is_configured = text.contains("Instant::now") && text.contains("HashMap");
     (!is_configured).then(|| {
         let message = "clippy.toml does not ban clocks and randomly ordered maps in this crate";
-        Violation::new(
-            &path,
-            1,
-            message,
-            "link it to crates/core/protocol/clippy.toml",
-        )
+        let remedy = "link it to crates/core/protocol/clippy.toml";
+        Violation::new(&path, 1, message, remedy)
     })
 }
 
@@ -148,17 +141,9 @@ mod tests {
             ("crates/core/protocol/clippy.toml", LINTS),
             ("crates/core/store/clippy.toml", lax),
         ]);
-        let found: Vec<_> = check(&repository)
-            .into_iter()
-            .map(|found| found.path)
-            .collect();
-        assert_eq!(
-            found,
-            [
-                "crates/core/store/clippy.toml",
-                "crates/testing/sim/clippy.toml"
-            ]
-        );
+        let found: Vec<_> = check(&repository).into_iter().map(|v| v.path).collect();
+        let expected = ["core/store", "testing/sim"].map(|it| format!("crates/{it}/clippy.toml"));
+        assert_eq!(found, expected);
     }
 
     #[test]
@@ -187,10 +172,8 @@ mod tests {
         ] {
             let source = format!("//! Why.\n\n{bad}\n");
             let found = lines("crates/core/protocol/src/a.rs", &source);
-            assert!(
-                !found.is_empty() && found.iter().all(|line| *line == 3),
-                "{bad}: {found:?}"
-            );
+            assert!(!found.is_empty(), "{bad}");
+            assert!(found.iter().all(|line| *line == 3), "{bad}: {found:?}");
         }
     }
 
@@ -212,13 +195,8 @@ mod tests {
 
     #[test]
     fn other_crates_may_do_io() {
-        assert!(
-            lines(
-                "crates/frontends/plurix/src/a.rs",
-                "use std::net::TcpStream;"
-            )
-            .is_empty()
-        );
+        let source = "use std::net::TcpStream;";
+        assert!(lines("crates/frontends/plurix/src/a.rs", source).is_empty());
     }
 
     #[test]
@@ -231,9 +209,7 @@ mod tests {
 
     #[test]
     fn tests_of_a_pure_crate_are_pure_as_well() {
-        assert_eq!(
-            lines("crates/core/protocol/tests/a.rs", "use std::fs;"),
-            [1]
-        );
+        let source = "use std::fs;";
+        assert_eq!(lines("crates/core/protocol/tests/a.rs", source), [1]);
     }
 }

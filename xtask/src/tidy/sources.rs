@@ -45,17 +45,11 @@ pub(crate) fn check(repository: &Repository) -> Vec<Violation> {
 
 fn check_module_doc(path: &str, text: &str) -> Option<Violation> {
     let first = text.lines().next().unwrap_or_default();
-    let has_doc = first
-        .strip_prefix("//!")
-        .is_some_and(|doc| !doc.trim().is_empty());
-    (!has_doc).then(|| {
+    let doc = first.strip_prefix("//!").unwrap_or_default();
+    doc.trim().is_empty().then(|| {
         let message = "the first line is not a `//!` comment";
-        Violation::new(
-            path,
-            1,
-            message,
-            "start with a comment that describes the file's purpose",
-        )
+        let remedy = "start with a comment that describes the file's purpose";
+        Violation::new(path, 1, message, remedy)
     })
 }
 
@@ -71,11 +65,7 @@ fn check_length(path: &str, text: &str) -> Option<Violation> {
 fn check_unsafe(path: &str, tokens: TokenStream) -> Vec<Violation> {
     let mut violations = Vec::new();
     walk(tokens, &mut |line, name, _| {
-        if name == "unsafe"
-            && !UNSAFE_CRATES
-                .iter()
-                .any(|directory| path.starts_with(directory))
-        {
+        if name == "unsafe" && !UNSAFE_CRATES.iter().any(|it| path.starts_with(it)) {
             let message = format!("unsafe code outside {}", UNSAFE_CRATES.join(", "));
             let remedy = "add a safe wrapper to plurix-sys";
             violations.push(Violation::new(path, line, message, remedy));
@@ -107,22 +97,16 @@ fn check_prose_width(path: &str, text: &str) -> Vec<Violation> {
 }
 
 fn check_task_markers(path: &str, text: &str) -> Vec<Violation> {
-    let numbered = text.lines().enumerate();
-    numbered
-        .filter(|(_, line)| {
-            let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
-            words.any(|word| TASK_MARKERS.contains(&word)) && !names_an_issue(line)
-        })
-        .map(|(index, _)| {
+    let mut violations = Vec::new();
+    for (line, number) in text.lines().zip(1..) {
+        let mut words = line.split(|c: char| !c.is_alphanumeric() && c != '_');
+        if words.any(|word| TASK_MARKERS.contains(&word)) && !names_an_issue(line) {
             let message = "to-do marker without an issue reference";
-            Violation::new(
-                path,
-                index + 1,
-                message,
-                "resolve it, or reference the issue as `#N`",
-            )
-        })
-        .collect()
+            let remedy = "resolve it, or reference the issue as `#N`";
+            violations.push(Violation::new(path, number, message, remedy));
+        }
+    }
+    violations
 }
 
 fn names_an_issue(line: &str) -> bool {
@@ -135,11 +119,12 @@ fn names_an_issue(line: &str) -> bool {
 mod tests {
     use super::*;
 
+    const SOURCE: &str = "crates/frontends/plurix/src/a.rs";
+
+    /// Returns the line numbers of the violations in a file.
     fn lines(path: &str, text: &str) -> Vec<usize> {
-        check(&Repository::from_files([(path, text)]))
-            .iter()
-            .map(|found| found.line)
-            .collect()
+        let violations = check(&Repository::from_files([(path, text)]));
+        violations.iter().map(|found| found.line).collect()
     }
 
     #[test]
@@ -160,11 +145,7 @@ mod tests {
             "\n//! Why.\n",
             "/// Why.\nfn f() {}\n",
         ] {
-            assert_eq!(
-                lines("crates/frontends/plurix/src/a.rs", bad),
-                [1],
-                "{bad:?}"
-            );
+            assert_eq!(lines(SOURCE, bad), [1], "{bad:?}");
         }
         assert!(lines("crates/frontends/plurix/tests/a.rs", "//! Why.\n").is_empty());
     }
@@ -172,21 +153,15 @@ mod tests {
     #[test]
     fn a_file_of_601_lines_is_too_long() {
         let longest = format!("//! Why.\n{}", "\n".repeat(MAX_LINES - 1));
-        assert!(lines("crates/frontends/plurix/src/a.rs", &longest).is_empty());
-        assert_eq!(
-            lines(
-                "crates/frontends/plurix/src/a.rs",
-                &(longest.clone() + "\n")
-            ),
-            [MAX_LINES + 1]
-        );
+        assert!(lines(SOURCE, &longest).is_empty());
+        assert_eq!(lines(SOURCE, &(longest.clone() + "\n")), [MAX_LINES + 1]);
     }
 
     #[test]
     fn unsafe_code_is_restricted_to_listed_crates() {
         let source =
             "//! No unsafe here.\n\nfn f() { unsafe { g(\"unsafe\") } }\nunsafe impl A {}\n";
-        assert_eq!(lines("crates/frontends/plurix/src/a.rs", source), [3, 4]);
+        assert_eq!(lines(SOURCE, source), [3, 4]);
         assert!(lines("crates/core/memory/src/a.rs", source).is_empty());
     }
 
@@ -195,16 +170,10 @@ mod tests {
         for marker in TASK_MARKERS {
             let bare = format!("//! Why.\n// {marker}: later\n");
             let named = format!("//! Why.\n// {marker}(#12): later\n");
-            assert_eq!(lines("crates/frontends/plurix/src/a.rs", &bare), [2]);
-            assert!(lines("crates/frontends/plurix/src/a.rs", &named).is_empty());
+            assert_eq!(lines(SOURCE, &bare), [2]);
+            assert!(lines(SOURCE, &named).is_empty());
             assert_eq!(lines("docs/guide.md", &format!("{marker} # later")), [1]);
-            assert!(
-                lines(
-                    "crates/frontends/plurix/src/a.rs",
-                    &format!("//! {marker}S")
-                )
-                .is_empty()
-            );
+            assert!(lines(SOURCE, &format!("//! {marker}S")).is_empty());
         }
     }
 }

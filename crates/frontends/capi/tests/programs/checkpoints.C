@@ -1,4 +1,5 @@
-/* Measures checkpoint overhead and recovery time. Usage: cuts WORKERS PAGES ROUNDS MILLIONS [NOTE]
+/* Measures checkpoint overhead and recovery time.
+ * Usage: checkpoints WORKERS PAGES ROUNDS MILLIONS [NOTE]
  *
  * In each round, the workers write 1% of the pages, read their share of a large array, and run
  * MILLIONS million loop iterations. The first rounds are not timed, because the first checkpoint
