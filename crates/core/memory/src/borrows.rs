@@ -35,6 +35,19 @@ pub enum BorrowKind {
 }
 
 impl BorrowedRange {
+    pub(super) fn new(offset: u64, length: u64, kind: BorrowKind) -> Self {
+        Self {
+            offset,
+            length,
+            kind,
+        }
+    }
+
+    /// Returns the first of the `live` borrows that conflicts with this one.
+    fn first_conflict(self, live: &[Self]) -> Option<Self> {
+        live.iter().copied().find(|it| !it.is_compatible_with(self))
+    }
+
     /// Returns whether both borrows may be live at the same time.
     fn is_compatible_with(self, other: Self) -> bool {
         let is_disjoint =
@@ -73,13 +86,10 @@ impl BorrowTable {
     ) -> Result<BorrowGuard<'_>, AccessError> {
         if requested.length > 0 {
             let mut ranges = self.lock();
-            if let Some(&borrowed) = ranges
-                .iter()
-                .find(|borrowed| !borrowed.is_compatible_with(requested))
-            {
+            if let Some(existing) = requested.first_conflict(&ranges) {
                 return Err(AccessError::AlreadyBorrowed {
                     requested,
-                    existing: borrowed,
+                    existing,
                 });
             }
             ranges.push(requested);
@@ -103,11 +113,7 @@ impl BorrowTable {
 
     /// Returns a live borrow that conflicts with `requested`, if there is one.
     pub(super) fn find_conflict(&self, requested: BorrowedRange) -> Option<BorrowedRange> {
-        let ranges = self.lock();
-        ranges
-            .iter()
-            .find(|borrowed| !borrowed.is_compatible_with(requested))
-            .copied()
+        requested.first_conflict(&self.lock())
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<BorrowedRange>> {

@@ -107,3 +107,10 @@ pub use view::{
     Access, Cell, FaultHandler, FixedAddresses, Mechanism, Number, PageRange, View, ViewHandle,
     with_fault_stack,
 };
+
+/// Panics if a `T` cannot be stored in a heap or view. Callers evaluate this at compile time.
+const fn assert_storable<T>() {
+    assert!(size_of::<T>() > 0, "zero-sized types are not supported");
+    let fits_page = align_of::<T>() <= plurix_wire::PAGE_BYTES;
+    assert!(fits_page, "alignment must not exceed the page size");
+}

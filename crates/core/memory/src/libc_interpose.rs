@@ -80,11 +80,7 @@ pub unsafe fn system_call(
 /// Returns whether this thread's last call failed with `EFAULT` while a view is registered.
 #[cold]
 fn is_possible_view_fault() -> bool {
-    // SAFETY: `__errno_location` has no preconditions.
-    let errno_pointer = unsafe { libc::__errno_location() };
-    // SAFETY: the pointer refers to this thread's `errno`.
-    let errno = unsafe { *errno_pointer };
-    errno == libc::EFAULT && is_any_view_registered()
+    std::io::Error::last_os_error().raw_os_error() == Some(libc::EFAULT) && is_any_view_registered()
 }
 
 /// Faults in up to [`PAGES_MAX`] pages of `buffers` that are in views. Returns whether there were
@@ -94,12 +90,13 @@ fn is_possible_view_fault() -> bool {
 /// Same as [`system_call`].
 #[cold]
 unsafe fn prefault_buffers(direction: Direction, buffers: Buffers) -> bool {
+    let touch = |start: *const c_void, length: usize, max_pages| {
+        let start = start.expose_provenance();
+        let addresses = start..start.saturating_add(length);
+        prefault(&addresses, max_pages, direction == Direction::In)
+    };
     let (list, count) = match buffers {
-        Buffers::One(start, length) => {
-            let start = start.expose_provenance();
-            let addresses = start..start.saturating_add(length);
-            return prefault(&addresses, PAGES_MAX, direction == Direction::In) > 0;
-        }
+        Buffers::One(start, length) => return touch(start, length, PAGES_MAX) > 0,
         Buffers::List(list, count) => (list, usize::try_from(count).unwrap_or(0)),
         #[cfg(target_env = "gnu")]
         // SAFETY: guaranteed by the caller.
@@ -114,9 +111,7 @@ unsafe fn prefault_buffers(direction: Direction, buffers: Buffers) -> bool {
     let mut touched = 0;
     // SAFETY: guaranteed by the caller.
     for buffer in unsafe { slice::from_raw_parts(list, count) } {
-        let start = buffer.iov_base.expose_provenance();
-        let addresses = start..start.saturating_add(buffer.iov_len);
-        touched += prefault(&addresses, PAGES_MAX - touched, direction == Direction::In);
+        touched += touch(buffer.iov_base, buffer.iov_len, PAGES_MAX - touched);
     }
     touched > 0
 }

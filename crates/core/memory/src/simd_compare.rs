@@ -26,9 +26,7 @@ enum Kind {
 impl Comparer {
     /// Returns the fastest implementation for this CPU.
     pub(crate) fn detect() -> Self {
-        *Self::available()
-            .last()
-            .expect("the portable implementation is always available")
+        Self::available().pop().unwrap_or(Self(Kind::Portable))
     }
 
     /// Returns all supported implementations, fastest last. Miri supports only the portable one.
@@ -65,12 +63,8 @@ fn changed_portable(old: &CacheLine, new: &CacheLine) -> u64 {
     const LOW_SEVEN: u64 = 0x7f7f_7f7f_7f7f_7f7f;
     /// Multiplier that moves bit 8·i to bit 56 + i, for each of the eight bytes.
     const GATHER: u64 = 0x0102_0408_1020_4080;
-    let words = old
-        .as_chunks::<8>()
-        .0
-        .iter()
-        .zip(new.as_chunks::<8>().0)
-        .enumerate();
+    let (old, new) = (old.as_chunks::<8>().0, new.as_chunks::<8>().0);
+    let words = old.iter().zip(new).enumerate();
     words.fold(0, |mask, (word, (old, new))| {
         let differing = u64::from_le_bytes(*old) ^ u64::from_le_bytes(*new);
         // Set the high bit of each nonzero byte: adding 0x7f to its low bits carries into it.
@@ -123,18 +117,6 @@ mod tests {
         (0..CACHE_LINE_BYTES).fold(0, |mask, at| mask | u64::from(old[at] != new[at]) << at)
     }
 
-    fn config() -> ProptestConfig {
-        if cfg!(miri) {
-            ProptestConfig {
-                cases: 4,
-                failure_persistence: None,
-                ..ProptestConfig::default()
-            }
-        } else {
-            ProptestConfig::with_cases(2000)
-        }
-    }
-
     #[test]
     fn every_comparer_detects_single_byte_changes() {
         for comparer in Comparer::available() {
@@ -142,18 +124,19 @@ mod tests {
                 for value in [1, 0x7f, 0x80, 0xff] {
                     let mut new = [0; CACHE_LINE_BYTES];
                     new[at] = value;
-                    assert_eq!(
-                        comparer.changed(&[0; CACHE_LINE_BYTES], &new),
-                        1 << at,
-                        "{comparer:?}"
-                    );
+                    let changed = comparer.changed(&[0; CACHE_LINE_BYTES], &new);
+                    assert_eq!(changed, 1 << at, "{comparer:?}");
                 }
             }
         }
     }
 
     proptest! {
-        #![proptest_config(config())]
+        #![proptest_config(ProptestConfig {
+            cases: if cfg!(miri) { 4 } else { 2000 },
+            failure_persistence: None,
+            ..ProptestConfig::default()
+        })]
         #[test]
         fn every_comparer_matches_naive_comparison(
             old in proptest::array::uniform32(any::<[u8; 2]>()),

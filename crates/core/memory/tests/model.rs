@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use plurix_memory::{AccessError, HeapMemory};
+use plurix_memory::{AccessError, HeapMemory, PageRange};
 use plurix_wire::{CacheLineNumber, PAGE_BYTES, PageBytes, PageNumber, WriteSet};
 use proptest::prelude::*;
 
@@ -101,6 +101,11 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// Returns the cache line of each of the `length` bytes at `offset`.
+fn lines_of(offset: u64, length: u64) -> impl Iterator<Item = u64> {
+    (offset..offset + length).map(|at| at / LINE)
+}
+
 /// The expected contents of each page, and the accesses of the current transaction.
 #[derive(Default)]
 struct Model {
@@ -121,42 +126,30 @@ impl Model {
     }
 
     fn set(&mut self, at: u64, value: u8) {
-        let page = self
-            .now
-            .get_mut(&PageNumber::containing(at).0)
-            .expect("the page is present");
+        let page = self.now.get_mut(&PageNumber::containing(at).0);
+        let page = page.expect("the page is present");
         page[(at % 4096) as usize] = value;
     }
 
     fn check(&self, offset: u64, length: u64, align: usize) -> Result<(), AccessError> {
-        if offset
-            .checked_add(length)
-            .is_none_or(|end| end > HEAP_BYTES)
-        {
+        if offset.saturating_add(length) > HEAP_BYTES {
             return Err(AccessError::OutOfBounds { offset, length });
         }
         if !offset.is_multiple_of(align as u64) {
             return Err(AccessError::Misaligned { offset, align });
         }
-        let pages = (offset..offset + length).map(PageNumber::containing);
-        match pages
-            .into_iter()
-            .find(|page| !self.now.contains_key(&page.0))
-        {
-            Some(page) => Err(AccessError::Missing { page }),
-            None => Ok(()),
-        }
+        let mut pages = (offset..offset + length).map(PageNumber::containing);
+        let missing = pages.find(|page| !self.now.contains_key(&page.0));
+        missing.map_or(Ok(()), |page| Err(AccessError::Missing { page }))
     }
 
     fn record_read(&mut self, offset: u64, length: u64) {
-        self.read
-            .extend((offset..offset + length).map(|at| at / LINE));
+        self.read.extend(lines_of(offset, length));
     }
 
     fn record_open(&mut self, offset: u64, length: u64) {
         self.record_read(offset, length);
-        self.saved
-            .extend((offset..offset + length).map(|at| at / LINE));
+        self.saved.extend(lines_of(offset, length));
     }
 
     fn end(&mut self, keep: bool) {
@@ -187,7 +180,7 @@ impl Harness {
                 self.model.end(true);
             }
             Step::EvictAll if idle => {
-                self.heap.evict_all();
+                self.heap.evict_range(PageRange::new(PageNumber(0), PAGES));
                 self.model = Model::default();
             }
             Step::Write {
@@ -279,10 +272,8 @@ impl Harness {
 
     fn open_word(&mut self, offset: u64, value: u32) {
         let expected = self.model.check(offset, 4, 4);
-        assert_eq!(
-            self.heap.open::<u32>(offset).map(|word| *word = value),
-            expected
-        );
+        let opened = self.heap.open::<u32>(offset);
+        assert_eq!(opened.map(|word| *word = value), expected);
         if expected.is_ok() {
             self.opened_word(offset, value);
         }
@@ -297,15 +288,10 @@ impl Harness {
             checks[0].and(checks[1])
         };
         let opened = self.heap.open_many::<u32, 2>(offsets);
-        assert_eq!(
-            opened.map(|[a, b]| (*a, *b) = (values[0], values[1])),
-            expected
-        );
+        let written = opened.map(|[a, b]| [*a, *b] = values);
+        assert_eq!(written, expected);
         match (expected, checks[0]) {
-            (Ok(()), _) => offsets
-                .iter()
-                .zip(values)
-                .for_each(|(&at, v)| self.opened_word(at, v)),
+            (Ok(()), _) => (0..2).for_each(|at| self.opened_word(offsets[at], values[at])),
             // The first value was opened before the access to the second one failed.
             (Err(error), Ok(())) if !matches!(error, AccessError::Overlap { .. }) => {
                 self.model.record_open(first, 4);
@@ -345,12 +331,9 @@ impl Harness {
         // Simulate a remote commit to cache lines that this transaction did not read.
         let lines = [1, 3, 60].map(|line| line + LINE * u64::from(remote));
         let mut changed = BTreeSet::new();
-        for line in lines
-            .into_iter()
-            .filter(|line| !self.model.read.contains(line))
-        {
+        for line in lines {
             let page = PageNumber::containing(line * LINE);
-            if self.heap.is_present(page) {
+            if !self.model.read.contains(&line) && self.heap.is_present(page) {
                 let offset = (line * LINE % 4096) as usize;
                 self.heap.write(page, offset, &[remote; 64]);
                 changed.extend(line * LINE..(line + 1) * LINE);
@@ -388,47 +371,28 @@ impl Harness {
             needed.extend((line * LINE..(line + 1) * LINE).filter(differs));
         }
         assert!(needed.is_subset(&sent));
-        assert!(
-            sent.difference(&needed)
-                .all(|at| self.model.read.contains(&(at / LINE)))
-        );
+        let mut extra = sent.difference(&needed);
+        assert!(extra.all(|at| self.model.read.contains(&(at / LINE))));
     }
 
     fn check_bytes(&self) {
         for page in 0..PAGES {
-            let bytes = self
-                .heap
-                .page_bytes(PageNumber(page))
-                .map(|bytes| &bytes[..]);
-            assert_eq!(
-                bytes,
-                self.model.now.get(&page).map(|bytes| &bytes[..]),
-                "page {page}"
-            );
+            let bytes = self.heap.page_bytes(PageNumber(page));
+            let expected = self.model.now.get(&page).map(Vec::as_slice);
+            assert_eq!(bytes.map(|bytes| &bytes[..]), expected, "page {page}");
         }
     }
 
     fn check(&self) {
         self.check_bytes();
-        let present: Vec<_> = self
-            .model
-            .now
-            .keys()
-            .map(|&page| PageNumber(page))
-            .collect();
-        assert!(self.heap.present_pages().eq(present.iter().copied()));
-        assert_eq!(self.heap.present_count(), present.len());
-        assert!(
-            self.heap
-                .read_set()
-                .into_iter()
-                .flat_map(|read| read
-                    .cache_lines
-                    .indices()
-                    .map(move |line| (read.page, line as u32)))
-                .map(|(page, line)| CacheLineNumber::new(page, line))
-                .eq(self.model.read.iter().map(|&l| CacheLineNumber(l)))
-        );
+        let present = self.model.now.keys().map(|&page| PageNumber(page));
+        assert!(self.heap.present_pages().eq(present));
+        assert_eq!(self.heap.present_count(), self.model.now.len());
+        let read = self.heap.read_set().into_iter().flat_map(|read| {
+            let lines = read.cache_lines.indices();
+            lines.map(move |line| CacheLineNumber::new(read.page, line as u32).0)
+        });
+        assert!(read.eq(self.model.read.iter().copied()));
         assert_eq!(self.heap.has_writes(), !self.model.saved.is_empty());
         assert_eq!(self.heap.is_idle(), self.model.is_idle());
         for page in (0..PAGES).map(PageNumber) {
@@ -441,10 +405,8 @@ impl Harness {
 }
 
 fn compare(heap: HeapMemory, steps: &[Step]) {
-    let mut harness = Harness {
-        heap,
-        model: Model::default(),
-    };
+    let model = Model::default();
+    let mut harness = Harness { heap, model };
     for step in steps {
         harness.run(step);
         harness.check();

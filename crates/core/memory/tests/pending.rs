@@ -60,7 +60,7 @@ type InFlight = (CommitSequence, WriteSet, Vec<(usize, u8)>);
 struct Model {
     base: Vec<u8>,
     in_flight: VecDeque<InFlight>,
-    newest: u64,
+    last_sequence: u64,
 }
 
 impl Model {
@@ -74,19 +74,14 @@ impl Model {
 }
 
 fn bytes_of(writes: &WriteSet) -> Vec<(usize, u8)> {
-    let sections = writes.sections().flat_map(|section| {
-        let start = section.page().0 as usize * PAGE_BYTES;
-        section.extents().map(move |extent| (start, extent))
-    });
-    let bytes = sections.flat_map(|(start, extent)| {
-        let first = start + usize::from(extent.offset);
-        extent
-            .bytes
-            .iter()
-            .enumerate()
-            .map(move |(i, byte)| (first + i, *byte))
-    });
-    bytes.collect()
+    let mut bytes = Vec::new();
+    for section in writes.sections() {
+        for extent in section.extents() {
+            let first = section.page().offset() as usize + usize::from(extent.offset);
+            bytes.extend((first..).zip(extent.bytes.iter().copied()));
+        }
+    }
+    bytes
 }
 
 fn run(heap: &mut HeapMemory, model: &mut Model, step: &Step) {
@@ -106,8 +101,8 @@ fn run(heap: &mut HeapMemory, model: &mut Model, step: &Step) {
             if !submit {
                 return heap.rollback();
             }
-            model.newest += 1;
-            let sequence = CommitSequence(model.newest);
+            model.last_sequence += 1;
+            let sequence = CommitSequence(model.last_sequence);
             heap.finish_pending(sequence, &writes);
             let bytes = bytes_of(&writes);
             model.in_flight.push_back((sequence, writes, bytes));

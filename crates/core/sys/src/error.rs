@@ -2,7 +2,7 @@
 
 use std::io;
 
-/// Failure to map, share or sync memory.
+/// Failure to map or share memory.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
@@ -33,10 +33,4 @@ pub enum Error {
     /// The peer wrote an invalid head or tail position to a shared-memory ring.
     #[error("the peer corrupted the shared-memory ring buffer")]
     CorruptRing,
-    /// Syncing a mapped file failed. Treat all writes since the last sync as lost.
-    #[error("cannot sync a mapped file to disk; writes since the last sync may be lost")]
-    Sync {
-        /// The underlying OS error.
-        source: io::Error,
-    },
 }

@@ -37,10 +37,8 @@ impl MappedFile {
         };
         let actual = file.metadata().map_err(to_error)?.len();
         if actual < length {
-            return Err(Error::FileTooShort {
-                requested: length,
-                actual,
-            });
+            let requested = length;
+            return Err(Error::FileTooShort { requested, actual });
         }
         // The cast is lossless: `mapping` only compiles for 64-bit targets.
         let mapping = Mapping::file(&file, length as usize).map_err(to_error)?;
@@ -50,24 +48,14 @@ impl MappedFile {
         })
     }
 
-    /// Length in bytes.
-    #[must_use]
-    #[allow(
-        clippy::len_without_is_empty,
-        reason = "an empty file cannot be mapped"
-    )]
-    pub fn len(&self) -> u64 {
-        self.mapping.len() as u64
-    }
-
     /// Returns the underlying file, for example to sync it from another thread.
     #[must_use]
     pub fn file(&self) -> &Arc<File> {
         &self.file
     }
 
-    /// Writes `bytes` at offset `at`. They are visible in the file immediately, and durable after
-    /// [`sync`](Self::sync).
+    /// Writes `bytes` at offset `at`. They are visible in the file immediately, and durable once
+    /// the [file](Self::file) has been synced.
     ///
     /// # Panics
     /// If the range is out of bounds.
@@ -92,10 +80,8 @@ impl MappedFile {
             at.is_multiple_of(8),
             "an atomic store requires an aligned offset"
         );
-        let word = self
-            .mapping
-            .pointer(self.checked_offset(at, 8))
-            .cast::<u64>();
+        let start = self.checked_offset(at, 8);
+        let word = self.mapping.pointer(start).cast::<u64>();
         // SAFETY: the word is in bounds and 8-byte aligned, because the mapping is page-aligned.
         // `&mut self` excludes other accesses from this process.
         let word = unsafe { AtomicU64::from_ptr(word) };
@@ -113,22 +99,11 @@ impl MappedFile {
         unsafe { source.copy_to_nonoverlapping(buffer.as_mut_ptr(), buffer.len()) }
     }
 
-    /// Blocks until all previous writes are on disk (`fdatasync`).
-    ///
-    /// # Errors
-    /// Returns [`Error::Sync`] on failure. The kernel may have dropped the dirty pages, and a
-    /// second call may succeed without writing them. Do not retry; treat the writes as lost.
-    pub fn sync(&self) -> Result<(), Error> {
-        self.file
-            .sync_data()
-            .map_err(|source| Error::Sync { source })
-    }
-
     fn checked_offset(&self, at: u64, length: usize) -> usize {
-        let inside = usize::try_from(at)
-            .ok()
-            .filter(|&at| self.mapping.contains(at, length));
-        inside.unwrap_or_else(|| panic!("{length} bytes at {at} exceed file size {}", self.len()))
+        let size = self.mapping.len();
+        let is_inside = self.mapping.contains(at as usize, length);
+        assert!(is_inside, "{length} bytes at {at} exceed file size {size}");
+        at as usize
     }
 }
 
@@ -149,7 +124,6 @@ mod tests {
         let mut mapped = mapped(10_000);
         mapped.write(9_990, b"0123456789");
         mapped.publish_u64(4096, 0x0102_0304_0506_0708);
-        mapped.sync().unwrap();
 
         let (mut tail, mut word) = ([0; 10], [0; 8]);
         mapped.read(9_990, &mut tail);
@@ -169,10 +143,8 @@ mod tests {
                 actual: 0
             })
         ));
-        assert!(matches!(
-            MappedFile::new(file, 0).err(),
-            Some(Error::MapFile { .. })
-        ));
+        let error = MappedFile::new(file, 0).err();
+        assert!(matches!(error, Some(Error::MapFile { .. })));
     }
 
     #[test]

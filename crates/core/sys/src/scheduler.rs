@@ -29,32 +29,18 @@ pub fn request_time_slice(max_slice: Duration) {
         let size = size_of::<libc::sched_attr>() as u32;
         // SAFETY: `sched_attr` consists of integers, for which zero is valid.
         let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
-        let this_thread = 0;
+        let (this_thread, into) = (0, &raw mut attributes);
         // SAFETY: the kernel writes at most `size` bytes, which is the size of `attributes`.
-        let result = unsafe {
-            libc::syscall(
-                libc::SYS_sched_getattr,
-                this_thread,
-                &raw mut attributes,
-                size,
-                0,
-            )
-        };
+        let result = unsafe { libc::syscall(libc::SYS_sched_getattr, this_thread, into, size, 0) };
         let is_default_policy = attributes.sched_policy == libc::SCHED_OTHER as u32;
         let max_slice = max_slice.as_nanos() as u64;
         if result != 0 || !is_default_policy || attributes.sched_runtime <= max_slice {
             return;
         }
         attributes.sched_runtime = max_slice;
+        let from = &raw const attributes;
         // SAFETY: the kernel reads `attributes.size` bytes. A failed call changes nothing.
-        let _ = unsafe {
-            libc::syscall(
-                libc::SYS_sched_setattr,
-                this_thread,
-                &raw const attributes,
-                0,
-            )
-        };
+        let _ = unsafe { libc::syscall(libc::SYS_sched_setattr, this_thread, from, 0) };
     }
     #[cfg(not(all(target_os = "linux", not(miri))))]
     let _ = max_slice;

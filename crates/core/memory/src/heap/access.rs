@@ -16,7 +16,7 @@ use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::HeapMemory;
 use super::write_set::set_bit_ranges;
-use crate::AccessError;
+use crate::{AccessError, assert_storable};
 
 impl HeapMemory {
     /// Returns the `T` at `offset` and adds its cache lines to the read set.
@@ -197,26 +197,16 @@ impl HeapMemory {
     /// Checks that `length` bytes at `offset` are in bounds and aligned for `T`.
     #[inline]
     fn check_access<T>(&self, offset: u64, length: usize) -> Result<usize, AccessError> {
-        const { assert!(size_of::<T>() > 0, "zero-sized types are not supported") };
-        const {
-            assert!(
-                align_of::<T>() <= PAGE_BYTES,
-                "alignment must not exceed the page size"
-            )
-        };
+        const { assert_storable::<T>() };
         // The cast is lossless: `sys` only compiles for 64-bit targets.
         let at = offset as usize;
         if !self.memory.contains(at, length) {
-            return Err(AccessError::OutOfBounds {
-                offset,
-                length: length as u64,
-            });
+            let length = length as u64;
+            return Err(AccessError::OutOfBounds { offset, length });
         }
         if !at.is_multiple_of(align_of::<T>()) {
-            return Err(AccessError::Misaligned {
-                offset,
-                align: align_of::<T>(),
-            });
+            let align = align_of::<T>();
+            return Err(AccessError::Misaligned { offset, align });
         }
         Ok(at)
     }

@@ -28,12 +28,8 @@ impl<'a> Cursor<'a> {
 
     /// Skips the ranges that end at or before `start`.
     fn skip_to(&mut self, start: u64) {
-        let skipped = self
-            .rest
-            .iter()
-            .take_while(|range| range.end <= start)
-            .count();
-        self.rest = &self.rest[skipped..];
+        let skipped = self.rest.iter().take_while(|range| range.end <= start);
+        self.rest = &self.rest[skipped.count()..];
     }
 
     /// Returns the blindly written bytes of the cache line at offset `start`, with bit `i` for byte
@@ -57,10 +53,8 @@ mod tests {
         let mut blind = ByteRanges::default();
         ranges.iter().for_each(|range| blind.add(range.clone()));
         let mut cursor = Cursor::new(&mut blind);
-        lines
-            .iter()
-            .map(|line| cursor.mask(line * CACHE_LINE_BYTES as u64))
-            .collect()
+        let starts = lines.iter().map(|line| line * CACHE_LINE_BYTES as u64);
+        starts.map(|start| cursor.mask(start)).collect()
     }
 
     #[test]

@@ -21,18 +21,15 @@ impl HeapMemory {
         self.assert_idle();
         let max_pages = max_pages.min(self.present_count());
         let mut pages = Vec::with_capacity(max_pages);
-        let words = self.table.word_count();
+        let words = self.table.word_count.get();
         // Two sweeps suffice: the first may find every page referenced, but the second finds none.
         // The second sweep must not select a page again.
         let mut steps_left = 2 * words;
         while pages.len() < max_pages && steps_left > 0 {
             steps_left -= 1;
-            let word = *self.table.hand() % words;
-            let (present, used) = (
-                self.table.present_word(word),
-                self.table.referenced_word(word),
-            );
-            let unused = present & !used.get();
+            let word = self.table.hand % words;
+            let used = &self.table.referenced[word];
+            let unused = self.table.present[word].get() & !used.get();
             let remaining = max_pages - pages.len();
             for bit in set_bits(unused).take(remaining) {
                 pages.push(PageNumber((word * WORD_BITS + bit) as u32));
@@ -42,7 +39,7 @@ impl HeapMemory {
             }
             // Mark the pages selected in the first sweep, so that the second sweep skips them.
             used.set(if steps_left >= words { unused } else { 0 });
-            *self.table.hand() = (word + 1) % words;
+            self.table.hand = (word + 1) % words;
         }
         pages
     }

@@ -74,22 +74,17 @@ impl HeapMemory {
         let min_size = requested.min(RESERVE_BYTES_MIN);
         let max_size = sys::heap_bytes_max(Backend::Native) / PAGE_BYTES as u64 * PAGE_BYTES as u64;
         let mut size = requested.min(max_size);
+        let failure = |source| Error::Reserve {
+            bytes: min_size,
+            source,
+        };
         if size < min_size {
-            let source = io::ErrorKind::FileTooLarge.into();
-            return Err(Error::Reserve {
-                bytes: min_size,
-                source,
-            });
+            return Err(failure(io::ErrorKind::FileTooLarge.into()));
         }
         loop {
             match Self::with_backend(Backend::Native, size) {
                 Ok(heap) => return Ok(heap),
-                Err(source) if size == min_size => {
-                    return Err(Error::Reserve {
-                        bytes: size,
-                        source,
-                    });
-                }
+                Err(source) if size == min_size => return Err(failure(source)),
                 Err(_) => size = round_to_pages(size / 2).max(min_size),
             }
         }
@@ -202,9 +197,8 @@ impl HeapMemory {
     pub fn evict_range(&mut self, range: PageRange) {
         self.assert_idle();
         let start = page_offset(range.first);
-        let released = self
-            .memory
-            .release(start..start + range.count as usize * PAGE_BYTES);
+        let bytes = start..start + range.count as usize * PAGE_BYTES;
+        let released = self.memory.release(bytes);
         for page in range.pages().filter(|page| self.table.is_present(*page)) {
             if !released {
                 // SAFETY: `&mut self` excludes every reference into the heap.
@@ -212,24 +206,6 @@ impl HeapMemory {
             }
             self.table.set_absent(page);
             self.pending.remove_page(page);
-        }
-    }
-
-    /// Evicts all pages and releases their memory.
-    ///
-    /// # Panics
-    /// If a transaction is in progress.
-    pub fn evict_all(&mut self) {
-        self.assert_idle();
-        let present: Vec<_> = self.present_pages().collect();
-        let whole = 0..self.memory.len();
-        let cleared = self.memory.release(whole);
-        self.pending.clear();
-        for page in present {
-            if !cleared {
-                self.clear(page);
-            }
-            self.table.set_absent(page);
         }
     }
 
@@ -270,11 +246,8 @@ impl HeapMemory {
     /// Returns the cache lines of `page` that the current transaction opened or overwrote.
     #[must_use]
     pub fn saved_lines(&self, page: PageNumber) -> CacheLineMask {
-        CacheLineMask(if self.is_present(page) {
-            self.table.saved(page.0 as usize)
-        } else {
-            0
-        })
+        let saved = || self.table.saved(page.0 as usize);
+        CacheLineMask(if self.is_present(page) { saved() } else { 0 })
     }
 
     /// Returns whether no transaction is in progress, meaning that nothing was accessed since the
@@ -285,22 +258,12 @@ impl HeapMemory {
     }
 
     fn write_present(&mut self, page: PageNumber, offset: usize, bytes: &[u8]) {
-        assert!(
-            self.is_present(page),
-            "page {page} must be present to be written"
-        );
-        let inside = offset <= PAGE_BYTES && bytes.len() <= PAGE_BYTES - offset;
-        assert!(
-            inside,
-            "{} bytes at offset {offset} overrun page {page}",
-            bytes.len()
-        );
+        let (is_present, length) = (self.is_present(page), bytes.len());
+        assert!(is_present, "page {page} must be present to be written");
+        let fits = offset <= PAGE_BYTES && length <= PAGE_BYTES - offset;
+        assert!(fits, "{length} bytes at {offset} overrun page {page}");
         // SAFETY: `&mut self` excludes every reference into the heap, so `bytes` cannot overlap it.
         unsafe { self.memory.store(page_offset(page) + offset, bytes) };
-    }
-
-    fn clear(&mut self, page: PageNumber) {
-        self.write_present(page, 0, &[0; PAGE_BYTES]);
     }
 
     fn assert_idle(&self) {

@@ -35,15 +35,15 @@ impl Entry {
 /// Per-page access masks, presence bits and reference bits of a heap.
 pub(super) struct PageTable {
     entries: ZeroedSlice<Entry>,
-    present: ZeroedSlice<Cell<u64>>,
+    pub(super) present: ZeroedSlice<Cell<u64>>,
     present_count: Cell<usize>,
     /// Bitmap of the pages that were installed or accessed since the clock hand passed them. The
     /// bit of an absent page is meaningless.
-    referenced: ZeroedSlice<Cell<u64>>,
+    pub(super) referenced: ZeroedSlice<Cell<u64>>,
     /// High-water mark of the `present` bitmap. Words from this index on have always been zero.
-    word_count: Cell<usize>,
+    pub(super) word_count: Cell<usize>,
     /// Position of the clock hand, as a bitmap word index.
-    hand: usize,
+    pub(super) hand: usize,
     /// The pages with a nonzero entry, without duplicates.
     touched: RefCell<Vec<PageNumber>>,
 }
@@ -76,18 +76,17 @@ impl PageTable {
 
     pub(super) fn is_present(&self, page: PageNumber) -> bool {
         let (word, bit) = position(page);
-        self.present
-            .get(word)
-            .is_some_and(|word| word.get() & bit != 0)
+        let word = self.present.get(word);
+        word.is_some_and(|word| word.get() & bit != 0)
     }
 
+    /// Marks `page` as present and referenced.
+    ///
     /// # Panics
     /// If the page is out of bounds or already present.
     pub(super) fn set_present(&self, page: PageNumber) {
-        assert!(
-            (page.0 as usize) < self.entries.len(),
-            "page {page} is out of bounds"
-        );
+        let in_bounds = (page.0 as usize) < self.entries.len();
+        assert!(in_bounds, "page {page} is out of bounds");
         assert!(!self.is_present(page), "page {page} is already present");
         let (word, bit) = position(page);
         self.present[word].set(self.present[word].get() | bit);
@@ -96,6 +95,8 @@ impl PageTable {
         self.present_count.set(self.present_count.get() + 1);
     }
 
+    /// Marks `page` as absent.
+    ///
     /// # Panics
     /// If the page is absent.
     pub(super) fn set_absent(&self, page: PageNumber) {
@@ -150,26 +151,6 @@ impl PageTable {
         }
     }
 
-    /// Returns the number of bitmap words up to the highest page that was ever present.
-    pub(super) fn word_count(&self) -> usize {
-        self.word_count.get()
-    }
-
-    /// Returns the position of the clock hand, as a bitmap word index.
-    pub(super) fn hand(&mut self) -> &mut usize {
-        &mut self.hand
-    }
-
-    /// Returns one word of the presence bitmap.
-    pub(super) fn present_word(&self, word: usize) -> u64 {
-        self.present[word].get()
-    }
-
-    /// Returns one word of the reference bitmap.
-    pub(super) fn referenced_word(&self, word: usize) -> &Cell<u64> {
-        &self.referenced[word]
-    }
-
     /// Clears all read masks and returns the nonzero ones with their pages.
     pub(super) fn take_reads(&mut self) -> Vec<(PageNumber, u64)> {
         let touched = self.touched.get_mut().iter();
@@ -191,8 +172,6 @@ impl PageTable {
 
 /// Returns the word index and bit mask of `page` in a page bitmap.
 fn position(page: PageNumber) -> (usize, u64) {
-    (
-        page.0 as usize / WORD_BITS,
-        1 << (page.0 as usize % WORD_BITS),
-    )
+    let page = page.0 as usize;
+    (page / WORD_BITS, 1 << (page % WORD_BITS))
 }

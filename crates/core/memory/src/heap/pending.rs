@@ -37,10 +37,6 @@ struct PendingLine {
 type Layer = (CommitSequence, u64);
 
 impl PendingLine {
-    fn push(&mut self, layer: Layer) {
-        self.more.push(layer);
-    }
-
     /// Returns the mask of the bytes that any in-flight commit has written.
     fn covered(&self) -> u64 {
         let more = self.more.iter().fold(0, |mask, (_, bytes)| mask | bytes);
@@ -66,13 +62,9 @@ impl PendingLine {
     /// elsewhere.
     fn merged(&self, in_memory: &CacheLine) -> CacheLine {
         let covered = self.covered();
-        std::array::from_fn(|byte| {
-            let is_covered = covered >> byte & 1 != 0;
-            if is_covered {
-                in_memory[byte]
-            } else {
-                self.base[byte]
-            }
+        std::array::from_fn(|byte| match covered >> byte & 1 {
+            0 => self.base[byte],
+            _ => in_memory[byte],
         })
     }
 }
@@ -88,10 +80,6 @@ impl PendingWrites {
             let lines = 0..(PAGE_BYTES / CACHE_LINE_BYTES) as u32;
             lines.for_each(|line| drop(self.0.remove(&CacheLineNumber::new(page, line))));
         }
-    }
-
-    pub(super) fn clear(&mut self) {
-        self.0.clear();
     }
 }
 
@@ -118,8 +106,13 @@ fn line_offset(line: CacheLineNumber) -> usize {
     line.0 as usize * CACHE_LINE_BYTES
 }
 
-/// Splits an extent at cache line boundaries.
-fn fragments(page: PageNumber, extent: Extent<'_>) -> impl Iterator<Item = Fragment<'_>> {
+/// Splits the extents of `section` at cache line boundaries.
+fn fragments<'a>(section: &Section<'a>) -> impl Iterator<Item = Fragment<'a>> {
+    let (page, extents) = (section.page(), section.extents());
+    extents.flat_map(move |extent| split_extent(page, extent))
+}
+
+fn split_extent(page: PageNumber, extent: Extent<'_>) -> impl Iterator<Item = Fragment<'_>> {
     let (mut at, mut rest) = (usize::from(extent.offset), extent.bytes);
     std::iter::from_fn(move || {
         if rest.is_empty() {
@@ -139,7 +132,7 @@ fn fragments(page: PageNumber, extent: Extent<'_>) -> impl Iterator<Item = Fragm
 
 impl HeapMemory {
     /// Ends the transaction and keeps `writes`, its complete write set, as the speculative writes
-    /// of commit `sequence`. The sequence must be newer than all in-flight commits. Later calls to
+    /// of commit `sequence`. The sequence must be above all in-flight sequences. Later calls to
     /// [`apply`](Self::apply) do not overwrite these bytes.
     ///
     /// # Panics
@@ -148,13 +141,10 @@ impl HeapMemory {
         let mut saved = self.undo.sorted().flat_map(|extent| extent.iter_lines());
         let mut current = None;
         for section in writes.sections() {
-            for fragment in section
-                .extents()
-                .flat_map(|extent| fragments(section.page(), extent))
-            {
+            for fragment in fragments(&section) {
                 let layer = (sequence, fragment.mask());
                 if let Some(entry) = self.pending.0.get_mut(&fragment.line) {
-                    entry.push(layer);
+                    entry.more.push(layer);
                     continue;
                 }
                 let before = current
@@ -181,10 +171,7 @@ impl HeapMemory {
     /// If a transaction is in progress.
     pub fn settle(&mut self, sequence: CommitSequence, section: &Section<'_>, apply_to_base: bool) {
         self.assert_idle();
-        for fragment in section
-            .extents()
-            .flat_map(|extent| fragments(section.page(), extent))
-        {
+        for fragment in fragments(section) {
             let Some(entry) = self.pending.0.get_mut(&fragment.line) else {
                 // The page was evicted, and may have been fetched again without these bytes.
                 if apply_to_base && self.is_present(section.page()) {
@@ -221,10 +208,7 @@ impl HeapMemory {
 
     /// Applies `section` to the committed state, leaving the writes of in-flight commits visible.
     pub(super) fn apply_to_base(&mut self, section: &Section<'_>) {
-        for fragment in section
-            .extents()
-            .flat_map(|extent| fragments(section.page(), extent))
-        {
+        for fragment in fragments(section) {
             if let Some(entry) = self.pending.0.get_mut(&fragment.line) {
                 entry.base[fragment.range.clone()].copy_from_slice(fragment.bytes);
                 self.refresh_line(fragment.line, mutant::triggers(Mutant::OverwritePending));

@@ -100,11 +100,8 @@ impl<'h> HeapSlices<'h> {
         if offset.checked_add(length).is_none() {
             return Err(AccessError::OutOfBounds { offset, length });
         }
-        self.borrows.try_borrow(BorrowedRange {
-            offset,
-            length,
-            kind,
-        })
+        let range = BorrowedRange::new(offset, length, kind);
+        self.borrows.try_borrow(range)
     }
 
     fn lock(&self) -> MutexGuard<'_, &'h mut HeapMemory> {

@@ -7,7 +7,7 @@ use plurix_protocol::station::InstallPages as _;
 
 use super::*;
 use crate::AccessError;
-use crate::testing::assert_panics;
+use crate::testing::{assert_already_borrowed, assert_panics};
 
 /// Returns a heap of four pages, of which the first three are present and zeroed.
 fn heap() -> HeapMemory {
@@ -16,13 +16,21 @@ fn heap() -> HeapMemory {
     heap
 }
 
+/// Returns an emulated and a reserved heap of `bytes`.
+fn both_backends(bytes: u64) -> [HeapMemory; 2] {
+    [HeapMemory::emulated(bytes), HeapMemory::reserve(bytes)].map(Result::unwrap)
+}
+
+/// The error for an access to the absent page of [`heap`].
+const MISSING: AccessError = AccessError::Missing {
+    page: PageNumber(3),
+};
+
 /// Returns the page, offset and bytes of each extent in `set`.
 fn extents_of(set: &WriteSet) -> Vec<(u32, u16, Vec<u8>)> {
     let extents = set.sections().flat_map(|section| {
-        let page = section.page().0;
-        section
-            .extents()
-            .map(move |extent| (page, extent.offset, extent.bytes.to_vec()))
+        let (page, extents) = (section.page().0, section.extents());
+        extents.map(move |extent| (page, extent.offset, extent.bytes.to_vec()))
     });
     extents.collect()
 }
@@ -67,10 +75,7 @@ fn prefault_has_no_visible_effect() {
 
 #[test]
 fn range_prefault_and_eviction_match_per_page_behavior() {
-    for mut heap in [
-        HeapMemory::emulated(8 * PAGE_BYTES as u64).unwrap(),
-        HeapMemory::reserve(8 * PAGE_BYTES as u64).unwrap(),
-    ] {
+    for mut heap in both_backends(8 * PAGE_BYTES as u64) {
         heap.install(PageNumber(3), &[3; PAGE_BYTES]);
         heap.prefault(PageRange::new(PageNumber(2), 4));
         assert_eq!(heap.page_bytes(PageNumber(3)), Some(&[3; PAGE_BYTES]));
@@ -112,12 +117,7 @@ fn clock_eviction_skips_referenced_pages() {
 fn reference_stays_valid_when_another_page_is_installed() {
     let heap = heap();
     let before = heap.read::<u64>(8).unwrap();
-    assert_eq!(
-        heap.read::<u8>(3 * 4096),
-        Err(AccessError::Missing {
-            page: PageNumber(3)
-        })
-    );
+    assert_eq!(heap.read::<u8>(3 * 4096), Err(MISSING));
     heap.install(PageNumber(3), &[9; PAGE_BYTES]);
     assert_eq!((heap.read::<u8>(3 * 4096), before), (Ok(&9), &0));
 }
@@ -129,30 +129,19 @@ fn invalid_offsets_are_rejected() {
         let result = heap.read::<u64>(offset);
         assert_eq!(result, Err(AccessError::OutOfBounds { offset, length: 8 }));
     }
-    assert_eq!(
-        heap.read::<u32>(2),
-        Err(AccessError::Misaligned {
-            offset: 2,
-            align: 4
-        })
-    );
-    let result = heap.read_slice::<u64>(8, usize::MAX);
-    assert_eq!(
-        result,
-        Err(AccessError::OutOfBounds {
-            offset: 8,
-            length: u64::MAX
-        })
-    );
+    let (offset, align) = (2, 4);
+    let result = heap.read::<u32>(offset);
+    assert_eq!(result, Err(AccessError::Misaligned { offset, align }));
+    let (offset, length) = (8, u64::MAX);
+    let result = heap.read_slice::<u64>(offset, usize::MAX);
+    assert_eq!(result, Err(AccessError::OutOfBounds { offset, length }));
     assert!(heap.is_idle());
 }
 
 #[test]
 fn page_miss_has_no_side_effects() {
     let mut heap = heap();
-    let missing = Err(AccessError::Missing {
-        page: PageNumber(3),
-    });
+    let missing = Err(MISSING);
     assert_eq!(heap.open_slice::<u8>(3 * 4096 - 1, 2).map(|_| ()), missing);
     assert_eq!(heap.overwrite(3 * 4096 - 1, &[1, 2]), missing);
     assert!(heap.is_idle() && !heap.has_writes());
@@ -173,14 +162,9 @@ fn values_opened_together_must_be_disjoint() {
     let [a, b] = heap.open_many::<u32, 2>([8, 4]).unwrap();
     (*a, *b) = (1, 2);
     assert_eq!(heap.read::<[u32; 2]>(4), Ok(&[2, 1]));
-    let overlap = heap.open_many::<[u8; 4], 3>([0, 8, 11]);
-    assert_eq!(
-        overlap,
-        Err(AccessError::Overlap {
-            first: 8,
-            second: 11
-        })
-    );
+    let (first, second) = (8, 11);
+    let overlap = heap.open_many::<[u8; 4], 3>([0, first, second]);
+    assert_eq!(overlap, Err(AccessError::Overlap { first, second }));
 }
 
 #[test]
@@ -196,10 +180,7 @@ fn read_set_is_sorted_and_excludes_blind_writes() {
     };
     let expected = [lines(0, 1 << 2 | 1 << 63), lines(1, 1), lines(2, 2)];
     assert_eq!(heap.read_set(), expected);
-    assert_eq!(
-        heap.saved_lines(PageNumber(0)),
-        CacheLineMask(1 << 2 | 1 << 4)
-    );
+    assert_eq!(heap.saved_lines(PageNumber(0)).0, 1 << 2 | 1 << 4);
     heap.finish();
     assert!(heap.read_set().is_empty());
 }
@@ -243,10 +224,8 @@ fn only_short_gaps_in_read_cache_lines_are_filled() {
 fn unchanged_blind_write_is_in_write_set() {
     let mut heap = heap();
     heap.overwrite(4090, &[0; 10]).unwrap();
-    assert_eq!(
-        extents_of(&heap.write_set()),
-        [(0, 4090, vec![0; 6]), (1, 0, vec![0; 4])]
-    );
+    let expected = [(0, 4090, vec![0; 6]), (1, 0, vec![0; 4])];
+    assert_eq!(extents_of(&heap.write_set()), expected);
     assert!(heap.read_set().is_empty());
 }
 
@@ -263,20 +242,14 @@ fn write_set_can_be_reapplied_over_remote_change() {
 
 #[test]
 fn evicted_page_is_zeroed() {
-    for mut heap in [
-        HeapMemory::emulated(1 << 20).unwrap(),
-        HeapMemory::reserve(1 << 20).unwrap(),
-    ] {
+    for mut heap in both_backends(1 << 20) {
         for page in [0, 1, 70] {
             heap.install(PageNumber(page), &[5; PAGE_BYTES]);
         }
         heap.evict(PageNumber(1));
         heap.evict(PageNumber(2));
-        assert_eq!(
-            heap.present_pages().collect::<Vec<_>>(),
-            [0, 70].map(PageNumber)
-        );
-        heap.evict_all();
+        assert!(heap.present_pages().eq([0, 70].map(PageNumber)));
+        heap.evict_range(PageRange::new(PageNumber(0), 256));
         assert_eq!(heap.present_count(), 0);
         for page in [0, 1, 70] {
             heap.install_zero(PageNumber(page));
@@ -287,24 +260,20 @@ fn evicted_page_is_zeroed() {
 
 #[test]
 fn precondition_violations_panic_with_message() {
-    assert_panics("is present", || {
-        heap().install(PageNumber(0), &[0; PAGE_BYTES])
-    });
+    let page = PageNumber(0);
+    assert_panics("is present", || heap().install(page, &[0; PAGE_BYTES]));
     assert_panics("out of bounds", || heap().install_zero(PageNumber(4)));
     assert_panics("must be present", || heap().write(PageNumber(3), 0, &[1]));
-    assert_panics("overrun page", || {
-        heap().write(PageNumber(0), 4095, &[1, 2])
-    });
+    assert_panics("overrun page", || heap().write(page, 4095, &[1, 2]));
     // Remote writes and evictions are forbidden during a transaction.
     let in_transaction = || {
         let heap = heap();
         heap.read::<u8>(0).unwrap();
         heap
     };
-    assert_panics("in progress", || {
-        in_transaction().write(PageNumber(1), 0, &[1])
-    });
-    assert_panics("in progress", || in_transaction().evict(PageNumber(1)));
+    let page = PageNumber(1);
+    assert_panics("in progress", || in_transaction().write(page, 0, &[1]));
+    assert_panics("in progress", || in_transaction().evict(page));
 }
 
 #[test]
@@ -317,14 +286,8 @@ fn slices_coexist_unless_they_conflict() {
         let adjacent = slices.slice::<u64>(64, 600).unwrap();
         first.fill(1);
         second.copy_from_slice(&[adjacent[0], 7, 7, 7]);
-        assert!(matches!(
-            slices.slice::<u8>(0, 1),
-            Err(AccessError::AlreadyBorrowed { .. })
-        ));
-        assert!(matches!(
-            slices.overwrite(63, &[1]),
-            Err(AccessError::AlreadyBorrowed { .. })
-        ));
+        assert_already_borrowed(slices.slice::<u8>(0, 1));
+        assert_already_borrowed(slices.overwrite(63, &[1]));
         assert!(slices.slice::<u64>(4096, 512).is_ok());
     }
     slices.overwrite(4096, &[3]).unwrap();
@@ -360,10 +323,8 @@ fn missing_or_out_of_bounds_range_cannot_be_borrowed() {
         let missing = slices.slice_mut::<u8>(3 * 4096 - 1, 2).map(drop);
         assert_eq!(missing, Err(AccessError::Missing { page }));
     }
-    assert!(matches!(
-        slices.slice::<u64>(u64::MAX - 7, 4),
-        Err(AccessError::OutOfBounds { .. })
-    ));
+    let result = slices.slice::<u64>(u64::MAX - 7, 4);
+    assert!(matches!(result, Err(AccessError::OutOfBounds { .. })));
     slices.install_zero(page);
     assert_eq!(slices.slice::<u8>(3 * 4096 - 1, 2).unwrap()[..], [0, 0]);
 }

@@ -59,21 +59,19 @@ impl HeapMemory {
             memory,
             table,
             undo,
-            blind_writes: blind,
+            blind_writes,
             comparer,
             builder,
             pending: _,
         } = self;
         let mut push = |extent: Range<usize>| {
-            let (page, offset) = (
-                PageNumber::containing(extent.start as u64),
-                extent.start % PAGE_BYTES,
-            );
+            let page = PageNumber::containing(extent.start as u64);
+            let offset = extent.start % PAGE_BYTES;
             // SAFETY: `&mut self` excludes writers, and every page in the undo log is present.
             let bytes = unsafe { memory.array::<PAGE_BYTES>(extent.start - offset) };
             builder.push(page, offset, &bytes[offset..offset + extent.len()]);
         };
-        let mut overwritten = super::blind_writes::Cursor::new(blind);
+        let mut overwritten = super::blind_writes::Cursor::new(blind_writes);
         let mut pending: Option<Range<usize>> = None;
         let drops_silent_stores = mutant::triggers(Mutant::DropSilentStores);
         for extent in undo.sorted().flat_map(|extent| extent.split_by_page()) {
@@ -125,13 +123,10 @@ impl HeapMemory {
         // read.
         let reads = self.table.take_reads();
         let writes = self.write_set();
-        self.restore_undo_log();
-        self.table.clear_touched();
+        self.rollback();
         for (page, lines) in reads {
             self.table.touch(page.0 as usize).read.set(lines);
         }
-        self.undo.clear();
-        self.blind_writes.clear();
         writes
     }
 
@@ -139,11 +134,6 @@ impl HeapMemory {
     /// changes, take the [`write_set`](Self::write_set) first and [`apply`](Self::apply) it after
     /// them.
     pub fn rollback(&mut self) {
-        self.restore_undo_log();
-        self.finish();
-    }
-
-    fn restore_undo_log(&mut self) {
         for extent in self.undo.extents() {
             if mutant::triggers(Mutant::ForgetUndo) {
                 continue;
@@ -153,6 +143,7 @@ impl HeapMemory {
             // separate allocation.
             unsafe { self.memory.store(start, bytes) };
         }
+        self.finish();
     }
 
     /// Ends the transaction and keeps its writes.

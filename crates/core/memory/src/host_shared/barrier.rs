@@ -225,10 +225,8 @@ mod tests {
             for round in 0..rounds {
                 let own = |worker: usize| [worker as u8; 9].map(|byte| byte + round as u8 % 100);
                 let all = [own(0), own(1), own(2)].concat();
-                assert_eq!(
-                    barrier(&memory, worker, 1, &own(worker)),
-                    BarrierResult::Gathered(all)
-                );
+                let result = barrier(&memory, worker, 1, &own(worker));
+                assert_eq!(result, BarrierResult::Gathered(all));
             }
         };
         std::thread::scope(|scope| {
@@ -239,34 +237,19 @@ mod tests {
     #[test]
     fn mismatched_or_oversized_arrivals_are_detected() {
         let memory = HostMemory::emulated(0).unwrap();
-        let run_barrier = |arrivals: [(u16, usize); 3]| {
+        for (arrivals, expected) in [
+            ([(1, 0), (1, 0), (2, 0)], BarrierResult::Mismatch),
+            ([(1, 8), (1, 8), (1, 0)], BarrierResult::Mismatch),
+            ([(1, 8), (1, 8), (1, 500)], BarrierResult::Fallback),
+        ] {
             std::thread::scope(|scope| {
-                let memory = &memory;
-                let workers = arrivals
-                    .into_iter()
-                    .enumerate()
-                    .map(|(worker, (kind, length))| {
-                        scope.spawn(move || barrier(memory, worker, kind, &vec![0; length]))
-                    });
-                let workers: Vec<_> = workers.collect();
-                workers
-                    .into_iter()
-                    .map(|worker| worker.join().unwrap())
-                    .collect::<Vec<_>>()
-            })
-        };
-        assert_eq!(
-            run_barrier([(1, 0), (1, 0), (2, 0)]),
-            [const { BarrierResult::Mismatch }; 3]
-        );
-        assert_eq!(
-            run_barrier([(1, 8), (1, 8), (1, 0)]),
-            [const { BarrierResult::Mismatch }; 3]
-        );
-        assert_eq!(
-            run_barrier([(1, 8), (1, 8), (1, 500)]),
-            [const { BarrierResult::Fallback }; 3]
-        );
+                for (worker, (kind, length)) in arrivals.into_iter().enumerate() {
+                    let (memory, expected) = (&memory, &expected);
+                    let arrive = move || barrier(memory, worker, kind, &vec![0; length]);
+                    scope.spawn(move || assert_eq!(arrive(), *expected));
+                }
+            });
+        }
     }
 
     #[test]

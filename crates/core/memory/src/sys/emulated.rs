@@ -30,7 +30,7 @@ pub(super) fn emulated_view(bytes: usize) -> io::Result<Box<dyn AccessControl>> 
     Ok(Box::new(Arc::new(Allocation::new(bytes)?)))
 }
 
-/// Uses an `Arc` so that several views in one process can share the allocation.
+/// The backend of emulated views. The `Arc` lets several views in one process share an allocation.
 impl AccessControl for Arc<Allocation> {
     fn bases(&self) -> [NonNull<u8>; 2] {
         [self.base(); 2]
@@ -62,7 +62,7 @@ macro_rules! interpose_libc_io {
 
 /// Does nothing: this backend causes no page faults.
 #[cfg(not(all(target_os = "linux", not(miri))))]
-pub(super) fn install_fault_handler(_callback: super::FaultCallback) -> io::Result<()> {
+pub(crate) fn install_fault_handler(_callback: super::FaultCallback) -> io::Result<()> {
     Ok(())
 }
 
@@ -72,7 +72,7 @@ pub(crate) struct AlternateStack;
 
 #[cfg(not(all(target_os = "linux", not(miri))))]
 impl AlternateStack {
-    /// Does nothing.
+    /// Succeeds without installing a stack.
     pub(crate) fn install(_bytes: usize) -> io::Result<Self> {
         Ok(Self)
     }
@@ -89,6 +89,6 @@ impl TrapBaseline {
         Err(io::ErrorKind::Unsupported.into())
     }
 
-    /// Does nothing.
+    /// Does nothing, because this platform cannot handle page faults.
     pub fn trap(&mut self) {}
 }

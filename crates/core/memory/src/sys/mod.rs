@@ -12,7 +12,6 @@ mod linux;
 mod view_memory;
 mod zeroed;
 
-use std::io;
 use std::os::fd::BorrowedFd;
 
 #[cfg(not(all(target_os = "linux", not(miri))))]
@@ -21,8 +20,8 @@ use emulated as native;
 use linux as native;
 
 pub(crate) use host_pages::{HostPages, open_descriptor};
-pub(crate) use native::AlternateStack;
 pub use native::TrapBaseline;
+pub(crate) use native::{AlternateStack, install_fault_handler};
 pub(crate) use plurix_sys::mapping::{Backend, Mapping, heap_bytes_max};
 pub(crate) use view_memory::{AccessControl, ViewMemory};
 pub(crate) use zeroed::ZeroedSlice;
@@ -40,11 +39,6 @@ pub(crate) enum Trap {
 /// whether the access was a store. Returning `true` retries the instruction. Returning `false`
 /// forwards the signal to the previous handler.
 pub(crate) type FaultCallback = fn(Trap, usize, Option<bool>) -> bool;
-
-/// Installs `callback` for all page faults that this process receives as signals. Call it once.
-pub(crate) fn install_fault_handler(callback: FaultCallback) -> io::Result<()> {
-    native::install_fault_handler(callback)
-}
 
 /// Prints `message` and aborts, for contexts in which no unwinding or foreign code may run.
 pub(crate) fn abort(message: &str) -> ! {

@@ -112,10 +112,7 @@ impl ViewMemory {
 
     /// Returns the address range that the application mapping spans.
     pub(crate) fn addresses(&self) -> Range<usize> {
-        let ranges = self
-            .placement
-            .as_ref()
-            .map(|placement| &placement.segments[..]);
+        let ranges = self.placement.as_ref().map(|it| &it.segments);
         let bounds = ranges.and_then(|ranges| Some(ranges.first()?.start..ranges.last()?.end));
         let bounds = bounds.unwrap_or(0..self.bytes);
         self.app_pointer(bounds.start).addr()..self.app_pointer(bounds.end).addr()
@@ -131,7 +128,7 @@ impl ViewMemory {
         is_mapped.then_some(at)
     }
 
-    /// Length in bytes.
+    /// Returns the size of the view in bytes.
     #[inline]
     pub(crate) fn len(&self) -> usize {
         self.bytes

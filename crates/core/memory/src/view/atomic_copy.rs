@@ -4,6 +4,7 @@
 
 #![allow(unsafe_code)]
 
+use std::ops::Range;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release, SeqCst};
 use std::sync::atomic::{AtomicU64, fence};
 
@@ -64,20 +65,14 @@ impl ViewHandle {
     fn borrow_words(&self, offset: u64, length: usize) -> Result<BorrowGuard<'_>, AccessError> {
         let misalignment = offset as usize % WORD;
         let word_count = length.saturating_add(misalignment).div_ceil(WORD);
-        self.try_borrow::<u8>(
-            offset - misalignment as u64,
-            word_count.saturating_mul(WORD),
-            BorrowKind::Copy,
-        )
+        let start = offset - misalignment as u64;
+        self.try_borrow::<u8>(start, word_count.saturating_mul(WORD), BorrowKind::Copy)
     }
 }
 
 /// Splits a byte range into aligned words. Each item holds the word's view offset, the matching
 /// index in the caller's buffer, and the covered byte range within the word.
-fn words(
-    start: usize,
-    length: usize,
-) -> impl Iterator<Item = (usize, usize, std::ops::Range<usize>)> {
+fn words(start: usize, length: usize) -> impl Iterator<Item = (usize, usize, Range<usize>)> {
     let end = start + length;
     let words = (start / WORD * WORD..end).step_by(WORD);
     words.map(move |word| {

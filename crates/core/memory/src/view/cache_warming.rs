@@ -1,5 +1,5 @@
-//! Loads a page into the CPU cache while its new contents are in flight. The cache misses take
-//! longer than the copy itself.
+//! Loads a page into the CPU cache while its new contents are in flight. Otherwise the cache
+//! misses while filling the page would take longer than the copy itself.
 
 use std::hint::black_box;
 use std::sync::atomic::Ordering;

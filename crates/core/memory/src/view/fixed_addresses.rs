@@ -58,9 +58,7 @@ impl FixedAddresses {
         let clamp = move |segment: &Range<usize>| {
             segment.start.max(range.start)..segment.end.min(range.end)
         };
-        self.segments
-            .iter()
-            .map(clamp)
-            .filter(|segment| segment.start < segment.end)
+        let clamped = self.segments.iter().map(clamp);
+        clamped.filter(|segment| segment.start < segment.end)
     }
 }

@@ -40,8 +40,8 @@ use plurix_wire::{PAGE_BYTES, PageNumber};
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use super::{Access, Cell, Inner, Mechanism, Number};
-use crate::AccessError;
 use crate::borrows::{BorrowGuard, BorrowKind, Borrowed, BorrowedRange, Exclusive, Shared};
+use crate::{AccessError, assert_storable};
 
 /// The application's handle to a view, from which it borrows slices and atomic cells. Clones share
 /// one borrow table.
@@ -115,28 +115,16 @@ impl ViewHandle {
         count: usize,
         kind: BorrowKind,
     ) -> Result<BorrowGuard<'_>, AccessError> {
-        const { assert!(size_of::<T>() > 0, "zero-sized types are not supported") };
-        const {
-            assert!(
-                align_of::<T>() <= PAGE_BYTES,
-                "alignment must not exceed the page size"
-            )
-        };
+        const { assert_storable::<T>() };
         let length = (count as u64).saturating_mul(size_of::<T>() as u64);
         if length > self.len() || offset > self.len() - length {
             return Err(AccessError::OutOfBounds { offset, length });
         }
         if !offset.is_multiple_of(align_of::<T>() as u64) {
-            return Err(AccessError::Misaligned {
-                offset,
-                align: align_of::<T>(),
-            });
+            let align = align_of::<T>();
+            return Err(AccessError::Misaligned { offset, align });
         }
-        let range = BorrowedRange {
-            offset,
-            length,
-            kind,
-        };
+        let range = BorrowedRange::new(offset, length, kind);
         if self.inner.mechanism == Mechanism::Emulated {
             self.require_access(range)?;
         }

@@ -28,9 +28,7 @@ enum Kind {
 impl Patcher {
     /// Returns the fastest implementation for this CPU.
     pub(super) fn detect() -> Self {
-        *Self::available()
-            .last()
-            .expect("the portable implementation is always available")
+        Self::available().pop().unwrap_or(Self(Kind::Portable))
     }
 
     /// Returns all supported implementations, fastest last. Miri supports only the portable one.
@@ -96,31 +94,18 @@ mod x86 {
 mod tests {
     use super::*;
 
-    fn words(bytes: CacheLine) -> CacheLineWords {
-        let words = bytes.as_chunks().0.iter();
-        let words: Vec<_> = words
-            .map(|word| AtomicU64::new(u64::from_ne_bytes(*word)))
-            .collect();
-        words.try_into().unwrap()
-    }
-
     #[test]
     fn only_masked_bytes_are_stored() {
         let masks = (0..64).map(|bit| 1 << bit);
         let masks = masks.chain([0, u64::MAX, 0xff00_0f0f_8001_ff00, !1]);
-        for (patcher, changed) in masks.flat_map(|mask| {
-            Patcher::available()
-                .into_iter()
-                .map(move |patcher| (patcher, mask))
-        }) {
-            let line = words([1; CACHE_LINE_BYTES]);
-            patcher.store(&line, changed, &[2; CACHE_LINE_BYTES]);
-            let expected: CacheLine = std::array::from_fn(|at| 1 + (changed >> at & 1) as u8);
-            let stored: Vec<u8> = line
-                .iter()
-                .flat_map(|word| word.load(Ordering::Relaxed).to_ne_bytes())
-                .collect();
-            assert_eq!(stored, expected, "{patcher:?} {changed:#x}");
+        for changed in masks {
+            for patcher in Patcher::available() {
+                let line = [const { AtomicU64::new(u64::from_ne_bytes([1; 8])) }; 8];
+                patcher.store(&line, changed, &[2; CACHE_LINE_BYTES]);
+                let expected: CacheLine = std::array::from_fn(|at| 1 + (changed >> at & 1) as u8);
+                let stored = line.map(|word| word.into_inner().to_ne_bytes()).concat();
+                assert_eq!(stored, expected, "{patcher:?} {changed:#x}");
+            }
         }
     }
 }

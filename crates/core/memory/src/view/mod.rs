@@ -107,8 +107,8 @@ pub struct View {
     comparer: Comparer,
     patcher: Patcher,
     system_calls: u64,
-    fallback_reason: Option<String>,
-    /// The first error from a protection change that the protocol requested and cannot handle.
+    /// The first failed protection change. The protocol has no way to handle such an error, so the
+    /// driver collects it with [`take_failure`](Self::take_failure).
     pub(crate) failure: Option<Error>,
 }
 
@@ -162,14 +162,7 @@ impl View {
         if cfg!(not(all(target_os = "linux", not(miri)))) {
             return reserve_with(Mechanism::Emulated);
         }
-        match Self::with_mechanism(bytes as usize, Mechanism::Userfault, placement) {
-            Ok(view) => Ok(view),
-            Err(error) => {
-                let mut view = reserve_with(Mechanism::Mprotect)?;
-                view.fallback_reason = Some(error.to_string());
-                Ok(view)
-            }
-        }
+        reserve_with(Mechanism::Userfault).or_else(|_| reserve_with(Mechanism::Mprotect))
     }
 
     fn with_mechanism(
@@ -181,11 +174,8 @@ impl View {
             Mechanism::Userfault | Mechanism::Mprotect => Backend::Native,
             Mechanism::Emulated => Backend::Emulated,
         };
-        Self::from_memory(
-            ViewMemory::new(bytes, mechanism, placement)?,
-            mechanism,
-            backend,
-        )
+        let memory = ViewMemory::new(bytes, mechanism, placement)?;
+        Self::from_memory(memory, mechanism, backend)
     }
 
     /// Creates an emulated view on top of host-shared memory.
@@ -215,7 +205,6 @@ impl View {
             comparer: Comparer::detect(),
             patcher: Patcher::detect(),
             system_calls: 0,
-            fallback_reason: None,
             failure: None,
         })
     }
@@ -251,12 +240,6 @@ impl View {
     #[must_use]
     pub fn mechanism(&self) -> Mechanism {
         self.inner.mechanism
-    }
-
-    /// Returns the error that made automatic selection fall back from userfaultfd to `mprotect`.
-    #[must_use]
-    pub fn fallback_reason(&self) -> Option<&str> {
-        self.fallback_reason.as_deref()
     }
 
     /// Returns the number of system calls made to change page protection.
@@ -418,10 +401,8 @@ impl Drop for Inner {
         }
         // Release the pages before unmapping. Unmapping populated memory is slow and blocks every
         // `mmap` in the process. If this fails, the memory is released with the mapping.
-        let _ = self
-            .memory
-            .access_control()
-            .discard(byte_range(0..self.page_count()));
+        let all = byte_range(0..self.page_count());
+        let _ = self.memory.access_control().discard(all);
     }
 }
 
@@ -536,14 +517,11 @@ impl Inner {
     /// separate alias.
     fn assert_not_borrowed(&self, page: PageNumber, for_write: bool) {
         if self.mechanism == Mechanism::Emulated {
-            let requested = BorrowedRange {
-                offset: page.offset(),
-                length: PAGE_BYTES as u64,
-                kind: match for_write {
-                    true => BorrowKind::Write,
-                    false => BorrowKind::Read,
-                },
+            let kind = match for_write {
+                true => BorrowKind::Write,
+                false => BorrowKind::Read,
             };
+            let requested = BorrowedRange::new(page.offset(), PAGE_BYTES as u64, kind);
             let conflict = self.borrows.find_conflict(requested);
             assert!(conflict.is_none(), "emulated page {page} is borrowed");
         }

@@ -23,19 +23,13 @@ pub fn with_fault_stack<R>(f: impl FnOnce() -> R) -> Result<R, Error> {
     // The guards are dropped in reverse order, even if `f` unwinds.
     let _stack =
         AlternateStack::install(STACK_BYTES).map_err(|source| Error::FaultSetup { source })?;
-    let _flag = StackFlagGuard::set();
+    HAS_STACK.set(true);
+    let _flag = StackFlagGuard;
     Ok(f())
 }
 
-/// Sets `HAS_STACK` until it is dropped.
+/// Clears `HAS_STACK` when dropped.
 struct StackFlagGuard;
-
-impl StackFlagGuard {
-    fn set() -> Self {
-        HAS_STACK.set(true);
-        Self
-    }
-}
 
 impl Drop for StackFlagGuard {
     fn drop(&mut self) {

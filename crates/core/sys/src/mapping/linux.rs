@@ -39,10 +39,7 @@ pub(super) fn heap(bytes: usize) -> io::Result<Mapped> {
 /// Creates a shared mapping of `memory` whose pages are allocated and released individually.
 pub fn map_pages(memory: &OwnedFd, bytes: usize, protection: ProtFlags) -> io::Result<Mapped> {
     let flags = MapFlags::SHARED | MapFlags::NORESERVE;
-    with_page_advice(map(memory, bytes, protection, flags)?)
-}
-
-fn with_page_advice(mapped: Mapped) -> io::Result<Mapped> {
+    let mapped = map(memory, bytes, protection, flags)?;
     advise_pages(&mapped)?;
     Ok(mapped)
 }
@@ -88,7 +85,7 @@ pub(super) fn table(bytes: usize) -> io::Result<Mapped> {
     Ok(mapped)
 }
 
-/// A shared mapping of the first `bytes` of `file`.
+/// Creates a shared mapping of the first `bytes` of `file`.
 pub(super) fn file(file: &File, bytes: usize) -> io::Result<Mapped> {
     let mapped = map(file, bytes, read_write(), MapFlags::SHARED)?;
     mapped.advise(Advice::LinuxDontFork)?;
@@ -163,7 +160,9 @@ impl Mapped {
         let flags = MapFlags::SHARED | MapFlags::NORESERVE | MapFlags::FIXED;
         // SAFETY: guaranteed by the caller.
         let base = unsafe { mmap(address, bytes, protection, flags, memory, start as u64) }?;
-        with_page_advice(Self::new(base, bytes))
+        let mapped = Self::new(base, bytes);
+        advise_pages(&mapped)?;
+        Ok(mapped)
     }
 
     /// Returns the page-aligned base address.

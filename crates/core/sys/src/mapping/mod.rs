@@ -117,7 +117,7 @@ impl Mapping {
         }
     }
 
-    /// Length in bytes.
+    /// Returns the size of the mapping in bytes.
     #[inline]
     #[allow(clippy::len_without_is_empty, reason = "a mapping is never empty")]
     pub fn len(&self) -> usize {

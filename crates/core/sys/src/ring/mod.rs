@@ -179,9 +179,8 @@ impl Rings {
         }
         if end > begin {
             self.pushed = end;
-            self.shared
-                .word(self.outgoing.head)
-                .store(end, Ordering::Release);
+            let word = self.shared.word(self.outgoing.head);
+            word.store(end, Ordering::Release);
             self.publish_cpu();
         }
         Ok((end - begin) as usize)
@@ -194,9 +193,8 @@ impl Rings {
         if count > 0 {
             self.copy_out(self.pulled, &mut buffer[..count]);
             self.pulled += count as u64;
-            self.shared
-                .word(self.incoming.tail)
-                .store(self.pulled, Ordering::Release);
+            let word = self.shared.word(self.incoming.tail);
+            word.store(self.pulled, Ordering::Release);
         }
         Ok(count)
     }
@@ -205,9 +203,8 @@ impl Rings {
     /// condition already holds, in which case the caller must not sleep. Call
     /// [`mark_awake`](Self::mark_awake) after sleeping.
     pub fn prepare_to_sleep(&self, wake_on: WakeOn) -> bool {
-        self.shared
-            .word(self.own_wake_state)
-            .store(wake_on as u64, Ordering::Relaxed);
+        let word = self.shared.word(self.own_wake_state);
+        word.store(wake_on as u64, Ordering::Relaxed);
         self.shared.fence();
         let may_sleep = !(self.has_input() || wake_on == WakeOn::InputOrSpace && self.has_space());
         if !may_sleep {
@@ -218,9 +215,8 @@ impl Rings {
 
     /// Marks this endpoint as awake. A wake-up from the peer may still be in flight.
     pub fn mark_awake(&self) {
-        self.shared
-            .word(self.own_wake_state)
-            .store(AWAKE, Ordering::Relaxed);
+        let word = self.shared.word(self.own_wake_state);
+        word.store(AWAKE, Ordering::Relaxed);
     }
 
     /// Returns whether the peer is asleep and must be woken for `event`. Pass [`WakeOn::Urgent`]

@@ -60,7 +60,7 @@ fn both_sleep(flaws: Flaws) {
     writer.join().unwrap();
 }
 
-/// One request and its response.
+/// The creator sends a request and sleeps until the opener has responded.
 fn request_response(flaws: Flaws) {
     let (mut creator, mut opener) = BlockingEndpoint::pair(pair(flaws));
     let responder = loom::thread::spawn(move || {

@@ -6,7 +6,7 @@ use super::blocking_endpoint::BlockingEndpoint;
 use super::shared::BYTES;
 use super::*;
 
-/// Reduced under Miri to keep the tests fast.
+/// Number of requests in the request-response test. It is lower under Miri, which is slow.
 const ROUND_TRIPS: usize = if cfg!(miri) { 200 } else { 50_000 };
 const CHUNKS: usize = if cfg!(miri) { 20 } else { 300 };
 
@@ -77,39 +77,28 @@ fn polling_endpoints_transfer_stream() {
 
 #[test]
 fn sleeper_is_woken_once_and_only_for_its_condition() {
+    use WakeOn::{Input, InputOrSpace, Urgent};
     let (mut creator, mut opener) = pair();
     creator.push([&b"x"[..]]).unwrap();
-    assert!(!creator.should_wake(WakeOn::Input), "the peer is awake");
-    assert!(
-        !opener.prepare_to_sleep(WakeOn::Input),
-        "input is available"
-    );
+    assert!(!creator.should_wake(Input), "the peer is awake");
+    assert!(!opener.prepare_to_sleep(Input), "input is available");
     pull(&mut opener);
-    assert!(opener.prepare_to_sleep(WakeOn::Input));
-    assert!(
-        !creator.should_wake(WakeOn::InputOrSpace),
-        "not waiting for space"
-    );
-    assert!(creator.should_wake(WakeOn::Input));
-    assert!(!creator.should_wake(WakeOn::Input), "already woken");
+    assert!(opener.prepare_to_sleep(Input));
+    assert!(!creator.should_wake(InputOrSpace), "not waiting for space");
+    assert!(creator.should_wake(Input));
+    assert!(!creator.should_wake(Input), "already woken");
     opener.mark_awake();
-    assert!(
-        !opener.prepare_to_sleep(WakeOn::InputOrSpace),
-        "space is available"
-    );
+    assert!(!opener.prepare_to_sleep(InputOrSpace), "space is available");
     opener.push([&vec![0; RING_BYTES][..]]).unwrap();
-    assert!(opener.prepare_to_sleep(WakeOn::InputOrSpace));
+    assert!(opener.prepare_to_sleep(InputOrSpace));
     pull(&mut creator);
-    assert!(creator.should_wake(WakeOn::InputOrSpace));
-    assert!(opener.prepare_to_sleep(WakeOn::Input));
+    assert!(creator.should_wake(InputOrSpace));
+    assert!(opener.prepare_to_sleep(Input));
     opener.mark_awake();
-    assert!(!creator.should_wake(WakeOn::Input));
-    assert!(opener.prepare_to_sleep(WakeOn::Urgent));
-    assert!(
-        !creator.should_wake(WakeOn::Input),
-        "the input is not urgent"
-    );
-    assert!(creator.should_wake(WakeOn::Urgent));
+    assert!(!creator.should_wake(Input));
+    assert!(opener.prepare_to_sleep(Urgent));
+    assert!(!creator.should_wake(Input), "the input is not urgent");
+    assert!(creator.should_wake(Urgent));
 }
 
 #[test]
@@ -156,11 +145,8 @@ fn invalid_head_or_tail_is_rejected() {
         assert!(matches!(opener.pull(&mut [0; 9]), Err(Error::CorruptRing)));
         let word = opener.shared.word(opener.incoming.tail);
         word.store(invalid, Ordering::Release);
-        let whole = vec![0; RING_BYTES];
-        assert!(matches!(
-            creator.push([&whole[..]]),
-            Err(Error::CorruptRing)
-        ));
+        let pushed = creator.push([&vec![0; RING_BYTES][..]]);
+        assert!(matches!(pushed, Err(Error::CorruptRing)));
     }
 }
 

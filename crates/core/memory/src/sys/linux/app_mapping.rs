@@ -48,11 +48,7 @@ impl AppMapping {
         };
         let base = ptr::with_exposed_provenance_mut::<c_void>(placement.base);
         let base = NonNull::new(base).ok_or(Errno::INVAL)?;
-        if placement
-            .segments
-            .last()
-            .is_none_or(|segment| segment.end > bytes)
-        {
+        if placement.segments.last().is_none_or(|it| it.end > bytes) {
             return Err(Errno::INVAL.into());
         }
         let map = |segment: &Range<usize>| {
@@ -72,13 +68,8 @@ impl AppMapping {
 
     /// Remaps all segments to `memory`, which must have the same size as the previous memfd.
     pub(super) fn replace(&self, memory: &OwnedFd, protection: ProtFlags) -> io::Result<()> {
-        let offset_of = |segment: &Mapped| {
-            segment
-                .base()
-                .addr()
-                .get()
-                .wrapping_sub(self.base.addr().get())
-        };
+        let base = self.base.addr().get();
+        let offset_of = |segment: &Mapped| segment.base().addr().get().wrapping_sub(base);
         let mut segments = self.segments.iter();
         segments.try_for_each(|segment| segment.replace(memory, offset_of(segment), protection))
     }

@@ -18,8 +18,7 @@ use super::{AccessControl, Backend, heap_bytes_max};
 use crate::view::{FixedAddresses, Mechanism};
 use app_mapping::AppMapping;
 
-pub(crate) use signals::AlternateStack;
-pub(super) use signals::install_fault_handler;
+pub(crate) use signals::{AlternateStack, install_fault_handler};
 pub use trap_baseline::TrapBaseline;
 
 /// Creates the memory of a view, with all pages inaccessible to the application.

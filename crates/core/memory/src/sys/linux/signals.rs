@@ -25,8 +25,8 @@ static CALLBACK: OnceLock<FaultCallback> = OnceLock::new();
 static PREVIOUS_SIGSEGV: OnceLock<sigaction> = OnceLock::new();
 static PREVIOUS_SIGBUS: OnceLock<sigaction> = OnceLock::new();
 
-/// See [`crate::sys::install_fault_handler`].
-pub(in crate::sys) fn install_fault_handler(callback: FaultCallback) -> io::Result<()> {
+/// Installs `callback` for all page faults that this process receives as signals. Call it once.
+pub(crate) fn install_fault_handler(callback: FaultCallback) -> io::Result<()> {
     CALLBACK.get_or_init(|| callback);
     install(libc::SIGSEGV, &PREVIOUS_SIGSEGV)?;
     install(libc::SIGBUS, &PREVIOUS_SIGBUS)

@@ -2,20 +2,13 @@
 
 use super::*;
 use crate::AccessError;
-
-fn range(offset: u64, length: u64, kind: BorrowKind) -> BorrowedRange {
-    BorrowedRange {
-        offset,
-        length,
-        kind,
-    }
-}
+use crate::testing::assert_already_borrowed;
 
 /// Returns an emulated view in which all pages are writable.
 fn writable_view() -> View {
-    let mut view = emulated(bytes_in_pages(4));
-    view.set_access(PageRange::new(PageNumber(0), 4), Access::Write)
-        .unwrap();
+    let mut view = emulated(4 * 4096);
+    let all = PageRange::new(PageNumber(0), 4);
+    view.set_access(all, Access::Write).unwrap();
     view
 }
 
@@ -29,8 +22,8 @@ fn readers_share_and_writer_is_exclusive() {
     assert_eq!(
         error,
         Some(AccessError::AlreadyBorrowed {
-            requested: range(63, 4, BorrowKind::Write),
-            existing: range(0, 64, BorrowKind::Read)
+            requested: BorrowedRange::new(63, 4, BorrowKind::Write),
+            existing: BorrowedRange::new(0, 64, BorrowKind::Read)
         })
     );
     drop(first);
@@ -56,18 +49,13 @@ fn workers_write_disjoint_slices_concurrently() {
             scope.spawn(move || {
                 let count = chunk as usize / 8;
                 let mut words = handle.slice_mut::<u64>(worker * chunk, count).unwrap();
-                words
-                    .iter_mut()
-                    .step_by(64)
-                    .for_each(|word| *word = worker + 1);
+                (0..count).step_by(64).for_each(|at| words[at] = worker + 1);
             });
         }
     });
     for worker in 0..WORKERS {
-        assert_eq!(
-            handle.slice::<u64>(worker * chunk, 2).unwrap()[..],
-            [worker + 1, 0]
-        );
+        let words = handle.slice::<u64>(worker * chunk, 2).unwrap();
+        assert_eq!(words[..], [worker + 1, 0]);
     }
 }
 
@@ -121,30 +109,22 @@ fn invalid_offsets_are_rejected() {
         let error = handle.slice::<u64>(offset, count).err();
         assert_eq!(error, Some(AccessError::OutOfBounds { offset, length }));
     }
-    let error = handle.slice_mut::<u32>(2, 1).err();
-    assert_eq!(
-        error,
-        Some(AccessError::Misaligned {
-            offset: 2,
-            align: 4
-        })
-    );
+    let (offset, align) = (2, 4);
+    let error = handle.slice_mut::<u32>(offset, 1).err();
+    assert_eq!(error, Some(AccessError::Misaligned { offset, align }));
     assert!(handle.slice_mut::<u64>(end, 0).unwrap().is_empty());
     assert!(handle.slice::<u64>(end, 0).unwrap().is_empty());
 }
 
 #[test]
 fn emulated_view_rejects_borrow_of_protected_page() {
-    let mut view = emulated(bytes_in_pages(4));
-    view.set_access(PageNumber(1).into(), Access::Read).unwrap();
+    let mut view = emulated(4 * 4096);
+    set_page(&mut view, 1, Access::Read);
     let handle = view.handle();
-    let protected = |page| {
-        Some(AccessError::Protected {
-            page: PageNumber(page),
-        })
-    };
-    assert_eq!(handle.slice::<u8>(4096, 4097).err(), protected(2));
-    assert_eq!(handle.slice_mut::<u8>(4096, 1).err(), protected(1));
+    let protected = |page| Some(AccessError::Protected { page });
+    let (first, second) = (PageNumber(1), PageNumber(2));
+    assert_eq!(handle.slice::<u8>(4096, 4097).err(), protected(second));
+    assert_eq!(handle.slice_mut::<u8>(4096, 1).err(), protected(first));
     assert!(handle.slice::<u8>(4096, 4096).is_ok());
     assert!(handle.slice::<u8>(0, 0).is_ok());
 }
@@ -171,24 +151,14 @@ fn atomic_copies_may_race_but_exclude_slices() {
         let mut found = vec![0; length + 2];
         let before = offset.saturating_sub(1);
         handle.load_into(before, &mut found).unwrap();
-        let first = (offset - before) as usize;
-        assert_eq!(
-            found[first..first + length],
-            bytes[..length],
-            "{length} at {offset}"
-        );
+        let found = &found[(offset - before) as usize..][..length];
+        assert_eq!(found, &bytes[..length], "{length} at {offset}");
     }
     let slice = handle.slice::<u8>(8, 1).unwrap();
-    assert!(matches!(
-        handle.load_into(0, &mut [0; 9]),
-        Err(AccessError::AlreadyBorrowed { .. })
-    ));
+    assert_already_borrowed(handle.load_into(0, &mut [0; 9]));
     assert!(handle.store_from(0, &[7; 8]).is_ok());
     // These bytes share a word with the slice, and the copy would rewrite the whole word.
-    assert!(matches!(
-        handle.store_from(9, &[7; 2]),
-        Err(AccessError::AlreadyBorrowed { .. })
-    ));
+    assert_already_borrowed(handle.store_from(9, &[7; 2]));
     drop(slice);
 
     // Two numbers within one word are always updated atomically.

@@ -4,8 +4,7 @@ use std::io::{IoSlice, Read as _, Seek as _, SeekFrom, Write as _};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::FileExt as _;
 use std::os::unix::net::UnixDatagram;
-use std::sync::mpsc;
-use std::sync::{Condvar, Weak};
+use std::sync::{Barrier, Weak, mpsc};
 use std::thread;
 
 use rustix::io::Errno;
@@ -17,7 +16,7 @@ crate::interpose_libc_io!();
 /// A minimal protocol. On a fault, it fills each page `n` of the surrounding block with the byte
 /// `n` and grants the required access.
 pub(super) struct Station {
-    pub(super) view: Mutex<View>,
+    view: Mutex<View>,
     faults: Mutex<Vec<(u32, Access)>>,
     block_pages: u32,
 }
@@ -30,7 +29,7 @@ impl FaultHandler for StationHandler {
         let Some(station) = self.0.upgrade() else {
             return;
         };
-        let mut view = station.view.lock().unwrap();
+        let mut view = station.view();
         if view.access(page) >= required {
             return;
         }
@@ -67,22 +66,20 @@ impl Station {
         })
     }
 
-    fn set(&self, page: u32, access: Access) {
-        let range = PageRange::new(PageNumber(page), 1);
-        self.view.lock().unwrap().set_access(range, access).unwrap();
+    pub(super) fn view(&self) -> MutexGuard<'_, View> {
+        self.view.lock().unwrap()
     }
 
     /// Write-protects `page`, so that the next store faults.
     fn protect(&self, page: u32) {
-        let mut view = self.view.lock().unwrap();
+        let mut view = self.view();
         if view.access(PageNumber(page)) == Access::Write {
-            view.set_access(PageNumber(page).into(), Access::Read)
-                .unwrap();
+            set_page(&mut view, page, Access::Read);
         }
     }
 
     pub(super) fn handle(&self) -> ViewHandle {
-        self.view.lock().unwrap().handle()
+        self.view().handle()
     }
 
     fn take_faults(&self) -> Vec<(u32, Access)> {
@@ -91,7 +88,7 @@ impl Station {
 }
 
 pub(super) fn stations(block_pages: u32) -> Vec<Arc<Station>> {
-    let views = native_views(bytes_in_pages(PAGES)).into_iter();
+    let views = native_views(BYTES).into_iter();
     views.map(|view| Station::new(view, block_pages)).collect()
 }
 
@@ -118,10 +115,7 @@ fn absent_page_faults_once() {
     for_each_mechanism(1, |station, handle| {
         assert!(is_full_of(handle, 5, 5) && is_full_of(handle, 5, 5));
         assert_eq!(station.take_faults(), [(5, Access::Read)]);
-        assert_eq!(
-            station.view.lock().unwrap().access(PageNumber(5)),
-            Access::Read
-        );
+        assert_eq!(station.view().access(PageNumber(5)), Access::Read);
     });
 }
 
@@ -132,12 +126,9 @@ fn store_requests_write_access_for_any_page() {
         write(handle, 5 * 4096 + 1, 9);
         write(handle, 5 * 4096 + 2, 9);
         write(handle, 7 * 4096, 9);
-        let write = Access::Write;
-        assert_eq!(
-            station.take_faults(),
-            [(5, Access::Read), (5, write), (7, write)]
-        );
-        assert_eq!(page_of(&station.view.lock().unwrap(), 5)[..4], [5, 9, 9, 5]);
+        let expected = [(5, Access::Read), (5, Access::Write), (7, Access::Write)];
+        assert_eq!(station.take_faults(), expected);
+        assert_eq!(page_of(&station.view(), 5)[..4], [5, 9, 9, 5]);
     });
 }
 
@@ -159,9 +150,9 @@ fn invalidated_page_faults_again() {
         for _ in 0..3 {
             assert!(is_full_of(handle, 3, 3));
             write(handle, 3 * 4096, 9);
-            station.set(3, Access::Read);
+            set_page(&mut station.view(), 3, Access::Read);
             write(handle, 3 * 4096, 8);
-            station.set(3, Access::None);
+            set_page(&mut station.view(), 3, Access::None);
             let write = (3, Access::Write);
             assert_eq!(station.take_faults(), [(3, Access::Read), write, write]);
         }
@@ -173,16 +164,13 @@ fn page_unmapped_by_kernel_is_remapped_without_handler() {
     for_each_mechanism(1, |station, handle| {
         for access in [Access::Read, Access::Write] {
             assert!(is_full_of(handle, 3, 3));
-            station.set(3, access);
+            set_page(&mut station.view(), 3, access);
             station.take_faults();
-            if station.view.lock().unwrap().mechanism() == Mechanism::Userfault {
-                let view = station.view.lock().unwrap();
-                let unmapped = byte_range(3..4);
-                view.inner
-                    .memory
-                    .access_control()
-                    .set_access(unmapped, access, Access::None)
-                    .unwrap();
+            let inner = Arc::clone(&station.view().inner);
+            if inner.mechanism == Mechanism::Userfault {
+                let backend = inner.memory.access_control();
+                let unmapped = backend.set_access(byte_range(3..4), access, Access::None);
+                unmapped.unwrap();
             }
             assert!(is_full_of(handle, 3, 3));
             assert_eq!(station.take_faults(), []);
@@ -244,39 +232,29 @@ fn file_and_socket_io_works_on_protected_pages() {
 fn invalid_buffer_still_fails_with_efault() {
     let _stations = stations(1);
     let (reader, writer) = io::pipe().unwrap();
-    for descriptor in [reader.as_raw_fd(), writer.as_raw_fd()] {
-        let invalid_address = std::ptr::without_provenance_mut(16);
-        let result = match descriptor == writer.as_raw_fd() {
-            true => {
-                // SAFETY: the kernel rejects the address with `EFAULT`.
-                unsafe { libc::write(descriptor, invalid_address, 8) }
-            }
-            false => {
-                (&writer).write_all(b"12").unwrap();
-                // SAFETY: as above.
-                unsafe { libc::read(descriptor, invalid_address, 8) }
-            }
-        };
+    let invalid_address = std::ptr::without_provenance_mut(16);
+    let assert_efault = |result: isize| {
         let error = io::Error::last_os_error();
         assert_eq!((result, error.raw_os_error()), (-1, Some(libc::EFAULT)));
-    }
+    };
+    (&writer).write_all(b"12").unwrap();
+    // SAFETY: the kernel rejects the address with `EFAULT`.
+    assert_efault(unsafe { libc::read(reader.as_raw_fd(), invalid_address, 8) });
+    // SAFETY: as above.
+    assert_efault(unsafe { libc::write(writer.as_raw_fd(), invalid_address, 8) });
 }
 
 #[test]
 fn raw_system_call_on_protected_page_fails_with_efault() {
-    for station in stations(1) {
-        let handle = station.handle();
+    for_each_mechanism(1, |_, handle| {
         let (reader, writer) = rustix::pipe::pipe().unwrap();
         rustix::io::write(&writer, b"12").unwrap();
-        with_fault_stack(|| {
-            let mut slice = handle.slice_mut::<u8>(4096, 2).unwrap();
-            assert_eq!(rustix::io::read(&reader, &mut *slice), Err(Errno::FAULT));
-            slice.fill(0);
-            assert_eq!(rustix::io::read(&reader, &mut *slice), Ok(2));
-            assert_eq!(slice[..], *b"12");
-        })
-        .unwrap();
-    }
+        let mut slice = handle.slice_mut::<u8>(4096, 2).unwrap();
+        assert_eq!(rustix::io::read(&reader, &mut *slice), Err(Errno::FAULT));
+        slice.fill(0);
+        assert_eq!(rustix::io::read(&reader, &mut *slice), Ok(2));
+        assert_eq!(slice[..], *b"12");
+    });
 }
 
 #[test]
@@ -293,10 +271,8 @@ fn threads_fault_concurrently_in_several_views() {
                         let page = (round * 7 + thread) % PAGES;
                         write(&handle, page * 4096 + thread, thread as u8 + 100);
                         station.protect(((page + 7) % PAGES) as u32);
-                        assert_eq!(
-                            handle.slice::<u8>(page * 4096 + 64, 1).unwrap()[0],
-                            page as u8
-                        );
+                        let byte = handle.slice::<u8>(page * 4096 + 64, 1).unwrap()[0];
+                        assert_eq!(byte, page as u8);
                     }
                 }
             };
@@ -304,7 +280,7 @@ fn threads_fault_concurrently_in_several_views() {
         }
     });
     for station in stations {
-        let view = station.view.lock().unwrap();
+        let view = station.view();
         for page in 0..PAGES {
             let bytes = page_of(&view, page as u32);
             let touched = (0..THREADS).filter(|&thread| bytes[thread as usize] != page as u8);
@@ -313,31 +289,21 @@ fn threads_fault_concurrently_in_several_views() {
     }
 }
 
-/// Fault handler that blocks until the test releases it.
-#[derive(Default)]
-struct BlockingHandler {
-    entered: Mutex<bool>,
-    released: Mutex<bool>,
-    changed: Condvar,
-}
+/// Fault handler that meets the test at a barrier twice: to signal that it was entered, and to wait
+/// until the test releases it.
+struct BlockingHandler(Barrier);
 
 impl FaultHandler for BlockingHandler {
     fn fault(&self, _page: PageNumber, _required: Access) {
-        *self.entered.lock().unwrap() = true;
-        self.changed.notify_all();
-        let released = self.released.lock().unwrap();
-        drop(
-            self.changed
-                .wait_while(released, |released| !*released)
-                .unwrap(),
-        );
+        self.0.wait();
+        self.0.wait();
     }
 }
 
 #[test]
 fn blocked_thread_resumes_when_view_is_abandoned() {
-    for mut view in native_views(bytes_in_pages(PAGES)) {
-        let handler = Arc::new(BlockingHandler::default());
+    for mut view in native_views(BYTES) {
+        let handler = Arc::new(BlockingHandler(Barrier::new(2)));
         view.set_fault_handler(handler.clone()).unwrap();
         let handle = view.handle();
         let program = thread::spawn(move || {
@@ -348,16 +314,9 @@ fn blocked_thread_resumes_when_view_is_abandoned() {
             })
             .unwrap()
         });
-        let entered = handler.entered.lock().unwrap();
-        drop(
-            handler
-                .changed
-                .wait_while(entered, |asked| !*asked)
-                .unwrap(),
-        );
+        handler.0.wait();
         view.abandon().unwrap();
-        *handler.released.lock().unwrap() = true;
-        handler.changed.notify_all();
+        handler.0.wait();
         assert_eq!(program.join().unwrap(), 0);
     }
 }

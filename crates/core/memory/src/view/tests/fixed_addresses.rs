@@ -15,20 +15,13 @@ struct GrantingHandler(Arc<Mutex<View>>);
 
 impl FaultHandler for GrantingHandler {
     fn fault(&self, page: PageNumber, required: Access) {
-        self.0
-            .lock()
-            .unwrap()
-            .set_access(page.into(), required)
-            .unwrap();
+        set_page(&mut self.0.lock().unwrap(), page.0, required);
     }
 }
 
 #[test]
 fn segments_are_mapped_at_requested_addresses() {
-    for (index, mechanism) in [Mechanism::Userfault, Mechanism::Mprotect]
-        .into_iter()
-        .enumerate()
-    {
+    for (index, mechanism) in [(0, Mechanism::Userfault), (1, Mechanism::Mprotect)] {
         let address = ADDRESS + (index << 30);
         let segments = vec![2 * PAGE..4 * PAGE, 6 * PAGE..8 * PAGE];
         // SAFETY: nothing is mapped at these addresses, and no other test uses them.
@@ -51,13 +44,8 @@ fn segments_are_mapped_at_requested_addresses() {
         .unwrap();
         let view = view.lock().unwrap();
         for (page, value) in values {
-            let mut bytes = [0; PAGE_BYTES];
-            view.read_page(PageNumber(page as u32 + 2), &mut bytes);
-            assert_eq!(
-                bytes[..8],
-                value.to_le_bytes(),
-                "page {page} with {mechanism}"
-            );
+            let bytes = page_of(&view, page as u32 + 2);
+            assert_eq!(bytes[..8], value.to_le_bytes(), "{mechanism}: {page}");
         }
         assert_eq!(view.access(PageNumber(4)), Access::None);
     }

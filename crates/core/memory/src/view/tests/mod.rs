@@ -18,6 +18,8 @@ use crate::borrows::Exclusive;
 use crate::testing::assert_panics;
 
 const PAGES: u64 = 64;
+/// Size of the views in most tests.
+const BYTES: u64 = PAGES * PAGE_BYTES as u64;
 
 /// Returns one view for each available mechanism.
 fn views(bytes: u64) -> Vec<View> {
@@ -36,11 +38,8 @@ fn native_views(bytes: u64) -> Vec<View> {
         let view = View::reserve(bytes, Some(mechanism));
         let report_skip = |error: &Error| {
             let reason = std::error::Error::source(error).map(ToString::to_string);
-            let reason = reason.unwrap_or_default();
-            plurix_skip::skip(
-                "page-faults",
-                format!("{mechanism} is unavailable: {reason}"),
-            );
+            let reason = format!("{mechanism} is unavailable: {}", reason.unwrap_or_default());
+            plurix_skip::skip("page-faults", reason);
         };
         view.inspect_err(report_skip).ok()
     });
@@ -51,14 +50,14 @@ fn emulated(bytes: u64) -> View {
     View::reserve(bytes, Some(Mechanism::Emulated)).unwrap()
 }
 
-fn bytes_in_pages(pages: u64) -> u64 {
-    pages * PAGE_BYTES as u64
+fn set_page(view: &mut View, page: u32, access: Access) {
+    view.set_access(PageNumber(page).into(), access).unwrap();
 }
 
 /// Fills a page and sets its access level.
 fn fill_page(view: &mut View, page: u32, bytes: Option<&PageBytes>, access: Access) {
     view.fill(PageNumber(page), bytes);
-    view.set_access(PageNumber(page).into(), access).unwrap();
+    set_page(view, page, access);
 }
 
 fn diff_of(view: &mut View, page: u32) -> Diffs {
@@ -130,16 +129,14 @@ fn best_mechanism_is_selected_by_default() {
     let best = [Mechanism::Userfault, Mechanism::Mprotect];
     let best = best.into_iter().find(|&mechanism| works(mechanism));
     assert_eq!(view.mechanism(), best.unwrap_or(Mechanism::Emulated));
-    let fell_back = view.mechanism() == Mechanism::Mprotect;
-    assert_eq!(view.fallback_reason().is_some(), fell_back);
 }
 
 #[test]
 fn warm_cache_leaves_page_unchanged() {
-    for mut view in views(bytes_in_pages(PAGES)) {
+    for mut view in views(BYTES) {
         // Page 0 was never allocated, and page 1 has old contents.
         fill_page(&mut view, 1, Some(&[7; PAGE_BYTES]), Access::Read);
-        view.set_access(PageNumber(1).into(), Access::None).unwrap();
+        set_page(&mut view, 1, Access::None);
         for (page, before) in [(0, 0), (1, 7)] {
             view.warm_cache(PageNumber(page));
             assert_eq!(view.access(PageNumber(page)), Access::None);
@@ -152,13 +149,10 @@ fn warm_cache_leaves_page_unchanged() {
 
 #[test]
 fn scattered_pages_are_write_protected_in_one_call() {
-    for mut view in views(bytes_in_pages(PAGES)) {
+    for mut view in views(BYTES) {
         let range = PageRange::new(PageNumber(3), 16);
         for page in range.pages() {
-            let access = match page.0 % 3 {
-                0 => Access::Write,
-                _ => Access::Read,
-            };
+            let access = [Access::Write, Access::Read, Access::Read][page.0 as usize % 3];
             fill_page(&mut view, page.0, Some(&[page.0 as u8; PAGE_BYTES]), access);
         }
         let before = view.system_calls();
@@ -166,12 +160,10 @@ fn scattered_pages_are_write_protected_in_one_call() {
         assert!(view.system_calls() - before <= 1, "{}", view.mechanism());
         assert!(range.pages().all(|page| view.access(page) == Access::Read));
         // Repeat with an inaccessible page in the middle of the range.
-        view.set_access(PageNumber(3).into(), Access::Write)
-            .unwrap();
-        view.set_access(PageNumber(5).into(), Access::Write)
-            .unwrap();
-        view.set_access(PageNumber(4).into(), Access::None).unwrap();
-        view.set_access(PageNumber(3).into(), Access::Read).unwrap();
+        set_page(&mut view, 3, Access::Write);
+        set_page(&mut view, 5, Access::Write);
+        set_page(&mut view, 4, Access::None);
+        set_page(&mut view, 3, Access::Read);
         view.set_access(PageRange::new(PageNumber(3), 3), Access::Read)
             .unwrap();
         assert!(is_numbered(&view));
@@ -180,7 +172,7 @@ fn scattered_pages_are_write_protected_in_one_call() {
 
 #[test]
 fn store_on_behalf_of_application_appears_in_diff() {
-    for mut view in views(bytes_in_pages(PAGES)) {
+    for mut view in views(BYTES) {
         let page = PageNumber(3);
         view.fill(page, Some(&[7; PAGE_BYTES]));
         view.create_twin(page);
@@ -201,18 +193,13 @@ fn store_on_behalf_of_application_appears_in_diff() {
 
 #[test]
 fn set_access_changes_whole_range() {
-    for mut view in views(bytes_in_pages(PAGES)) {
+    for mut view in views(BYTES) {
         let range = PageRange::new(PageNumber(3), 16);
         range
             .pages()
             .for_each(|page| view.fill(page, Some(&[page.0 as u8; PAGE_BYTES])));
-        for access in [
-            Access::Read,
-            Access::Write,
-            Access::Read,
-            Access::None,
-            Access::Write,
-        ] {
+        let (read, write) = (Access::Read, Access::Write);
+        for access in [read, write, read, Access::None, write] {
             let before = view.system_calls();
             view.set_access(range, access).unwrap();
             view.set_access(range, access).unwrap();
@@ -227,12 +214,12 @@ fn set_access_changes_whole_range() {
 
 #[test]
 fn set_access_makes_mixed_range_uniform() {
-    for mut view in views(bytes_in_pages(PAGES)) {
+    for mut view in views(BYTES) {
         for access in [Access::None, Access::Read, Access::Write] {
             for page in 0..12 {
                 let mixed = [Access::Read, Access::None, Access::Write, Access::Write];
                 let mixed = mixed[page as usize % 4];
-                view.set_access(PageNumber(page).into(), mixed).unwrap();
+                set_page(&mut view, page, mixed);
             }
             let range = PageRange::new(PageNumber(1), 10);
             view.set_access(range, access).unwrap();
@@ -245,11 +232,11 @@ fn set_access_makes_mixed_range_uniform() {
 
 #[test]
 fn contents_survive_while_page_is_inaccessible() {
-    for mut view in views(bytes_in_pages(PAGES)) {
+    for mut view in views(BYTES) {
         fill_page(&mut view, 2, Some(&[1; PAGE_BYTES]), Access::Write);
         store(&view, 2 * 4096 + 5, &[9, 9]);
         for access in [Access::Read, Access::None] {
-            view.set_access(PageNumber(2).into(), access).unwrap();
+            set_page(&mut view, 2, access);
             assert_eq!(page_of(&view, 2)[4..8], [1, 9, 9, 1]);
         }
         fill_page(&mut view, 2, None, Access::Read);
@@ -259,7 +246,7 @@ fn contents_survive_while_page_is_inaccessible() {
 
 #[test]
 fn discarded_pages_are_zeroed() {
-    for mut view in views(bytes_in_pages(PAGES)) {
+    for mut view in views(BYTES) {
         let range = PageRange::new(PageNumber(1), 2);
         for page in 1..3 {
             fill_page(&mut view, page, Some(&[1; PAGE_BYTES]), Access::Write);
@@ -268,26 +255,17 @@ fn discarded_pages_are_zeroed() {
         view.discard(range);
         view.set_access(range, Access::Read).unwrap();
         let handle = view.handle();
-        assert!(
-            handle
-                .slice::<u8>(4096, 2 * 4096)
-                .unwrap()
-                .iter()
-                .all(|&byte| byte == 0)
-        );
+        let slice = handle.slice::<u8>(4096, 2 * 4096).unwrap();
+        assert!(slice.iter().all(|&byte| byte == 0));
     }
 }
 
 #[test]
 fn fill_and_map_handles_allocated_and_unallocated_pages() {
     let range = PageRange::new(PageNumber(2), 8);
-    for mut view in views(bytes_in_pages(PAGES)) {
-        for (round, access) in [Access::Read, Access::Write, Access::None]
-            .into_iter()
-            .cycle()
-            .take(12)
-            .enumerate()
-        {
+    for mut view in views(BYTES) {
+        for round in 0..12 {
+            let access = [Access::Read, Access::Write, Access::None][round % 3];
             let bytes: Vec<u8> = range
                 .pages()
                 .flat_map(|page| [page.0 as u8 + round as u8; PAGE_BYTES])
@@ -302,12 +280,9 @@ fn fill_and_map_handles_allocated_and_unallocated_pages() {
             if access > Access::None {
                 let handle = view.handle();
                 let slice = handle.slice::<u8>(2 * 4096, 8 * 4096).unwrap();
-                let expected = if bytes.is_empty() {
-                    &[0; 8 * 4096]
-                } else {
-                    &bytes[..]
-                };
-                assert!(slice[..] == *expected, "{}", view.mechanism());
+                let mut expected = bytes.clone();
+                expected.resize(8 * 4096, 0);
+                assert!(slice[..] == expected, "{}", view.mechanism());
             }
             if access == Access::Write {
                 store(&view, 5 * 4096 + 7, &[1, 2]);
@@ -316,15 +291,15 @@ fn fill_and_map_handles_allocated_and_unallocated_pages() {
             view.set_access(range, Access::None).unwrap();
             // Leave some pages allocated for the next round, including one that was never filled.
             view.discard(PageRange::new(PageNumber(4), 1 + round as u32 % 6));
-            view.set_access(PageNumber(7).into(), Access::Read).unwrap();
-            view.set_access(PageNumber(7).into(), Access::None).unwrap();
+            set_page(&mut view, 7, Access::Read);
+            set_page(&mut view, 7, Access::None);
         }
     }
 }
 
 #[test]
 fn unallocated_pages_are_filled_and_mapped_in_one_call() {
-    for mut view in views(bytes_in_pages(PAGES)) {
+    for mut view in views(BYTES) {
         for (first, bytes) in [(0, Vec::new()), (16, vec![5; 16 * PAGE_BYTES])] {
             let before = view.system_calls();
             let range = PageRange::new(PageNumber(first), 16);
@@ -336,31 +311,24 @@ fn unallocated_pages_are_filled_and_mapped_in_one_call() {
 
 #[test]
 fn diffs_from_two_stations_merge_in_one_page() {
-    let stations = views(bytes_in_pages(PAGES))
-        .into_iter()
-        .zip(views(bytes_in_pages(PAGES)));
-    for (mut home, mut other) in stations {
+    for (mut home, mut other) in views(BYTES).into_iter().zip(views(BYTES)) {
         for view in [&mut home, &mut other] {
-            view.fill(PageNumber(4), Some(&[1; PAGE_BYTES]));
-            view.set_access(PageNumber(4).into(), Access::Read).unwrap();
+            fill_page(view, 4, Some(&[1; PAGE_BYTES]), Access::Read);
             view.create_twin(PageNumber(4));
-            view.set_access(PageNumber(4).into(), Access::Write)
-                .unwrap();
+            set_page(view, 4, Access::Write);
         }
         // Write different bytes of one word, and a whole cache line.
         store(&home, 4 * 4096 + 8, &[2]);
         store(&other, 4 * 4096 + 9, &[3, 4]);
         store(&other, 4 * 4096 + 4032, &[5; 64]);
 
-        other
-            .set_access(PageNumber(4).into(), Access::Read)
-            .unwrap();
+        set_page(&mut other, 4, Access::Read);
         let remote_diff = diff_of(&mut other, 4);
         other.drop_twin(PageNumber(4));
         assert!(!other.has_twin(PageNumber(4)));
         home.apply(&remote_diff.pages().next().unwrap());
 
-        home.set_access(PageNumber(4).into(), Access::Read).unwrap();
+        set_page(&mut home, 4, Access::Read);
         let home_diff = diff_of(&mut home, 4);
         let changed: usize = home_diff.pages().map(|page| page.changed_bytes()).sum();
         assert_eq!(changed, 1, "remote changes must not appear in a local diff");
@@ -375,7 +343,7 @@ fn diffs_from_two_stations_merge_in_one_page() {
 
 #[test]
 fn unchanged_page_has_empty_diff() {
-    for mut view in views(bytes_in_pages(PAGES)) {
+    for mut view in views(BYTES) {
         fill_page(&mut view, 0, Some(&[1; PAGE_BYTES]), Access::Read);
         for _ in 0..3 {
             view.create_twin(PageNumber(0));
@@ -387,7 +355,7 @@ fn unchanged_page_has_empty_diff() {
 
 #[test]
 fn pooled_buffers_are_not_reused_while_referenced() {
-    for mut view in views(bytes_in_pages(PAGES)) {
+    for mut view in views(BYTES) {
         let mut retained = Vec::new();
         for round in 0..20 {
             let range = PageRange::new(PageNumber(round % 5), 1 + 7 * (u32::from(round as u8) % 9));
@@ -407,14 +375,14 @@ fn pooled_buffers_are_not_reused_while_referenced() {
 
 #[test]
 fn abandoned_view_is_fully_accessible() {
-    for mut view in views(bytes_in_pages(PAGES)) {
+    for mut view in views(BYTES) {
         fill_page(&mut view, 1, Some(&[1; PAGE_BYTES]), Access::Read);
         view.abandon().unwrap();
         view.abandon().unwrap();
         assert!(view.is_abandoned() && view.handle().is_abandoned());
         store(&view, 4096, &[7]);
         store(&view, 9 * 4096, &[8]);
-        view.set_access(PageNumber(1).into(), Access::None).unwrap();
+        set_page(&mut view, 1, Access::None);
         assert_eq!(view.access(PageNumber(1)), Access::Write);
         let handle = view.handle();
         drop(view);
@@ -434,7 +402,7 @@ fn precondition_violations_panic_with_message() {
     twin.set_access(page.into(), Access::Write).unwrap();
     assert_panics("protect it first", || diff_of(&mut twin, 0));
     assert_panics("out of bounds", || readable.set_access(range, Access::Read));
-    let mut large = emulated(bytes_in_pages(PAGES));
+    let mut large = emulated(BYTES);
     let one_page = [0; PAGE_BYTES];
     assert_panics("data length", || {
         large.fill_and_map(range, &one_page, Access::Read)

@@ -21,9 +21,9 @@ fn increment(handle: &ViewHandle, at: usize) {
 fn no_store_is_lost_between_write_protect_and_copy() {
     const PROTECTIONS: usize = 2_000;
     for station in stations(1) {
-        let mut mirror = emulated(bytes_in_pages(PAGES));
+        let mut mirror = emulated(BYTES);
         let handle = station.handle();
-        let shared = Arc::clone(&station.view.lock().unwrap().inner);
+        let shared = Arc::clone(&station.view().inner);
         let stop = AtomicBool::new(false);
         let stores = thread::scope(|scope| {
             let program = scope.spawn(|| {
@@ -42,8 +42,8 @@ fn no_store_is_lost_between_write_protect_and_copy() {
                 while shared.access(PageNumber(1)) < Access::Write {
                     thread::yield_now();
                 }
-                let mut view = station.view.lock().unwrap();
-                view.set_access(PageNumber(1).into(), Access::Read).unwrap();
+                let mut view = station.view();
+                set_page(&mut view, 1, Access::Read);
                 let before = page_of(&view, 1);
                 if view.has_twin(PageNumber(1)) {
                     let diffs = diff_of(&mut view, 1);
@@ -58,19 +58,16 @@ fn no_store_is_lost_between_write_protect_and_copy() {
             stop.store(true, Ordering::Relaxed);
             program.join().unwrap()
         });
-        let mut view = station.view.lock().unwrap();
-        view.set_access(PageNumber(1).into(), Access::Read).unwrap();
+        let mut view = station.view();
+        set_page(&mut view, 1, Access::Read);
         let diffs = diff_of(&mut view, 1);
         diffs.pages().for_each(|page| mirror.apply(&page));
         let expected: PageBytes = std::array::from_fn(|at| {
             let passes = stores / PAGE_BYTES + usize::from(at < stores % PAGE_BYTES);
             1_u8.wrapping_add(passes as u8)
         });
-        assert!(
-            page_of(&view, 1) == expected,
-            "{} lost a store",
-            view.mechanism()
-        );
+        let mechanism = view.mechanism();
+        assert!(page_of(&view, 1) == expected, "{mechanism} lost a store");
         assert!(page_of(&mirror, 1) == expected, "a diff lost a store");
     }
 }
@@ -78,12 +75,12 @@ fn no_store_is_lost_between_write_protect_and_copy() {
 #[test]
 fn applying_diff_preserves_concurrent_adjacent_stores() {
     const ROUNDS: usize = 20_000;
-    for mut view in native_views(bytes_in_pages(PAGES)) {
+    for mut view in native_views(BYTES) {
         fill_page(&mut view, 0, None, Access::Write);
         let handle = view.handle();
         for patcher in Patcher::available() {
             view.patcher = patcher;
-            view.set_access(PageNumber(0).into(), Access::None).unwrap();
+            set_page(&mut view, 0, Access::None);
             fill_page(&mut view, 0, None, Access::Write);
             let stop = AtomicBool::new(false);
             let passes = thread::scope(|scope| {
@@ -109,10 +106,7 @@ fn applying_diff_preserves_concurrent_adjacent_stores() {
             });
             let page = page_of(&view, 0);
             let (local, last) = (passes as u8, (ROUNDS - 1) as u8);
-            assert_eq!(
-                page[..8],
-                [last, local, last, local, last, local, last, local]
-            );
+            assert_eq!(page[..8], [last, local].repeat(4));
             assert!(page[8..64].iter().all(|&byte| byte == last));
             assert!(page[64..].iter().all(|&byte| byte == 0));
         }

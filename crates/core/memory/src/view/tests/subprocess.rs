@@ -7,22 +7,17 @@ use std::process::{Command, Output, Stdio};
 use super::faults::{Station, stations};
 use super::*;
 
-const SCENARIO_VARIABLE: &str = "PLURIX_VIEW_SCENE";
+const SCENARIO_VARIABLE: &str = "PLURIX_VIEW_SCENARIO";
 
 /// Runs `scenario` in a child process.
 fn run_scenario(scenario: &str) -> Output {
-    let program = std::env::current_exe().unwrap();
-    let mut command = Command::new(program);
-    command.args([
-        "--exact",
-        "view::tests::subprocess::scenario_entry_point",
-        "--ignored",
-        "--nocapture",
-    ]);
-    command
+    Command::new(std::env::current_exe().unwrap())
+        .args(["--exact", "view::tests::subprocess::scenario_entry_point"])
+        .args(["--ignored", "--nocapture"])
         .env(SCENARIO_VARIABLE, scenario)
-        .stdout(Stdio::null());
-    command.output().unwrap()
+        .stdout(Stdio::null())
+        .output()
+        .unwrap()
 }
 
 fn signal_of(scenario: &str) -> Option<i32> {
@@ -120,15 +115,11 @@ impl FaultHandler for UnreachableHandler {
 /// Makes every other page of 600 MiB accessible, which would exceed `vm.max_map_count`.
 fn many_mappings() {
     const PAGES: u32 = 150 << 10;
-    let mut view = View::reserve(bytes_in_pages(PAGES.into()), Some(Mechanism::Mprotect)).unwrap();
+    let mut view = View::reserve(u64::from(PAGES) * 4096, Some(Mechanism::Mprotect)).unwrap();
     view.set_fault_handler(Arc::new(UnreachableHandler))
         .unwrap();
     for page in (0..PAGES).step_by(2).map(PageNumber) {
-        let access = if page.0 % 4 == 0 {
-            Access::Read
-        } else {
-            Access::Write
-        };
+        let access = [Access::Read, Access::Write][page.0 as usize / 2 % 2];
         view.set_access(page.into(), access).unwrap();
         assert_eq!(view.access(page), access);
     }
