@@ -12,7 +12,7 @@ use crate::worker::{self, rendezvous};
 
 #[unsafe(no_mangle)]
 extern "C" fn plurix_workers() -> c_int {
-    memory::layout().map_or(1, |layout| layout.workers as c_int)
+    memory::workers() as c_int
 }
 
 #[unsafe(no_mangle)]
@@ -41,8 +41,8 @@ extern "C" fn plurix_most(value: f64) -> f64 {
 }
 
 /// Combines the `value` of every worker, in worker order, and returns the result to all of them.
-fn fold(value: f64, fold: fn(f64, f64) -> f64) -> f64 {
-    let workers = memory::layout().map_or(1, |layout| layout.workers);
+fn fold(value: f64, combine: fn(f64, f64) -> f64) -> f64 {
+    let workers = memory::workers();
     let values = field_ptr!(control(), Control, reduction_inputs);
     let input_of = |slot: usize| values.cast::<f64>().wrapping_add(slot);
     // SAFETY: the array has one element per worker slot.
@@ -52,7 +52,7 @@ fn fold(value: f64, fold: fn(f64, f64) -> f64) -> f64 {
     // SAFETY: the array has one element per worker slot, and every worker has written its own.
     let reduced = (0..workers)
         .map(|slot| unsafe { memory::get(input_of(slot)) })
-        .reduce(fold);
+        .reduce(combine);
     // No worker may overwrite its input until all workers have read it.
     barrier();
     reduced.unwrap_or(value)

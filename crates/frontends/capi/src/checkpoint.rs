@@ -54,13 +54,9 @@ pub(crate) unsafe fn save(layout: Layout, index: usize, stack_pointer: usize) {
     let seed = unsafe { previous.cast::<[u16; 3]>().read() };
     // SAFETY: `seed48` reads three values, which the array has.
     unsafe { seed48(seed.as_ptr().cast_mut()) };
+    let saved_seed = field_ptr!(slot, SlotState, random48);
     // SAFETY: the slot state belongs to this worker.
-    unsafe {
-        memory::set(
-            field_ptr!(slot, SlotState, random48),
-            [seed[0], seed[1], seed[2], 0],
-        )
-    };
+    unsafe { memory::set(saved_seed, [seed[0], seed[1], seed[2], 0]) };
     // SAFETY: this is the program's thread.
     unsafe { plurix_files_save() };
 }
@@ -73,22 +69,15 @@ pub(crate) unsafe fn save(layout: Layout, index: usize, stack_pointer: usize) {
 pub(crate) unsafe fn save_stack(layout: Layout, index: usize, stack_pointer: usize) {
     let (stack, saved) = (stack::addresses(index), layout.stack(index));
     let slot = memory::slot_state(layout, index);
+    let saved_pointer = field_ptr!(slot, SlotState, stack_pointer);
     // SAFETY: the slot state belongs to this worker.
-    unsafe {
-        memory::set(
-            field_ptr!(slot, SlotState, stack_pointer),
-            stack_pointer as u64,
-        )
-    };
+    unsafe { memory::set(saved_pointer, stack_pointer as u64) };
     let mut from = stack_pointer;
     while from < stack.end {
         let end = (from + 1).next_multiple_of(PAGE_BYTES).min(stack.end);
         let to = saved.end - (stack.end - from);
         let count = end - from;
-        let (old, new) = (
-            std::ptr::with_exposed_provenance(to),
-            std::ptr::with_exposed_provenance(from),
-        );
+        let [old, new] = [to, from].map(std::ptr::with_exposed_provenance);
         // SAFETY: both ranges are mapped and `count` bytes long.
         if unsafe { libc::memcmp(old, new, count) } != 0 {
             // SAFETY: as above.
@@ -104,14 +93,9 @@ pub(crate) unsafe fn save_stack(layout: Layout, index: usize, stack_pointer: usi
 /// The stack must be mapped in this process, and no thread may be running on it.
 pub(crate) unsafe fn restore_stack(layout: Layout, index: usize) -> usize {
     let (stack, saved) = (stack::addresses(index), layout.stack(index));
+    let slot = memory::slot_state(layout, index);
     // SAFETY: the slot state is in mapped job memory.
-    let stack_pointer = unsafe {
-        memory::get(field_ptr!(
-            memory::slot_state(layout, index),
-            SlotState,
-            stack_pointer
-        ))
-    } as usize;
+    let stack_pointer = unsafe { memory::get(field_ptr!(slot, SlotState, stack_pointer)) } as usize;
     if stack.contains(&stack_pointer) {
         let count = stack.end - stack_pointer;
         // SAFETY: both ranges are mapped, `count` bytes long, and disjoint.

@@ -3,6 +3,7 @@
 
 #![allow(unsafe_code)]
 
+use std::env::var_os;
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::path::Path;
 
@@ -74,18 +75,17 @@ extern "C" fn plurix_error_text(code: c_int) -> *const c_char {
     text.unwrap_or(&c"unknown Plurix error code").as_ptr()
 }
 
-/// Loads the credentials that the environment names. Returns `None` if they cannot be read.
-fn credentials() -> Option<Credentials> {
-    let variable = std::env::var_os;
-    let mut credentials = match variable(environment::KEYS) {
-        Some(keys) => Credentials::from_dir(Path::new(&keys)).ok()?,
+/// Loads the credentials that the environment variables name.
+pub(crate) fn credentials() -> Result<Credentials, Box<dyn std::error::Error>> {
+    let mut credentials = match var_os(environment::KEYS) {
+        Some(keys) => Credentials::from_dir(Path::new(&keys))?,
         None => Credentials::default(),
     };
-    if let Some(secret) = variable(environment::SECRET) {
-        credentials.secret = Some(Secret::from_file(Path::new(&secret)).ok()?);
+    if let Some(secret) = var_os(environment::SECRET) {
+        credentials.secret = Some(Secret::from_file(Path::new(&secret))?);
     }
-    credentials.insecure_plain = variable(environment::PLAIN).is_some();
-    Some(credentials)
+    credentials.insecure_plain = var_os(environment::PLAIN).is_some();
+    Ok(credentials)
 }
 
 /// Joins the cluster at `address`, or at the address in the environment if there is none.
@@ -94,7 +94,7 @@ fn join(address: Option<&str>) -> Result<Station, c_int> {
     let address = address.unwrap_or(&from_env).parse::<Address>();
     let address = address.map_err(|_| BAD_ARGUMENT)?;
     let mut options = Options::default();
-    options.credentials = credentials().ok_or(REFUSED)?;
+    options.credentials = credentials().map_err(|_| REFUSED)?;
     options.observer = true;
     Station::join(&address, options).map_err(|error| error_code(&error))
 }
@@ -217,12 +217,9 @@ fn run_transaction(station: &mut Station, ranges: &[Range], callback: impl Fn() 
         for range in ranges {
             let ptr = Ptr::<[u8]>::slice_at(range.offset, range.length as u64);
             let found = tx.get(ptr)?.to_vec();
+            let buffer = range.bytes;
             // SAFETY: the caller's buffer is `range.length` bytes long.
-            unsafe {
-                range
-                    .bytes
-                    .copy_from_nonoverlapping(found.as_ptr(), found.len())
-            };
+            unsafe { buffer.copy_from_nonoverlapping(found.as_ptr(), found.len()) };
             before.push((ptr, found));
         }
         if callback() != 0 {

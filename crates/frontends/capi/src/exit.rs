@@ -64,7 +64,8 @@ pub(crate) fn restart_after(error: &plurix::Error) -> ! {
     exit_for_restart(report(error))
 }
 
-/// Sends an error to the station, and returns the exit code that asks for the right restart.
+/// Sends `error` to the launcher, and returns the exit code that tells the launcher how to restart
+/// this process.
 pub(crate) fn report(error: &plurix::Error) -> i32 {
     stdio::notify_launcher(&format!("{error}\n"));
     match error.kind() {
@@ -80,7 +81,8 @@ pub(crate) fn report(error: &plurix::Error) -> i32 {
     }
 }
 
-/// Errors of this process are retried after a back-off. All others follow from a peer's failure.
+/// Returns the exit code for a team error. An error that originates in this process is retried
+/// after a back-off. An error that a peer's failure caused leads to an immediate restart.
 fn restart_code(reason: &TeamError) -> i32 {
     match reason {
         TeamError::Reservation(_)
@@ -132,8 +134,7 @@ pub(crate) fn finish_job(exit_code: i32, failure: Option<&str>) -> ! {
         with_worker(|worker| stdio::publish(worker, slot));
     }
     IS_FINISHING.store(true, Ordering::Release);
-    let recorded = record_exit(exit_code, failure);
-    match recorded {
+    match record_exit(exit_code, failure) {
         Ok(is_written) => exit_process(if is_written { 0 } else { EXIT_RESTART }),
         Err(error) => exit_process(report(&error)),
     }
@@ -148,14 +149,9 @@ fn record_exit(exit_code: i32, failure: Option<&str>) -> plurix::Result<bool> {
     let layout = memory::layout();
     for slot_index in 0..layout.map_or(0, |layout| layout.workers) {
         let Some(layout) = layout else { break };
+        let slot = memory::slot_state(layout, slot_index);
         // SAFETY: the slot state is in mapped job memory.
-        let end = unsafe {
-            memory::get(field_ptr!(
-                memory::slot_state(layout, slot_index),
-                SlotState,
-                output_bytes
-            ))
-        } as usize;
+        let end = unsafe { memory::get(field_ptr!(slot, SlotState, output_bytes)) } as usize;
         let begin = checkpointed.get(slot_index).copied().unwrap_or(0);
         if end > begin {
             let length = end - begin;
@@ -182,8 +178,8 @@ fn record_exit(exit_code: i32, failure: Option<&str>) -> plurix::Result<bool> {
     Ok(true)
 }
 
-/// Closes all sessions of this process. `last`, which updated the job's record, closes after the
-/// others: once that update is visible, no earlier commit of this process may be lost.
+/// Closes all sessions of this process. `last` is the session that updated the job's record. It is
+/// closed last, so that no earlier commit of this process can be lost once that update is visible.
 fn leave_cluster(last: Station) {
     handles::leave_all();
     startup::leave_cluster();

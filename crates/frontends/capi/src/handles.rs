@@ -28,8 +28,8 @@ impl Handle {
     }
 }
 
-/// A registered station, which is `None` while in use, and a handle that can close its session even
-/// then.
+/// A registered station. `station` is `None` while a call is using it, and `departure` can close
+/// its session at any time.
 struct Entry {
     station: Option<Box<Station>>,
     departure: LeaveHandle,
@@ -71,8 +71,8 @@ pub(crate) fn leave(handle: Handle) {
     drop(entry);
 }
 
-/// Closes all sessions before the process exits, so that data that only they hold is not lost.
-/// Returns whether there were any.
+/// Closes all sessions before the process exits, because in invalidate mode a session may hold the
+/// only copy of committed data. Returns whether any session was open.
 pub(crate) fn leave_all() -> bool {
     let departures: Vec<_> = registry()
         .values()

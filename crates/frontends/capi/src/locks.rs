@@ -109,9 +109,7 @@ pub(crate) fn release(lock: Lock) {
     let is_held = unsafe {
         HELD.with(|held| {
             let position = held.iter().rposition(|held| *held == lock);
-            position
-                .map(|position| held.swap_remove(position))
-                .is_some()
+            position.map(|at| held.swap_remove(at)).is_some()
         })
     };
     if !is_held {

@@ -31,8 +31,8 @@ pub(crate) struct Control {
     pub(crate) main_is_waiting: u64,
     /// Each worker's input to the current reduction.
     pub(crate) reduction_inputs: [f64; SLOTS_MAX],
-    /// 1 once the job has taken a checkpoint. It can then no longer be restarted from the beginning
-    /// transparently.
+    /// 1 once the job has taken a checkpoint. The job can then no longer be restarted from the
+    /// beginning, because clients may already have seen its output.
     pub(crate) has_checkpoint: u64,
 }
 
@@ -107,6 +107,11 @@ pub(crate) fn set_layout(layout: Layout) {
 /// Returns the job's memory layout, or `None` until the memory is mapped.
 pub(crate) fn layout() -> Option<Layout> {
     LAYOUT.get().copied()
+}
+
+/// Returns the number of worker slots, or 1 until the job's memory is mapped.
+pub(crate) fn workers() -> usize {
+    layout().map_or(1, |layout| layout.workers)
 }
 
 /// Converts an address to a pointer.

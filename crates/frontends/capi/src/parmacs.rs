@@ -63,7 +63,7 @@ extern "C" fn plurix_barrier(barrier: Word, count: u64) {
         0 => get(barrier, COUNT),
         count => count,
     };
-    let workers = memory::layout().map_or(1, |layout| layout.workers) as u64;
+    let workers = memory::workers() as u64;
     if count == workers || count > 1 && get(barrier, IS_RENDEZVOUS) != 0 {
         return rendezvous(AT_BARRIER, barrier.addr() as u64, count);
     }

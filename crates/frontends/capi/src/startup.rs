@@ -3,22 +3,22 @@
 
 #![allow(unsafe_code)]
 
-use std::env::{var, var_os};
+use std::env::var;
 use std::ffi::{CString, c_char, c_int};
-use std::path::Path;
+use std::ops::Range;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use plurix::error::SessionRejection;
-use plurix::net::{Address, Credentials, Secret};
-use plurix::team::{CheckpointPolicy, FixedAddresses, TeamOptions};
-use plurix::{CheckpointStrategy, ErrorKind, Incarnation, LeaveHandle, Options, Result, Station};
+use plurix::net::{Address, Credentials};
+use plurix::team::{FixedAddresses, TeamOptions};
+use plurix::{ErrorKind, Incarnation, LeaveHandle, Options, Result, Station};
 use plurix_jobs::{GLOBALS_BASE, JobError, MEMORY_BASE, environment, find, register};
 use rustix::process::{Signal, getppid, set_parent_process_death_signal};
 use rustix::thread::set_name;
 
 use crate::worker::{Arguments, CProgram};
-use crate::{crash, exit, memory, stdio};
+use crate::{client, crash, exit, memory, stdio};
 
 /// First station number of worker sessions. Each slot has a fixed number, so a restarted worker
 /// immediately replaces its predecessor's session.
@@ -53,11 +53,8 @@ static FIRST_PAGE: OnceLock<u64> = OnceLock::new();
 extern "C" fn __wrap_main(argc: c_int, argv: *const *const c_char) -> c_int {
     disable_aslr(argv);
     let Some(assignment) = read_assignment() else {
-        let name = std::env::args_os().next();
-        let name = name.map_or_else(
-            || "./program".into(),
-            |name| name.to_string_lossy().into_owned(),
-        );
+        let name = std::env::args_os().next().unwrap_or("./program".into());
+        let name = name.to_string_lossy();
         eprintln!(
             "{name} is linked with Plurix and must run on a cluster. Start it with:\n  \
              plurix run --stations 2 {name}"
@@ -87,11 +84,8 @@ fn disable_aslr(argv: *const *const c_char) {
     if is_settled(before) {
         // After the re-execution, the kernel names the process `exe`. Restore its name.
         let name = std::env::args_os().next().unwrap_or_default();
-        let name = name
-            .to_string_lossy()
-            .rsplit('/')
-            .next()
-            .and_then(|name| CString::new(name).ok());
+        let name = name.to_string_lossy();
+        let name = CString::new(name.rsplit('/').next().unwrap_or_default());
         let _ = set_name(&name.unwrap_or_default());
         return;
     }
@@ -108,14 +102,7 @@ fn disable_aslr(argv: *const *const c_char) {
 
 fn read_assignment() -> Option<&'static Assignment> {
     let join = var(environment::JOIN).ok()?;
-    let mut credentials = match var_os(environment::KEYS) {
-        Some(keys) => or_fatal(Credentials::from_dir(Path::new(&keys))),
-        None => Credentials::default(),
-    };
-    if let Some(secret) = var_os(environment::SECRET) {
-        credentials.secret = Some(or_fatal(Secret::from_file(Path::new(&secret))));
-    }
-    credentials.insecure_plain = var(environment::PLAIN).is_ok();
+    let credentials = or_fatal(client::credentials());
     let assignment = Assignment {
         address: or_fatal(join.parse()),
         credentials,
@@ -125,11 +112,11 @@ fn read_assignment() -> Option<&'static Assignment> {
     Some(ASSIGNMENT.get_or_init(|| assignment))
 }
 
-fn or_fatal<T>(result: std::result::Result<T, impl std::fmt::Display>) -> T {
+fn or_fatal<T>(result: Result<T, impl std::fmt::Display>) -> T {
     result.unwrap_or_else(|error| exit::fatal(&error.to_string()))
 }
 
-fn run(assignment: &Assignment, arguments: Arguments) -> std::result::Result<(), JobError> {
+fn run(assignment: &Assignment, arguments: Arguments) -> Result<(), JobError> {
     exit_with_launcher();
     if let Err(error) = stdio::redirect() {
         exit::fatal(&format!("cannot capture the program's output: {error}"));
@@ -166,7 +153,7 @@ fn run(assignment: &Assignment, arguments: Arguments) -> std::result::Result<(),
         globals: nonzero_pages(&globals),
         arguments,
     };
-    let heap_range = |addresses: std::ops::Range<usize>| {
+    let heap_range = |addresses: Range<usize>| {
         let begin = heap.offset() + (addresses.start - GLOBALS_BASE) as u64;
         begin..begin + addresses.len() as u64
     };
@@ -185,24 +172,18 @@ fn run(assignment: &Assignment, arguments: Arguments) -> std::result::Result<(),
     team.share_host_memory = !job.no_shared_memory;
     team.join_timeout = TEAM_JOIN_TIMEOUT;
     team.progress = Some(job.progress);
-    // The job fixes the executable and its input, and its launcher announces a resume.
+    // A constant fingerprint suffices, because a job's executable and input never change. The
+    // launcher tells the user when the job resumes from a checkpoint.
     team.fingerprint = Some(0);
     team.announce_resume = false;
-    team.checkpoints = job.checkpoint_policy.map(|(interval, is_blocking)| {
-        CheckpointPolicy::every(interval).strategy(match is_blocking {
-            true => CheckpointStrategy::Blocking,
-            false => CheckpointStrategy::NonBlocking,
-        })
-    });
+    team.checkpoints = job.checkpoint_policy;
     station.run_team(&team, &c_program)?;
     Ok(())
 }
 
 /// Makes the kernel kill this process when its launcher exits for any reason.
 fn exit_with_launcher() {
-    let parent = var(environment::PARENT)
-        .ok()
-        .and_then(|parent| parent.parse().ok());
+    let parent = var(environment::PARENT).unwrap_or_default().parse().ok();
     let result = set_parent_process_death_signal(Some(Signal::KILL));
     let actual_parent = getppid().map(|parent| parent.as_raw_nonzero().get());
     if result.is_err() || actual_parent != parent {
@@ -229,9 +210,8 @@ fn join(assignment: &Assignment, station_base: u32) -> Result<Station> {
                     stdio::notify_launcher(&reason);
                     reported = reason;
                 }
-                std::thread::sleep(
-                    (started.elapsed() / 16).clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
-                );
+                let delay = started.elapsed() / 16;
+                std::thread::sleep(delay.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX));
             }
             _ => return joined,
         }
@@ -255,7 +235,7 @@ pub(crate) fn join_for_exit() -> Result<(Station, u64)> {
     Ok((join(assignment, EXIT_STATION_BASE)?, assignment.job))
 }
 
-/// The incarnation in which this worker joined the cluster, once it has.
+/// Returns the incarnation of this worker's session, or `None` before it has joined the cluster.
 pub(crate) fn incarnation() -> Option<Incarnation> {
     INCARNATION.get().copied()
 }
@@ -273,7 +253,7 @@ pub(crate) fn address_of(page: u64) -> usize {
 
 /// Copies the non-zero pages of the global variables. Pages that were never accessed are skipped,
 /// because they can amount to hundreds of megabytes.
-fn nonzero_pages(globals: &std::ops::Range<usize>) -> Vec<(usize, Box<[u8; 4096]>)> {
+fn nonzero_pages(globals: &Range<usize>) -> Vec<(usize, Box<[u8; 4096]>)> {
     let touched = touched_pages(globals);
     let mut pages = Vec::new();
     for (index, address) in globals.clone().step_by(4096).enumerate() {
@@ -293,7 +273,7 @@ fn nonzero_pages(globals: &std::ops::Range<usize>) -> Vec<(usize, Box<[u8; 4096]
 
 /// Returns for each page whether it is resident, swapped out, or loaded from the executable.
 /// Returns `None` if `/proc/self/pagemap` is unavailable.
-fn touched_pages(globals: &std::ops::Range<usize>) -> Option<Vec<bool>> {
+fn touched_pages(globals: &Range<usize>) -> Option<Vec<bool>> {
     use std::os::unix::fs::FileExt;
     let map = std::fs::File::open("/proc/self/pagemap").ok()?;
     let mut entries = vec![0; globals.len() / 4096 * 8];
@@ -303,10 +283,6 @@ fn touched_pages(globals: &std::ops::Range<usize>) -> Option<Vec<bool>> {
     let initialized_end = memory::initialized_end();
     let addresses = globals.clone().step_by(4096);
     let entries = entries.chunks_exact(8).map(|entry| entry[7] & 0xc0 != 0);
-    Some(
-        entries
-            .zip(addresses)
-            .map(|(is_resident, address)| is_resident || address < initialized_end)
-            .collect(),
-    )
+    let is_touched = |(is_resident, address)| is_resident || address < initialized_end;
+    Some(entries.zip(addresses).map(is_touched).collect())
 }

@@ -127,14 +127,9 @@ fn append(index: usize, slot: *mut SlotState, sequence: u64, stream: Stream, tex
     let header = Entry::header(sequence, stream, text.len());
     // SAFETY: the entry fits into the worker's output area, as checked above.
     unsafe { memory::copy(header.as_ptr().expose_provenance(), address, header.len()) };
+    let text_address = address + header.len();
     // SAFETY: as above.
-    unsafe {
-        memory::copy(
-            text.as_ptr().expose_provenance(),
-            address + header.len(),
-            text.len(),
-        )
-    };
+    unsafe { memory::copy(text.as_ptr().expose_provenance(), text_address, text.len()) };
     // SAFETY: the slot state belongs to this worker.
     unsafe { memory::set(field_ptr!(slot, SlotState, output_bytes), end as u64) };
 }

@@ -56,12 +56,7 @@ static STATE: ThreadState<WorkerState> = ThreadState::new(WorkerState {
     worker: ptr::null_mut(),
     program_sp: 0,
     runtime_sp: 0,
-    arrival: Arrival {
-        kind: IS_IDLE,
-        barrier: 0,
-        count: 0,
-        wants_checkpoint: 0,
-    },
+    arrival: Arrival::new(IS_IDLE, 0, 0),
     missing_workers: 0,
     is_initialized: false,
 });
@@ -154,16 +149,10 @@ pub(crate) fn restart_if_workers_missing() {
 /// `count` workers.
 pub(crate) fn rendezvous(kind: u64, barrier: u64, count: u64) {
     restart_if_workers_missing();
-    let wants_checkpoint = 0;
     // SAFETY: no other reference to the state exists during the closure.
     let (from, to) = unsafe {
         STATE.with(|state| {
-            state.arrival = Arrival {
-                kind,
-                barrier,
-                count,
-                wants_checkpoint,
-            };
+            state.arrival = Arrival::new(kind, barrier, count);
             (&raw mut state.program_sp, state.runtime_sp)
         })
     };
@@ -188,10 +177,8 @@ impl TeamProgram for CProgram {
         if !globals.is_empty() {
             setup.adopt(self.pages(globals), &malloc_options)?;
         }
-        setup.adopt(
-            self.pages(MEMORY_BASE..self.layout.shared_arena().start),
-            &malloc_options,
-        )?;
+        let below_shared_arena = MEMORY_BASE..self.layout.shared_arena().start;
+        setup.adopt(self.pages(below_shared_arena), &malloc_options)?;
         setup.adopt(self.pages(self.layout.shared_arena()), &shared_options)?;
         Ok(0)
     }
@@ -229,12 +216,7 @@ enum Status {
     Waiting(Arrival),
 }
 
-const IDLE: Status = Status::Waiting(Arrival {
-    kind: IS_IDLE,
-    barrier: 0,
-    count: 0,
-    wants_checkpoint: 0,
-});
+const IDLE: Status = Status::Waiting(Arrival::new(IS_IDLE, 0, 0));
 
 impl CProgram {
     /// Returns the heap pages that back a range of the program's addresses.
@@ -297,12 +279,7 @@ impl CProgram {
         let [kind, barrier, count] = unsafe { memory::get(field_ptr!(slot, SlotState, status)) };
         match kind {
             0 => Status::Running,
-            kind => Status::Waiting(Arrival {
-                kind,
-                barrier,
-                count,
-                wants_checkpoint: 0,
-            }),
+            kind => Status::Waiting(Arrival::new(kind, barrier, count)),
         }
     }
 
@@ -316,10 +293,9 @@ impl CProgram {
         let slot = memory::slot_state(self.layout, index);
         loop {
             if status == Status::Running {
-                let (from, to) = {
-                    // SAFETY: no other reference to the state exists during the closure.
-                    unsafe { STATE.with(|state| (&raw mut state.runtime_sp, state.program_sp)) }
-                };
+                // SAFETY: no other reference to the state exists during the closure.
+                let (from, to) =
+                    unsafe { STATE.with(|state| (&raw mut state.runtime_sp, state.program_sp)) };
                 // SAFETY: the program's stack is suspended or new. It switches back in
                 // `rendezvous`.
                 unsafe { context::switch(from, to) };
@@ -425,10 +401,6 @@ impl CProgram {
 
     /// Wakes the idle workers, so that they attend the next rendezvous.
     fn wake_idle_workers(&self, worker: &mut Worker<'_>) -> Result<()> {
-        let is_idle = |slot: &usize| {
-            // SAFETY: the job's memory is mapped.
-            unsafe { memory::get(field_ptr!(control(), Control, is_active[*slot])) == 0 }
-        };
         if !(1..self.layout.workers).any(|slot| is_idle(&slot)) {
             return Ok(());
         }
@@ -441,6 +413,12 @@ impl CProgram {
         }
         Ok(())
     }
+}
+
+/// Returns whether the worker in `slot` was never started, or has been joined.
+fn is_idle(slot: &usize) -> bool {
+    // SAFETY: the job's memory is mapped.
+    unsafe { memory::get(field_ptr!(control(), Control, is_active[*slot])) == 0 }
 }
 
 /// Increments a worker's wake-up count, and returns the value to set its flag to. The caller must
@@ -465,11 +443,7 @@ pub(crate) fn create(function: usize, argument: usize) -> bool {
     stdio::publish_if_buffered();
     with_worker(|worker| {
         or_exit(worker.acquire(Control::LOCK));
-        let is_free = |slot: &usize| {
-            // SAFETY: the job's memory is mapped.
-            unsafe { memory::get(field_ptr!(control(), Control, is_active[*slot])) == 0 }
-        };
-        let free = (1..layout.workers).find(is_free);
+        let free = (1..layout.workers).find(is_idle);
         let wakeups = free.map(|slot| {
             // SAFETY: the job's memory is mapped, and only the lock holder modifies the control
             // block.

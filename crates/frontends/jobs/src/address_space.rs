@@ -6,10 +6,10 @@ use std::time::Duration;
 use plurix::{ErrorKind, Ptr, Station, Transaction};
 
 use crate::catalog::{self, Block};
-use crate::record::{Page, Record, record};
+use crate::record::{Page, Record, running_record};
 use crate::{Job, JobError, slots};
 
-/// Maximum time between two attempts while the job has no memory.
+/// Maximum time between two checks of whether a job's memory is, or can be, allocated.
 const RETRY_PERIOD: Duration = Duration::from_millis(100);
 
 impl Job {
@@ -38,27 +38,27 @@ impl Job {
         }
     }
 
-    /// The job's record, if it is still running with this layout.
+    /// Returns the job's record, unless the job has ended or has restarted with more workers.
     fn current(&self, tx: &Transaction<'_>) -> plurix::Result<Option<Ptr<Record>>> {
-        let Some(at) = record(tx, self.number)? else {
-            return Ok(None);
-        };
-        let record = tx.get(at)?;
-        Ok((record.is_running() && record.epoch == self.epoch).then_some(at))
+        match running_record(tx, self.number)? {
+            Some(at) if tx.get(at)?.epoch == self.epoch => Ok(Some(at)),
+            _ => Ok(None),
+        }
     }
 
-    /// Returns `false` if the job must wait for address space.
+    /// Tries to allocate the job's memory. Returns `false` if the job must wait for address space.
     fn allocate(&self, station: &mut Station) -> Result<bool, JobError> {
-        // A whole buddy block. Otherwise small, long-lived allocations would settle in its
-        // remainder, and it could not be reused for the next job.
+        // Allocate a whole buddy block. Otherwise small, long-lived allocations could occupy the
+        // rest of the block and prevent its reuse for the next job.
         let bytes = self.layout.full_range().len().next_power_of_two();
-        // Checked first, because another job may free its memory right after the attempt fails.
-        let can_wait = station.transaction(|tx| catalog::others_hold_memory(tx, self.number))?;
+        let others_hold_memory =
+            |tx: &mut Transaction<'_>| catalog::others_hold_memory(tx, self.number);
+        // Also check before the allocation, because another job may free its memory right after the
+        // allocation has failed. This job must then retry instead of failing.
+        let can_wait = station.transaction(others_hold_memory)?;
         let block = match Block::reserve(station, bytes) {
             Err(error) if matches!(error.kind(), ErrorKind::OutOfMemory { .. }) => {
-                if can_wait
-                    || station.transaction(|tx| catalog::others_hold_memory(tx, self.number))?
-                {
+                if can_wait || station.transaction(others_hold_memory)? {
                     station.transaction(|tx| self.set_wanted(tx, bytes))?;
                     return Ok(false);
                 }
@@ -67,7 +67,7 @@ impl Job {
             }
             reserved => reserved?,
         };
-        // Zeroing gigabytes in transactions would transfer every page.
+        // Zero the block by discarding its pages, because writing zeros would transfer every page.
         station.discard(block.bytes, |tx| block.check_owner(tx).map(|()| true))?;
         station.transaction(|tx| {
             let memory = Block::adopt(Some(block), tx)?;
@@ -84,6 +84,7 @@ impl Job {
         Ok(true)
     }
 
+    /// Publishes how many bytes of address space the job is waiting for. Zero ends the wait.
     fn set_wanted(&self, tx: &mut Transaction<'_>, bytes: usize) -> plurix::Result<()> {
         if let Some(slot) = slots::slot(tx, self.number, 0)?
             && tx.get(slot)?.wanted_bytes != bytes as u64

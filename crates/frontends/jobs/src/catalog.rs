@@ -1,4 +1,4 @@
-//! The lists by which jobs and their memory are found, so that no operation takes time or space
+//! Lists in the heap that index jobs and their memory, so that no operation takes time or space
 //! proportional to the number of jobs ever submitted.
 //!
 //! | root | holds |
@@ -24,11 +24,12 @@ pub(crate) const PIECE_BYTES: usize = 1 << 20;
 #[plain]
 pub(crate) struct Retained {
     pub(crate) number: u64,
-    /// Size of its output.
+    /// Size of the job's output, in bytes.
     pub(crate) bytes: u64,
 }
 
-/// A block that belongs to no record. It is garbage once `owner` and `job` are gone.
+/// A heap block that no job record references. It can be freed once the session `owner` has ended
+/// and `job` is no longer active.
 #[plain]
 #[derive(PartialEq, Eq)]
 pub(crate) struct Block {
@@ -37,7 +38,8 @@ pub(crate) struct Block {
     owner: u64,
     /// The job whose workers may still write to the block, or zero.
     pub(crate) job: u64,
-    /// The snapshot at which it was listed. Distinguishes successive blocks at one address.
+    /// The snapshot number at which the block was added to the list. It distinguishes successive
+    /// blocks at the same address.
     since: u64,
 }
 
@@ -46,7 +48,7 @@ fn read<T: Plain>(tx: &Transaction<'_>, name: &str) -> Result<Option<Vec<T>>> {
     found.map(|list| Ok(tx.get(list)?.to_vec())).transpose()
 }
 
-/// Replaces the list `name`.
+/// Replaces the list under the heap root `name` with `values`.
 pub(crate) fn write<T: Plain>(tx: &mut Transaction<'_>, name: &str, values: &[T]) -> Result<()> {
     if let Some(old) = tx.find_root::<[T]>(name)? {
         tx.free(old)?;
@@ -55,21 +57,21 @@ pub(crate) fn write<T: Plain>(tx: &mut Transaction<'_>, name: &str, values: &[T]
     tx.set_root(name, new)
 }
 
-/// The numbers of the active jobs, in ascending order.
+/// Returns the numbers of the jobs that are running or not yet collected, in ascending order.
 pub(crate) fn active(tx: &Transaction<'_>) -> Result<Vec<u64>> {
     if let Some(active) = read(tx, ACTIVE)? {
         return Ok(active);
     }
-    // Earlier releases had no list and never collected a job.
+    // Earlier releases wrote no list and never collected a job, so every job is still active.
     Ok((1..=directory(tx)?.map_or(0, |directory| directory.last)).collect())
 }
 
-/// The retained jobs, in the order in which they were collected.
+/// Returns the finished jobs that have not expired, in the order in which they were collected.
 pub(crate) fn retained(tx: &Transaction<'_>) -> Result<Vec<Retained>> {
     Ok(read(tx, RETAINED)?.unwrap_or_default())
 }
 
-/// The numbers of all jobs that have not expired, in ascending order.
+/// Returns the numbers of all jobs that have not expired, in ascending order.
 pub(crate) fn all(tx: &Transaction<'_>) -> Result<Vec<u64>> {
     let mut numbers = active(tx)?;
     numbers.extend(retained(tx)?.iter().map(|job| job.number));
@@ -81,14 +83,14 @@ pub(crate) fn blocks(tx: &Transaction<'_>) -> Result<Vec<Block>> {
     Ok(read(tx, BLOCKS)?.unwrap_or_default())
 }
 
-/// The first block that can be freed.
+/// Returns the first unreferenced block that no live session or active job can still write to.
 pub(crate) fn garbage(tx: &Transaction<'_>) -> Result<Option<Block>> {
     let active = active(tx)?;
     let is_garbage = |block: &Block| !block.has_owner(tx) && !active.contains(&block.job);
     Ok(blocks(tx)?.into_iter().find(is_garbage))
 }
 
-/// Whether a job other than `number` holds memory that will be freed when it ends.
+/// Returns whether a job other than `number` holds memory that will eventually be freed.
 pub(crate) fn others_hold_memory(tx: &Transaction<'_>, number: u64) -> Result<bool> {
     for other in active(tx)?.into_iter().filter(|other| *other != number) {
         if let Some(at) = record(tx, other)?
@@ -100,7 +102,8 @@ pub(crate) fn others_hold_memory(tx: &Transaction<'_>, number: u64) -> Result<bo
     Ok(blocks(tx)?.iter().any(|block| block.job == 0))
 }
 
-/// Hands `bytes`, which may be null, to the collector. It is freed once `job` is not active.
+/// Marks the block `bytes` as garbage, which the collector frees once `job` is no longer active.
+/// Does nothing for a null pointer.
 pub(crate) fn release(tx: &mut Transaction<'_>, bytes: Ptr<[u8]>, job: u64) -> Result<()> {
     if !bytes.is_empty() {
         Block::list(tx, bytes, 0, job)?;
@@ -123,8 +126,8 @@ impl Block {
         Ok(block)
     }
 
-    /// Allocates a block with unspecified contents. It is freed if this session ends before it
-    /// [adopts](Self::adopt) the block.
+    /// Allocates a block with unspecified contents. The collector frees the block if this session
+    /// ends without [adopting](Self::adopt) it.
     pub(crate) fn reserve(station: &mut Station, length: usize) -> Result<Self> {
         station.transaction(|tx| {
             let bytes = tx.reserve_slice(length)?;
@@ -132,7 +135,7 @@ impl Block {
         })
     }
 
-    /// Reserves a block and fills it with `bytes`. Returns `None` if there are none.
+    /// Reserves a block and fills it with `bytes`. Returns `None` if `bytes` is empty.
     pub(crate) fn upload(station: &mut Station, bytes: &[u8]) -> Result<Option<Self>> {
         if bytes.is_empty() {
             return Ok(None);
@@ -142,7 +145,7 @@ impl Block {
         Ok(Some(block))
     }
 
-    /// Writes `bytes` at `offset` of a reserved block, in as many transactions as it takes.
+    /// Writes `bytes` at `offset` of a reserved block, with one transaction per 1 MiB.
     pub(crate) fn write(self, station: &mut Station, offset: usize, bytes: &[u8]) -> Result<()> {
         for (index, piece) in bytes.chunks(PIECE_BYTES).enumerate() {
             let start = offset + index * PIECE_BYTES;
@@ -156,7 +159,8 @@ impl Block {
         Ok(())
     }
 
-    /// Takes a reserved block off the list. The caller stores it in a record in this transaction.
+    /// Removes a reserved block from the list of unreferenced blocks and returns its bytes. The
+    /// caller must store them in a job record in the same transaction.
     pub(crate) fn adopt(block: Option<Self>, tx: &mut Transaction<'_>) -> Result<Ptr<[u8]>> {
         let Some(block) = block else {
             return Ok(Ptr::null());
@@ -174,7 +178,7 @@ impl Block {
         Ok(())
     }
 
-    /// Removes the block from the list. Returns whether it was listed.
+    /// Removes the block from the list of unreferenced blocks. Returns whether it was listed.
     pub(crate) fn unlist(self, tx: &mut Transaction<'_>) -> Result<bool> {
         let mut blocks = blocks(tx)?;
         let Some(index) = blocks.iter().position(|block| *block == self) else {
@@ -188,8 +192,8 @@ impl Block {
         self.owner != 0 && tx.is_alive(Incarnation(self.owner))
     }
 
-    /// Fails if the station has lost the session that reserved the block, which may be freed by
-    /// now.
+    /// Fails if the session that reserved the block has ended, because the collector may have freed
+    /// the block since.
     pub(crate) fn check_owner(self, tx: &Transaction<'_>) -> Result<()> {
         if self.owner != tx.incarnation().0 {
             return Err(ErrorKind::NotRun.into());

@@ -9,6 +9,7 @@
 //!
 //! Every stage can be repeated, so another station continues after a crash at any point.
 
+use std::fmt::Display;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -22,11 +23,11 @@ use crate::{LauncherOptions, OutputReader, slots};
 
 /// Number of finished jobs whose records and output are retained.
 pub const RETAINED_JOBS: usize = if cfg!(test) { 100 } else { 1000 };
-/// Total size of their output, in bytes. The most recent job is retained in any case.
+/// Maximum total output of the retained jobs, in bytes. The latest job is retained regardless.
 pub const RETAINED_BYTES: u64 = 1 << 30;
 /// The root that holds the incarnation of the station that is collecting, or zero.
 const CLAIM: &str = "programs/collector";
-/// Maximum time for which a station that exits waits for its collector.
+/// Maximum time that an exiting station waits for its collector thread to finish.
 const EXIT_GRACE: Duration = Duration::from_millis(500);
 /// Bounds of the back-off after a collection has failed.
 const BACKOFF_MIN: Duration = Duration::from_secs(1);
@@ -75,15 +76,11 @@ impl Collector {
         Ok(None)
     }
 
-    /// Backs off, and lets another station try.
-    fn fail(
-        &mut self,
-        station: &mut Station,
-        error: &dyn std::fmt::Display,
-    ) -> Result<Option<String>> {
-        let delay = self
-            .backoff
-            .map_or(BACKOFF_MIN, |(_, last)| BACKOFF_MAX.min(last * 2));
+    /// Delays the next collection and releases the claim, so that another station can collect.
+    /// Returns a warning that contains `error`.
+    fn fail(&mut self, station: &mut Station, error: &dyn Display) -> Result<Option<String>> {
+        let doubled = |(_, last): (_, Duration)| BACKOFF_MAX.min(last * 2);
+        let delay = self.backoff.map_or(BACKOFF_MIN, doubled);
         self.backoff = Some((Instant::now(), delay));
         station.transaction(|tx| unclaim(tx, tx.incarnation()))?;
         Ok(Some(format!(
@@ -94,8 +91,8 @@ impl Collector {
 }
 
 impl Drop for Collector {
-    /// Lets a short collection finish. In invalidate mode, a session that ends with its process
-    /// loses its last commits, which can roll the heap back.
+    /// Waits briefly for a running collection. In invalidate mode, exiting while the collector's
+    /// session is open loses that session's latest commits, which can roll the heap back.
     fn drop(&mut self) {
         let start = Instant::now();
         let is_running = |thread: &JoinHandle<_>| !thread.is_finished();
@@ -105,6 +102,8 @@ impl Drop for Collector {
     }
 }
 
+/// Makes this station the collector and returns its incarnation. Returns `None` if there is nothing
+/// to collect, or if another live station is collecting.
 fn claim(tx: &mut Transaction<'_>) -> Result<Option<Incarnation>> {
     if finished(tx)?.is_none() && catalog::garbage(tx)?.is_none() {
         return Ok(None);
@@ -148,7 +147,7 @@ pub(crate) fn collect(station: &mut Station) -> Result<()> {
     }
 }
 
-/// An active job that has ended, and none of whose workers can reach the heap any more.
+/// Returns an uncollected job that has ended and whose worker sessions have all closed.
 fn finished(tx: &Transaction<'_>) -> Result<Option<Record>> {
     for number in catalog::active(tx)? {
         let Some(at) = record(tx, number)? else {
@@ -174,7 +173,7 @@ fn free(station: &mut Station, block: Block) -> Result<()> {
     Ok(())
 }
 
-/// Reduces a finished job to its record and its output.
+/// Releases everything that a finished job holds, except for its record and its output.
 fn retire(station: &mut Station, job: &Record) -> Result<()> {
     let number = job.number;
     for epoch in 0..=job.epoch {
@@ -196,12 +195,8 @@ fn retire(station: &mut Station, job: &Record) -> Result<()> {
             job.output_tail = Block::adopt(output, tx)?;
         }
         let command = Invocation::without_environment(tx.get(job.invocation)?);
-        for bytes in [
-            bytes_of(job.memory),
-            job.executable,
-            job.input,
-            job.invocation,
-        ] {
+        let memory = bytes_of(job.memory);
+        for bytes in [memory, job.executable, job.input, job.invocation] {
             catalog::release(tx, bytes, 0)?;
         }
         (job.memory, job.executable, job.input) = (Ptr::null(), Ptr::null(), Ptr::null());
@@ -217,11 +212,11 @@ fn retire(station: &mut Station, job: &Record) -> Result<()> {
     })
 }
 
-/// How many of the oldest retained jobs must expire.
+/// Returns how many of the oldest retained jobs must expire to meet the retention limits.
 fn excess(retained: &[Retained]) -> usize {
     let mut total = 0;
-    let newest = retained.iter().rev().take(RETAINED_JOBS);
-    let retained_jobs = newest.take_while(|job| {
+    let latest = retained.iter().rev().take(RETAINED_JOBS);
+    let retained_jobs = latest.take_while(|job| {
         total += job.bytes;
         total <= RETAINED_BYTES
     });

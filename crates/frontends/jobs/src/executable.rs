@@ -18,6 +18,9 @@ const C_MARKER: &[u8] = b"plurix-interface=";
 const RUST_MARKER: &[u8] = b"plurix-rust-interface=";
 /// Marker for the use of an unsupported feature, followed by a message.
 const UNSUPPORTED_MARKER: &[u8] = b"plurix-refuses=";
+/// The reason for rejecting a statically linked C program, phrased to follow its path.
+const STATIC_LINKING: &str = "is linked with -static, so the C library's variables cannot be \
+                              separated from its own; link it dynamically";
 /// Maximum length of the text after a marker.
 const TEXT_BYTES_MAX: usize = 400;
 
@@ -37,9 +40,9 @@ const MACHINES: [(u16, &str); 5] = [
 /// Which Plurix runtime an executable is linked with.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Language {
-    /// The C library.
+    /// The Plurix C library.
     C,
-    /// [`plurix::team::launch`].
+    /// The Rust library, entered through [`plurix::team::launch`].
     Rust,
 }
 
@@ -48,22 +51,18 @@ pub enum Language {
 /// # Errors
 /// Returns a [`JobError`] that explains how to fix the executable.
 pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
-    let path = || path.to_owned();
+    let path = path.to_owned();
     let word = |at: usize| Some(u16::from_le_bytes(*bytes.get(at..at + 2)?.first_chunk()?));
-    let (Some(kind), Some(machine)) = (word(TYPE_OFFSET), word(MACHINE_OFFSET)) else {
-        return Err(JobError::NotExecutable(path()));
+    let header = word(TYPE_OFFSET).zip(word(MACHINE_OFFSET));
+    let Some((kind, machine)) = header.filter(|_| bytes.starts_with(b"\x7fELF")) else {
+        return Err(JobError::NotExecutable(path));
     };
-    if !bytes.starts_with(b"\x7fELF") {
-        return Err(JobError::NotExecutable(path()));
-    }
-    let name = MACHINES.iter().find(|known| known.0 == machine);
-    let found = name.map_or_else(
-        || format!("ELF machine {machine}"),
-        |known| known.1.to_owned(),
-    );
+    let found = match MACHINES.iter().find(|known| known.0 == machine) {
+        Some((_, name)) => (*name).to_owned(),
+        None => format!("ELF machine {machine}"),
+    };
     let expected = std::env::consts::ARCH;
     if found != expected {
-        let path = path();
         return Err(JobError::WrongArchitecture {
             path,
             found,
@@ -73,32 +72,21 @@ pub fn check(path: &Path, bytes: &[u8]) -> Result<Language, JobError> {
     let c = text_after(bytes, C_MARKER).map(|found| (Language::C, found));
     let rust = || text_after(bytes, RUST_MARKER).map(|found| (Language::Rust, found));
     let Some((language, found)) = c.or_else(rust) else {
-        return Err(JobError::NotLinked(path()));
+        return Err(JobError::NotLinked(path));
     };
     if language == Language::C && kind == POSITION_INDEPENDENT {
-        return Err(JobError::PositionIndependent(path()));
+        return Err(JobError::PositionIndependent(path));
     }
     if found != INTERFACE {
-        let path = path();
         return Err(JobError::WrongInterfaceVersion { path, found });
     }
-    if language == Language::Rust {
-        return Ok(language);
-    }
-    if !has_interpreter(bytes) {
-        let reason = "is linked with -static, so the C library's variables cannot be separated \
-                      from its own; link it dynamically";
-        let reason = reason.to_owned();
-        return Err(JobError::Unsupported {
-            path: path(),
-            reason,
-        });
-    }
-    match text_after(bytes, UNSUPPORTED_MARKER) {
-        Some(reason) => Err(JobError::Unsupported {
-            path: path(),
-            reason,
-        }),
+    let unsupported = match language {
+        Language::Rust => None,
+        Language::C if !has_interpreter(bytes) => Some(STATIC_LINKING.to_owned()),
+        Language::C => text_after(bytes, UNSUPPORTED_MARKER),
+    };
+    match unsupported {
+        Some(reason) => Err(JobError::Unsupported { path, reason }),
         None => Ok(language),
     }
 }
@@ -108,18 +96,12 @@ fn has_interpreter(bytes: &[u8]) -> bool {
     const HEADERS_OFFSET: usize = 32;
     const HEADER_BYTES: usize = 56;
     const INTERPRETER: [u8; 4] = [3, 0, 0, 0];
-    let begin = bytes
-        .get(HEADERS_OFFSET..)
-        .and_then(|bytes| bytes.first_chunk());
+    let begin = bytes.get(HEADERS_OFFSET..).and_then(<[u8]>::first_chunk);
     let begin = begin.map_or(usize::MAX, |begin| u64::from_le_bytes(*begin) as usize);
     let count = bytes.get(56).copied().unwrap_or(0);
-    let headers = bytes
-        .get(begin..)
-        .unwrap_or_default()
-        .chunks_exact(HEADER_BYTES);
-    headers
-        .take(count.into())
-        .any(|header| header.starts_with(&INTERPRETER))
+    let table = bytes.get(begin..).unwrap_or_default();
+    let mut headers = table.chunks_exact(HEADER_BYTES).take(count.into());
+    headers.any(|header| header.starts_with(&INTERPRETER))
 }
 
 /// Returns the NUL-terminated text that follows `marker`.
@@ -156,38 +138,23 @@ mod tests {
     #[test]
     fn each_defect_is_reported_with_its_own_error() {
         use JobError::*;
-        let expected = MACHINES
-            .iter()
-            .find(|known| known.1 == std::env::consts::ARCH);
-        let expected = expected.unwrap().0;
+        let native = MACHINES.iter().find(|it| it.1 == std::env::consts::ARCH);
+        let native = native.unwrap().0;
+        let script = check(Path::new("x"), b"#!/bin/sh");
+        assert!(matches!(script, Err(NotExecutable(_))));
+        let check =
+            |kind, machine, markers: &str| check(Path::new("x"), &elf_file(kind, machine, markers));
+        let error = |kind, machine, markers: &str| check(kind, machine, markers).unwrap_err();
         let valid = format!("pplurix-interface={INTERFACE}\0");
-        let check = |bytes: &[u8]| check(Path::new("x"), bytes);
-        assert!(check(&elf_file(2, expected, &valid)).is_ok());
-        assert!(matches!(check(b"#!/bin/sh"), Err(NotExecutable(_))));
-        assert!(matches!(
-            check(&elf_file(2, 999, &valid)),
-            Err(WrongArchitecture { .. })
-        ));
-        assert!(matches!(
-            check(&elf_file(3, expected, &valid)),
-            Err(PositionIndependent(_))
-        ));
-        assert!(matches!(
-            check(&elf_file(2, expected, "")),
-            Err(NotLinked(_))
-        ));
+        assert!(check(2, native, &valid).is_ok());
+        assert!(matches!(error(2, 999, &valid), WrongArchitecture { .. }));
+        assert!(matches!(error(3, native, &valid), PositionIndependent(_)));
+        assert!(matches!(error(2, native, ""), NotLinked(_)));
         let rust = format!("plurix-rust-interface={INTERFACE}\0");
-        assert_eq!(
-            check(&elf_file(3, expected, &rust)).unwrap(),
-            Language::Rust
-        );
-        let other = "plurix-interface=0\0";
-        assert!(matches!(
-            check(&elf_file(2, expected, other)),
-            Err(WrongInterfaceVersion { .. })
-        ));
+        assert_eq!(check(3, native, &rust).unwrap(), Language::Rust);
+        let outdated = error(2, native, "plurix-interface=0\0");
+        assert!(matches!(outdated, WrongInterfaceVersion { .. }));
         let unsupported = format!("{valid}plurix-refuses=uses threads\0");
-        let error = check(&elf_file(2, expected, &unsupported)).unwrap_err();
-        assert_eq!(error.to_string(), "x uses threads");
+        assert_eq!(error(2, native, &unsupported).to_string(), "x uses threads");
     }
 }

@@ -98,7 +98,7 @@ impl Launcher {
     /// Creates a launcher that has not claimed any slots.
     #[must_use]
     pub fn new(mut options: LauncherOptions) -> Self {
-        // Workers run in the job's directory, not in the station's.
+        // Make a socket path absolute, because workers run in the job's working directory.
         options.address = options.address.absolute();
         let (events, exits) = channel();
         Self {
@@ -192,7 +192,8 @@ impl Launcher {
         workers.map(|((_, slot_index), worker)| (*slot_index, &**worker))
     }
 
-    /// Passes the cluster's view of each worker to its supervisor, and publishes its waits.
+    /// Passes each worker's session and the job's progress to the worker's supervisor, and stores
+    /// in the heap what the worker is waiting for.
     fn check_workers(&self, station: &mut Station, number: u64) -> Result<()> {
         for (slot_index, worker) in self.workers(number) {
             let found = station.transaction(|tx| {
@@ -298,7 +299,8 @@ impl Launcher {
             Some(file) => Arc::clone(file),
             None => {
                 let file = Arc::new(Executable::load(station, record)?);
-                // Once the job has ended, its executable may be freed while it is being read.
+                // Check that the job is still running. Otherwise the collector may have freed the
+                // executable while it was being read.
                 let is_running = |tx: &mut plurix::Transaction<'_>| {
                     let at = crate::record::record(tx, number)?;
                     at.map_or(Ok(false), |at| Ok(tx.get(at)?.is_running()))

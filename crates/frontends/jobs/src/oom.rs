@@ -17,7 +17,7 @@ pub struct OomWatch {
 }
 
 impl OomWatch {
-    /// Records the current count. Call this before starting the child.
+    /// Records the current number of OOM kills. Call this before starting the child.
     #[must_use]
     pub fn start() -> Self {
         let kills = kills(own_cgroups());
@@ -43,7 +43,7 @@ impl OomWatch {
     }
 }
 
-/// The directories of this process's memory cgroup and of its ancestors, innermost first.
+/// Returns the directories of this process's memory cgroup and its ancestors, innermost first.
 fn own_cgroups() -> &'static [PathBuf] {
     static CGROUPS: OnceLock<Vec<PathBuf>> = OnceLock::new();
     CGROUPS.get_or_init(|| {
@@ -70,7 +70,7 @@ fn cgroups(membership: &str, mountinfo: &str) -> Option<Vec<PathBuf>> {
             (None, "cgroup2") => true,
             _ => false,
         };
-        // In a container only a subtree may be mounted.
+        // A container may mount only a subtree of the hierarchy, so remove that subtree's root.
         let mut mount = mount.split(' ').skip(3);
         let (root, directory) = (mount.next()?, Path::new(mount.next()?));
         let below = Path::new(path).strip_prefix(root).ok()?;
@@ -78,11 +78,17 @@ fn cgroups(membership: &str, mountinfo: &str) -> Option<Vec<PathBuf>> {
     })
 }
 
-/// OOM kills in the innermost cgroup that counts them, or else on the whole machine.
-fn kills(cgroups: &[PathBuf]) -> u64 {
-    let files = cgroups
+/// Returns the paths of a control file in each of `cgroups`, under its cgroup v2 and v1 `names`.
+fn files_in(cgroups: &[PathBuf], names: [&str; 2]) -> impl Iterator<Item = PathBuf> {
+    cgroups
         .iter()
-        .flat_map(|cgroup| ["memory.events", "memory.oom_control"].map(|name| cgroup.join(name)));
+        .flat_map(move |it| names.map(|name| it.join(name)))
+}
+
+/// Returns the number of OOM kills in the innermost cgroup that counts them, or else on the whole
+/// machine.
+fn kills(cgroups: &[PathBuf]) -> u64 {
+    let files = files_in(cgroups, ["memory.events", "memory.oom_control"]);
     let count = files.chain(["/proc/vmstat".into()]).find_map(|file| {
         let text = read_to_string(file).ok()?;
         text.lines()
@@ -91,11 +97,9 @@ fn kills(cgroups: &[PathBuf]) -> u64 {
     count.unwrap_or(0)
 }
 
-/// The lowest memory limit in bytes, and the file that sets it.
+/// Returns the lowest memory limit of `cgroups` in bytes, and the file that sets it.
 fn limit(cgroups: &[PathBuf]) -> Option<(u64, PathBuf)> {
-    let files = cgroups
-        .iter()
-        .flat_map(|cgroup| ["memory.max", "memory.limit_in_bytes"].map(|name| cgroup.join(name)));
+    let files = files_in(cgroups, ["memory.max", "memory.limit_in_bytes"]);
     let limits = files.filter_map(|file| {
         let bytes: u64 = read_to_string(&file).ok()?.trim().parse().ok()?;
         (bytes < UNLIMITED).then_some((bytes, file))

@@ -11,6 +11,8 @@
 //!   tail    slot u64 │ offset u64 │ length u64 │ that slot's entries from `offset` │ next slot …
 //! ```
 
+use std::ops::Range;
+
 use plurix::team::Consistency;
 use plurix::{Ptr, Result, Station};
 
@@ -38,7 +40,7 @@ pub enum Stream {
 pub struct Entry {
     /// Position of the entry in the job's output.
     pub sequence: u64,
-    /// The stream that it was printed to.
+    /// The stream that the bytes were printed to.
     pub stream: Stream,
     /// The printed bytes.
     pub bytes: Vec<u8>,
@@ -63,34 +65,27 @@ impl Entry {
 
     /// Decodes consecutive entries, and stops at the first malformed one.
     fn decode_all(mut bytes: &[u8], into: &mut Vec<Self>) {
-        while let Some((sequence, rest)) = bytes.split_first_chunk() {
-            let (Some(length), Some(stream)) = (word(rest), word(&rest[4.min(rest.len())..]))
-            else {
-                return;
-            };
-            let text = rest.get(8..).and_then(|text| text.get(..length as usize));
-            let Some(text) = text else { return };
+        while let Some((sequence, rest)) = bytes.split_first_chunk()
+            && let Some((length, rest)) = rest.split_first_chunk()
+            && let Some((stream, rest)) = rest.split_first_chunk()
+            && let Some(text) = rest.get(..u32::from_le_bytes(*length) as usize)
+        {
             into.push(Self {
                 sequence: u64::from_le_bytes(*sequence),
-                stream: match stream {
+                stream: match u32::from_le_bytes(*stream) {
                     0 => Stream::Stdout,
                     _ => Stream::Stderr,
                 },
                 bytes: text.to_vec(),
             });
-            bytes = bytes
-                .get(Self::encoded_bytes(text.len())..)
-                .unwrap_or_default();
+            let next = Self::encoded_bytes(text.len());
+            bytes = bytes.get(next..).unwrap_or_default();
         }
     }
 }
 
-fn word(bytes: &[u8]) -> Option<u32> {
-    bytes.first_chunk().map(|word| u32::from_le_bytes(*word))
-}
-
 /// Reads a job's output incrementally from the beginning, as it is checkpointed.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct OutputReader {
     number: u64,
     epoch: u64,
@@ -118,10 +113,7 @@ impl OutputReader {
     pub fn new(number: u64) -> Self {
         Self {
             number,
-            epoch: 0,
-            consumed: Vec::new(),
-            chunks: 0,
-            is_finished: false,
+            ..Self::default()
         }
     }
 
@@ -146,7 +138,8 @@ impl OutputReader {
             };
             let mut next = self.clone();
             let entries = next.advance(station, &snapshot)?;
-            // The collector may have moved the output meanwhile, and freed what was being read.
+            // Read again if the collector has moved the output meanwhile, because it may have freed
+            // the pages that were just read.
             let after = station.transaction(|tx| self.snapshot(tx))?;
             if after
                 .is_some_and(|after| (after.memory, after.tail) == (snapshot.memory, snapshot.tail))
@@ -175,10 +168,8 @@ impl OutputReader {
         }
         crate::rust_job::read_output(station, self.number, &mut self.chunks, &mut entries)?;
         if snapshot.is_finished && !snapshot.tail.is_null() {
-            let tail = station
-                .read_chunks(snapshot.tail)
-                .collect::<Result<Vec<_>>>()?;
-            self.read_tail(&tail.concat(), &mut entries);
+            let tail: Result<Vec<_>> = station.read_chunks(snapshot.tail).collect();
+            self.read_tail(&tail?.concat(), &mut entries);
         }
         self.is_finished = snapshot.is_finished;
         entries.sort_by_key(|entry| entry.sequence);
@@ -193,11 +184,7 @@ impl OutputReader {
         else {
             return Ok(None);
         };
-        let length: usize = snapshot
-            .ends
-            .iter()
-            .map(|end| TAIL_HEADER_BYTES + end)
-            .sum();
+        let length: usize = snapshot.ends.iter().map(|it| TAIL_HEADER_BYTES + it).sum();
         let block = Block::reserve(station, length + snapshot.tail.len())?;
         let mut offset = 0;
         let mut append = |station: &mut Station, bytes: &[u8]| {
@@ -214,9 +201,8 @@ impl OutputReader {
             }
         }
         for start in (0..snapshot.tail.len()).step_by(PIECE_BYTES) {
-            let piece = snapshot
-                .tail
-                .range(start..snapshot.tail.len().min(start + PIECE_BYTES));
+            let end = snapshot.tail.len().min(start + PIECE_BYTES);
+            let piece = snapshot.tail.range(start..end);
             let piece = piece.expect("the piece lies within the tail");
             let bytes = station.transaction(|tx| Ok(tx.get(piece)?.to_vec()))?;
             append(station, &bytes)?;
@@ -254,18 +240,13 @@ impl OutputReader {
 
     fn read_tail(&mut self, mut bytes: &[u8], into: &mut Vec<Entry>) {
         while let Some((header, body)) = bytes.split_first_chunk::<TAIL_HEADER_BYTES>() {
-            let number = |at: usize| {
-                let number = header[at..]
-                    .first_chunk()
-                    .expect("the header has three fields");
-                u64::from_le_bytes(*number) as usize
-            };
-            let (slot, begin, length) = (number(0), number(8), number(16));
+            let fields = header.as_chunks().0;
+            let [slot, begin, length] = [0, 1, 2].map(|at| u64::from_le_bytes(fields[at]) as usize);
             let entries = body.get(..length).unwrap_or_default();
             let Some(consumed) = self.consumed.get_mut(slot) else {
                 return;
             };
-            // Sections of the same worker may overlap, so skip what was already read.
+            // The tail may repeat output of this slot that was already read, so skip that part.
             let new = entries.get(consumed.saturating_sub(begin)..);
             Entry::decode_all(new.unwrap_or_default(), into);
             *consumed = begin.saturating_add(length).max(*consumed);
@@ -292,11 +273,7 @@ impl OutputReader {
 }
 
 /// Reads a byte range of the job's memory as of its latest checkpoint.
-fn read_pages(
-    station: &mut Station,
-    memory: Ptr<[Page]>,
-    bytes: std::ops::Range<usize>,
-) -> Result<Vec<u8>> {
+fn read_pages(station: &mut Station, memory: Ptr<[Page]>, bytes: Range<usize>) -> Result<Vec<u8>> {
     let (first, end) = (bytes.start / PAGE_BYTES, bytes.end.div_ceil(PAGE_BYTES));
     let mut found = Vec::with_capacity((end - first) * PAGE_BYTES);
     for part in (first..end).step_by(PAGES_PER_READ) {
@@ -335,10 +312,7 @@ mod tests {
         output.consumed = vec![0, one.len()];
         let mut found = Vec::new();
         output.read_tail(&tail, &mut found);
-        let sequences: Vec<_> = found
-            .iter()
-            .map(|entry| (entry.sequence, entry.bytes.len()))
-            .collect();
-        assert_eq!(sequences, [(5, 21)]);
+        assert_eq!(found.len(), 1);
+        assert_eq!((found[0].sequence, found[0].bytes.len()), (5, 21));
     }
 }

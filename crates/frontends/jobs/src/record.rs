@@ -16,6 +16,7 @@ use plurix::team::{CheckpointPolicy, Consistency, TeamError, job};
 use plurix::{CheckpointStrategy, Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::catalog::{self, Block};
+use crate::submit::Invocation;
 use crate::{JobError, Language, Layout};
 
 /// Maximum number of workers in a job, which is the maximum number of stations in a team.
@@ -90,7 +91,7 @@ pub enum State {
 }
 
 impl State {
-    /// All states, in the order of their encoding in the heap.
+    /// All states in declaration order, which is also their encoding in the heap.
     const ALL: [Self; 4] = [Self::Running, Self::Ended, Self::Failed, Self::Cancelled];
 
     /// Returns the lowercase name of the state.
@@ -108,8 +109,8 @@ impl State {
 /// The result with which a job ends.
 #[derive(Debug, Clone, Copy)]
 pub struct JobExit<'a> {
-    /// The incarnation that observed the exit. If the cluster has declared it failed since, the job
-    /// has continued without it, and the exit is rejected.
+    /// The incarnation that observed the exit. The exit is rejected if the cluster has declared
+    /// that incarnation failed, because the job has then continued elsewhere.
     pub observer: Incarnation,
     /// The exit code, or 128 plus the signal number if a signal terminated the program.
     pub exit_code: i32,
@@ -128,13 +129,13 @@ pub struct Job {
     pub number: u64,
     /// The job's lifecycle state.
     pub state: State,
-    /// The language of its executable.
+    /// The language of the job's executable.
     pub language: Language,
     /// The exit code, once the job has ended.
     pub exit_code: i32,
     /// The failure message, if the job failed.
     pub failure: Option<String>,
-    /// What a running job is waiting for, if anything. Completes "the job is waiting for".
+    /// What a running job is waiting for, if anything, phrased to follow "the job is waiting for".
     pub waiting: Option<String>,
     /// Number of worker slots.
     pub workers: usize,
@@ -156,8 +157,8 @@ pub struct Job {
     pub models: [Consistency; 2],
     /// Whether host-shared memory is disabled.
     pub no_shared_memory: bool,
-    /// The checkpoint interval and whether checkpoints are blocking, or `None` for no checkpoints.
-    pub checkpoint_policy: Option<(Duration, bool)>,
+    /// The checkpoint policy, or `None` for no checkpoints.
+    pub checkpoint_policy: Option<CheckpointPolicy>,
     /// Number of times that the job has restarted with more workers.
     pub epoch: u64,
     /// The counter in the heap through which the team reports its progress.
@@ -174,27 +175,30 @@ impl Record {
         self.state() == State::Running
     }
 
-    /// The slots that no live station has claimed.
+    /// Returns the indices of the worker slots that no live station has claimed.
     pub(crate) fn free_slots(&self, tx: &Transaction<'_>) -> Vec<usize> {
         let is_free = |incarnation: u64| incarnation == 0 || !tx.is_alive(Incarnation(incarnation));
         let slots = 0..(self.workers as usize).min(SLOTS_MAX);
         slots.filter(|slot| is_free(self.claims[*slot])).collect()
     }
 
-    /// How the worker processes of a Rust job form their team.
-    pub(crate) fn rust_settings(&self) -> job::Settings {
+    fn checkpoint_policy(&self) -> Option<CheckpointPolicy> {
         let strategy = match self.checkpoint_blocking {
             0 => CheckpointStrategy::NonBlocking,
             _ => CheckpointStrategy::Blocking,
         };
         let interval = Duration::from_nanos(self.checkpoint_interval_ns);
+        (!interval.is_zero()).then(|| CheckpointPolicy::every(interval).strategy(strategy))
+    }
+
+    /// Returns the settings with which the worker processes of a Rust job form their team.
+    pub(crate) fn rust_settings(&self) -> job::Settings {
         job::Settings {
             name: team_name(self.number, self.epoch),
             stations: self.workers as u16,
             consistency: Consistency::ALL.get(self.models[1] as usize).copied(),
             share_host_memory: self.no_shared_memory == 0,
-            checkpoints: (!interval.is_zero())
-                .then(|| CheckpointPolicy::every(interval).strategy(strategy)),
+            checkpoints: self.checkpoint_policy(),
             progress: self.progress,
         }
     }
@@ -212,7 +216,7 @@ pub(crate) fn root(number: u64) -> String {
     format!("program/{number}")
 }
 
-/// The name of a job's team. It changes when the job restarts with more workers.
+/// Returns the name of a job's team. The name changes when the job restarts with more workers.
 pub(crate) fn team_name(number: u64, epoch: u64) -> String {
     format!("program-{number}-{epoch}")
 }
@@ -229,15 +233,11 @@ pub(crate) fn directory(tx: &Transaction<'_>) -> Result<Option<Directory>> {
 
 /// Returns the directory for writing, and creates it if necessary.
 pub(crate) fn directory_mut<'t>(tx: &'t mut Transaction<'_>) -> Result<&'t mut Directory> {
-    let found = tx.find_root::<Directory>(DIRECTORY)?;
-    let directory = match found {
-        Some(directory) => directory,
-        None => {
-            let directory = tx.alloc(Directory { last: 0, first: 1 })?;
-            tx.set_root(DIRECTORY, directory)?;
-            directory
-        }
-    };
+    if let Some(directory) = tx.find_root(DIRECTORY)? {
+        return tx.get_mut(directory);
+    }
+    let directory = tx.alloc(Directory { last: 0, first: 1 })?;
+    tx.set_root(DIRECTORY, directory)?;
     tx.get_mut(directory)
 }
 
@@ -246,47 +246,41 @@ pub(crate) fn record(tx: &Transaction<'_>, number: u64) -> Result<Option<Ptr<Rec
     tx.find_root(&root(number))
 }
 
+/// Returns a pointer to the record of job `number`, if that job is running.
+pub(crate) fn running_record(tx: &Transaction<'_>, number: u64) -> Result<Option<Ptr<Record>>> {
+    match record(tx, number)? {
+        Some(at) if tx.get(at)?.is_running() => Ok(Some(at)),
+        _ => Ok(None),
+    }
+}
+
 /// Looks up job `number` in the latest state of the heap.
-pub fn find(station: &mut Station, number: u64) -> std::result::Result<Job, JobError> {
+pub fn find(station: &mut Station, number: u64) -> Result<Job, JobError> {
     station.latest()?;
     poll(station, number)
 }
 
-/// All jobs that have not expired, the oldest first.
+/// Returns all jobs that have not expired, the oldest first.
 pub fn list(station: &mut Station) -> Result<Vec<Job>> {
     station.latest()?;
     station.transaction(|tx| {
-        let numbers = catalog::all(tx)?;
-        let records = numbers
-            .iter()
-            .filter_map(|number| record(tx, *number).transpose());
+        let numbers = catalog::all(tx)?.into_iter();
+        let records = numbers.filter_map(|number| record(tx, number).transpose());
         records.map(|found| describe(tx, found?)).collect()
     })
 }
 
 fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
     let record = *tx.get(at)?;
-    let text = |ptr: Ptr<[u8]>| -> Result<Option<Vec<u8>>> {
-        (!ptr.is_null())
-            .then(|| Ok(tx.get(ptr)?.to_vec()))
-            .transpose()
-    };
-    let invocation =
-        crate::submit::Invocation::decode(&text(record.invocation)?.unwrap_or_default());
-    let failure = text(record.failure)?.map(|text| String::from_utf8_lossy(&text).into_owned());
-    let claims = &record.claims[..(record.workers as usize).min(SLOTS_MAX)];
-    let is_live =
-        |incarnation: &&u64| **incarnation != 0 && tx.is_alive(Incarnation(**incarnation));
+    let bytes = |ptr: Ptr<[u8]>| (!ptr.is_null()).then(|| tx.get(ptr)).transpose();
+    let invocation = Invocation::decode(bytes(record.invocation)?.unwrap_or_default());
+    let failure = bytes(record.failure)?.map(|text| String::from_utf8_lossy(text).into_owned());
+    let workers = (record.workers as usize).min(SLOTS_MAX);
     let now = match record.ended_ns {
         0 => since_epoch().as_nanos() as u64,
         ended => ended,
     };
-    let model = |model: u64| {
-        Consistency::ALL
-            .get(model as usize)
-            .copied()
-            .unwrap_or_default()
-    };
+    let model = |index: u64| Consistency::ALL.get(index as usize).copied();
     Ok(Job {
         number: record.number,
         state: record.state(),
@@ -297,9 +291,9 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
         exit_code: record.exit_code as i32,
         failure,
         waiting: crate::slots::waiting(tx, &record)?,
-        workers: claims.len(),
+        workers,
         live_workers: match record.is_running() {
-            true => claims.iter().filter(is_live).count(),
+            true => workers - record.free_slots(tx).len(),
             false => 0,
         },
         progress_count: *tx.get(record.progress)?,
@@ -308,25 +302,21 @@ fn describe(tx: &Transaction<'_>, at: Ptr<Record>) -> Result<Job> {
         elapsed: Duration::from_nanos(now.saturating_sub(record.submitted_ns)),
         layout: record.layout(),
         memory: (!record.memory.is_null()).then_some(record.memory),
-        models: record.models.map(model),
+        models: record.models.map(|index| model(index).unwrap_or_default()),
         no_shared_memory: record.no_shared_memory != 0,
-        checkpoint_policy: (record.checkpoint_interval_ns > 0).then(|| {
-            let interval = Duration::from_nanos(record.checkpoint_interval_ns);
-            (interval, record.checkpoint_blocking != 0)
-        }),
+        checkpoint_policy: record.checkpoint_policy(),
         epoch: record.epoch,
         progress: record.progress,
     })
 }
 
 pub(crate) fn since_epoch() -> Duration {
-    SystemTime::now()
-        .duration_since(UNIX_EPOCH)
-        .unwrap_or_default()
+    UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-/// Like [`find`], without a round trip to the page server: for clients that poll.
-pub fn poll(station: &mut Station, number: u64) -> std::result::Result<Job, JobError> {
+/// Looks up job `number` in the station's current snapshot. Unlike [`find`], this needs no round
+/// trip to the page server, so it suits clients that poll.
+pub fn poll(station: &mut Station, number: u64) -> Result<Job, JobError> {
     station.transaction(|tx| {
         let last = directory(tx)?.map_or(0, |directory| directory.last);
         Ok(match record(tx, number)? {
@@ -348,7 +338,8 @@ pub fn finish(station: &mut Station, number: u64, exit: &JobExit<'_>) -> Result<
         None => State::Ended,
     };
     let ended = end(station, number, state, |tx, record| {
-        // A takeover writes the record, so this transaction conflicts with it and checks again.
+        // A station that takes over the observer's slot writes the record. This transaction then
+        // conflicts, and repeats the check when it is retried.
         if !tx.is_alive(exit.observer) {
             return Err(TeamError::Fenced.into());
         }
@@ -360,7 +351,7 @@ pub fn finish(station: &mut Station, number: u64, exit: &JobExit<'_>) -> Result<
         Ok(())
     });
     if let Some(output_tail) = output_tail.filter(|_| !matches!(ended, Ok(true))) {
-        // If this fails too, the block is freed when the session ends.
+        // Ignore a failure, because the collector also frees the block once this session has ended.
         let _ = station.transaction(|tx| output_tail.abandon(tx));
     }
     ended
@@ -379,19 +370,13 @@ fn end(
     mut change: impl FnMut(&mut Transaction<'_>, &mut Record) -> Result<()>,
 ) -> Result<bool> {
     station.transaction(|tx| {
-        let Some(at) = record(tx, number)? else {
+        let Some(at) = running_record(tx, number)? else {
             return Ok(false);
         };
         let mut record = *tx.get(at)?;
-        if !record.is_running() {
-            return Ok(false);
-        }
         change(tx, &mut record)?;
         job::State::close(tx, number)?;
-        record.state = State::ALL
-            .iter()
-            .position(|candidate| *candidate == state)
-            .unwrap_or(0) as u64;
+        record.state = state as u64;
         record.ended_ns = since_epoch().as_nanos() as u64;
         tx.set(at, record)?;
         Ok(true)
@@ -399,7 +384,7 @@ fn end(
 }
 
 /// Restarts a running job from the beginning, with `workers` slots and fresh memory. Does nothing
-/// unless that is more slots than it has.
+/// if the job already has at least `workers` slots.
 pub fn restart_with_workers(station: &mut Station, number: u64, workers: usize) -> Result<()> {
     station.transaction(|tx| {
         let Some(at) = record(tx, number)? else {

@@ -38,6 +38,17 @@ pub const HAS_FINISHED: u64 = 3;
 pub const IS_IDLE: u64 = 4;
 
 impl Arrival {
+    /// Creates an arrival that does not request a checkpoint.
+    #[must_use]
+    pub const fn new(kind: u64, barrier: u64, count: u64) -> Self {
+        Self {
+            kind,
+            barrier,
+            count,
+            wants_checkpoint: 0,
+        }
+    }
+
     /// Returns whether this worker can proceed, given the `arrivals` of all workers.
     #[must_use]
     pub fn can_proceed(&self, arrivals: &[Self]) -> bool {
@@ -72,33 +83,11 @@ pub fn is_deadlocked(arrivals: &[Arrival]) -> bool {
 mod tests {
     use super::*;
 
-    fn at_barrier(barrier: u64, count: u64) -> Arrival {
-        let wants_checkpoint = 0;
-        Arrival {
-            kind: AT_BARRIER,
-            barrier,
-            count,
-            wants_checkpoint,
-        }
-    }
-
-    fn with_kind(kind: u64) -> Arrival {
-        let (barrier, count, wants_checkpoint) = (0, 0, 0);
-        Arrival {
-            kind,
-            barrier,
-            count,
-            wants_checkpoint,
-        }
-    }
-
     #[test]
     fn worker_proceeds_once_all_that_it_waits_for_have_arrived() {
-        let (waiting, finished, idle) = (
-            with_kind(WAITS_FOR_ALL),
-            with_kind(HAS_FINISHED),
-            with_kind(IS_IDLE),
-        );
+        let at_barrier = |barrier, count| Arrival::new(AT_BARRIER, barrier, count);
+        let [waiting, finished, idle] =
+            [WAITS_FOR_ALL, HAS_FINISHED, IS_IDLE].map(|kind| Arrival::new(kind, 0, 0));
         for (arrivals, can_proceed) in [
             (vec![at_barrier(8, 2), at_barrier(8, 2)], vec![true; 2]),
             (vec![at_barrier(8, 2), at_barrier(16, 2)], vec![false; 2]),
@@ -114,21 +103,12 @@ mod tests {
             (vec![at_barrier(8, 1), idle], vec![true; 2]),
             (vec![at_barrier(8, 1)], vec![true]),
         ] {
-            let found: Vec<bool> = arrivals
-                .iter()
-                .map(|arrival| arrival.can_proceed(&arrivals))
-                .collect();
-            assert_eq!(found, can_proceed, "{arrivals:?}");
-            let expected = arrivals
-                .iter()
-                .zip(&can_proceed)
-                .all(|(arrival, proceeds)| arrival.kind == IS_IDLE || !proceeds);
+            let found = arrivals.iter().map(|it| it.can_proceed(&arrivals));
+            assert_eq!(found.collect::<Vec<_>>(), can_proceed, "{arrivals:?}");
+            let mut pairs = arrivals.iter().zip(&can_proceed);
+            let expected = pairs.all(|(arrival, proceeds)| arrival.kind == IS_IDLE || !proceeds);
             assert_eq!(is_deadlocked(&arrivals), expected);
         }
-        assert!(is_deadlocked(&[
-            at_barrier(8, 3),
-            at_barrier(8, 3),
-            with_kind(IS_IDLE)
-        ]));
+        assert!(is_deadlocked(&[at_barrier(8, 3), at_barrier(8, 3), idle]));
     }
 }

@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-/// Interruptions are restarted immediately, unless this many in a row each came within [`QUICK`].
+/// An interrupted worker process is restarted without delay, unless more than this many processes
+/// in a row have each ended within [`QUICK`] of starting.
 const IMMEDIATE_RESTARTS: u32 = 10;
 const QUICK: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
@@ -14,16 +15,16 @@ const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Why a worker process ended, if another attempt may succeed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Cause {
-    /// It lost a peer or its session, or it was killed.
+    /// The process lost a peer or its session, or was killed.
     Interrupted,
-    /// It reported an error of its own.
+    /// The process reported an error that no peer caused.
     Error,
-    /// The kernel's OOM killer ended it.
+    /// The kernel's OOM killer ended the process.
     OutOfMemory,
 }
 
 impl Cause {
-    /// Number of such failures without progress at which the job fails.
+    /// Returns how many failures with this cause fail the job if it makes no progress in between.
     fn limit(self) -> u32 {
         match self {
             Self::Interrupted => 50,
@@ -36,16 +37,17 @@ impl Cause {
 /// The failures of one worker slot since the job last made progress.
 #[derive(Debug, Default)]
 pub(crate) struct Restarts {
-    /// The furthest that the job has come. Repeating work after a rollback is not progress.
+    /// The highest value of the job's progress counter so far. Repeating work after a rollback does
+    /// not count as progress.
     progress: u64,
-    /// Indexed by [`Cause`].
+    /// Number of failures, indexed by [`Cause`].
     failures: [u32; 3],
-    /// Consecutive processes that ended within [`QUICK`].
+    /// Number of consecutive processes that ended within [`QUICK`] of starting.
     quick: u32,
 }
 
 impl Restarts {
-    /// Records the job's progress counter.
+    /// Records the job's progress counter, and resets the failure counts if it has a new maximum.
     pub(crate) fn observe(&mut self, progress: u64) {
         if progress > self.progress {
             *self = Self {
@@ -65,7 +67,7 @@ impl Restarts {
         self.count() > self.failures[Cause::Interrupted as usize].min(2)
     }
 
-    /// Records a failure. Returns the delay before the restart, or `None` at the limit.
+    /// Records a failure. Returns the delay before the restart, or `None` if the job must fail.
     pub(crate) fn fail(&mut self, cause: Cause, lifetime: Duration) -> Option<Duration> {
         self.quick = if lifetime < QUICK { self.quick + 1 } else { 0 };
         let failures = &mut self.failures[cause as usize];

@@ -16,7 +16,7 @@ use crate::{Entry, OutputReader, Stream};
 /// Stored as a Rust job's consistency model if the program chooses one for each region.
 pub(crate) const NO_MODEL: u64 = u64::MAX;
 
-/// The output of one worker process, and its reason for a restart.
+/// In-memory files that receive a worker process's output, and its reason for requesting a restart.
 #[derive(Debug)]
 pub(crate) struct Capture {
     stdout: File,
@@ -25,11 +25,11 @@ pub(crate) struct Capture {
 }
 
 impl Capture {
-    /// Redirects the output of `command`.
+    /// Creates the files, and redirects the output of `command` to them.
     pub(crate) fn attach(command: &mut Command) -> io::Result<Self> {
         let file = |name| -> io::Result<File> {
             let file = memfd_create(name, MemfdFlags::CLOEXEC)?;
-            // The process truncates the file when it has published the contents.
+            // Use append mode, because the process truncates the file after publishing its output.
             fcntl_setfl(&file, OFlags::APPEND)?;
             Ok(file.into())
         };
@@ -50,28 +50,23 @@ impl Capture {
         contents(&self.reason)
     }
 
-    /// The output that the process has not published, in the format of [`JobExit::output_tail`].
+    /// Returns the process's unpublished output, in the format of [`JobExit::output_tail`].
     ///
     /// [`JobExit::output_tail`]: crate::JobExit::output_tail
     pub(crate) fn output_tail(&self) -> io::Result<Vec<u8>> {
         let mut entries = Vec::new();
-        for (stream, file) in [
-            (Stream::Stdout, &self.stdout),
-            (Stream::Stderr, &self.stderr),
-        ] {
+        let files = [&self.stdout, &self.stderr];
+        for (stream, file) in [Stream::Stdout, Stream::Stderr].into_iter().zip(files) {
             let bytes = contents(file)?;
             if !bytes.is_empty() {
-                // Ordered after all published output.
+                // The maximum sequence number sorts this entry after all published output.
                 entries.extend(Entry::header(u64::MAX, stream, bytes.len()));
                 entries.extend(bytes);
                 entries.resize(entries.len().next_multiple_of(8), 0);
             }
         }
-        Ok([
-            &OutputReader::tail_header(0, 0, entries.len())[..],
-            &entries,
-        ]
-        .concat())
+        let header = OutputReader::tail_header(0, 0, entries.len());
+        Ok([&header[..], &entries].concat())
     }
 }
 

@@ -2,7 +2,7 @@
 //! waiting for.
 //!
 //! A worker process [registers](register) its session before it touches the job. Its station then
-//! knows when the cluster declares it failed. Clients read the rest, to explain a stalled job.
+//! knows when the cluster declares it failed. Clients read the slots to explain why a job stalls.
 
 use std::time::{Duration, Instant};
 
@@ -10,21 +10,21 @@ use plurix::team::job;
 use plurix::{Incarnation, Ptr, Result, Station, Transaction, plain};
 
 use crate::SLOTS_MAX;
-use crate::record::{Record, record, root};
+use crate::record::{Record, record, root, running_record};
 
-/// Longest note, in bytes.
+/// Maximum length of a slot's note, in bytes.
 const NOTE_BYTES_MAX: usize = 1000;
-/// A wait is reported once it has lasted this long, and no more often than this.
+/// Minimum duration of a job's wait before it is reported, and minimum time between two reports.
 const REPORT_AFTER: Duration = Duration::from_secs(3);
 /// An unchanged report is repeated at this interval.
 const REPEAT_AFTER: Duration = Duration::from_secs(60);
 
-/// One worker slot.
+/// The persistent state of one worker slot of a job.
 #[plain]
 pub(crate) struct Slot {
-    /// The session of the newest worker process; zero for none.
+    /// The session of the latest worker process; zero for none.
     pub(crate) incarnation: u64,
-    /// That process's id on its host; zero after the slot has moved to another station.
+    /// The id of the latest worker process, or zero after the slot has moved to another station.
     pub(crate) pid: u64,
     /// Bytes of address space that the worker is waiting for.
     pub(crate) wanted_bytes: u64,
@@ -32,7 +32,7 @@ pub(crate) struct Slot {
     pub(crate) note: Ptr<[u8]>,
 }
 
-/// The newest worker process that registered for a slot.
+/// The latest worker process that registered for a slot.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Session {
     pub(crate) pid: u64,
@@ -43,7 +43,7 @@ fn slots_root(number: u64) -> String {
     format!("{}/slots", root(number))
 }
 
-/// The slots of a job; empty before the first one is claimed.
+/// Returns the worker slots of a job. The slice is empty until a station has claimed a slot.
 pub(crate) fn slots<'t>(tx: &'t Transaction<'_>, number: u64) -> Result<&'t [Slot]> {
     let found = tx.find_root::<[Slot]>(&slots_root(number))?;
     found.map_or(Ok(&[]), |slots| tx.get(slots))
@@ -55,9 +55,8 @@ pub(crate) fn slot(
     number: u64,
     slot_index: usize,
 ) -> Result<Option<Ptr<Slot>>> {
-    match record(tx, number)? {
-        Some(at) if tx.get(at)?.is_running() => {}
-        _ => return Ok(None),
+    if running_record(tx, number)?.is_none() {
+        return Ok(None);
     }
     let name = slots_root(number);
     if let Some(slots) = tx.find_root::<[Slot]>(&name)? {
@@ -69,13 +68,6 @@ pub(crate) fn slot(
 }
 
 impl Slot {
-    pub(crate) fn session(&self, tx: &Transaction<'_>) -> Session {
-        Session {
-            pid: self.pid,
-            is_alive: self.incarnation != 0 && tx.is_alive(Incarnation(self.incarnation)),
-        }
-    }
-
     pub(crate) fn note(&self, tx: &Transaction<'_>) -> Result<String> {
         if self.note.is_null() {
             return Ok(String::new());
@@ -84,8 +76,7 @@ impl Slot {
     }
 }
 
-/// The session of the newest worker process in slot `slot_index`, whichever language it is written
-/// in.
+/// Returns the session of the latest worker process in slot `slot_index` of a C or Rust job.
 pub(crate) fn session(tx: &Transaction<'_>, number: u64, slot_index: usize) -> Result<Session> {
     if let Some(session) = job::State::session(tx, number, slot_index)? {
         return Ok(Session {
@@ -94,10 +85,13 @@ pub(crate) fn session(tx: &Transaction<'_>, number: u64, slot_index: usize) -> R
         });
     }
     let slot = slots(tx, number)?.get(slot_index);
-    Ok(slot.map_or_else(Session::default, |slot| slot.session(tx)))
+    Ok(slot.map_or_else(Session::default, |slot| Session {
+        pid: slot.pid,
+        is_alive: slot.incarnation != 0 && tx.is_alive(Incarnation(slot.incarnation)),
+    }))
 }
 
-/// Shortens a note to what a slot stores.
+/// Truncates a note to the maximum length that a slot stores.
 pub(crate) fn truncate(note: &mut String) {
     while note.len() > NOTE_BYTES_MAX {
         note.pop();
@@ -130,7 +124,7 @@ pub fn register(station: &mut Station, number: u64, slot_index: usize) -> Result
     })
 }
 
-/// Whether job `number` is running, and the transaction's session is the worker in slot
+/// Returns whether job `number` is running and the transaction's session is the worker in slot
 /// `slot_index`. A worker that was declared failed must not touch the job's memory, which may have
 /// been reused.
 pub fn is_registered(tx: &Transaction<'_>, number: u64, slot_index: usize) -> Result<bool> {
@@ -162,7 +156,7 @@ pub(crate) fn remove(tx: &mut Transaction<'_>, number: u64) -> Result<()> {
     tx.remove_root(&name)
 }
 
-/// What a job is waiting for, if anything.
+/// Returns what a job is waiting for, if anything, phrased to follow "the job is waiting for".
 pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<String>> {
     if !record.is_running() {
         return Ok(None);
@@ -188,7 +182,8 @@ pub(crate) fn waiting(tx: &Transaction<'_>, record: &Record) -> Result<Option<St
             notes.push(format!("worker {slot_index}, which {note}"));
         }
     }
-    // A worker that restarts only because a peer did has an uninformative note, so show several.
+    // Show several notes, because a worker that restarts only after a peer has failed does not know
+    // the original cause.
     notes.truncate(4);
     Ok((!notes.is_empty()).then(|| notes.join("; and for ")))
 }

@@ -3,7 +3,6 @@
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use plurix::team::{CheckpointPolicy, Consistency, job};
 use plurix::zerocopy::FromZeros;
@@ -119,20 +118,17 @@ impl Invocation {
 
 /// Uploads a job to the heap, where stations will find it, and returns its number. After this
 /// returns, the job no longer depends on the submitting process.
-pub fn submit(
-    station: &mut Station,
-    submission: &Submission,
-) -> std::result::Result<u64, JobError> {
+pub fn submit(station: &mut Station, submission: &Submission) -> Result<u64, JobError> {
     submit_with(station, submission, |_, _| Ok(()))
 }
 
 /// Like [`submit`], but also calls `on_create` with the job's number in the transaction that
-/// creates the job. Its writes therefore exist if and only if the job does.
+/// creates the job. The callback's writes are therefore committed if and only if the job is.
 pub fn submit_with(
     station: &mut Station,
     submission: &Submission,
     mut on_create: impl FnMut(&mut Transaction<'_>, u64) -> Result<()>,
-) -> std::result::Result<u64, JobError> {
+) -> Result<u64, JobError> {
     let workers = usize::from(submission.workers);
     if !(1..=SLOTS_MAX).contains(&workers) {
         let found = workers as u64;
@@ -165,22 +161,15 @@ pub fn submit_with(
         on_create(tx, number)
     };
     record.no_shared_memory = submission.no_shared_memory.into();
-    let interval = submission
-        .checkpoints
-        .map(|checkpoints| checkpoints.interval.max(Duration::from_nanos(1)));
-    record.checkpoint_interval_ns = interval.map_or(0, |interval| interval.as_nanos() as u64);
-    record.checkpoint_blocking = submission
-        .checkpoints
-        .is_some_and(CheckpointPolicy::is_blocking)
-        .into();
+    if let Some(policy) = submission.checkpoints {
+        // Store at least 1 ns, because an interval of zero would disable checkpoints.
+        record.checkpoint_interval_ns = policy.interval.as_nanos().max(1) as u64;
+        record.checkpoint_blocking = policy.is_blocking().into();
+    }
     record.submitted_ns = since_epoch().as_nanos() as u64;
     let invocation = Invocation::encode(submission, &path);
-    Ok(create(
-        station,
-        record,
-        [&bytes, &invocation, &submission.input],
-        on_create,
-    )?)
+    let files = [&bytes[..], &invocation, &submission.input];
+    Ok(create(station, record, files, on_create)?)
 }
 
 /// Creates a job exactly once, even if the session is lost meanwhile, and returns its number.
@@ -196,7 +185,8 @@ pub(crate) fn create(
             }
             result => return result,
         }
-        // The old session has ended, so its last commit has either happened or never will.
+        // Check whether the attempt created the job. Its session has ended, so its last commit has
+        // either taken effect or never will.
         station.latest()?;
         let found = station.transaction(|tx| {
             for number in catalog::all(tx)? {
@@ -269,10 +259,8 @@ mod tests {
             checkpoints: None,
         };
         let invocation = Invocation::decode(&Invocation::encode(&submission, &submission.path));
-        assert_eq!(
-            (&*invocation.path, &*invocation.directory),
-            (OsStr::new("/bin/fft"), OsStr::new("/tmp"))
-        );
+        assert_eq!(invocation.path, "/bin/fft");
+        assert_eq!(invocation.directory, "/tmp");
         assert_eq!(invocation.arguments, submission.arguments);
         assert_eq!(invocation.environment, ["HOME=/root", "EMPTY="]);
         assert_eq!(invocation.command(), ["fft", "-p4", "", "a b"]);

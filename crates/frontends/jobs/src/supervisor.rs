@@ -100,7 +100,7 @@ impl Supervisor {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Kills the process and starts no other.
+    /// Kills the worker process and prevents further restarts.
     pub(crate) fn stop(&self) {
         let mut state = self.state();
         state.is_stopped = true;
@@ -108,7 +108,7 @@ impl Supervisor {
         self.stopped.notify_all();
     }
 
-    /// Takes the job's progress counter and the slot's newest session, and kills a process that the
+    /// Takes the job's progress counter and the slot's latest session, and kills a process that the
     /// cluster has declared failed. Returns what the slot is waiting for, if anything.
     pub(crate) fn check(&self, progress: u64, session: Session) -> Option<String> {
         let state = &mut *self.state();
@@ -124,7 +124,8 @@ impl Supervisor {
                 !session.is_alive
                     && process.dropped.get_or_insert_with(Instant::now).elapsed() >= EXIT_GRACE
             } else {
-                // The membership cannot judge a process that was never a member.
+                // The cluster's failure detector does not cover a process that has not joined, so
+                // check locally whether the process is suspended.
                 age >= SLOW_START && process.is_suspended()
             };
             if has_failed {
@@ -153,7 +154,8 @@ impl Supervisor {
         process.is_some_and(|process| process.dropped.is_some() && !process.is_declared_failed)
     }
 
-    /// Runs one process after another. Returns the exit that ends the job, if one does.
+    /// Starts the worker process and restarts it after failures. Returns the exit that ends the
+    /// job, or `None` if the supervisor was stopped or the process recorded the end itself.
     pub(crate) fn run(&self, start: impl Fn() -> io::Result<(Child, Channel)>) -> Option<Exit> {
         loop {
             let oom = OomWatch::start();
@@ -247,7 +249,7 @@ impl Supervisor {
 
 impl Process {
     fn kill(&self) {
-        // It may have exited already.
+        // Ignore errors, because the process may have exited already.
         let _ = kill_process_group(self.pid, Signal::KILL);
     }
 
@@ -266,7 +268,8 @@ impl Process {
         self.messages().lines().last().map(str::to_owned)
     }
 
-    /// Why the process ended. The cause is `None` if a restart cannot help.
+    /// Returns the cause of the exit and a description. The cause is `None` if a restart cannot
+    /// help.
     fn diagnose(&self, status: ExitStatus, oom: OomWatch) -> (Option<Cause>, String) {
         let last = |default: &str| self.last_message().unwrap_or_else(|| default.to_owned());
         let all = |default: String| {

@@ -1,4 +1,4 @@
-//! The collector on an in-process cluster, with jobs that have no processes.
+//! Tests of the collector on an in-process cluster, with jobs that have no worker processes.
 
 use plurix::zerocopy::FromZeros;
 use plurix::{Cluster, ClusterOptions};
@@ -10,23 +10,16 @@ use crate::{
     CHUNK_BYTES, Entry, GLOBALS_BASE, JobError, JobExit, Stream, find, finish, list, register,
 };
 
-fn cluster() -> (Cluster, Address) {
-    let cluster = Cluster::start(ClusterOptions::new(1)).unwrap();
-    let address = cluster.address().clone();
-    (cluster, address)
+fn cluster() -> Cluster {
+    Cluster::start(ClusterOptions::new(1)).unwrap()
 }
 
 fn submit(station: &mut Station) -> u64 {
     let mut job = Record::new_zeroed();
     job.workers = 1;
     (job.malloc_bytes, job.shared_bytes) = (CHUNK_BYTES as u64, CHUNK_BYTES as u64);
-    create(
-        station,
-        job,
-        [&[7; 9000], b"/bin/a\0a\0/\x000\0", &[]],
-        |_, _| Ok(()),
-    )
-    .unwrap()
+    let files: [&[u8]; 3] = [&[7; 9000], b"/bin/a\0a\0/\x000\0", &[]];
+    create(station, job, files, |_, _| Ok(())).unwrap()
 }
 
 fn end(station: &mut Station, number: u64) {
@@ -39,19 +32,13 @@ fn end(station: &mut Station, number: u64) {
     assert!(finish(station, number, &ending).unwrap());
 }
 
-/// Gives a job its memory, checks that it is zero, and prints `text` there as a checkpoint would.
+/// Allocates a job's memory, checks that it is zeroed, and stores `text` as checkpointed output.
 fn start(station: &mut Station, number: u64, text: &[u8]) -> Ptr<[Page]> {
     let job = find(station, number).unwrap();
     let memory = job.ensure_memory(station, 0).unwrap().unwrap();
-    let page = |address: usize| {
-        memory
-            .get((address - GLOBALS_BASE) / size_of::<Page>())
-            .unwrap()
-    };
-    let (slot_state, output) = (
-        page(job.layout.slot(0).start),
-        page(job.layout.output(0).start),
-    );
+    let page = |address: usize| memory.get((address - GLOBALS_BASE) / size_of::<Page>());
+    let slot_state = page(job.layout.slot(0).start).unwrap();
+    let output = page(job.layout.output(0).start).unwrap();
     let entry = [&Entry::header(0, Stream::Stdout, text.len())[..], text].concat();
     let printed = Entry::encoded_bytes(text.len()) as u64;
     let written = station.transaction(|tx| {
@@ -66,7 +53,7 @@ fn start(station: &mut Station, number: u64, text: &[u8]) -> Ptr<[Page]> {
 
 #[test]
 fn memory_is_reused_as_zeros_and_output_outlives_it() {
-    let (mut cluster, _) = cluster();
+    let mut cluster = cluster();
     let station = &mut cluster.stations()[0];
     let mut addresses = Vec::new();
     for round in 0..6_u8 {
@@ -77,10 +64,8 @@ fn memory_is_reused_as_zeros_and_output_outlives_it() {
         end(station, number);
         collect(station).unwrap();
         assert_eq!(follower.read(station).unwrap(), []);
-        assert_eq!(
-            OutputReader::new(number).read(station).unwrap()[0].bytes,
-            [round]
-        );
+        let entries = OutputReader::new(number).read(station).unwrap();
+        assert_eq!(entries[0].bytes, [round]);
     }
     assert!((1..6).any(|round| addresses[..round].contains(&addresses[round])));
     station.check_heap().unwrap();
@@ -88,7 +73,8 @@ fn memory_is_reused_as_zeros_and_output_outlives_it() {
 
 #[test]
 fn nothing_is_freed_while_its_session_lives_and_everything_afterwards() {
-    let (mut cluster, address) = cluster();
+    let mut cluster = cluster();
+    let address = cluster.address().clone();
     let station = &mut cluster.stations()[0];
     let number = submit(station);
     let mut worker = Station::join(&address, Options::default()).unwrap();
@@ -104,17 +90,13 @@ fn nothing_is_freed_while_its_session_lives_and_everything_afterwards() {
     while find(station, number).unwrap().memory.is_some() {
         collect(station).unwrap();
     }
-    assert!(
-        station
-            .transaction(|tx| catalog::blocks(tx))
-            .unwrap()
-            .is_empty()
-    );
+    let blocks = station.transaction(|tx| catalog::blocks(tx));
+    assert!(blocks.unwrap().is_empty());
 }
 
 #[test]
 fn the_oldest_jobs_expire_and_the_heap_stops_growing() {
-    let (mut cluster, _) = cluster();
+    let mut cluster = cluster();
     let station = &mut cluster.stations()[0];
     let running = submit(station);
     let mut usage = Vec::new();
@@ -134,12 +116,9 @@ fn the_oldest_jobs_expire_and_the_heap_stops_growing() {
 }
 
 #[test]
-fn large_outputs_expire_sooner_but_the_newest_stays() {
+fn large_outputs_expire_sooner_but_the_latest_stays() {
     let excess = |sizes: &[u64]| {
-        let job = |bytes: &u64| Retained {
-            number: 0,
-            bytes: *bytes,
-        };
+        let job = |&bytes: &u64| Retained { number: 0, bytes };
         excess(&sizes.iter().map(job).collect::<Vec<_>>())
     };
     assert_eq!(excess(&[1, RETAINED_BYTES - 1]), 0);
