@@ -30,11 +30,12 @@ pub struct BackupOptions {
 /// An event that a [`BackupAgent`] reports during a backup round.
 #[derive(Debug)]
 pub enum BackupEvent {
-    /// The newest checkpoint of this timeline whose objects are all in the location.
+    /// The latest checkpoint of this data directory that is completely backed up, if any.
     Newest(Option<Checkpoint>),
     /// Number of objects that had disappeared or been truncated, and were uploaded again.
     Repaired(u64),
-    /// Number of backups that lack checkpoint files which the data directory no longer has.
+    /// Number of backups that cannot be repaired, because their missing checkpoint files are no
+    /// longer in the data directory either.
     Incomplete(u64),
     /// The round succeeded.
     Succeeded,
@@ -65,7 +66,8 @@ impl BackupAgent {
                     Ok(()) => BackupEvent::Succeeded,
                     Err(error) => BackupEvent::Failed(error.to_string()),
                 });
-                // A shutdown does not wait for a second timeout of an unreachable location.
+                // If the location has just timed out, skip the last round, which would delay the
+                // shutdown by another timeout.
                 let is_stopping = stopped.try_recv() == Err(TryRecvError::Disconnected);
                 if is_last || is_stopping && result.as_ref().is_err_and(is_timeout) {
                     return result;
@@ -80,7 +82,7 @@ impl BackupAgent {
     /// Runs a last round and stops the thread.
     ///
     /// # Errors
-    /// If the newest checkpoint could not be backed up.
+    /// If the latest checkpoint could not be backed up.
     pub fn finish(self) -> Result<(), BackupError> {
         drop(self.stop);
         let result = self.thread.join();

@@ -22,7 +22,8 @@ pub(crate) fn position(description: &CheckpointDescriptor) -> Position {
     [generation.0.into(), term.0, id.into()]
 }
 
-/// The fields in the name of a description. They remain known if its contents are damaged.
+/// The fields encoded in the name of a description, the object that lists a backup's files. The
+/// name identifies the backup even if the object's contents are corrupt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BackupName {
     pub(crate) timeline: Timeline,
@@ -32,12 +33,10 @@ pub(crate) struct BackupName {
 }
 
 impl BackupName {
-    /// Returns `None` for an object that Plurix did not write.
+    /// Parses the name of a description. Returns `None` for an object that Plurix did not write.
     pub(crate) fn parse(object: &str) -> Option<Self> {
-        let fields = object
-            .strip_prefix(DESCRIPTIONS_FOLDER)?
-            .strip_prefix('/')?;
-        let fields: Vec<_> = fields.split('-').collect();
+        let rest = object.strip_prefix(DESCRIPTIONS_FOLDER)?;
+        let fields: Vec<_> = rest.strip_prefix('/')?.split('-').collect();
         let (timeline, position, highest_seen) = match fields[..] {
             [generation, term, id] => (Timeline::LEGACY, [generation, term, id], 0),
             [number, timeline, generation, term, id, seen] => {
@@ -140,14 +139,12 @@ pub(crate) fn list(target: &Target) -> Result<Vec<Backup>, BackupError> {
     for name in list_names(target)?.into_keys() {
         backups.extend(read(target, name)?);
     }
-    // Checkpoint files are uploaded before their description, so they must be listed after it.
+    // List the checkpoint files last. They are uploaded before their description, so a backup that
+    // is being uploaded does not appear incomplete.
     let files = target.list(FILES_FOLDER)?;
     for backup in &mut backups {
-        for file in backup
-            .description
-            .iter()
-            .flat_map(CheckpointDescriptor::files)
-        {
+        let description = backup.description.iter();
+        for file in description.flat_map(CheckpointDescriptor::files) {
             let (name, expected) = (file_object_name(backup.name.timeline, &file), file.bytes);
             backup.problems.extend(match files.get(&name) {
                 None => Some(format!("{name} is missing")),
@@ -160,7 +157,8 @@ pub(crate) fn list(target: &Target) -> Result<Vec<Backup>, BackupError> {
     Ok(backups)
 }
 
-/// Drops backups that only look broken because a running page server expired them meanwhile.
+/// Removes from `backups` those that a running page server has expired since they were listed.
+/// Their missing files would otherwise be reported as problems.
 pub(crate) fn drop_expired(target: &Target, backups: &mut Vec<Backup>) -> Result<(), BackupError> {
     if backups.iter().any(|backup| !backup.problems.is_empty()) {
         let names = list_names(target)?;

@@ -76,7 +76,7 @@ pub enum BackupError {
         /// The checkpoint that is last by time.
         latest: u64,
     },
-    /// The selected backup is incomplete or damaged.
+    /// The selected backup is incomplete or corrupt.
     #[error(
         "cannot restore checkpoint {checkpoint} of timeline {timeline}: {problems}; \
          find a complete backup with --list and choose it with --checkpoint"
@@ -86,7 +86,7 @@ pub enum BackupError {
         checkpoint: u64,
         /// The timeline's number.
         timeline: u64,
-        /// The missing and damaged objects.
+        /// The missing and corrupt objects.
         problems: String,
     },
     /// The page server's data directory cannot be read.

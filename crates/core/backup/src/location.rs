@@ -36,12 +36,11 @@ impl FromStr for Location {
             Some(("file", path)) if path.starts_with('/') => Ok(Self::Directory(path.into())),
             Some(("s3", rest)) => {
                 let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
-                let prefix = prefix.trim_matches('/').to_owned();
-                let bucket = bucket.to_owned();
-                let has_bucket = !bucket.is_empty();
-                has_bucket
-                    .then_some(Self::S3 { bucket, prefix })
-                    .ok_or_else(bad)
+                if bucket.is_empty() {
+                    return Err(bad());
+                }
+                let (bucket, prefix) = (bucket.to_owned(), prefix.trim_matches('/').to_owned());
+                Ok(Self::S3 { bucket, prefix })
             }
             Some(_) => Err(bad()),
         }
@@ -68,19 +67,12 @@ mod tests {
             bucket: bucket.to_owned(),
             prefix: prefix.to_owned(),
         };
+        let directory = |path: &str| Location::Directory(path.into());
         for (text, location, shown) in [
-            ("copies", Location::Directory("copies".into()), "copies"),
-            (
-                "file:///mnt/a b",
-                Location::Directory("/mnt/a b".into()),
-                "/mnt/a b",
-            ),
+            ("copies", directory("copies"), "copies"),
+            ("file:///mnt/a b", directory("/mnt/a b"), "/mnt/a b"),
             ("s3://heap", s3("heap", ""), "s3://heap"),
-            (
-                "s3://heap/weather/1/",
-                s3("heap", "weather/1"),
-                "s3://heap/weather/1",
-            ),
+            ("s3://heap/run/1/", s3("heap", "run/1"), "s3://heap/run/1"),
         ] {
             assert_eq!(text.parse().as_ref(), Ok(&location));
             assert_eq!(location.to_string(), shown);

@@ -34,7 +34,7 @@ impl Backups {
     /// checkpoint file. `progress` counts backups.
     ///
     /// # Errors
-    /// If the location is unreachable or no backup matches. Missing and damaged objects are
+    /// If the location is unreachable or no backup matches. Missing and corrupt objects are
     /// reported in [`Backup::problems`].
     pub fn verify(
         &self,
@@ -46,7 +46,7 @@ impl Backups {
         let mut backups: Vec<_> = selected.cloned().collect();
         let total = backups.len() as u64;
         let mut verdicts = BTreeMap::new();
-        // Newest first, because a running page server is about to expire the oldest.
+        // Verify the latest backup first, because a running page server may soon expire the oldest.
         for (backup, done) in backups.iter_mut().rev().zip(1..) {
             let Some(description) = &backup.description else {
                 continue;
@@ -98,7 +98,7 @@ impl Backups {
     /// pages.
     ///
     /// # Errors
-    /// If the backup is incomplete or damaged, or `dir` is not empty. No heap is left in `dir`.
+    /// If the backup is incomplete or corrupt, or `dir` is not empty. No heap is left in `dir`.
     pub fn restore(
         &self,
         backup: &Backup,
@@ -121,7 +121,15 @@ impl Backups {
                 .map_err(|error| io::Error::new(error.kind(), format!("from {location}: {error}")))
         };
         let disk = &mut RealDisk::new(dir);
-        let imported = import_files(description, disk, segment_bytes, &mut download, progress);
+        let (is_replica, fetch) = (false, &mut download);
+        let imported = import_files(
+            description,
+            disk,
+            segment_bytes,
+            is_replica,
+            fetch,
+            progress,
+        );
         Ok(imported?)
     }
 }

@@ -22,12 +22,13 @@ use crate::{Backup, BackupError};
 pub struct Timeline {
     /// Counts the timelines of a location in the order in which they started, from 1.
     pub number: u64,
-    /// Random. Distinguishes timelines that started concurrently and took the same number.
+    /// A random id, which distinguishes timelines that started concurrently and took the same
+    /// number.
     pub id: u64,
 }
 
 impl Timeline {
-    /// Holds the backups of versions that had no timelines.
+    /// The timeline of backups that were written before Plurix supported timelines.
     pub(crate) const LEGACY: Self = Self { number: 0, id: 0 };
 }
 
@@ -89,7 +90,8 @@ impl Selection {
         };
         let timeline = newest.timeline();
         let is_conflicting = |other: &&Backup| match self.checkpoint {
-            // A restored directory uploads the checkpoint that it was restored from again.
+            // Equal timestamps are no conflict, because a restored directory uploads its source
+            // checkpoint again in a new timeline.
             Some(_) => taken_at_ms(other).is_none() || taken_at_ms(other) != taken_at_ms(newest),
             None => other.name.highest_seen >= timeline.number,
         };
@@ -122,7 +124,8 @@ impl Selection {
             }
             return Ok(latest);
         }
-        // The same checkpoint may exist several times. An older checkpoint is never substituted.
+        // Prefer an intact backup if this checkpoint was backed up several times, but never fall
+        // back to an older checkpoint.
         let mut same = matching.iter().rev().filter(|it| {
             it.checkpoint() == newest.checkpoint() && taken_at_ms(it) == taken_at_ms(newest)
         });
@@ -154,7 +157,7 @@ pub(crate) fn highest_number<'a>(names: impl IntoIterator<Item = &'a BackupName>
     numbers.max().unwrap_or_default()
 }
 
-/// Reads the timeline id of a data directory. A missing or damaged file starts a new timeline.
+/// Reads the timeline id of a data directory. A missing or corrupt file starts a new timeline.
 pub(crate) fn load_id(dir: &Path) -> io::Result<Option<u64>> {
     match fs::read(dir.join(TIMELINE_FILE)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

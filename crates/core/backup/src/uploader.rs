@@ -15,7 +15,7 @@ use crate::objects::Target;
 use crate::timeline::{self, Timeline};
 use crate::{BackupError, BackupEvent, BackupOptions};
 
-/// The state that outlives a round.
+/// Uploads and expires backups, and holds the state that is kept from one backup round to the next.
 pub(crate) struct Uploader {
     target: Target,
     timeline: Timeline,
@@ -82,7 +82,8 @@ impl Uploader {
         for (name, description) in own {
             match description {
                 Some(description) => drop(retained.insert(name.position, description)),
-                // This round replaces the unreadable description.
+                // Remove the unreadable description of the latest checkpoint, so that it is
+                // uploaded again.
                 None if name.position == position(newest) => target.remove(&name.object_name())?,
                 None => {}
             }
@@ -94,7 +95,7 @@ impl Uploader {
         })
     }
 
-    /// Backs up the newest checkpoint, repairs the retained backups, and expires the others.
+    /// Backs up the latest checkpoint, repairs the retained backups, and expires the others.
     pub(crate) fn run_round(
         &mut self,
         options: &BackupOptions,
@@ -105,7 +106,8 @@ impl Uploader {
         let missing = self.retained.values();
         let missing: BTreeSet<_> = missing.flat_map(|it| self.missing(it, &listing)).collect();
 
-        // Inspected after the listing, which may be slow: the page server prunes checkpoints.
+        // Read the local checkpoints only now, because the page server may have pruned some during
+        // the slow listing.
         let local = Inspector::open(&RealDisk::new(&options.dir))?;
         let newest = local.describe(None)?;
         let uploaded = self.retained.get(&position(&newest)).cloned();
@@ -179,7 +181,8 @@ impl Uploader {
         let available: BTreeSet<_> = checkpoints
             .flat_map(|it| it.files().collect::<Vec<_>>())
             .collect();
-        // An open file stays readable if the page server prunes it.
+        // Open all files before uploading, so that they stay readable if the page server prunes
+        // them.
         let mut opened = Vec::new();
         for checkpoint_file in backup.files() {
             let name = file_object_name(self.timeline, &checkpoint_file);
@@ -194,11 +197,10 @@ impl Uploader {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {
                     let now = Inspector::open(&RealDisk::new(&options.dir))?.describe(None)?;
                     let is_pruned = now.files().all(|needed| needed != checkpoint_file);
-                    return if is_pruned {
-                        Ok(())
-                    } else {
-                        Err(local_error(options, error))
-                    };
+                    if is_pruned {
+                        return Ok(());
+                    }
+                    return Err(local_error(options, error));
                 }
                 Err(error) => return Err(local_error(options, error)),
             }
@@ -224,8 +226,8 @@ impl Uploader {
         Ok(())
     }
 
-    /// Retains the newest `count` complete backups of this timeline. Incomplete ones remain while
-    /// they are among the newest `count`, in case an operator can recover their objects.
+    /// Retains the latest `count` complete backups of this timeline. Incomplete ones remain while
+    /// they are among the latest `count`, in case an operator can recover their objects.
     fn expire(&mut self, count: usize, listing: &Listing) -> Result<(), BackupError> {
         let complete = self.retained.iter().rev();
         let complete = complete.filter(|(_, backup)| self.missing(backup, listing).is_empty());
@@ -239,7 +241,8 @@ impl Uploader {
         }
         self.retained.retain(|position, _| kept.contains(position));
         if self.retained.len() < kept.len() {
-            // An unreadable description may refer to any of the checkpoint files.
+            // Keep all checkpoint files, because an unreadable description may refer to any of
+            // them.
             return Ok(());
         }
         let needed = self.retained.values().flat_map(CheckpointDescriptor::files);
@@ -253,15 +256,13 @@ impl Uploader {
 
 impl Listing {
     fn description(&self, position: Position) -> Option<(BackupName, u64)> {
-        let mut all = self
-            .descriptions
-            .iter()
-            .map(|(name, bytes)| (*name, *bytes));
-        all.find(|(name, _)| name.position == position)
+        let mut all = self.descriptions.iter();
+        let (name, bytes) = all.find(|(name, _)| name.position == position)?;
+        Some((*name, *bytes))
     }
 }
 
-/// Takes the first `count` positions of different checkpoints. Each restart uploads the newest
+/// Takes the first `count` positions of different checkpoints. Each restart uploads the latest
 /// checkpoint under a new term, and a crash loop must not expire the older checkpoints.
 fn newest_distinct(positions: impl Iterator<Item = Position>, count: usize) -> BTreeSet<Position> {
     let mut seen = BTreeSet::new();

@@ -54,11 +54,8 @@ pub fn import(
     is_new_cluster: bool,
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
-    let system_error = |source: io::Error| ImportError::System { source };
-    let cluster = is_new_cluster
-        .then(random_cluster_id)
-        .transpose()
-        .map_err(system_error)?;
+    let cluster = is_new_cluster.then(random_cluster_id).transpose();
+    let cluster = cluster.map_err(|source| ImportError::System { source })?;
     let options = ImportOptions {
         cluster,
         segment_bytes,

@@ -20,8 +20,8 @@ use super::{PageServer, ServerError, read_only};
 /// A placeholder connection id for requests that the server issues itself.
 const INTERNAL_CONNECTION: ConnectionId = ConnectionId(0);
 
-/// Minimum number of times that a leader polls for a reply from another CPU before it yields its
-/// own. This takes about as long as yielding the CPU and getting it back.
+/// Minimum number of polls before a leader yields its CPU, while it awaits a reply from a process
+/// on another CPU. This many polls take about as long as yielding the CPU and getting it back.
 ///
 /// A follower yields immediately if other threads are runnable, because the station that is waiting
 /// for its acknowledgment may be one of them.
@@ -73,9 +73,8 @@ impl PageServer {
             if self.replicated.is_some() {
                 return Ok(LoopAction::Leave);
             }
-            let message = ToLeader::Shutdown;
-            self.core
-                .handle(now, Event::Message(INTERNAL_CONNECTION, message));
+            let shutdown = Event::Message(INTERNAL_CONNECTION, ToLeader::Shutdown);
+            self.core.handle(now, shutdown);
         }
         if std::mem::take(&mut self.peers.stalled)
             && let Some(replica) = self.core.replica()
@@ -85,11 +84,10 @@ impl PageServer {
         }
         self.forward_snooped_pages(now);
         let mut pending = events.drain(..);
-        while let Some(event) = pending.next() {
-            let action = self.handle_event(now, event)?;
+        while let Some((connection, kind)) = pending.next() {
+            let action = self.handle_event(now, connection, kind)?;
             if !matches!(action, LoopAction::Continue) {
-                let rest: Vec<_> = pending.collect();
-                events.extend(rest);
+                *events = pending.collect();
                 return Ok(action);
             }
         }
@@ -160,9 +158,9 @@ impl PageServer {
     fn handle_event(
         &mut self,
         now: Time,
-        peer_event: PeerEvent,
+        connection: ConnectionId,
+        kind: PeerEventKind,
     ) -> Result<LoopAction, ServerError> {
-        let PeerEvent { connection, kind } = peer_event;
         if let PeerEventKind::Message(ToLeader::Request(tag, Request::Stats(stats))) = &kind
             && let Some(warning) = &stats.team.warning
             && self.core.leader().connection_of(tag.incarnation) == Some(connection)
@@ -176,46 +174,46 @@ impl PageServer {
             }
             PeerEventKind::Reader(ToLeader::FollowerRead(ranges)) => {
                 let pages = self.core.serve_follower_read(&ranges)?;
-                let _ = self
-                    .peers
+                self.peers
                     .send(connection, &ToStation::FollowerPages(pages));
             }
-            // A snapshot reader opens every file of the checkpoint again.
+            // Reject the reader, because serving it would open every file of the checkpoint.
             PeerEventKind::Reader(_) if self.peers.lacks_descriptors() => {
                 let reason = SessionRejection::Full(read_only::reader_count());
-                let _ = self.peers.send(connection, &ToStation::Rejected(reason));
+                self.peers.send(connection, &ToStation::Rejected(reason));
                 self.peers.close(connection);
             }
             PeerEventKind::Reader(message) => {
-                if let Some(connection) = self.peers.detach(connection) {
-                    let dir = self
-                        .log_dir
-                        .parent()
-                        .expect("the WAL is in the heap directory");
-                    read_only::serve(connection, message, dir);
+                if let Some(connection) = self.peers.remove(connection) {
+                    read_only::serve(connection, message, &self.options.dir);
                 }
             }
             PeerEventKind::Closed { process_exited } if self.replicated.is_some() => {
                 return self.on_closed(now, connection, process_exited);
             }
-            PeerEventKind::Message(message) if self.replicated.is_some() => {
-                return self.handle_station_message(now, connection, message);
+            PeerEventKind::Closed { process_exited } => {
+                self.on_station_closed(now, connection, process_exited)
             }
             PeerEventKind::Message(message) => {
-                let event = Event::Message(connection, message);
-                self.core.handle(now, event);
-                return self.process_outputs(now);
+                return self.handle_station_message(now, connection, message);
             }
-            PeerEventKind::Closed { process_exited } => self.core.handle(
-                now,
-                Event::Closed {
-                    connection,
-                    process_exited,
-                },
-            ),
             PeerEventKind::Writable => self.core.writable(connection),
         }
         Ok(LoopAction::Continue)
+    }
+
+    /// Notifies the leader that the connection of a station has closed.
+    pub(super) fn on_station_closed(
+        &mut self,
+        now: Time,
+        connection: ConnectionId,
+        process_exited: bool,
+    ) {
+        let event = Event::Closed {
+            connection,
+            process_exited,
+        };
+        self.core.handle(now, event);
     }
 
     /// Fires timers, syncs or replicates the WAL, sends batches, and does background work.
@@ -229,10 +227,9 @@ impl PageServer {
             self.peers.blocking(|| self.core.tick(now))?;
             let mut next = LoopAction::Continue;
             for connection in self.peers.expire() {
-                let kind = PeerEventKind::Closed {
-                    process_exited: false,
-                };
-                let action = self.handle_event(now, PeerEvent { connection, kind })?;
+                let process_exited = false;
+                let action =
+                    self.handle_event(now, connection, PeerEventKind::Closed { process_exited })?;
                 if !matches!(action, LoopAction::Continue) {
                     next = action;
                 }
@@ -260,14 +257,12 @@ impl PageServer {
         }
         // A connection that is not ready is skipped until it becomes writable.
         while let Some((connection, batch)) = self.core.batch(now, |it| self.peers.is_ready(it)) {
-            // A broken connection is detected by the next read.
-            let _ = self.peers.send(connection, &batch);
+            self.peers.send(connection, &batch);
         }
         // Background work comes after the replies, to keep it off the critical path.
-        self.events
-            .report_log_space(self.core.maintain(now), &self.log_dir);
-        self.events
-            .pressure(self.core.store().pressure(), &self.log_dir);
+        let (events, log_dir) = (&mut self.events, &self.log_dir);
+        events.report_log_space(self.core.maintain(now), log_dir);
+        events.report_pressure(self.core.store().pressure(), log_dir);
         self.core.step_down_if_disk_full(now)?;
         self.advance_checkpoint(now)?;
         if let Some(pages) = self.core.preload() {
@@ -310,9 +305,12 @@ impl PageServer {
                     {
                         warn!(target: "plurix::server", connection = connection.0, %reason, "refused");
                     }
-                    let _ = self.peers.send(connection, &message);
+                    self.peers.send(connection, &message);
                 }
-                Output::SendStatus { connection } => self.send_status(now, connection),
+                Output::SendStatus { connection } => {
+                    let status = Box::new(self.status(now));
+                    self.peers.send(connection, &ToStation::Status(status));
+                }
                 Output::Close { connection } => self.peers.close(connection),
                 Output::Shutdown { connection } => return Ok(LoopAction::Shutdown(connection)),
                 Output::SendServer { server, message } => {
@@ -345,22 +343,13 @@ impl PageServer {
         }
     }
 
-    fn send_status(&mut self, now: Time, connection: ConnectionId) {
-        let status = self.status(now);
-        let _ = self
-            .peers
-            .send(connection, &ToStation::Status(Box::new(status)));
-    }
-
     /// Returns the core's status, completed with the WAL size and the traffic of each station.
     pub(super) fn status(&self, now: Time) -> Status {
         let mut status = self.core.status(now);
         status.log_bytes = directory_size(&self.log_dir).unwrap_or(0);
         for station in &mut status.stations {
-            let connection = self
-                .core
-                .leader()
-                .connection_of(Incarnation(station.incarnation));
+            let incarnation = Incarnation(station.incarnation);
+            let connection = self.core.leader().connection_of(incarnation);
             if let Some((transport, traffic)) = connection.and_then(|id| self.peers.traffic(id)) {
                 station.transport = transport.to_owned();
                 station.bytes_in = traffic.received;
@@ -373,10 +362,10 @@ impl PageServer {
     /// Returns the time at which the next timer is due.
     fn next_timeout(&self) -> Time {
         let due = self.core.next_timeout();
-        let replicated = self.replicated.as_ref();
-        replicated.map_or(due, |replicated| {
-            due.min(replicated.next_timeout(self.origin))
-        })
+        match &self.replicated {
+            Some(replicated) => due.min(replicated.next_timeout(self.origin)),
+            None => due,
+        }
     }
 
     /// Shuts down gracefully: takes a final checkpoint, marks the WAL as clean, and notifies the
@@ -391,7 +380,7 @@ impl PageServer {
         }
         let now = self.now();
         self.core.close(now)?;
-        let _ = self.peers.send(connection, &ToStation::Stopping);
+        self.peers.send(connection, &ToStation::Stopping);
         self.peers.shut_down();
         Ok(())
     }

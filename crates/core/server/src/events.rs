@@ -182,7 +182,7 @@ impl fmt::Display for ServerEvent {
 /// Logs events and passes them to the callback, suppressing repetitions.
 #[derive(Default)]
 pub(super) struct EventReporter {
-    callback: Option<Box<dyn FnMut(ServerEvent) + Send>>,
+    pub(super) callback: Option<Box<dyn FnMut(ServerEvent) + Send>>,
     is_log_space_low: bool,
     was_nearly_full: bool,
     has_failed: bool,
@@ -191,10 +191,6 @@ pub(super) struct EventReporter {
 }
 
 impl EventReporter {
-    pub(super) fn set_callback(&mut self, callback: impl FnMut(ServerEvent) + Send + 'static) {
-        self.callback = Some(Box::new(callback));
-    }
-
     /// Reports when WAL space runs out and when it becomes available again, but not the store's
     /// retries in between.
     pub(super) fn report_log_space(&mut self, space: &LogSpace, log: &Path) {
@@ -214,7 +210,7 @@ impl EventReporter {
 
     /// Reports a nearly full disk only the first time, because the condition recurs with each WAL
     /// segment.
-    pub(super) fn pressure(&mut self, pressure: DiskPressure, log: &Path) {
+    pub(super) fn report_pressure(&mut self, pressure: DiskPressure, log: &Path) {
         if pressure != DiskPressure::Low && !std::mem::replace(&mut self.was_nearly_full, true) {
             let dir = log.parent().unwrap_or(log).to_owned();
             self.emit(ServerEvent::DiskNearlyFull { dir });

@@ -64,7 +64,6 @@ use peers::Peers;
 use plurix_net::{Address, ConnectError, ListenError, Listener, Spinner};
 use replica::Replicated;
 pub use replica::Witness;
-use standalone::Standalone;
 pub use temp_dir::TemporaryDir;
 
 /// Default heap size. It reserves address space, not memory.
@@ -191,8 +190,8 @@ pub struct StartupInfo {
     pub rolled_back: bool,
     /// Whether the heap was rolled back as requested by [`ServerOptions::restore`].
     pub restored: bool,
-    /// Description of the damage, if the local heap was replaced by a snapshot from another page
-    /// server.
+    /// Description of the corruption, if the local heap was replaced by a snapshot from another
+    /// page server.
     pub repaired: Option<String>,
 }
 
@@ -209,8 +208,10 @@ pub struct PageServer {
     origin: Instant,
     /// Present if this server is part of a replicated cluster.
     replicated: Option<Replicated>,
-    /// Present if this is the only page server.
-    standalone: Option<Standalone>,
+    /// The options with which the heap is reopened after a rollback or a leader change.
+    options: ServerOptions,
+    /// Signaled when a background sync has finished.
+    synced: Arc<OwnedFd>,
 }
 
 /// Shuts down a running page server gracefully from another thread.
@@ -245,13 +246,16 @@ struct Wakers {
 }
 
 impl Wakers {
-    fn new() -> io::Result<Self> {
-        let flags = EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK;
+    fn new() -> Result<Self, ServerError> {
+        let create = || {
+            let created = eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK);
+            created.map_err(|errno| system_error("cannot create an eventfd")(errno.into()))
+        };
         Ok(Self {
-            stop: eventfd(0, flags)?,
-            synced: Arc::new(eventfd(0, flags)?),
-            status_requested: Arc::new(eventfd(0, flags)?),
-            dialed: Arc::new(eventfd(0, flags)?),
+            stop: create()?,
+            synced: Arc::new(create()?),
+            status_requested: Arc::new(create()?),
+            dialed: Arc::new(create()?),
         })
     }
 }
@@ -269,71 +273,55 @@ impl PageServer {
     ///
     /// Recovery can take a long time. Until `on_ready` is called, the process can be killed at any
     /// point without losing data.
-    pub fn open_with(options: ServerOptions, on_ready: impl FnOnce()) -> Result<Self, ServerError> {
+    pub fn open_with(
+        mut options: ServerOptions,
+        on_ready: impl FnOnce(),
+    ) -> Result<Self, ServerError> {
         options.validate()?;
-        let credentials = options.credentials.clone();
         for address in &options.listen {
-            Listener::check_credentials(address, &credentials)?;
+            Listener::check_credentials(address, &options.credentials)?;
         }
-        let wakers = Wakers::new().map_err(system_error("cannot create an eventfd"))?;
+        let wakers = Wakers::new()?;
         if !options.servers.is_empty() {
             return Self::open_replicated(options, wakers, on_ready);
         }
-        let is_restored = options.restore.is_some();
-        let mut standalone = Standalone::new(options.clone(), Arc::clone(&wakers.synced));
-        let OpenedHeap {
-            mut core,
-            recovered,
-            base,
-            heap_bytes,
-            heap_size_reduced,
-            load_time,
-            replay_time,
-        } = standalone.recover()?;
-        standalone.clear_restore_point();
-        // An imported heap also starts a new generation, although it has lost no commits.
-        let rolled_back = recovered.new_generation.is_some() && core.store().had_leader();
+        let (mut core, mut info) = standalone::recover(&options, &wakers.synced)?;
+        // Clear the restore point, so that reopening the heap does not repeat the rollback.
+        info.restored = options.restore.take().is_some();
         on_ready();
-        let term = core.start_term(Time(0))?;
+        info.term = core.start_term(Time(0))?;
+        (info.generation, info.commit) = (core.leader().generation(), core.leader().last_commit());
         if options.preload {
             core.start_preloading();
         }
-        let startup_info = StartupInfo {
-            cluster: core.store().cluster(),
-            term,
-            generation: core.leader().generation(),
-            commit: core.leader().last_commit(),
-            heap_bytes,
-            heap_size_reduced,
-            checkpoint: base.checkpoint,
-            skipped_checkpoints: base.skipped,
-            load_time,
-            replayed_records: recovered.records,
-            replay_time: replay_time.saturating_sub(load_time),
-            torn_tail: recovered.torn.map(|torn| torn.to_string()),
-            rolled_back,
-            restored: is_restored,
-            repaired: None,
-        };
-        let peers = Peers::listen(&options, core.store().cluster(), &wakers)?;
-        let stop = Arc::new(StopHandle { wake: wakers.stop });
-        let log_dir = options.dir.join("log");
-        let origin = Instant::now();
-        let mut server = Self {
+        let peers = Peers::listen(&options, info.cluster, &wakers)?;
+        let mut server = Self::new((core, info), peers, options, wakers, Instant::now());
+        server.process_outputs(Time(0))?;
+        Ok(server)
+    }
+
+    /// Assembles a standalone server whose clock starts at `origin`.
+    fn new(
+        (core, startup_info): OpenedHeap,
+        peers: Peers,
+        options: ServerOptions,
+        wakers: Wakers,
+        origin: Instant,
+    ) -> Self {
+        Self {
             core,
             peers,
             startup_info,
             spinner: Spinner::new(options.spin, origin).for_server(),
-            log_dir,
+            log_dir: options.dir.join("log"),
             events: EventReporter::default(),
             monitor: Monitor::new(wakers.status_requested),
-            stop,
+            stop: Arc::new(StopHandle { wake: wakers.stop }),
             origin,
             replicated: None,
-            standalone: Some(standalone),
-        };
-        server.process_outputs(Time(0))?;
-        Ok(server)
+            options,
+            synced: wakers.synced,
+        }
     }
 
     /// Returns whether this page server is standalone or the leader of a replicated cluster.
@@ -365,7 +353,7 @@ impl PageServer {
     /// Sets the callback for events of interest to an operator. It is called on the thread that
     /// calls [`run`](Self::run).
     pub fn on_event(&mut self, callback: impl FnMut(ServerEvent) + Send + 'static) {
-        self.events.set_callback(callback);
+        self.events.callback = Some(Box::new(callback));
     }
 
     /// Returns a handle through which other threads can query the server's status.
@@ -427,14 +415,38 @@ impl IntoSpan for Duration {
 }
 
 /// A recovered core, with the results and timings of its recovery.
-struct OpenedHeap {
-    core: Core<RealDisk>,
-    recovered: Recovered,
-    base: RecoveryBase,
-    heap_bytes: u64,
-    heap_size_reduced: bool,
-    load_time: Duration,
-    replay_time: Duration,
+type OpenedHeap = (Core<RealDisk>, StartupInfo);
+
+impl StartupInfo {
+    /// Describes a recovery that began at `started` and has just finished. No term has started yet.
+    fn new(
+        core: &Core<RealDisk>,
+        base: RecoveryBase,
+        recovered: Recovered,
+        (heap_bytes, heap_size_reduced): (u64, bool),
+        started: Instant,
+        load_time: Duration,
+    ) -> Self {
+        // An imported heap also starts a new generation, although it has lost no commits.
+        let may_have_lost = recovered.new_generation.is_some() && core.store().had_leader();
+        Self {
+            cluster: core.store().cluster(),
+            term: Term(0),
+            generation: recovered.last.generation,
+            commit: recovered.last.number,
+            heap_bytes,
+            heap_size_reduced,
+            checkpoint: base.checkpoint,
+            skipped_checkpoints: base.skipped,
+            load_time,
+            replayed_records: recovered.records,
+            replay_time: started.elapsed().saturating_sub(load_time),
+            torn_tail: recovered.torn.map(|torn| torn.to_string()),
+            rolled_back: may_have_lost && core.replica().is_none(),
+            restored: false,
+            repaired: None,
+        }
+    }
 }
 
 /// Opens or creates the store. Returns it with the heap size, and whether that size had to be

@@ -50,9 +50,8 @@ impl Monitor {
         let before = replies.count;
         wake(&shared.wake);
         let is_stale = |replies: &mut Replies| replies.count == before;
-        let waited = shared
-            .replied
-            .wait_timeout_while(replies, timeout, is_stale);
+        let replied = &shared.replied;
+        let waited = replied.wait_timeout_while(replies, timeout, is_stale);
         let (replies, _) = waited.unwrap_or_else(PoisonError::into_inner);
         (replies.count > before).then(|| replies.latest.clone())?
     }

@@ -114,7 +114,8 @@ impl<'c> Session<'c> {
         debug!(target: "plurix::server", commit = stamp.number.0, "serving a snapshot");
         let mut leader = Leader::new(Settings::new(snapshot.heap_bytes(), Durability::Memory));
         leader.start_from(stamp, snapshot.state(), snapshot.pages())?;
-        // The WAL records of this leader are discarded.
+        // The private leader needs a term to serve requests. The WAL records that it emits are
+        // discarded.
         leader.start(Time(0), stamp.term.next(), None);
         let mut session = Self {
             connection,

@@ -59,7 +59,7 @@ pub fn replay(
 
 /// Reads a page that the leader has requested from the latest checkpoint.
 ///
-/// After an error, the process must exit. The checkpoint file is marked as damaged, so the next
+/// After an error, the process must exit. The checkpoint file is marked as corrupt, so the next
 /// process recovers from a checkpoint that does not depend on it.
 pub fn load(
     store: &mut Store<impl Disk>,
@@ -75,7 +75,8 @@ fn read(stored: &StoredPages, page: PageNumber) -> Result<Arc<PageBytes>, Unread
 }
 
 fn mark_damaged(store: &mut Store<impl Disk>, unreadable: UnreadablePage) -> UnreadablePage {
-    // If marking fails too, the next process runs into the same page.
+    // Ignore a failure to mark the file: the next process then fails on the same page and tries
+    // again.
     let _ = store.mark_damaged(unreadable.file_id);
     unreadable
 }

@@ -139,14 +139,10 @@ fn listen(mut source: Source, shared: &Mutex<Shared>) {
                 None
             }
         };
-        let Shared {
-            cluster,
-            is_stopped,
-            ..
-        } = *lock(shared);
-        if is_stopped {
-            return;
-        }
+        let cluster = match &*lock(shared) {
+            state if state.is_stopped => return,
+            state => state.cluster,
+        };
         if let Some(datagram) = datagram.filter(|datagram| datagram.to.cluster == cluster)
             && let Ok(bytes) = datagram.bytes[..].try_into()
         {

@@ -7,10 +7,9 @@ use plurix_wire::{Generation, Term};
 
 use crate::checkpoint_file::format as file_format;
 use crate::disk::{Directory, Disk, LockError, NewSegment};
-use crate::error::{InspectError, NewerVersion, OpenError};
-use crate::identity::{self, FORMAT_VERSION, Identity};
+use crate::error::{FileError, InspectError, OpenError};
+use crate::identity::{self, Identity};
 use crate::options::Options;
-use crate::preamble::DecodeError;
 use crate::{hard_state, segment};
 
 /// Suffix of a file that is still being written. The file is renamed after it has been synced.
@@ -24,6 +23,33 @@ pub(crate) const LOCK_FILE: &str = "lock";
 
 /// Upper bound on the size of an identity file in any format version.
 const IDENTITY_BYTES_MAX: u64 = 4096;
+
+/// Returns whether the data directory has an entry called `name`.
+pub(crate) fn contains(directory: &dyn Directory, name: &str) -> Result<bool, FileError> {
+    Ok(directory.list("")?.iter().any(|entry| entry == name))
+}
+
+/// Returns the names of the files in the subdirectory `parent`, relative to the data directory.
+pub(crate) fn paths_in(directory: &dyn Directory, parent: &str) -> Result<Vec<String>, FileError> {
+    let entries = directory.list(parent)?.into_iter();
+    Ok(entries.map(|entry| format!("{parent}/{entry}")).collect())
+}
+
+/// Reads a whole file. Returns `None` if it is longer than `bytes_max`.
+pub(crate) fn read_file(
+    directory: &dyn Directory,
+    name: &str,
+    bytes_max: u64,
+) -> Result<Option<Vec<u8>>, FileError> {
+    let length = directory.length(name)?;
+    if length > bytes_max {
+        return Ok(None);
+    }
+    let mut bytes = Vec::new();
+    directory.read(name, 0..0, &mut bytes)?;
+    bytes.resize(length as usize, 0);
+    Ok(Some(bytes))
+}
 
 /// Lists the data directory, or returns an empty list if it does not exist. Rejects a directory
 /// that contains unrelated files, before anything is written to it.
@@ -106,28 +132,11 @@ pub(crate) fn open_identity(
 /// Reads and validates the identity file.
 pub(crate) fn read_identity(directory: &dyn Directory) -> Result<Identity, OpenError> {
     let file = directory.path(identity::NAME);
-    let length = directory.length(identity::NAME)?;
-    if length > IDENTITY_BYTES_MAX {
-        return Err(OpenError::IdentityDamaged {
-            file,
-            reason: "the file is too long",
-        });
-    }
-    let mut bytes = Vec::new();
-    directory.read(identity::NAME, 0..0, &mut bytes)?;
-    bytes.resize(length as usize, 0);
-    Identity::decode(&bytes).map_err(|fault| match fault {
-        DecodeError::Damaged(reason) => OpenError::IdentityDamaged { file, reason },
-        DecodeError::NewerVersion(found) => {
-            let known = FORMAT_VERSION;
-            NewerVersion {
-                file,
-                found,
-                supported: known,
-            }
-            .into()
-        }
-    })
+    let Some(bytes) = read_file(directory, identity::NAME, IDENTITY_BYTES_MAX)? else {
+        let reason = "the file is too long";
+        return Err(OpenError::IdentityDamaged { file, reason });
+    };
+    Identity::decode(&bytes).map_err(|error| OpenError::undecodable(&file, error))
 }
 
 /// Creates the identity file. It is written before the first segment, so a WAL without an identity
@@ -155,19 +164,12 @@ pub(crate) fn create_identity(
 /// Removes the temporary segments and checkpoint files left by a crash. Returns the number of
 /// complete segments.
 pub(crate) fn remove_temp_files(directory: &dyn Directory) -> Result<usize, OpenError> {
-    let segments = directory.list(segment::DIRECTORY)?;
-    let checkpoint_files = directory.list(file_format::DIRECTORY)?;
-    let files = segments.iter().map(|entry| (segment::DIRECTORY, entry));
-    let files = files.chain(
-        checkpoint_files
-            .iter()
-            .map(|entry| (file_format::DIRECTORY, entry)),
-    );
-    for (parent, entry) in files.filter(|(_, entry)| entry.ends_with(TEMP_SUFFIX)) {
-        directory.remove(&format!("{parent}/{entry}"))?;
+    let mut names = paths_in(directory, segment::DIRECTORY)?;
+    names.extend(paths_in(directory, file_format::DIRECTORY)?);
+    for name in names.iter().filter(|name| name.ends_with(TEMP_SUFFIX)) {
+        directory.remove(name)?;
     }
-    let indices = segments.iter().filter_map(|entry| segment::index_of(entry));
-    Ok(indices.count())
+    Ok(segment::list(directory)?.len())
 }
 
 /// Creates the first WAL segment.

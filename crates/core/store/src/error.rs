@@ -1,11 +1,17 @@
 //! Error types, one per operation. Each message states what failed, where, and what to do.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use plurix_wire::{CheckpointId, CommitNumber};
 use rustix::io::Errno;
+
+use crate::identity::FORMAT_VERSION;
+use crate::preamble::DecodeError;
+
+/// An error that the caller of a replay returns for a record that it cannot apply.
+pub(crate) type ApplyError = Box<dyn std::error::Error + Send + Sync>;
 
 /// A failed file system operation.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -30,7 +36,7 @@ pub struct NewerVersion {
     pub file: PathBuf,
     /// Format version of the file.
     pub found: u32,
-    /// Newest format version that this build can read.
+    /// Latest format version that this build can read.
     pub supported: u32,
 }
 
@@ -81,7 +87,7 @@ pub enum OpenError {
     IdentityDamaged {
         /// Path of the file.
         file: PathBuf,
-        /// Description of the damage.
+        /// Description of the corruption.
         reason: &'static str,
     },
     /// A newer version of Plurix wrote the store.
@@ -90,7 +96,7 @@ pub enum OpenError {
     /// No valid checkpoint manifest was found.
     #[error("{reason}; restore it from a backup")]
     ManifestDamaged {
-        /// The manifest's path and a description of the damage.
+        /// The manifest's path and a description of the corruption.
         reason: String,
     },
     /// The requested heap size differs from the size of the stored heap.
@@ -132,6 +138,16 @@ pub enum OpenError {
     Io(#[from] FileError),
 }
 
+impl OpenError {
+    /// Converts a failure to decode `file`, which is the identity file or the hard state file.
+    pub(crate) fn undecodable(file: &Path, error: DecodeError) -> Self {
+        error.in_file(file, FORMAT_VERSION, |reason| Self::IdentityDamaged {
+            file: file.to_owned(),
+            reason,
+        })
+    }
+}
+
 fn holder(pid: Option<u32>) -> String {
     pid.map_or("another process".into(), |pid| format!("process {pid}"))
 }
@@ -148,11 +164,11 @@ pub enum ReplayError {
     Damaged {
         /// Path of the segment.
         file: PathBuf,
-        /// Byte offset of the damage in the segment.
+        /// Byte offset of the corruption in the segment.
         offset: u64,
-        /// Last intact commit before the damage.
+        /// Last intact commit before the corruption.
         last_commit: CommitNumber,
-        /// Description of the damage.
+        /// Description of the corruption.
         reason: String,
     },
     /// A WAL segment is missing.
@@ -165,7 +181,7 @@ pub enum ReplayError {
         last_commit: CommitNumber,
     },
     /// The WAL contains commits whose data was held only by the writing stations (invalidate mode).
-    /// The heap can be [rolled back](crate::Store::roll_back_to_newest_usable) to the newest
+    /// The heap can be [rolled back](crate::Store::roll_back_to_newest_usable) to the latest
     /// checkpoint.
     #[error("the data of the commits after commit {last_commit} was held only by stations")]
     RetainedCommit {
@@ -178,7 +194,7 @@ pub enum ReplayError {
          a backup"
     )]
     NoCheckpoint {
-        /// The error of each checkpoint, newest first.
+        /// The error of each checkpoint, latest first.
         reason: String,
     },
     /// The checkpoint that the heap was rolled back to is unusable. Older checkpoints cannot
@@ -188,7 +204,7 @@ pub enum ReplayError {
          loaded; restore the file from a backup, or roll back to another checkpoint"
     )]
     RollbackTargetUnusable {
-        /// The errors of that checkpoint and all newer ones, newest first.
+        /// The errors of the rollback target and of all newer checkpoints, latest first.
         reason: String,
     },
     /// A segment file has an unexpected length.
@@ -227,7 +243,7 @@ pub enum ReplayError {
         /// Byte offset of the record in the segment.
         offset: u64,
         /// The error returned by the caller.
-        source: Box<dyn std::error::Error + Send + Sync>,
+        source: ApplyError,
     },
     /// A file system operation failed.
     #[error(transparent)]
@@ -235,7 +251,7 @@ pub enum ReplayError {
 }
 
 impl ReplayError {
-    /// Returns whether the files are damaged, so that restoring them from a backup would help.
+    /// Returns whether the files are corrupt, so that restoring them from a backup would help.
     #[must_use]
     pub fn is_damage(&self) -> bool {
         match self {
@@ -289,9 +305,9 @@ pub enum CheckpointFileError {
     Damaged {
         /// Path of the checkpoint file or manifest.
         file: PathBuf,
-        /// Byte offset of the damage.
+        /// Byte offset of the corruption.
         offset: u64,
-        /// Description of the damage.
+        /// Description of the corruption.
         reason: String,
     },
     /// A newer version of Plurix wrote the file.
@@ -325,17 +341,17 @@ pub enum CheckpointError {
     /// A file system operation failed.
     #[error(transparent)]
     Io(FileError),
-    /// A required page in an earlier checkpoint file is damaged.
+    /// A required page in an earlier checkpoint file is corrupt.
     #[error(transparent)]
     File(#[from] CheckpointFileError),
-    /// The checkpoint cannot be built from the WAL, because the WAL is damaged.
+    /// The checkpoint cannot be built from the WAL, because the WAL is corrupt.
     #[error("the log is damaged in {} at byte {offset}: {reason}; restart the page server", file.display())]
     DamagedLog {
         /// Path of the segment.
         file: PathBuf,
-        /// Byte offset of the damage in the segment.
+        /// Byte offset of the corruption in the segment.
         offset: u64,
-        /// Description of the damage.
+        /// Description of the corruption.
         reason: String,
     },
 }
@@ -443,7 +459,7 @@ pub enum InspectError {
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ImportError {
-    /// The file to import is missing or damaged.
+    /// The file to import is missing or corrupt.
     #[error(transparent)]
     File(#[from] CheckpointFileError),
     /// The target directory is not empty.
@@ -466,6 +482,12 @@ pub enum ImportError {
         /// The underlying I/O error.
         source: io::Error,
     },
+}
+
+impl From<FileError> for InspectError {
+    fn from(error: FileError) -> Self {
+        Self::Write(error.into())
+    }
 }
 
 impl From<FileError> for CheckpointError {

@@ -32,11 +32,9 @@ impl Field for bool {
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
-        match <[u8; 1]>::take(input)? {
-            [0] => Some(false),
-            [1] => Some(true),
-            _ => None,
-        }
+        u8::take(input)
+            .filter(|&byte| byte <= 1)
+            .map(|byte| byte == 1)
     }
 }
 
@@ -98,7 +96,7 @@ macro_rules! layout {
 }
 pub(crate) use {ids, layout};
 
-numbers!(u16 u32 u64);
+numbers!(u8 u16 u32 u64);
 ids!(CheckpointId ClusterId CommitNumber Generation PageNumber Term);
 layout!(Stamp { generation [4], term, number });
 
@@ -110,7 +108,5 @@ pub(crate) fn zeros<const N: usize>(input: &mut &[u8]) -> Option<()> {
 
 /// Returns the `N` bytes at `offset`. Panics if they are out of bounds.
 pub(crate) fn array<const N: usize>(bytes: &[u8], offset: usize) -> [u8; N] {
-    bytes[offset..offset + N]
-        .try_into()
-        .expect("a slice of N bytes")
+    *bytes[offset..].first_chunk().expect("N bytes follow")
 }

@@ -15,8 +15,9 @@
 use plurix_wire::server_membership::HardState;
 use plurix_wire::{ServerId, Term};
 
+use crate::directory::{contains, read_file};
 use crate::disk::Directory;
-use crate::error::{FileError, NewerVersion, OpenError};
+use crate::error::{FileError, OpenError};
 use crate::fields::{Field, ids, layout};
 use crate::identity::FORMAT_VERSION;
 use crate::preamble::{self, DecodeError};
@@ -70,9 +71,7 @@ fn decode(bytes: &[u8]) -> Result<HardState, DecodeError> {
     let bad_magic = "expected magic bytes PLURIXBA";
     let layout: OnDisk = preamble::decode(bytes, MAGIC, FORMAT_VERSION, bad_magic)?;
     if bytes.len() != BYTES {
-        return Err(DecodeError::Damaged(
-            "unexpected length for this format version",
-        ));
+        return Err(preamble::WRONG_LENGTH);
     }
     Ok(HardState {
         id: layout.id,
@@ -87,26 +86,12 @@ fn decode(bytes: &[u8]) -> Result<HardState, DecodeError> {
 
 /// Reads the hard state from `directory`. Returns `None` if the file does not exist.
 pub(crate) fn load(directory: &dyn Directory) -> Result<Option<HardState>, OpenError> {
-    if !directory.list("")?.iter().any(|entry| entry == NAME) {
+    if !contains(directory, NAME)? {
         return Ok(None);
     }
-    let file = directory.path(NAME);
-    let mut bytes = Vec::new();
-    directory.read(NAME, 0..0, &mut bytes)?;
-    bytes.resize(directory.length(NAME)? as usize, 0);
-    match decode(&bytes) {
-        Ok(hard_state) => Ok(Some(hard_state)),
-        Err(DecodeError::Damaged(reason)) => Err(OpenError::IdentityDamaged { file, reason }),
-        Err(DecodeError::NewerVersion(found)) => {
-            let known = FORMAT_VERSION;
-            Err(NewerVersion {
-                file,
-                found,
-                supported: known,
-            }
-            .into())
-        }
-    }
+    let bytes = read_file(directory, NAME, u64::MAX)?;
+    let decoded = bytes.map(|bytes| decode(&bytes)).transpose();
+    decoded.map_err(|error| OpenError::undecodable(&directory.path(NAME), error))
 }
 
 pub(crate) fn save(directory: &dyn Directory, hard_state: &HardState) -> Result<(), FileError> {
@@ -130,8 +115,7 @@ mod tests {
             synced: None,
         };
         let bytes = encode(&sample);
-        assert_eq!(decode(&bytes), Ok(sample));
-        testing::assert_detects_flips_and_versions(&bytes, decode);
+        testing::assert_decodes(&bytes, sample, decode);
         testing::assert_detects_truncation(&bytes, decode);
     }
 }

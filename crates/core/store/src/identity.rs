@@ -40,12 +40,12 @@ pub(crate) struct Identity {
     pub(crate) cluster: ClusterId,
     /// Size of the heap in bytes.
     pub(crate) heap_bytes: u64,
-    /// Newest term in which a leader may have sent messages, here or at the source of an import.
-    /// Zero if there was none.
+    /// Latest term in which a leader may have sent messages, either on this store or on the store
+    /// that it was imported from. Zero if there has been no leader.
     pub(crate) term: Term,
     /// Boot id during `term`, or [`BootId::NONE`] if that term belongs to the source of an import.
     pub(crate) boot: BootId,
-    /// Newest generation that was started or is due to start.
+    /// Latest generation that was started or is due to start.
     pub(crate) generation: Generation,
     /// Durability mode in effect during `term`.
     pub(crate) durability: Durability,
@@ -65,21 +65,11 @@ impl Identity {
         let bad_magic = "expected magic bytes PLURIXID";
         let identity: Self = preamble::decode(bytes, MAGIC, FORMAT_VERSION, bad_magic)?;
         if bytes.len() != BYTES {
-            return Err(DecodeError::Damaged(
-                "unexpected length for this format version",
-            ));
+            return Err(preamble::WRONG_LENGTH);
         }
-        let stamp = Stamp {
-            generation: identity.generation,
-            term: identity.term,
-            ..Stamp::default()
-        };
-        let has_successor = stamp.has_successor();
-        has_successor
-            .then_some(identity)
-            .ok_or(DecodeError::Damaged(
-                "the term or generation is out of range",
-            ))
+        let stamp = Stamp::new(identity.generation, identity.term, Default::default());
+        let identity = stamp.has_successor().then_some(identity);
+        identity.ok_or(preamble::OUT_OF_RANGE)
     }
 }
 
@@ -127,33 +117,19 @@ mod tests {
     }
 
     #[test]
-    fn round_trips() {
-        assert_eq!(Identity::decode(&sample().encode()), Ok(sample()));
-    }
-
-    #[test]
-    fn detects_bit_flips_newer_versions_and_truncation() {
+    fn round_trips_and_detects_bit_flips_newer_versions_and_truncation() {
         let bytes = sample().encode();
-        testing::assert_detects_flips_and_versions(&bytes, Identity::decode);
+        testing::assert_decodes(&bytes, sample(), Identity::decode);
         testing::assert_detects_truncation(&bytes, Identity::decode);
     }
 
     #[test]
     fn rejects_term_or_generation_without_successor() {
-        let term = Term(u64::from(u32::MAX));
-        let generation = Generation(u32::MAX);
-        for impossible in [
-            Identity { term, ..sample() },
-            Identity {
-                generation,
-                ..sample()
-            },
-        ] {
-            let decoded = Identity::decode(&impossible.encode());
-            assert!(
-                matches!(decoded, Err(DecodeError::Damaged(_))),
-                "{decoded:?}"
-            );
+        let mut invalid = [sample(); 2];
+        invalid[0].term = Term(u64::from(u32::MAX));
+        invalid[1].generation = Generation(u32::MAX);
+        for identity in invalid {
+            testing::assert_damaged(Identity::decode(&identity.encode()));
         }
     }
 

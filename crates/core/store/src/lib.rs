@@ -46,7 +46,7 @@ mod wal;
 pub use checkpoint::{
     CheckpointRequest, CollectedPage, Pruned, RecoveryBase, Skipped, StoredPages, prune,
 };
-pub use checkpoint_file::{CHECKPOINT_FILE_VERSION, Codec};
+pub use checkpoint_file::CHECKPOINT_FILE_VERSION;
 pub use directory::TIMELINE_FILE;
 pub use disk::{Directory, Disk, Files, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};
 pub use error::{
@@ -69,6 +69,6 @@ pub use replay::{Recovered, TornTail};
 pub use store::{CheckpointEstimate, DiskPressure, Store};
 pub use transfer::{
     CheckpointDescriptor, CheckpointFileRef, ExportOptions, Exported, ImportOptions, Imported,
-    import, import_files, import_replica,
+    import, import_files,
 };
 pub use wal::LogSpace;

@@ -2,8 +2,8 @@
 //! replay resumes. A checkpoint exists once a manifest that lists it is durable.
 //!
 //! Two manifest files are written alternately, and the one with the higher sequence number is
-//! current. If it is damaged, the other still lists the previous checkpoint, whose files are
-//! retained.
+//! current. If the current file is corrupt, the older file still lists the previous checkpoint,
+//! whose files are retained.
 
 use plurix_wire::message::CheckpointStatus;
 use plurix_wire::mutant::{self, Mutant};
@@ -77,8 +77,7 @@ impl Field for Origin {
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
-        let [index]: [u8; 1] = Field::take(input)?;
-        Self::ALL.get(usize::from(index)).copied()
+        Self::ALL.get(usize::from(u8::take(input)?)).copied()
     }
 }
 
@@ -111,16 +110,15 @@ impl LogPosition {
 
     fn is_valid(self) -> bool {
         let begin = segment::SEGMENT_HEADER_BYTES as u64;
-        let is_aligned = [self.offset, self.last_offset]
-            .iter()
-            .all(|offset| offset % ALIGN as u64 == 0);
+        let is_aligned = |offset: u64| offset.is_multiple_of(ALIGN as u64);
         let is_after_last = match self.last_offset {
             0 => self.offset == begin,
             last_offset => (begin..self.offset).contains(&last_offset),
         };
         self == Self::default()
             || (self.segment > 0
-                && is_aligned
+                && is_aligned(self.offset)
+                && is_aligned(self.last_offset)
                 && is_after_last
                 && self.offset <= segment::SEGMENT_BYTES_MAX)
     }
@@ -131,7 +129,7 @@ impl LogPosition {
 pub struct Checkpoint {
     /// Id of the checkpoint and of the checkpoint file written for it.
     pub id: CheckpointId,
-    /// Stamp of the newest commit that the checkpoint includes.
+    /// Stamp of the latest commit that the checkpoint includes.
     pub stamp: Stamp,
     /// How the checkpoint was created.
     pub origin: Origin,
@@ -187,7 +185,7 @@ pub(crate) struct FileRecord {
     /// Number of pages in the file.
     pub(crate) entries: u64,
     pub(crate) footer_crc: u32,
-    /// Set if damage was detected in the file. Checkpoints that depend on it must not be used.
+    /// Set if corruption was detected in the file. Checkpoints that depend on it must not be used.
     pub(crate) damaged: bool,
 }
 
@@ -225,7 +223,12 @@ impl Manifest {
         index.ok().map(|index| &self.files[index])
     }
 
-    /// Returns checkpoint `id`, or the newest checkpoint if `id` is `None`.
+    /// Returns the records of the files that make up `checkpoint`, oldest first.
+    pub(crate) fn files_of(&self, checkpoint: &Checkpoint) -> impl Iterator<Item = &FileRecord> {
+        checkpoint.files.iter().filter_map(|id| self.file(*id))
+    }
+
+    /// Returns checkpoint `id`, or the latest checkpoint if `id` is `None`.
     pub(crate) fn checkpoint(
         &self,
         id: Option<CheckpointId>,
@@ -241,27 +244,25 @@ impl Manifest {
         })
     }
 
-    /// Drops all but the newest `count` checkpoints, and the files that only the dropped ones use.
-    pub(crate) fn retain_newest(&mut self, count: usize) {
+    /// Drops all but the latest `count` checkpoints, and the files that only the dropped ones use.
+    /// Returns the dropped checkpoints.
+    pub(crate) fn retain_newest(&mut self, count: usize) -> Vec<Checkpoint> {
         let surplus = self.checkpoints.len().saturating_sub(count);
-        self.checkpoints.drain(..surplus);
+        let dropped = self.checkpoints.drain(..surplus).collect();
         self.drop_unused_files();
+        dropped
     }
 
     /// Drops the records of files that no checkpoint uses.
     pub(crate) fn drop_unused_files(&mut self) {
-        let checkpoints = &self.checkpoints;
-        self.files.retain(|file| {
-            checkpoints
-                .iter()
-                .any(|checkpoint| checkpoint.files.contains(&file.id))
-        });
+        let is_used = |id| self.checkpoints.iter().any(|it| it.files.contains(&id));
+        self.files.retain(|file| is_used(file.id));
     }
 
     /// Returns the index of the oldest WAL segment that must be retained.
     ///
-    /// The WAL is kept from the second newest checkpoint, so that nothing is lost if the newest
-    /// turns out to be damaged. If the newest checkpoint starts a new WAL, older segments describe
+    /// The WAL is kept from the second latest checkpoint, so that nothing is lost if the latest
+    /// turns out to be corrupt. If the latest checkpoint starts a new WAL, older segments describe
     /// an abandoned history and are not needed.
     pub(crate) fn first_needed_segment(&self) -> u64 {
         if let Some(newest) = self.checkpoints.last()
@@ -269,11 +270,9 @@ impl Manifest {
         {
             return newest.position.segment;
         }
-        let mut newest = self.checkpoints.iter().rev();
-        let fallback = usize::from(!mutant::triggers(Mutant::DropLogEarly));
-        newest
-            .nth(fallback)
-            .map_or(0, |second| second.position.segment)
+        let skipped = usize::from(!mutant::triggers(Mutant::DropLogEarly));
+        let fallback = self.checkpoints.iter().nth_back(skipped);
+        fallback.map_or(0, |fallback| fallback.position.segment)
     }
 
     /// Increments the sequence number and overwrites the older of the two manifest files.
@@ -283,7 +282,8 @@ impl Manifest {
         directory.replace(name, &self.encode())
     }
 
-    /// Writes both manifest files, so that damage to one of them cannot revive the previous state.
+    /// Writes both manifest files, so that recovery cannot fall back to the previous state if one
+    /// is corrupted.
     pub(crate) fn write_both(&mut self, directory: &dyn Directory) -> Result<(), FileError> {
         self.write(directory)?;
         self.write(directory)
@@ -325,25 +325,19 @@ impl Manifest {
     /// Returns whether the ids ascend and can be incremented, and every checkpoint refers to listed
     /// files and to a valid WAL position.
     fn is_consistent(&self) -> bool {
-        let files_ascend = self.files.windows(2).all(|pair| pair[0].id < pair[1].id)
+        let files_ascend = self.files.is_sorted_by(|a, b| a.id < b.id)
             && self.files.first().is_none_or(|file| file.id.0 > 0);
         let has_successor = self.sequence < u64::MAX && self.newest_id.0 < u32::MAX;
-        let checkpoints = self
-            .checkpoints
-            .windows(2)
-            .all(|pair| pair[0].id < pair[1].id);
-        let newest = self
-            .checkpoints
-            .last()
-            .is_none_or(|last| last.id <= self.newest_id);
+        let ids_ascend = self.checkpoints.is_sorted_by(|a, b| a.id < b.id)
+            && self.checkpoints.iter().all(|it| it.id <= self.newest_id);
         let checkpoints_are_valid = self.checkpoints.iter().all(|checkpoint| {
             checkpoint.files.iter().all(|id| self.file(*id).is_some())
-                && checkpoint.files.windows(2).all(|pair| pair[0] < pair[1])
+                && checkpoint.files.is_sorted_by(|a, b| a < b)
                 && checkpoint.files.last() == Some(&checkpoint.id)
                 && checkpoint.stamp.has_successor()
                 && checkpoint.position.is_valid()
         });
-        files_ascend && has_successor && checkpoints && newest && checkpoints_are_valid
+        files_ascend && has_successor && ids_ascend && checkpoints_are_valid
     }
 }
 
@@ -360,10 +354,8 @@ impl Field for Checkpoint {
         self.stamp.number.put(out);
         self.position.put(out);
         let counts = [self.pages, self.changed, self.compacted, self.bytes];
-        let numbers = [self.taken_at_ms, self.duration_us]
-            .into_iter()
-            .chain(counts);
-        numbers.for_each(|number| number.put(out));
+        let times = [self.taken_at_ms, self.duration_us];
+        times.iter().chain(&counts).for_each(|it| it.put(out));
         self.origin.put(out);
         [self.snooped_percent.map_or(0, |percent| percent + 1), 0, 0].put(out);
         (self.files.len() as u32).put(out);
@@ -387,10 +379,7 @@ impl Field for Checkpoint {
             compacted: Field::take(input)?,
             bytes: Field::take(input)?,
             origin: Field::take(input)?,
-            snooped_percent: {
-                let [share]: [u8; 1] = Field::take(input)?;
-                share.checked_sub(1)
-            },
+            snooped_percent: u8::take(input)?.checked_sub(1),
             files: {
                 zeros::<2>(input)?;
                 let count = Field::take(input)?;
@@ -446,29 +435,18 @@ mod tests {
     }
 
     #[test]
-    fn round_trips() {
-        for manifest in [sample(), Manifest::default()] {
-            assert_eq!(Manifest::decode(&manifest.encode()), Ok(manifest));
-        }
-    }
-
-    #[test]
-    fn detects_bit_flips_newer_versions_and_truncation() {
+    fn round_trips_and_detects_bit_flips_newer_versions_and_truncation() {
+        let empty = Manifest::default();
+        assert_eq!(Manifest::decode(&empty.encode()), Ok(empty));
         let bytes = sample().encode();
-        testing::assert_detects_flips_and_versions(&bytes, Manifest::decode);
+        testing::assert_decodes(&bytes, sample(), Manifest::decode);
         testing::assert_detects_truncation(&bytes, Manifest::decode);
     }
 
     #[test]
-    fn rejects_checkpoint_with_missing_file() {
-        let mut manifest = sample();
-        manifest.files.remove(0);
-        assert!(Manifest::decode(&manifest.encode()).is_err());
-    }
-
-    #[test]
-    fn rejects_invalid_ids_and_positions() {
-        let mut invalid = vec![sample(); 8];
+    fn rejects_missing_files_and_invalid_ids_and_positions() {
+        let mut invalid = vec![sample(); 9];
+        invalid[8].files.remove(0);
         invalid[0].files[0].id = CheckpointId(0);
         invalid[1].sequence = u64::MAX;
         invalid[2].newest_id = CheckpointId(u32::MAX);
@@ -486,11 +464,7 @@ mod tests {
             };
         }
         for manifest in invalid {
-            let decoded = Manifest::decode(&manifest.encode());
-            assert!(
-                matches!(decoded, Err(DecodeError::Damaged(_))),
-                "{manifest:?}"
-            );
+            testing::assert_damaged(Manifest::decode(&manifest.encode()));
         }
     }
 }

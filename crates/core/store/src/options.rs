@@ -71,10 +71,8 @@ impl Options {
 
     pub(crate) fn check(&self) -> Result<(), OpenError> {
         let segment_bytes = self.segment_bytes;
-        let (min, max) = (
-            wal::segment_bytes_min(self.record_bytes_max()),
-            SEGMENT_BYTES_MAX,
-        );
+        let min = wal::segment_bytes_min(self.record_bytes_max());
+        let max = SEGMENT_BYTES_MAX;
         if segment_bytes.is_multiple_of(4096) && (min..=max).contains(&segment_bytes) {
             return Ok(());
         }

@@ -7,54 +7,39 @@ use plurix_wire::wal_record::{Body, Record, Stamp};
 /// rule otherwise.
 pub(crate) fn check(last: &Stamp, record: &Record) -> Result<(), &'static str> {
     let stamp = record.stamp;
-    let generation = (
-        stamp.generation == last.generation,
-        "the generation differs from the current generation",
-    );
-    let term = (
-        stamp.term == last.term,
-        "the term differs from the current term",
-    );
-    let number = (
-        stamp.number == last.number,
-        "the commit number differs from the newest commit",
-    );
-    let rules = match record.body {
-        Body::Generation => {
-            let increases = stamp.generation > last.generation;
-            let is_within_log = stamp.number <= last.number;
-            [
-                (increases, "the generation does not increase"),
-                term,
-                (
-                    is_within_log,
-                    "the generation starts after the newest commit",
-                ),
-            ]
-        }
-        Body::Term => {
-            let increases = stamp.term > last.term;
-            [
-                generation,
-                (increases, "the term does not increase"),
-                number,
-            ]
-        }
+    let generation = stamp.generation.cmp(&last.generation);
+    let term = stamp.term.cmp(&last.term);
+    let is_next = Some(stamp.number.0) == last.number.0.checked_add(1);
+    let starts_generation = matches!(record.body, Body::Generation);
+    let starts_term = matches!(record.body, Body::Term);
+    if starts_generation && generation.is_le() {
+        return Err("the generation does not increase");
+    } else if !starts_generation && generation.is_ne() {
+        return Err("the generation differs from the current generation");
+    } else if starts_term && term.is_le() {
+        return Err("the term does not increase");
+    } else if !starts_term && term.is_ne() {
+        return Err("the term differs from the current term");
+    }
+    let (holds, rule) = match record.body {
+        Body::Generation => (
+            stamp.number <= last.number,
+            "the generation starts after the newest commit",
+        ),
         Body::Commit { .. } | Body::RetainedCommit { .. } | Body::TeamCheckpoint { .. } => {
-            let is_next = Some(stamp.number.0) == last.number.0.checked_add(1);
-            let number = (is_next, "the commit number is not consecutive");
-            [generation, term, number]
+            (is_next, "the commit number is not consecutive")
         }
-        Body::Joined(_)
+        Body::Term
+        | Body::Joined(_)
         | Body::Left(_)
         | Body::TeamCheckpointChunk { .. }
         | Body::CleanShutdown
-        | Body::Servers(_) => [generation, term, number],
+        | Body::Servers(_) => (
+            stamp.number == last.number,
+            "the commit number differs from the newest commit",
+        ),
     };
-    rules
-        .into_iter()
-        .find(|(holds, _)| !holds)
-        .map_or(Ok(()), |(_, rule)| Err(rule))
+    if holds { Ok(()) } else { Err(rule) }
 }
 
 #[cfg(test)]

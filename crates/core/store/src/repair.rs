@@ -10,79 +10,43 @@
 //! Within one boot, a record's first word is written after the rest, so a record is either intact
 //! or was never completed. A power failure may lose any word that was not synced.
 
-use plurix_wire::Term;
-
 use crate::disk::{Disk, SegmentFile};
 use crate::error::ReplayError;
 use crate::replay::{LogReader, Stop, TornTail};
 use crate::segment::{self, SEAL_OFFSET, Seal};
 use crate::wal::LogEnd;
 
-/// Classification of the end of the WAL.
-pub(crate) struct TailState {
-    pub(crate) torn: Option<TornTail>,
-    pub(crate) ended_clean: bool,
-}
-
-/// Classifies the position at which `reader` stopped. `term` is the term of the last leader.
+/// Classifies the position at which `reader` stopped, and returns the torn tail if there is one.
+/// `nothing_lost` means that no power failure can have lost unsynced records.
 pub(crate) fn classify_tail(
     reader: &mut LogReader<'_>,
     stop: Stop,
-    same_boot: bool,
-    term: Term,
-) -> Result<TailState, ReplayError> {
-    let ended_clean = reader.ended_clean(term);
-    let nothing_lost = same_boot || ended_clean;
-    if stop == Stop::Limit {
-        return Ok(TailState {
-            torn: None,
-            ended_clean: false,
-        });
-    }
-    let synced_beyond = match stop {
-        Stop::Damaged {
-            index,
-            offset,
-            ref reason,
-        } if nothing_lost => {
-            return Err(reader.damaged(index, offset as usize, reason.as_str()));
-        }
-        _ => reader.scan_past_end()?,
+    nothing_lost: bool,
+) -> Result<Option<TornTail>, ReplayError> {
+    let damage = match stop {
+        Stop::Limit => return Ok(None),
+        Stop::Damaged(damage) if nothing_lost => return Err(reader.error(damage)),
+        Stop::Damaged(damage) => Some(damage),
+        Stop::End => None,
     };
-    let (index, offset, reason) = match stop {
-        Stop::Damaged {
-            index,
-            offset,
-            reason,
-        } => (index, offset, reason),
-        Stop::End if synced_beyond.is_none() => {
-            return Ok(TailState {
-                torn: None,
-                ended_clean,
-            });
-        }
-        Stop::End | Stop::Limit => (
-            reader.end.index,
-            reader.end.offset,
-            "a record is missing, but later records exist".into(),
-        ),
+    let synced_beyond = reader.scan_past_end()?;
+    let mut damage = match damage {
+        Some(damage) => damage,
+        None if synced_beyond.is_none() => return Ok(None),
+        None => reader.damage_at_end("a record is missing, but later records exist"),
     };
     if let Some(synced) = synced_beyond.filter(|&synced| synced > reader.end.last.number) {
-        let reason = format!("{reason}; commits up to {synced} were on disk");
-        return Err(reader.damaged(index, offset as usize, reason));
+        damage.reason += &format!("; commits up to {synced} were on disk");
+        return Err(reader.error(damage));
     }
     if nothing_lost {
-        return Err(reader.damaged(index, offset as usize, reason));
+        return Err(reader.error(damage));
     }
-    let file = reader.directory.path(&segment::name(index));
-    Ok(TailState {
-        torn: Some(TornTail {
-            file,
-            offset,
-            reason,
-        }),
-        ended_clean,
-    })
+    Ok(Some(TornTail {
+        file: reader.directory.path(&segment::name(damage.index)),
+        offset: damage.offset,
+        reason: damage.reason,
+    }))
 }
 
 /// Truncates the WAL at `end` and returns the last segment, open for appending.
@@ -92,7 +56,7 @@ pub(crate) fn classify_tail(
 /// records follow `end`.
 ///
 /// The order of operations is crash-safe. Once the last segment is truncated and unsealed, replay
-/// ignores later segments. They are removed newest first, so the sequence never has a gap.
+/// ignores later segments. They are removed latest first, so the sequence never has a gap.
 pub(crate) fn truncate<D: Disk>(
     disk: &mut D,
     end: &LogEnd,
@@ -131,9 +95,8 @@ fn zero_tail(file: &mut impl SegmentFile, segment: &[u8], from: usize) -> bool {
     let mut changed = false;
     let mut offset = from;
     while offset < segment.len() {
-        let end = (offset + 1)
-            .next_multiple_of(BLOCK_BYTES)
-            .min(segment.len());
+        let block_end = (offset + 1).next_multiple_of(BLOCK_BYTES);
+        let end = block_end.min(segment.len());
         let length = end - offset;
         if segment[offset..end] != ZEROS[..length] {
             file.write(offset as u64, &ZEROS[..length]);

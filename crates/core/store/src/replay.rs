@@ -10,11 +10,10 @@ use plurix_wire::{ClusterId, CommitNumber, Generation, Term};
 
 use crate::checkpoint::RecoveryBase;
 use crate::disk::Directory;
-use crate::error::{NewerVersion, ReplayError};
+use crate::error::{ApplyError, ReplayError};
 use crate::fields::array;
 use crate::identity::FORMAT_VERSION;
 use crate::manifest::LogPosition;
-use crate::preamble::DecodeError;
 use crate::record_order;
 use crate::segment::{
     self, SEAL_OFFSET, SEGMENT_BYTES_MAX, SEGMENT_HEADER_BYTES, START_MARKER_OFFSET, Seal,
@@ -56,15 +55,10 @@ pub struct TornTail {
 
 impl fmt::Display for TornTail {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            file,
-            offset,
-            reason,
-        } = self;
+        let (file, offset, reason) = (self.file.display(), self.offset, &self.reason);
         write!(
             f,
-            "the log was truncated in {} at byte {offset}: {reason}",
-            file.display()
+            "the log was truncated in {file} at byte {offset}: {reason}"
         )
     }
 }
@@ -76,12 +70,26 @@ pub(crate) enum Stop {
     End,
     /// The requested number of records has been read.
     Limit,
-    /// The data at this position is invalid.
-    Damaged {
-        index: u64,
-        offset: u64,
-        reason: String,
-    },
+    Damaged(Damage),
+}
+
+/// The position and a description of invalid data in the WAL.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Damage {
+    /// Index of the segment.
+    pub(crate) index: u64,
+    pub(crate) offset: u64,
+    pub(crate) reason: String,
+}
+
+impl Damage {
+    fn new(index: u64, offset: usize, reason: impl Into<String>) -> Self {
+        Self {
+            index,
+            offset: offset as u64,
+            reason: reason.into(),
+        }
+    }
 }
 
 /// Sequential reader of the WAL.
@@ -118,40 +126,28 @@ impl<'a> LogReader<'a> {
         if let Some(newer) = &base.newer_version {
             return Err(newer.clone().into());
         }
-        let begin = base
-            .position()
-            .unwrap_or_else(|| LogPosition::segment_start(1));
+        let begin = base.position().unwrap_or(LogPosition::segment_start(1));
         let last = base.stamp();
-        let entries = directory.list(segment::DIRECTORY)?;
-        let mut indices: Vec<u64> = entries
-            .iter()
-            .filter_map(|entry| segment::index_of(entry))
-            .filter(|index| *index >= begin.segment)
-            .collect();
-        indices.sort_unstable();
+        let mut indices = segment::list(directory)?;
+        indices.retain(|index| *index >= begin.segment);
         let is_unreachable = base.checkpoint.is_none()
             && !base.skipped.is_empty()
             && indices.first() != Some(&begin.segment);
         if is_unreachable || base.rollback_target_unusable {
-            let reason: Vec<_> = base
-                .skipped
-                .iter()
-                .map(|skipped| &*skipped.reason)
-                .collect();
-            let reason = reason.join("; ");
+            let reasons: Vec<_> = base.skipped.iter().map(|it| &*it.reason).collect();
+            let reason = reasons.join("; ");
             return Err(match base.rollback_target_unusable {
                 true => ReplayError::RollbackTargetUnusable { reason },
                 false => ReplayError::NoCheckpoint { reason },
             });
         }
+        let missing = |index| missing(directory, index, last.number);
         for (expected, &found) in (begin.segment..).zip(&indices) {
             if expected != found {
-                return Err(missing(directory, expected, last.number));
+                return Err(missing(expected));
             }
         }
-        let newest = *indices
-            .last()
-            .ok_or_else(|| missing(directory, begin.segment, last.number))?;
+        let newest = *indices.last().ok_or_else(|| missing(begin.segment))?;
         Ok(Self {
             directory,
             cluster,
@@ -184,57 +180,40 @@ impl<'a> LogReader<'a> {
     }
 
     /// Calls `apply` for each valid record until the WAL ends.
-    pub(crate) fn run<E>(
+    pub(crate) fn run<E: Into<ApplyError>>(
         &mut self,
         apply: &mut impl FnMut(&Record) -> Result<(), E>,
-    ) -> Result<Stop, ReplayError>
-    where
-        E: Into<Box<dyn std::error::Error + Send + Sync>>,
-    {
+    ) -> Result<Stop, ReplayError> {
         for index in self.first..=self.newest {
-            let starts_mid_segment = index == self.first && self.end.last_offset > 0;
+            let is_first = index == self.first;
             // Skip the records that the checkpoint already covers.
-            self.load_from(
-                index,
-                if starts_mid_segment {
-                    self.end.last_offset
-                } else {
-                    0
-                },
-            )?;
-            match segment::start_marker(&self.buffer, index) {
-                StartMarker::After(_) if starts_mid_segment => self.check_checkpoint_record()?,
-                StartMarker::After(stamp) if stamp == self.end.last => {}
-                StartMarker::Spare if index > self.first => return Ok(Stop::End),
-                StartMarker::Spare => {
-                    return Err(self.damaged(
-                        index,
-                        START_MARKER_OFFSET,
-                        "the segment has no start marker",
-                    ));
-                }
-                _ if index == self.first => {
-                    return Err(self.damaged(
-                        index,
-                        START_MARKER_OFFSET,
-                        "the start marker is damaged",
-                    ));
-                }
+            let from = if is_first { self.end.last_offset } else { 0 };
+            let starts_mid_segment = from > 0;
+            self.load(index, from)?;
+            let invalid_marker = match segment::start_marker(&self.buffer, index) {
+                StartMarker::After(stamp) if starts_mid_segment || stamp == self.end.last => None,
+                StartMarker::Spare if !is_first => return Ok(Stop::End),
+                StartMarker::Spare => Some("the segment has no start marker"),
+                _ if is_first => Some("the start marker is damaged"),
                 StartMarker::After(_) => {
-                    let reason = "the start marker does not match the end of the previous segment";
-                    return Ok(damaged_at(index, START_MARKER_OFFSET, reason));
+                    Some("the start marker does not match the end of the previous segment")
                 }
-                StartMarker::Damaged => {
-                    return Ok(damaged_at(index, START_MARKER_OFFSET, "checksum mismatch"));
-                }
+                StartMarker::Damaged => Some("checksum mismatch"),
+            };
+            match invalid_marker.map(|reason| Damage::new(index, START_MARKER_OFFSET, reason)) {
+                Some(damage) if is_first => return Err(self.error(damage)),
+                Some(damage) => return Ok(Stop::Damaged(damage)),
+                None => {}
             }
-            if !starts_mid_segment {
+            if starts_mid_segment {
+                self.check_checkpoint_record()?;
+            } else {
                 (self.end.index, self.end.offset, self.end.last_offset) =
                     (index, SEGMENT_HEADER_BYTES as u64, 0);
             }
             self.end.bytes = self.loaded_bytes;
             if let Some(reason) = self.replay_segment(apply)? {
-                return Ok(damaged_at(index, self.end.offset as usize, reason));
+                return Ok(Stop::Damaged(self.damage_at_end(reason)));
             }
             if self.max_records == Some(self.records) {
                 return Ok(Stop::Limit);
@@ -242,36 +221,27 @@ impl<'a> LogReader<'a> {
             match segment::seal(&self.buffer, index) {
                 Seal::Open => return Ok(Stop::End),
                 Seal::Damaged => {
-                    return Ok(damaged_at(
-                        index,
-                        SEAL_OFFSET,
-                        "checksum mismatch in the seal",
-                    ));
+                    let damage = Damage::new(index, SEAL_OFFSET, "checksum mismatch in the seal");
+                    return Ok(Stop::Damaged(damage));
                 }
                 Seal::End(end) if end != self.end.offset => {
                     let reason =
                         format!("a record is missing: the segment was sealed at byte {end}");
-                    return Ok(damaged_at(index, self.end.offset as usize, reason));
+                    return Ok(Stop::Damaged(self.damage_at_end(reason)));
                 }
                 Seal::End(end) => self.frontier.on_segment_end((index, end)),
             }
         }
-        Err(missing(
-            self.directory,
-            self.newest + 1,
-            self.end.last.number,
-        ))
+        let last_commit = self.end.last.number;
+        Err(missing(self.directory, self.newest + 1, last_commit))
     }
 
     /// Applies the records of the loaded segment. Returns a description of the invalid data at
     /// `self.end.offset`, or `None` if no completed record is there.
-    fn replay_segment<E>(
+    fn replay_segment<E: Into<ApplyError>>(
         &mut self,
         apply: &mut impl FnMut(&Record) -> Result<(), E>,
-    ) -> Result<Option<String>, ReplayError>
-    where
-        E: Into<Box<dyn std::error::Error + Send + Sync>>,
-    {
+    ) -> Result<Option<String>, ReplayError> {
         loop {
             if self.max_records == Some(self.records) {
                 return Ok(None);
@@ -304,11 +274,8 @@ impl<'a> LogReader<'a> {
                 offset: self.end.offset,
                 source: source.into(),
             })?;
-            self.frontier.on_record(
-                (self.end.index, self.end.offset),
-                self.end.last.number,
-                synced,
-            );
+            let (position, previous) = ((self.end.index, self.end.offset), self.end.last.number);
+            self.frontier.on_record(position, previous, synced);
             self.end.last = record.stamp;
             self.clean = matches!(record.body, Body::CleanShutdown);
             self.end.synced = self.end.synced.max(synced);
@@ -333,7 +300,7 @@ impl<'a> LogReader<'a> {
             Ok(Decoded::End) => "the log ends before the checkpoint position".to_owned(),
             Err(error) => error.to_string(),
         };
-        Err(self.damaged(self.first, offset, reason))
+        Err(self.error(Damage::new(self.first, offset, reason)))
     }
 
     /// Decodes the record at `offset` in the loaded segment.
@@ -351,7 +318,7 @@ impl<'a> LogReader<'a> {
         wal_record::decode(&self.buffer, self.loaded_index, offset)
     }
 
-    /// Scans for valid records after the position where reading stopped. Returns the newest commit
+    /// Scans for valid records after the position where reading stopped. Returns the latest commit
     /// that any of them reports as synced, or `None` if there is no such record and no later
     /// segment was started. Leaves the segment in which reading stopped in the buffer.
     pub(crate) fn scan_past_end(&mut self) -> Result<Option<CommitNumber>, ReplayError> {
@@ -359,7 +326,7 @@ impl<'a> LogReader<'a> {
         // The last segment is usually still loaded. Save it to avoid reading it again.
         let last = (self.loaded_index == self.end.index).then(|| self.take_buffer());
         for index in self.end.index + 1..=self.newest {
-            self.load(index)?;
+            self.load(index, 0)?;
             if segment::start_marker(&self.buffer, index) != StartMarker::Spare {
                 newest = newest.max(Some(CommitNumber(0)));
             }
@@ -367,7 +334,7 @@ impl<'a> LogReader<'a> {
         }
         match last {
             Some(last) => (self.loaded_index, self.loaded_bytes, self.buffer) = last,
-            None => self.load(self.end.index)?,
+            None => self.load(self.end.index, 0)?,
         }
         Ok(newest.max(self.newest_synced(self.end.offset as usize)))
     }
@@ -378,7 +345,7 @@ impl<'a> LogReader<'a> {
         (index, self.loaded_bytes, mem::take(&mut self.buffer))
     }
 
-    /// Returns the newest commit that a valid record at or after `from` in the loaded segment
+    /// Returns the latest commit that a valid record at or after `from` in the loaded segment
     /// reports as synced.
     ///
     /// Every aligned offset is tried. Header fields are checked before the checksum is computed, so
@@ -425,109 +392,70 @@ impl<'a> LogReader<'a> {
     }
 
     /// Loads segment `index` into the buffer if necessary, and validates its header.
-    fn load(&mut self, index: u64) -> Result<(), ReplayError> {
-        self.load_from(index, 0)
-    }
-
-    /// Like [`load`](Self::load), but leaves the bytes between the header and offset `from` zero.
-    fn load_from(&mut self, index: u64, from: u64) -> Result<(), ReplayError> {
+    /// The bytes between the header and offset `from` are not read, and remain zero.
+    fn load(&mut self, index: u64, from: u64) -> Result<(), ReplayError> {
         if self.loaded_index == index {
             return Ok(());
         }
         let name = segment::name(index);
-        let file = self.directory.path(&name);
         let found = self.directory.length(&name)?;
+        let wrong_length = |expected| ReplayError::Length {
+            file: self.directory.path(&name),
+            expected,
+            found,
+        };
         if found > SEGMENT_BYTES_MAX {
-            return Err(ReplayError::Length {
-                file,
-                expected: SEGMENT_BYTES_MAX,
-                found,
-            });
+            return Err(wrong_length(SEGMENT_BYTES_MAX));
         }
         self.loaded_index = 0;
         // Reuse the buffer unless a replayed record still shares it.
         let buffer = mem::take(&mut self.buffer);
-        let mut bytes = if buffer.is_unique() {
-            Vec::from(buffer)
-        } else {
-            Vec::new()
-        };
+        let mut bytes = buffer.try_into_mut().map_or(Vec::new(), Vec::from);
         let header = SEGMENT_HEADER_BYTES as u64;
         let skip = header..from.max(header);
         self.directory.read(&name, skip, &mut bytes)?;
         bytes.resize(bytes.len().max(SEGMENT_HEADER_BYTES).min(found as usize), 0);
         self.buffer = Bytes::from(bytes);
-        self.check_header(index, found)?;
+        if found < header {
+            return Err(wrong_length(header));
+        }
+        let expected = self.check_header(index)?;
+        if found != expected {
+            return Err(wrong_length(expected));
+        }
         (self.loaded_index, self.loaded_bytes) = (index, found);
         Ok(())
     }
 
-    /// Validates the header of the loaded segment, whose file is `found` bytes long.
-    fn check_header(&self, index: u64, found: u64) -> Result<(), ReplayError> {
+    /// Validates the header of the loaded segment. Returns the file length that the header records.
+    fn check_header(&self, index: u64) -> Result<u64, ReplayError> {
         let file = self.directory.path(&segment::name(index));
-        if self.buffer.len() < SEGMENT_HEADER_BYTES {
-            return Err(ReplayError::Length {
-                file,
-                expected: SEGMENT_HEADER_BYTES as u64,
-                found,
-            });
-        }
-        let header = match StaticHeader::decode(&self.buffer) {
-            Ok(header) => header,
-            Err(DecodeError::Damaged(reason)) => return Err(self.damaged(index, 0, reason)),
-            Err(DecodeError::NewerVersion(found)) => {
-                let supported = FORMAT_VERSION;
-                return Err(NewerVersion {
-                    file,
-                    found,
-                    supported,
-                }
-                .into());
-            }
+        let damaged = |reason| self.error(Damage::new(index, 0, reason));
+        let header = StaticHeader::decode(&self.buffer);
+        let header = header.map_err(|error| error.in_file(&file, FORMAT_VERSION, damaged))?;
+        let (found, expected) = (header.cluster, self.cluster);
+        let reason = if found != expected {
+            format!("it belongs to cluster {found}, not {expected}")
+        } else if header.index != index {
+            format!("its header has index {}", header.index)
+        } else {
+            return Ok(header.bytes);
         };
-        if header.cluster != self.cluster {
-            let reason = format!(
-                "it belongs to cluster {}, not {}",
-                header.cluster, self.cluster
-            );
-            return Err(ReplayError::Foreign { file, reason });
-        }
-        if header.index != index {
-            return Err(ReplayError::Foreign {
-                file,
-                reason: format!("its header has index {}", header.index),
-            });
-        }
-        if header.bytes != found {
-            return Err(ReplayError::Length {
-                file,
-                expected: header.bytes,
-                found,
-            });
-        }
-        Ok(())
+        Err(ReplayError::Foreign { file, reason })
     }
 
-    pub(crate) fn damaged(
-        &self,
-        index: u64,
-        offset: usize,
-        reason: impl Into<String>,
-    ) -> ReplayError {
+    /// Describes invalid data that directly follows the last valid record.
+    pub(crate) fn damage_at_end(&self, reason: impl Into<String>) -> Damage {
+        Damage::new(self.end.index, self.end.offset as usize, reason)
+    }
+
+    pub(crate) fn error(&self, damage: Damage) -> ReplayError {
         ReplayError::Damaged {
-            file: self.directory.path(&segment::name(index)),
-            offset: offset as u64,
+            file: self.directory.path(&segment::name(damage.index)),
+            offset: damage.offset,
             last_commit: self.end.last.number,
-            reason: reason.into(),
+            reason: damage.reason,
         }
-    }
-}
-
-fn damaged_at(index: u64, offset: usize, reason: impl Into<String>) -> Stop {
-    Stop::Damaged {
-        index,
-        offset: offset as u64,
-        reason: reason.into(),
     }
 }
 

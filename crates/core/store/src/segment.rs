@@ -23,9 +23,11 @@
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{ClusterId, CommitNumber};
 
+use crate::disk::Directory;
+use crate::error::FileError;
 use crate::fields::{Field, array, layout};
 use crate::identity::FORMAT_VERSION;
-use crate::preamble::{self, DecodeError};
+use crate::preamble::{self, DecodeError, crc32_of};
 
 pub(crate) const DIRECTORY: &str = "log";
 /// Size of the header, and thus the offset of the first record.
@@ -44,8 +46,16 @@ pub(crate) fn name(index: u64) -> String {
     format!("{DIRECTORY}/{index:016}.log")
 }
 
+/// Returns the indices of all segments in ascending order.
+pub(crate) fn list(directory: &dyn Directory) -> Result<Vec<u64>, FileError> {
+    let names = directory.list(DIRECTORY)?;
+    let mut indices: Vec<_> = names.iter().filter_map(|name| index_of(name)).collect();
+    indices.sort_unstable();
+    Ok(indices)
+}
+
 /// Parses the index from a file name in the WAL directory. Returns `None` for other files.
-pub(crate) fn index_of(entry: &str) -> Option<u64> {
+fn index_of(entry: &str) -> Option<u64> {
     let digits = entry.strip_suffix(".log")?;
     let index = digits.parse().ok()?;
     (format!("{index:016}") == digits).then_some(index)
@@ -75,10 +85,8 @@ impl StaticHeader {
 
     /// Decodes the static header. `segment` must contain the full header.
     pub(crate) fn decode(segment: &[u8]) -> Result<Self, DecodeError> {
-        let (header, bad_magic) = (
-            &segment[..STATIC_HEADER_BYTES],
-            "expected magic bytes PLURIXLG",
-        );
+        let header = &segment[..STATIC_HEADER_BYTES];
+        let bad_magic = "expected magic bytes PLURIXLG";
         preamble::decode(header, MAGIC, FORMAT_VERSION, bad_magic)
     }
 }
@@ -145,18 +153,11 @@ pub(crate) fn seal(segment: &[u8], index: u64) -> Seal {
 }
 
 fn start_marker_checksum(index: u64, marker: &[u8]) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&index.to_le_bytes());
-    hasher.update(&marker[..4]);
-    hasher.update(&marker[8..]);
-    hasher.finalize()
+    crc32_of(&[&index.to_le_bytes(), &marker[..4], &marker[8..]])
 }
 
 fn seal_checksum(index: u64, end: u32) -> u32 {
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&index.to_le_bytes());
-    hasher.update(&end.to_le_bytes());
-    hasher.finalize()
+    crc32_of(&[&index.to_le_bytes(), &end.to_le_bytes()])
 }
 
 #[cfg(test)]
@@ -174,11 +175,8 @@ mod tests {
     fn started_header() -> (Stamp, Vec<u8>) {
         let stamp = Stamp::new(Generation(1), Term(2), CommitNumber(77));
         let mut header = HEADER.encode();
-        header[START_MARKER_OFFSET..SEAL_OFFSET].copy_from_slice(&encode_start_marker(
-            3,
-            stamp,
-            CommitNumber(70),
-        ));
+        let marker = encode_start_marker(3, stamp, CommitNumber(70));
+        header[START_MARKER_OFFSET..SEAL_OFFSET].copy_from_slice(&marker);
         header[SEAL_OFFSET..].copy_from_slice(&encode_seal(3, 4096).to_le_bytes());
         (stamp, header)
     }

@@ -1,5 +1,5 @@
 //! Determines during replay how much of the WAL is known to be durable. Each record carries the
-//! newest commit that had been synced when the record was written.
+//! latest commit that had been synced when the record was written.
 
 use std::collections::VecDeque;
 
@@ -18,7 +18,7 @@ type LogOffset = (u64, u64);
 pub(crate) struct SyncFrontier {
     /// All records before this position are durable.
     durable_until: LogOffset,
-    /// Sampled record positions after `durable_until`, each with the newest preceding commit.
+    /// Sampled record positions after `durable_until`, each with the latest preceding commit.
     samples: VecDeque<(CommitNumber, LogOffset)>,
     /// End positions of the sealed segments.
     segment_ends: VecDeque<LogOffset>,
@@ -42,15 +42,12 @@ impl SyncFrontier {
         previous_commit: CommitNumber,
         synced: CommitNumber,
     ) {
-        let last = self
-            .samples
-            .back()
-            .map_or(self.durable_until, |(_, position)| *position);
+        let last = self.samples.back().map_or(self.durable_until, |it| it.1);
         if position.0 > last.0 || position.1 >= last.1 + SAMPLE_INTERVAL_BYTES {
             self.samples.push_back((previous_commit, position));
         }
-        // A durable commit implies that all earlier records are durable. It implies nothing about
-        // control records that follow it, hence the strict comparison.
+        // A durable commit implies that all earlier records are durable. Control records that
+        // follow the commit may still be unsynced, so the comparison is strict.
         while let Some(&(previous_commit, position)) = self.samples.front()
             && previous_commit < synced
         {

@@ -57,22 +57,17 @@ pub(crate) struct SegmentConfig {
 impl SegmentConfig {
     /// Describes the spare segment `index`, which has no start marker yet.
     pub(crate) fn segment(&self, index: u64) -> NewSegment {
-        let Self {
+        let (bytes, cluster) = (self.segment_bytes, self.cluster);
+        let header = segment::StaticHeader {
+            index,
+            bytes,
             cluster,
-            segment_bytes: bytes,
-            durability,
-            ..
-        } = *self;
+        };
         NewSegment {
             name: segment::name(index),
             bytes,
-            header: segment::StaticHeader {
-                index,
-                bytes,
-                cluster,
-            }
-            .encode(),
-            zero_fill: durability == Durability::Durable,
+            header: header.encode(),
+            zero_fill: self.durability == Durability::Durable,
         }
     }
 
@@ -114,25 +109,25 @@ pub(crate) struct LogEnd {
     pub(crate) last_offset: u64,
     /// The stamp of the last record.
     pub(crate) last: Stamp,
-    /// The newest commit known to be on disk.
+    /// The latest commit known to be on disk.
     pub(crate) synced: CommitNumber,
     /// Ranges written by earlier processes that may exist only in the page cache.
     pub(crate) unsynced: Vec<UnsyncedRange>,
 }
 
 /// The write-ahead log, open for appending.
-pub(crate) struct Wal<F> {
+pub(crate) struct Wal<D: Disk> {
     /// The segment that is being appended to.
-    file: F,
-    end: LogEnd,
+    file: D::File,
+    pub(crate) end: LogEnd,
     config: SegmentConfig,
-    spare: Option<F>,
-    space: LogSpace,
+    spare: Option<D::File>,
+    pub(crate) space: LogSpace,
     /// Earliest time at which to retry allocating a spare segment.
     retry_at: Duration,
     scratch: Vec<u8>,
-    /// Newest commit and WAL position that the running background sync covers.
-    syncing: Option<(CommitNumber, LogPosition)>,
+    /// Latest commit and WAL position that the running background sync covers.
+    pub(crate) syncing: Option<(CommitNumber, LogPosition)>,
     /// This process has synced all records before this position.
     synced_position: LogPosition,
     /// Whether to start another background sync when the current one completes.
@@ -140,8 +135,8 @@ pub(crate) struct Wal<F> {
     failed: Option<FileError>,
 }
 
-impl<F: SegmentFile> Wal<F> {
-    pub(crate) fn new(file: F, end: LogEnd, config: SegmentConfig) -> Self {
+impl<D: Disk> Wal<D> {
+    pub(crate) fn new(file: D::File, end: LogEnd, config: SegmentConfig) -> Self {
         assert!(end.offset >= SEGMENT_HEADER_BYTES as u64 && end.offset <= end.bytes);
         Self {
             file,
@@ -156,18 +151,6 @@ impl<F: SegmentFile> Wal<F> {
             sync_queued: false,
             failed: None,
         }
-    }
-
-    pub(crate) fn last(&self) -> Stamp {
-        self.end.last
-    }
-
-    pub(crate) fn synced(&self) -> CommitNumber {
-        self.end.synced
-    }
-
-    pub(crate) fn is_syncing(&self) -> bool {
-        self.syncing.is_some()
     }
 
     /// Whether every record before `position` is on disk.
@@ -190,10 +173,6 @@ impl<F: SegmentFile> Wal<F> {
         self.end.unsynced.retain(|range| range.name >= first);
     }
 
-    pub(crate) fn space(&self) -> &LogSpace {
-        &self.space
-    }
-
     /// Returns the maximum size in bytes of the next control record.
     pub(crate) fn control_capacity(&self) -> u64 {
         let remaining = self.end.bytes - self.end.offset;
@@ -210,17 +189,11 @@ impl<F: SegmentFile> Wal<F> {
     }
 
     /// Appends `record`, switching to the spare segment if necessary.
-    pub(crate) fn append(
-        &mut self,
-        disk: &mut impl Disk<File = F>,
-        record: &Record,
-    ) -> Result<(), AppendError> {
+    pub(crate) fn append(&mut self, disk: &mut D, record: &Record) -> Result<(), AppendError> {
         self.check_not_failed()?;
-        if let Err(rule) = record_order::check(&self.end.last, record) {
-            panic!(
-                "{:?} may not follow {:?}: {rule}",
-                record.stamp, self.end.last
-            );
+        let last = self.end.last;
+        if let Err(rule) = record_order::check(&last, record) {
+            panic!("{:?} may not follow {last:?}: {rule}", record.stamp);
         }
         let bytes = record.encoded_bytes();
         assert!(
@@ -234,14 +207,9 @@ impl<F: SegmentFile> Wal<F> {
         if bytes as u64 > self.end.bytes - self.end.offset {
             self.rotate(disk);
         }
-        let LogEnd {
-            index,
-            offset,
-            synced,
-            ..
-        } = self.end;
+        let (index, offset) = (self.end.index, self.end.offset);
         self.scratch.clear();
-        record.encode(index, synced, &mut self.scratch);
+        record.encode(index, self.end.synced, &mut self.scratch);
         write_first_word_last(&mut self.file, offset, &self.scratch);
         self.end.offset += bytes as u64;
         self.end.last_offset = offset;
@@ -251,21 +219,12 @@ impl<F: SegmentFile> Wal<F> {
 
     /// Seals the current segment and switches to the spare. The seal is written first, so a started
     /// segment whose predecessor is unsealed indicates lost data.
-    fn rotate(&mut self, disk: &mut impl Disk<File = F>) {
-        let mut next = self
-            .spare
-            .take()
-            .expect("control_capacity() counted the spare segment");
-        let LogEnd {
-            index,
-            offset,
-            last,
-            synced,
-            ..
-        } = self.end;
-        self.file
-            .publish(SEAL_OFFSET as u64, segment::encode_seal(index, offset));
-        let marker = segment::encode_start_marker(index + 1, last, synced);
+    fn rotate(&mut self, disk: &mut D) {
+        let mut next = self.spare.take().expect("the capacity includes a spare");
+        let index = self.end.index;
+        let seal = segment::encode_seal(index, self.end.offset);
+        self.file.publish(SEAL_OFFSET as u64, seal);
+        let marker = segment::encode_start_marker(index + 1, self.end.last, self.end.synced);
         write_first_word_last(&mut next, START_MARKER_OFFSET as u64, &marker);
         disk.retire(mem::replace(&mut self.file, next));
         self.end.index = index + 1;
@@ -275,7 +234,7 @@ impl<F: SegmentFile> Wal<F> {
     }
 
     /// Preallocates the next segment in the background when the current one is filling up.
-    pub(crate) fn maintain(&mut self, disk: &mut impl Disk<File = F>, now: Duration) -> &LogSpace {
+    pub(crate) fn maintain(&mut self, disk: &mut D, now: Duration) -> &LogSpace {
         match &self.space {
             LogSpace::Preparing => match disk.poll_create() {
                 None => {}
@@ -312,7 +271,7 @@ impl<F: SegmentFile> Wal<F> {
 
     /// Creates the next segment synchronously if the current one has only the reserve left. A full
     /// disk is recorded but is not an error yet.
-    pub(crate) fn ensure_reserve(&mut self, disk: &mut impl Disk<File = F>) {
+    pub(crate) fn ensure_reserve(&mut self, disk: &mut D) {
         if self.commit_capacity() > 0 {
             return;
         }
@@ -322,21 +281,16 @@ impl<F: SegmentFile> Wal<F> {
         }
     }
 
-    /// Syncs all appended records and returns the newest durable commit.
-    pub(crate) fn sync(
-        &mut self,
-        disk: &mut impl Disk<File = F>,
-    ) -> Result<CommitNumber, AppendError> {
+    /// Syncs all appended records and returns the latest durable commit.
+    pub(crate) fn sync(&mut self, disk: &mut D) -> Result<CommitNumber, AppendError> {
         self.check_not_failed()?;
-        if let Err(error) = self.sync_files(disk) {
-            return Err(self.fail(error));
-        }
+        self.sync_files(disk).map_err(|error| self.fail(error))?;
         Ok(self.mark_synced(self.end.last.number, self.position()))
     }
 
     /// Syncs all segments. Waits for a running background sync first, because the kernel reports a
     /// write-back error to only one of two concurrent syncs.
-    fn sync_files(&mut self, disk: &mut impl Disk<File = F>) -> Result<(), FileError> {
+    fn sync_files(&mut self, disk: &mut D) -> Result<(), FileError> {
         let directory = disk.directory();
         let failed = |name: &str, error| directory.file_error("sync", name, error);
         for range in &self.end.unsynced {
@@ -350,7 +304,7 @@ impl<F: SegmentFile> Wal<F> {
     }
 
     /// Starts a background sync of all appended records, or queues one if a sync is running.
-    pub(crate) fn start_sync(&mut self, disk: &mut impl Disk<File = F>) -> Result<(), AppendError> {
+    pub(crate) fn start_sync(&mut self, disk: &mut D) -> Result<(), AppendError> {
         self.check_not_failed()?;
         if self.syncing.is_some() {
             self.sync_queued = true;
@@ -363,10 +317,7 @@ impl<F: SegmentFile> Wal<F> {
 
     /// Takes the result of the background sync if it has completed, and starts the queued sync, if
     /// any.
-    pub(crate) fn poll_sync(
-        &mut self,
-        disk: &mut impl Disk<File = F>,
-    ) -> Option<Result<CommitNumber, AppendError>> {
+    pub(crate) fn poll_sync(&mut self, disk: &mut D) -> Option<Result<CommitNumber, AppendError>> {
         let (number, position) = self.syncing?;
         let outcome = disk.poll_sync()?;
         self.syncing = None;
@@ -375,9 +326,8 @@ impl<F: SegmentFile> Wal<F> {
             return Some(Err(error));
         }
         if let Err(error) = outcome {
-            let error = disk
-                .directory()
-                .file_error("sync", segment::DIRECTORY, error);
+            let directory = disk.directory();
+            let error = directory.file_error("sync", segment::DIRECTORY, error);
             return Some(Err(self.fail(error)));
         }
         if again {
@@ -387,7 +337,7 @@ impl<F: SegmentFile> Wal<F> {
     }
 
     /// Records that commit `number` and all records before `position` are durable. Returns the
-    /// newest durable commit.
+    /// latest durable commit.
     fn mark_synced(&mut self, number: CommitNumber, position: LogPosition) -> CommitNumber {
         self.synced_position = self.synced_position.max(position);
         self.end.unsynced.clear();
@@ -410,10 +360,7 @@ impl<F: SegmentFile> Wal<F> {
 /// Writes `bytes` with the first word last, so that a reader that sees the first word also sees the
 /// rest.
 pub(crate) fn write_first_word_last(file: &mut impl SegmentFile, offset: u64, bytes: &[u8]) {
-    let (word, rest) = bytes.split_at(8);
+    let (word, rest) = bytes.split_first_chunk().expect("at least one word");
     file.write(offset + 8, rest);
-    file.publish(
-        offset,
-        u64::from_le_bytes(word.try_into().expect("eight bytes")),
-    );
+    file.publish(offset, u64::from_le_bytes(*word));
 }

@@ -1,5 +1,5 @@
-//! Recovery from checkpoint files and the WAL reproduces the heap at the newest commit byte for
-//! byte, despite process crashes, power failures and damaged files.
+//! Recovery from checkpoint files and the WAL reproduces the heap at the latest commit byte for
+//! byte, despite process crashes, power failures and corrupt files.
 
 use plurix_store::simulated::{Granularity, Machine};
 use plurix_store::{CheckpointError, Origin, RealDisk};
@@ -55,11 +55,10 @@ fn run_workload(
         if round % 9 == 4 && !leader.store.is_checkpointing() {
             leader.begin_checkpoint(strategy);
         }
-        if let Some(outcome) = leader.poll() {
-            match outcome {
-                Ok(_) => run.checkpoints += 1,
-                Err(_) => assert!(machine.is_killed(), "a checkpoint failed without a kill"),
-            }
+        match leader.poll() {
+            Some(Ok(_)) => run.checkpoints += 1,
+            Some(Err(_)) => assert!(machine.is_killed(), "a checkpoint failed without a kill"),
+            None => {}
         }
         if machine.is_killed() {
             return run;
@@ -78,11 +77,7 @@ fn restores_heap_from_checkpoint_files_and_wal() {
         let restored = reopen(&machine, Memory, 1).unwrap();
         assert_eq!(restored.last.number, CommitNumber(120));
         assert_eq!(restored.skipped, 0);
-        assert!(
-            restored.records < 40,
-            "{} records replayed",
-            restored.records
-        );
+        assert!(restored.records < 40, "{} records", restored.records);
         let position = u64::from_le_bytes(restored.state.try_into().unwrap());
         assert!(position > 80, "checkpoint at commit {position}");
         assert!(restored.heap == run.heaps[120], "{strategy:?}");
@@ -97,21 +92,12 @@ fn disk_usage_stays_bounded() {
         run_workload(&machine, Memory, CheckpointStrategy::NonBlocking, 150);
         machine.kill();
         let names = machine.names();
-        let bytes: usize = names
-            .iter()
-            .map(|name| machine.bytes(name).unwrap().len())
-            .sum();
-        max_bytes = max_bytes.max(bytes);
-        let files = names
-            .iter()
-            .filter(|name| name.starts_with("images/"))
-            .count();
+        let lengths = names.iter().map(|name| machine.bytes(name).unwrap().len());
+        max_bytes = max_bytes.max(lengths.sum::<usize>());
+        let files = names.iter().filter(|it| it.starts_with("images/")).count();
         assert!(files <= 40, "{files} checkpoint files");
     }
-    assert!(
-        max_bytes < 4 << 20,
-        "{max_bytes} bytes for a heap of 120 KiB"
-    );
+    assert!(max_bytes < 4 << 20, "{max_bytes} bytes for a 120 KiB heap");
 }
 
 /// Injects a kill or power failure at every `stride`-th operation of a run and checks recovery.
@@ -140,10 +126,7 @@ fn check_crash_recovery(
             }
         }
         let boot = if power.is_some() { 2 } else { 1 };
-        let restored = match reopen(&machine, durability, boot) {
-            Ok(restored) => restored,
-            Err(error) => panic!("{context}: {error:?}"),
-        };
+        let restored = reopen(&machine, durability, boot).expect(&context);
         assert_eq!(restored.skipped, 0, "{context}");
         let number = restored.last.number.0 as usize;
         assert!(number < run.heaps.len().max(1), "{context}: {number}");
@@ -151,10 +134,7 @@ fn check_crash_recovery(
             assert!(number >= run.appended, "{context}: {number}");
         }
         if let Some(heap) = run.heaps.get(number) {
-            assert!(
-                restored.heap == *heap,
-                "{context}: the heap at commit {number} differs"
-            );
+            assert!(restored.heap == *heap, "{context}: commit {number}");
         }
         drop(restored);
         // The recovered store accepts new commits and checkpoints.
@@ -162,12 +142,8 @@ fn check_crash_recovery(
         let restored = reopen(&machine, durability, boot).expect(&context);
         let mut leader = TestLeader::start(restored, 3).expect("the process was not killed");
         leader.append_commits(5);
-        leader
-            .checkpoint(strategy)
-            .unwrap_or_else(|error| panic!("{context}: {error}"));
-        let heap = leader.nonzero_pages();
-        drop(leader);
-        machine.kill();
+        leader.checkpoint(strategy).expect(&context);
+        let heap = leader.kill(&machine);
         let restored = reopen(&machine, durability, boot).expect(&context);
         assert!(restored.heap == heap, "{context}");
     }
@@ -193,8 +169,7 @@ fn power_failure_leaves_a_consistent_heap() {
 #[test]
 fn disk_error_fails_only_the_running_checkpoint() {
     let machine = Machine::new();
-    let restored = reopen(&machine, Memory, 1).unwrap();
-    let mut leader = TestLeader::start(restored, 11).unwrap();
+    let mut leader = TestLeader::open(&machine, Memory, 11);
     for round in 0..6 {
         let record = leader.next_commit();
         assert!(leader.append(&record));
@@ -215,13 +190,8 @@ fn disk_error_fails_only_the_running_checkpoint() {
         }
     }
     let has_temp_file = machine.names().iter().any(|name| name.ends_with(".new"));
-    assert!(
-        !has_temp_file,
-        "a failed checkpoint left its temporary file"
-    );
-    let heap = leader.nonzero_pages();
-    drop(leader);
-    machine.kill();
+    assert!(!has_temp_file, "a temporary file was left");
+    let heap = leader.kill(&machine);
     assert!(reopen(&machine, Memory, 1).unwrap().heap == heap);
 }
 
@@ -232,11 +202,9 @@ fn bit_flip_causes_fallback_or_error() {
     machine.kill();
     let expected = &run.heaps[100];
     let (mut skipped, mut rejected) = (0, 0);
-    let files = machine.names();
-    let files = files
-        .iter()
-        .filter(|name| !name.starts_with("log/") && *name != "cluster");
-    for file in files {
+    let mut files = machine.names();
+    files.retain(|name| !name.starts_with("log/") && name != "cluster");
+    for file in &files {
         let bits = 8 * machine.bytes(file).unwrap().len() as u64;
         for draw in 0..60 {
             let bit = mix(bits, draw) % bits;

@@ -1,16 +1,16 @@
-//! Tests with bit flips, garbage, and truncated, missing, foreign or newer files. Damage is
+//! Tests with bit flips, garbage, and truncated, missing, foreign or newer files. Corruption is
 //! reported with its location, or truncated if it affects only unsynced records. It is never loaded
 //! and never causes a panic.
 
 use plurix_store::simulated::{Granularity, Machine};
-use plurix_store::{FORMAT_VERSION, NewerVersion, OpenError, ReplayError, Store};
+use plurix_store::{FORMAT_VERSION, OpenError, ReplayError, Store};
 use plurix_wire::Durability::{Durable, Memory};
 use plurix_wire::wal_record::Record;
 use proptest::prelude::*;
 
 use crate::common::{
-    Error, FIRST_SEGMENT, OpenStore, assert_matches, clone_machine, fill, left_record, mix,
-    open_leader, options, replay, try_open_leader,
+    Error, FIRST_SEGMENT, OpenStore, assert_matches, clone_machine, fill, leader_store,
+    left_record, mix, options, replay, try_open_leader,
 };
 
 const SECOND: &str = "log/0000000000000002.log";
@@ -19,15 +19,12 @@ const SECOND: &str = "log/0000000000000002.log";
 /// few records are synced.
 fn small_log(durable: bool) -> (Machine, Vec<Record>) {
     let machine = Machine::new();
-    let OpenStore { mut store, .. } =
-        open_leader(&machine, if durable { Durable } else { Memory }, 1);
+    let mut store = leader_store(&machine, if durable { Durable } else { Memory }, 1);
     fill(&mut store, 10, 700);
     if durable {
-        store.sync().expect("sync succeeds");
+        store.sync().unwrap();
     }
-    store
-        .append(&left_record(store.last()))
-        .expect("enough space is available");
+    store.append(&left_record(store.last())).unwrap();
     fill(&mut store, 4, 50);
     drop(store);
     machine.kill();
@@ -42,25 +39,40 @@ fn read(machine: &Machine, boot: u8) -> Result<(plurix_store::Recovered, Vec<Rec
     replay(&mut store).map_err(Error::Replay)
 }
 
-/// Returns whether `error` names `file` and, for a segment, an offset at or before `bit`.
-fn locates_damage(error: &Error, file: &str, bit: u64) -> bool {
+/// Replays the store on `machine`, and returns the resulting error.
+#[track_caller]
+fn replay_error(machine: &Machine, boot: u8) -> ReplayError {
+    match read(machine, boot) {
+        Err(Error::Replay(error)) => error,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Asserts that `error` names `file` and, for a segment, an offset at or before `bit`.
+fn assert_locates_damage(error: &Error, file: &str, bit: u64) {
     let path = std::path::Path::new("simulated:").join(file);
-    match error {
+    let is_located = match error {
         Error::Replay(ReplayError::Damaged { file, offset, .. }) => {
             *file == path && *offset <= bit / 8
         }
         Error::Open(OpenError::IdentityDamaged { file, .. }) => *file == path,
         _ => false,
-    }
+    };
+    assert!(is_located, "{file} bit {bit}: {error:?}");
+}
+
+/// Replaces the contents of `file` with the result of `change`.
+fn modify(machine: &Machine, file: &str, change: impl FnOnce(&mut [u8])) {
+    let mut bytes = machine.bytes(file).unwrap();
+    change(&mut bytes);
+    machine.put(file, bytes);
 }
 
 /// Returns the length of `file` without trailing zeros. Every bit in that prefix is significant.
 fn used_bytes(machine: &Machine, file: &str) -> u64 {
-    let bytes = machine.bytes(file).expect("the file exists");
-    bytes
-        .iter()
-        .rposition(|&byte| byte != 0)
-        .map_or(0, |last| last as u64 + 1)
+    let bytes = machine.bytes(file).unwrap();
+    let last = bytes.iter().rposition(|&byte| byte != 0);
+    last.map_or(0, |last| last as u64 + 1)
 }
 
 /// A format version that this build does not support.
@@ -75,10 +87,7 @@ fn same_boot_bit_flip_is_reported_with_location() {
             let machine = clone_machine(&machine);
             machine.flip_bit(file, bit);
             match read(&machine, 1) {
-                Err(error) => assert!(
-                    locates_damage(&error, file, bit),
-                    "{file} bit {bit}: {error:?}"
-                ),
+                Err(error) => assert_locates_damage(&error, file, bit),
                 // Even the unused bytes of the segment header must be checked.
                 Ok((_, read)) => panic!("{file} bit {bit} was not detected: {}", read == records),
             }
@@ -96,10 +105,7 @@ fn bit_flip_after_reboot_is_reported_or_truncates_unsynced_tail() {
             let machine = clone_machine(&machine);
             machine.flip_bit(file, bit);
             match read(&machine, 2) {
-                Err(error) => assert!(
-                    locates_damage(&error, file, bit),
-                    "{file} bit {bit}: {error:?}"
-                ),
+                Err(error) => assert_locates_damage(&error, file, bit),
                 Ok((recovered, read)) => {
                     let torn = recovered.torn.expect("the bit flip is detected");
                     assert_eq!(torn.file, std::path::Path::new("simulated:").join(file));
@@ -121,7 +127,7 @@ fn bit_flip_past_end_of_log_is_harmless_or_reported() {
         let machine = clone_machine(&machine);
         machine.flip_bit(SECOND, bit);
         match read(&machine, 1) {
-            Err(error) => assert!(locates_damage(&error, SECOND, bit), "bit {bit}: {error:?}"),
+            Err(error) => assert_locates_damage(&error, SECOND, bit),
             Ok((_, read)) => assert_eq!(read, records),
         }
         // Recovery clears the flipped bit, so new records can be appended over it.
@@ -138,29 +144,19 @@ fn bit_flip_past_end_of_log_is_harmless_or_reported() {
 #[test]
 fn lost_synced_block_is_reported_on_every_boot() {
     let (machine, _) = small_log(true);
-    let mut bytes = machine.bytes(FIRST_SEGMENT).expect("the file exists");
-    bytes[4096..].fill(0);
-    machine.put(FIRST_SEGMENT, bytes);
+    modify(&machine, FIRST_SEGMENT, |bytes| bytes[4096..].fill(0));
     for boot in [1, 2] {
-        let error = read(&clone_machine(&machine), boot).err();
-        assert!(
-            matches!(&error, Some(Error::Replay(ReplayError::Damaged { .. }))),
-            "boot {boot}: {error:?}"
-        );
+        let error = replay_error(&clone_machine(&machine), boot);
+        assert_matches!(error, ReplayError::Damaged { .. });
     }
 }
 
 #[test]
 fn started_segment_after_unsealed_segment_is_reported() {
     let (machine, _) = small_log(false);
-    let mut first = machine.bytes(FIRST_SEGMENT).expect("the file exists");
-    first[120..128].fill(0);
-    machine.put(FIRST_SEGMENT, first);
-    let mut second = machine.bytes(SECOND).expect("the file exists");
-    second[128..].fill(0);
-    machine.put(SECOND, second);
-    let error = read(&machine, 1).err();
-    assert_matches!(error, Some(Error::Replay(ReplayError::Damaged { .. })));
+    modify(&machine, FIRST_SEGMENT, |bytes| bytes[120..128].fill(0));
+    modify(&machine, SECOND, |bytes| bytes[128..].fill(0));
+    assert_matches!(replay_error(&machine, 1), ReplayError::Damaged { .. });
 }
 
 #[test]
@@ -168,17 +164,15 @@ fn every_truncation_is_reported() {
     let (machine, _) = small_log(true);
     for boot in [1, 2] {
         for file in [FIRST_SEGMENT, SECOND, "cluster"] {
-            let intact = machine.bytes(file).expect("the file exists");
+            let intact = machine.bytes(file).unwrap();
             for length in (0..intact.len()).step_by(if file == "cluster" { 1 } else { 61 }) {
                 let machine = clone_machine(&machine);
                 machine.put(file, intact[..length].to_vec());
-                let error = read(&machine, boot).err();
+                let error = read(&machine, boot).unwrap_err();
                 let reported = matches!(
                     error,
-                    Some(
-                        Error::Replay(ReplayError::Length { .. })
-                            | Error::Open(OpenError::IdentityDamaged { .. })
-                    )
+                    Error::Replay(ReplayError::Length { .. })
+                        | Error::Open(OpenError::IdentityDamaged { .. })
                 );
                 assert!(reported, "{file} of {length} bytes: {error:?}");
             }
@@ -194,8 +188,7 @@ fn missing_file_is_reported() {
         for file in [FIRST_SEGMENT, SECOND] {
             let machine = clone_machine(&machine);
             machine.remove(file);
-            let Err(Error::Replay(ReplayError::Missing { file: named, .. })) = read(&machine, boot)
-            else {
+            let ReplayError::Missing { file: named, .. } = replay_error(&machine, boot) else {
                 panic!("the absence of {file} was not detected");
             };
             assert_eq!(named, std::path::Path::new("simulated:").join(file));
@@ -204,8 +197,7 @@ fn missing_file_is_reported() {
     let no_segments = clone_machine(&machine);
     no_segments.remove(FIRST_SEGMENT);
     no_segments.remove(SECOND);
-    let error = read(&no_segments, 1).err();
-    assert_matches!(error, Some(Error::Replay(ReplayError::Missing { .. })));
+    assert_matches!(replay_error(&no_segments, 1), ReplayError::Missing { .. });
     machine.remove("cluster");
     let error = read(&machine, 1).err();
     assert_matches!(error, Some(Error::Open(OpenError::IdentityMissing { .. })));
@@ -214,69 +206,47 @@ fn missing_file_is_reported() {
 #[test]
 fn misplaced_segment_is_reported() {
     let (machine, _) = small_log(true);
-    let second = machine.bytes(SECOND).expect("the file exists");
+    let second = machine.bytes(SECOND).unwrap();
     let duplicated = clone_machine(&machine);
     duplicated.put(FIRST_SEGMENT, second.clone());
-    assert_matches!(
-        read(&duplicated, 1).err(),
-        Some(Error::Replay(ReplayError::Foreign { .. }))
-    );
+    assert_matches!(replay_error(&duplicated, 1), ReplayError::Foreign { .. });
 
     let foreign = Machine::new();
     let mut other = options(Memory, 1);
     other.cluster = plurix_wire::ClusterId([2; 16]);
     drop(try_open_leader(foreign.disk(), other));
     foreign.put(SECOND, second);
-    let error = read(&foreign, 1).err();
     // Segment 1 is unsealed, so the foreign segment is found by the scan past the end of the WAL.
-    assert_matches!(error, Some(Error::Replay(ReplayError::Foreign { .. })));
+    assert_matches!(replay_error(&foreign, 1), ReplayError::Foreign { .. });
 }
 
 #[test]
 fn newer_version_is_distinguished_from_damage() {
     let (machine, _) = small_log(true);
-    let newer = clone_machine(&machine);
-    let mut bytes = newer.bytes(SECOND).expect("the file exists");
-    bytes[8] = NEWER as u8;
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&bytes[..12]);
-    hasher.update(&bytes[16..64]);
-    let crc = hasher.finalize().to_le_bytes();
-    bytes[12..16].copy_from_slice(&crc);
-    newer.put(SECOND, bytes);
-    let error = read(&newer, 1).err();
-    assert_matches!(
-        error,
-        Some(Error::Replay(ReplayError::NewerVersion(NewerVersion {
-            found: NEWER,
-            ..
-        })))
-    );
-    let mut bytes = machine.bytes("cluster").expect("the file exists");
-    bytes[8] = NEWER as u8;
-    let mut hasher = crc32fast::Hasher::new();
-    hasher.update(&bytes[..12]);
-    hasher.update(&bytes[16..]);
-    let crc = hasher.finalize().to_le_bytes();
-    bytes[12..16].copy_from_slice(&crc);
-    machine.put("cluster", bytes);
-    let error = read(&machine, 1).err();
-    assert_matches!(
-        error,
-        Some(Error::Open(OpenError::NewerVersion(NewerVersion {
-            found: NEWER,
-            ..
-        })))
-    );
+    for (file, header_bytes) in [(SECOND, 64), ("cluster", 96)] {
+        let machine = clone_machine(&machine);
+        modify(&machine, file, |bytes| {
+            bytes[8] = NEWER as u8;
+            let crc = crc32fast::hash(&[&bytes[..12], &bytes[16..header_bytes]].concat());
+            bytes[12..16].copy_from_slice(&crc.to_le_bytes());
+        });
+        match read(&machine, 1) {
+            Err(
+                Error::Replay(ReplayError::NewerVersion(newer))
+                | Error::Open(OpenError::NewerVersion(newer)),
+            ) => assert_eq!(newer.found, NEWER),
+            other => panic!("{file}: {other:?}"),
+        }
+    }
 }
 
 #[test]
 fn power_failure_during_repair_does_not_change_result() {
     for seed in 0..100 {
         let machine = Machine::new();
-        let OpenStore { mut store, .. } = open_leader(&machine, Durable, 1);
+        let mut store = leader_store(&machine, Durable, 1);
         fill(&mut store, 8, 700);
-        store.sync().expect("sync succeeds");
+        store.sync().unwrap();
         fill(&mut store, 25, 700);
         drop(store);
         machine.power_cut(Granularity::Word, |_, offset| {
@@ -293,13 +263,9 @@ fn power_failure_during_repair_does_not_change_result() {
             machine.power_cut(Granularity::Word, |_, offset| {
                 mix(!seed, offset).is_multiple_of(2)
             });
-            let (_, after_crash) = read(&machine, 3).unwrap_or_else(|error| {
-                panic!("seed {seed}, {steps_early} steps early: {error:?}")
-            });
-            assert_eq!(
-                intact, after_crash,
-                "seed {seed}, {steps_early} steps early"
-            );
+            let context = format!("seed {seed}, {steps_early} steps early");
+            let (_, after_crash) = read(&machine, 3).expect(&context);
+            assert_eq!(intact, after_crash, "{context}");
         }
     }
 }
@@ -328,7 +294,7 @@ proptest! {
     ) {
         let (machine, records) = small_log(true);
         let file = if second { SECOND } else { FIRST_SEGMENT };
-        let mut bytes = machine.bytes(file).expect("the file exists");
+        let mut bytes = machine.bytes(file).unwrap();
         let end = (offset + garbage.len()).min(bytes.len());
         bytes[offset..end].copy_from_slice(&garbage[..end - offset]);
         machine.put(file, bytes);

@@ -39,18 +39,11 @@ fn fixture_options(compression: Compression) -> Options {
 
 /// Describes a restored store as text, for comparison with the fixture.
 fn describe<D: Disk>(restored: &Restored<D>) -> String {
-    let mut text = String::new();
-    let mut line =
-        |entry: String| writeln!(text, "{entry}").expect("writing to a string cannot fail");
-    let last = restored.last;
+    let (last, state, records) = (restored.last, &restored.state, restored.records);
     let (generation, term, number) = (last.generation.0, last.term.0, last.number.0);
-    line(format!(
-        "last: generation {generation}, term {term}, commit {number}"
-    ));
-    line(format!(
-        "state {:?}, and {} records behind it",
-        restored.state, restored.records
-    ));
+    let mut text = format!("last: generation {generation}, term {term}, commit {number}\n");
+    text += &format!("state {state:?}, and {records} records behind it\n");
+    let mut line = |entry: String| writeln!(text, "{entry}").unwrap();
     for checkpoint in restored.store.checkpoints() {
         line(format!(
             "checkpoint {} of commit {}, {}: {} pages, {} changed, {} carried, images {:?}",
@@ -72,10 +65,8 @@ fn describe<D: Disk>(restored: &Restored<D>) -> String {
 /// Packs files into a compressed sequence of length-prefixed names and contents.
 fn pack(files: &[(String, Vec<u8>)]) -> Vec<u8> {
     let mut packed = Vec::new();
-    for field in files
-        .iter()
-        .flat_map(|(name, bytes)| [name.as_bytes(), bytes])
-    {
+    let fields = files.iter().map(|(name, bytes)| [name.as_bytes(), bytes]);
+    for field in fields.flatten() {
         packed.extend_from_slice(&(field.len() as u32).to_le_bytes());
         packed.extend_from_slice(field);
     }
@@ -116,11 +107,8 @@ fn expected(version: u32) -> String {
 }
 
 fn open(directory: &tempfile::TempDir) -> Restored<RealDisk> {
-    restore(
-        RealDisk::new(directory.path()),
-        fixture_options(Compression::None),
-    )
-    .unwrap()
+    let disk = RealDisk::new(directory.path());
+    restore(disk, fixture_options(Compression::None)).unwrap()
 }
 
 #[test]
@@ -193,18 +181,12 @@ fn build_fixture() -> Machine {
 fn not_a_test_write_the_fixture() {
     let machine = build_fixture();
     let names = machine.names().into_iter();
-    let files: Vec<_> = names
-        .map(|name| {
-            let bytes = machine.bytes(&name).unwrap();
-            (name, bytes)
-        })
-        .collect();
+    let file = |name: String| (name.clone(), machine.bytes(&name).unwrap());
+    let files: Vec<_> = names.map(file).collect();
     let restored = restore(machine.disk(), fixture_options(Compression::None)).unwrap();
     let newest = restored.store.checkpoints().last().unwrap();
-    assert!(
-        newest.files.len() > 20 && newest.compacted > 0,
-        "{newest:?}"
-    );
+    assert!(newest.files.len() > 20, "{newest:?}");
+    assert!(newest.compacted > 0, "{newest:?}");
     fs::write(fixture(FORMAT_VERSION, "zst"), pack(&files)).unwrap();
     fs::write(fixture(FORMAT_VERSION, "txt"), describe(&restored)).unwrap();
 }

@@ -5,10 +5,12 @@
 mod checkpoints;
 mod common;
 mod crash;
+mod crash_model;
 mod damage;
 mod disk_errors;
 mod format;
 mod real_disk;
 mod rollback;
 mod space;
+mod sync;
 mod transfer;

@@ -4,7 +4,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use plurix_store::{LogSpace, OpenError, Options, RealDisk, Store};
+use plurix_store::{LogSpace, OpenError, Options, RealDisk, ReplayError, Store};
 use plurix_wire::Durability::{Durable, Memory};
 use rustix::fs::{FlockOperation, flock};
 use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
@@ -15,6 +15,11 @@ use crate::common::{
 
 fn directory() -> tempfile::TempDir {
     tempfile::tempdir().expect("create a temporary directory")
+}
+
+/// Opens the store at `path` as leader, in memory mode.
+fn open(path: &Path) -> Result<OpenStore<RealDisk>, Error> {
+    try_open_leader(RealDisk::new(path), options(Memory, 1))
 }
 
 /// Waits until the next segment is ready or the disk is full.
@@ -32,9 +37,7 @@ fn wait_for_segment(store: &mut Store<RealDisk>, now: Duration) {
 fn append_commits(store: &mut Store<RealDisk>, count: usize) {
     for _ in 0..count {
         wait_for_segment(store, Duration::ZERO);
-        store
-            .append(&commit(store.last(), 900, 5))
-            .expect("enough space is available");
+        store.append(&commit(store.last(), 900, 5)).unwrap();
     }
 }
 
@@ -43,29 +46,23 @@ fn appended_records_are_replayed_in_both_modes() {
     for durability in [Memory, Durable] {
         let directory = directory();
         let path = directory.path().join("a/b");
-        let disk = || RealDisk::new(&path);
-        let OpenStore { mut store, .. } =
-            try_open_leader(disk(), options(durability, 1)).expect("the store opens as leader");
+        let open = |boot| try_open_leader(RealDisk::new(&path), options(durability, boot)).unwrap();
+        let mut store = open(1).store;
         append_commits(&mut store, 40);
-        assert_eq!(store.sync().expect("sync succeeds").0, 40);
+        assert_eq!(store.sync().unwrap().0, 40);
         append_commits(&mut store, 3);
         drop(store);
 
-        let leader =
-            try_open_leader(disk(), options(durability, 1)).expect("the store opens as leader");
+        let leader = open(1);
         assert_eq!(leader.recovered.last.number.0, 43);
         assert!(leader.recovered.same_boot && !leader.recovered.ended_clean);
         assert_eq!(leader.recovered.torn, None);
-        common::close_clean(leader.store).expect("close succeeds");
+        common::close_clean(leader.store).unwrap();
 
-        let leader =
-            try_open_leader(disk(), options(durability, 2)).expect("the store opens as leader");
+        let leader = open(2);
         assert!(leader.recovered.ended_clean && leader.recovered.new_generation.is_none());
-        assert_eq!(
-            leader.records.len(),
-            46,
-            "43 commits, 2 terms, 1 clean shutdown"
-        );
+        // 43 commits, two term records and one clean-shutdown record.
+        assert_eq!(leader.records.len(), 46);
     }
 }
 
@@ -78,20 +75,19 @@ fn background_sync_covers_retired_segments_and_wakes_caller() {
             // The receiver may be disconnected by the time the store is dropped.
             let _ = wake.send(());
         });
-        let OpenStore { mut store, .. } =
-            try_open_leader(disk, options(durability, 1)).expect("the store opens as leader");
+        let mut store = try_open_leader(disk, options(durability, 1)).unwrap().store;
         append_commits(&mut store, 30);
-        store.start_sync().expect("the log is open");
+        store.start_sync().unwrap();
         append_commits(&mut store, 10);
         let synced = loop {
             woken.recv().expect("every completed sync sends a wake-up");
             if let Some(synced) = store.poll_sync() {
-                break synced.expect("sync succeeds");
+                break synced.unwrap();
             }
         };
         assert_eq!((synced.0, store.synced().0), (30, 30));
-        store.start_sync().expect("the log is open");
-        assert_eq!(store.sync().expect("sync succeeds").0, 40);
+        store.start_sync().unwrap();
+        assert_eq!(store.sync().unwrap().0, 40);
     }
 }
 
@@ -103,27 +99,23 @@ fn large_commits_fit_the_default_segments() {
         commit_bytes_max: 16 << 20,
         ..options(Memory, 1)
     };
-    let OpenStore { store, .. } =
-        try_open_leader(RealDisk::new(directory.path().join("s")), options)
-            .expect("the store opens as leader");
-    assert!(store.commit_capacity() > 60 << 20);
+    let leader = try_open_leader(RealDisk::new(directory.path()), options).unwrap();
+    assert!(leader.store.commit_capacity() > 60 << 20);
 }
 
 #[test]
 fn second_open_reports_pid_of_lock_holder() {
     let directory = directory();
     let path = directory.path().join("s");
-    let first = try_open_leader(RealDisk::new(&path), options(Memory, 1))
-        .expect("the store opens as leader");
-    match try_open_leader(RealDisk::new(&path), options(Memory, 1)).err() {
+    let first = open(&path).unwrap();
+    match open(&path).err() {
         Some(Error::Open(OpenError::Locked { directory, pid })) => {
             assert_eq!((directory, pid), (path.clone(), Some(std::process::id())));
         }
         other => panic!("{other:?}"),
     }
     drop(first);
-    try_open_leader(RealDisk::new(&path), options(Memory, 1))
-        .expect("dropping the store releases the lock");
+    open(&path).expect("dropping the store releases the lock");
 }
 
 /// Duplicates the descriptor of the open file `path`, as a child process holds it between `fork`
@@ -144,11 +136,10 @@ fn inherited(path: &Path) -> rustix::io::Result<OwnedFd> {
 fn directory_is_locked_while_store_is_open() {
     let directory = directory();
     let is_free = || {
-        let opened = std::fs::File::open(directory.path()).expect("the file exists");
+        let opened = std::fs::File::open(directory.path()).unwrap();
         flock(opened, FlockOperation::NonBlockingLockExclusive).is_ok()
     };
-    let leader = try_open_leader(RealDisk::new(directory.path()), options(Memory, 1))
-        .expect("the store opens as leader");
+    let leader = open(directory.path()).unwrap();
     assert!(!is_free());
     drop(leader);
     assert!(is_free());
@@ -157,29 +148,23 @@ fn directory_is_locked_while_store_is_open() {
 #[test]
 fn lock_is_released_despite_inherited_descriptor() {
     let directory = directory();
-    let path = directory
-        .path()
-        .canonicalize()
-        .expect("the directory exists")
-        .join("s");
-    let first = try_open_leader(RealDisk::new(&path), options(Memory, 1))
-        .expect("the store opens as leader");
+    let path = directory.path().canonicalize().unwrap().join("s");
+    let first = open(&path).unwrap();
     let Ok(_inherited) = inherited(&path.join("lock")) else {
         plurix_skip::skip("pidfd_getfd", "the system call is not allowed");
         return;
     };
     drop(first);
-    try_open_leader(RealDisk::new(&path), options(Memory, 1))
-        .expect("dropping the store releases the lock");
+    open(&path).expect("dropping the store releases the lock");
 }
 
 #[test]
 fn open_rejects_regular_file() {
     let directory = directory();
     let path = directory.path().join("file");
-    std::fs::write(&path, "text").expect("write succeeds");
+    std::fs::write(&path, "text").unwrap();
     for path in [path.clone(), path.join("below")] {
-        let error = try_open_leader(RealDisk::new(path), options(Memory, 1)).err();
+        let error = open(&path).err();
         assert_matches!(error, Some(Error::Open(OpenError::NotADirectory { .. })));
     }
 }
@@ -188,15 +173,11 @@ fn open_rejects_regular_file() {
 fn open_removes_temp_files_left_by_crash() {
     let directory = directory();
     let path = directory.path().join("s");
-    drop(
-        try_open_leader(RealDisk::new(&path), options(Memory, 1))
-            .expect("the store opens as leader"),
-    );
+    drop(open(&path).unwrap());
     let temp_file = path.join("log/0000000000000002.log.new");
-    std::fs::write(&temp_file, "half").expect("write succeeds");
-    std::fs::write(path.join("cluster.new"), "half").expect("write succeeds");
-    let leader = try_open_leader(RealDisk::new(&path), options(Memory, 1))
-        .expect("the store opens as leader");
+    std::fs::write(&temp_file, "half").unwrap();
+    std::fs::write(path.join("cluster.new"), "half").unwrap();
+    let leader = open(&path).unwrap();
     assert_eq!(leader.records.len(), 1);
     assert!(!temp_file.exists());
 }
@@ -205,24 +186,12 @@ fn open_removes_temp_files_left_by_crash() {
 fn truncated_segment_is_reported_and_not_mapped() {
     let directory = directory();
     let path = directory.path().join("s");
-    fill(
-        &mut try_open_leader(RealDisk::new(&path), options(Memory, 1))
-            .expect("the store opens as leader")
-            .store,
-        3,
-        10,
-    );
+    fill(&mut open(&path).unwrap().store, 3, 10);
     let file = path.join("log/0000000000000001.log");
-    let file = std::fs::OpenOptions::new()
-        .write(true)
-        .open(file)
-        .expect("open succeeds");
-    file.set_len(4096).expect("truncate succeeds");
-    let error = try_open_leader(RealDisk::new(&path), options(Memory, 1)).err();
-    assert_matches!(
-        error,
-        Some(Error::Replay(plurix_store::ReplayError::Length { .. }))
-    );
+    let file = std::fs::OpenOptions::new().write(true).open(file).unwrap();
+    file.set_len(4096).unwrap();
+    let error = open(&path).err();
+    assert_matches!(error, Some(Error::Replay(ReplayError::Length { .. })));
 }
 
 /// A small tmpfs that is unmounted when dropped.
@@ -246,57 +215,40 @@ impl Tmpfs {
 impl Drop for Tmpfs {
     fn drop(&mut self) {
         let unmounted = Command::new("umount").arg("-l").arg(self.0.path()).status();
-        assert!(
-            unmounted.is_ok_and(|status| status.success()),
-            "the tmpfs can be unmounted"
-        );
+        assert!(unmounted.unwrap().success());
     }
 }
 
 #[test]
 fn full_file_system_rejects_commits_until_space_is_freed() {
     let Some(tmpfs) = Tmpfs::new(32 << 10) else {
-        plurix_skip::skip("root", "cannot mount a tmpfs");
-        return;
+        return plurix_skip::skip("root", "cannot mount a tmpfs");
     };
     let path = tmpfs.0.path().join("s");
     let ballast = tmpfs.0.path().join("ballast");
-    std::fs::write(&ballast, vec![1; 12 << 10]).expect("enough space is available");
-    let OpenStore { mut store, .. } = try_open_leader(RealDisk::new(&path), options(Durable, 1))
-        .expect("the store opens as leader");
+    std::fs::write(&ballast, vec![1; 12 << 10]).unwrap();
+    let OpenStore { mut store, .. } =
+        try_open_leader(RealDisk::new(&path), options(Durable, 1)).unwrap();
     while store.commit_capacity() >= 400 {
-        store
-            .append(&commit(store.last(), 300, 1))
-            .expect("enough space is available");
+        store.append(&commit(store.last(), 300, 1)).unwrap();
         wait_for_segment(&mut store, Duration::ZERO);
     }
-    assert!(
-        matches!(store.space(), LogSpace::DiskFull(_)),
-        "{:?}",
-        store.space()
-    );
+    assert_matches!(store.space(), LogSpace::DiskFull(_));
     let before = store.sync().expect("accepted records can be synced");
-    std::fs::remove_file(&ballast).expect("remove succeeds");
+    std::fs::remove_file(&ballast).unwrap();
     wait_for_segment(&mut store, Duration::from_secs(2));
-    store
-        .append(&commit(store.last(), 300, 2))
-        .expect("space was freed");
-    assert_eq!(store.sync().expect("sync succeeds"), before.next());
+    store.append(&commit(store.last(), 300, 2)).unwrap();
+    assert_eq!(store.sync().unwrap(), before.next());
     drop(store);
-    let mut store =
-        Store::create_or_open(RealDisk::new(&path), options(Durable, 1)).expect("open succeeds");
-    assert_eq!(
-        replay(&mut store).expect("replay succeeds").0.last.number,
-        before.next()
-    );
+    let mut store = Store::create_or_open(RealDisk::new(&path), options(Durable, 1)).unwrap();
+    assert_eq!(replay(&mut store).unwrap().0.last.number, before.next());
 }
 
 #[test]
 fn open_fails_without_space_for_first_segment() {
     let Some(tmpfs) = Tmpfs::new(8 << 10) else {
-        plurix_skip::skip("root", "cannot mount a tmpfs");
-        return;
+        return plurix_skip::skip("root", "cannot mount a tmpfs");
     };
-    let error = try_open_leader(RealDisk::new(tmpfs.0.path()), options(Memory, 1)).err();
+    let error = open(tmpfs.0.path()).err();
     assert_matches!(error, Some(Error::Open(OpenError::NoSpace { .. })));
 }

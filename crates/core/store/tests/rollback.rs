@@ -2,35 +2,31 @@
 //! reappears without another rollback.
 
 use plurix_store::simulated::{Granularity, Machine};
-use plurix_store::{Checkpoint, Disk, Origin, RealDisk, ReplayError, RestoreError, Store};
+use plurix_store::{Checkpoint, Origin, RealDisk, ReplayError, RestoreError, Store};
+use plurix_wire::CheckpointStrategy::NonBlocking;
 use plurix_wire::Durability::{self, Durable, Memory};
-use plurix_wire::{CheckpointId, CheckpointStrategy, CommitNumber, Generation};
+use plurix_wire::{CheckpointId, CommitNumber, Generation};
 
 use crate::common::test_leader::{Heap, TestLeader, reopen, restore};
-use crate::common::{Error, assert_matches, clone_machine, mix, options};
+use crate::common::{Error, assert_matches, clone_machine, mix, open_store, options};
 
 /// Builds a store with four checkpoints and a few later commits. Returns the machine, each
 /// checkpoint with its heap, and the final heap.
 fn machine(durability: Durability) -> (Machine, Vec<(Checkpoint, Heap)>, Heap) {
     let machine = Machine::new();
-    let restored = reopen(&machine, durability, 1).unwrap();
-    let mut leader = TestLeader::start(restored, 7).unwrap();
+    let mut leader = TestLeader::open(&machine, durability, 7);
     let taken = leader.take_checkpoints(4);
     leader.append_commits(3);
     leader.store.sync().unwrap();
-    let newest = leader.nonzero_pages();
-    drop(leader);
-    machine.kill();
+    let newest = leader.kill(&machine);
     (machine, taken, newest)
 }
 
-fn roll_back<D: Disk>(
-    disk: D,
-    durability: Durability,
-    to: Option<u32>,
-) -> Result<Checkpoint, RestoreError> {
-    let mut store = Store::create_or_open(disk, options(durability, 1)).unwrap();
-    store.roll_back(to.map(CheckpointId))
+/// Rolls the store on `machine` back to checkpoint `to`, and then kills the process.
+fn roll_back(machine: &Machine, mode: Durability, to: u32) -> Result<Checkpoint, RestoreError> {
+    let result = open_store(machine, mode, 1).roll_back(Some(CheckpointId(to)));
+    machine.kill();
+    result
 }
 
 #[test]
@@ -38,16 +34,11 @@ fn rollback_restores_checkpoint_and_accepts_new_commits() {
     for durability in [Memory, Durable] {
         let (machine, taken, _) = machine(durability);
         let (second, heap) = &taken[1];
-        let restored = roll_back(machine.disk(), durability, Some(2)).unwrap();
-        assert_eq!(
-            (restored.id, restored.stamp, restored.origin, restored.pages),
-            (
-                CheckpointId(5),
-                second.stamp,
-                Origin::Restored,
-                second.pages
-            )
-        );
+        let restored = roll_back(&machine, durability, 2).unwrap();
+        assert_eq!(restored.id, CheckpointId(5));
+        assert_eq!(restored.origin, Origin::Restored);
+        assert_eq!(restored.stamp, second.stamp);
+        assert_eq!(restored.pages, second.pages);
         machine.kill();
         let mut rolled_back = reopen(&machine, durability, 1).unwrap();
         assert!(rolled_back.heap == *heap);
@@ -62,9 +53,7 @@ fn rollback_restores_checkpoint_and_accepts_new_commits() {
         let mut leader = TestLeader::start(rolled_back, 8).unwrap();
         leader.take_checkpoints(1);
         leader.append_commits(3);
-        let newest = leader.nonzero_pages();
-        drop(leader);
-        machine.kill();
+        let newest = leader.kill(&machine);
         let recovered = reopen(&machine, durability, 1).unwrap();
         assert!(recovered.heap == newest);
         assert_eq!(recovered.generation, None);
@@ -74,15 +63,12 @@ fn rollback_restores_checkpoint_and_accepts_new_commits() {
 #[test]
 fn abandoned_checkpoint_is_a_valid_rollback_target() {
     let (machine, taken, _) = machine(Memory);
-    roll_back(machine.disk(), Memory, Some(1)).unwrap();
-    machine.kill();
-    let mut leader = TestLeader::start(reopen(&machine, Memory, 1).unwrap(), 8).unwrap();
+    roll_back(&machine, Memory, 1).unwrap();
+    let mut leader = TestLeader::open(&machine, Memory, 8);
     leader.append_commits(5);
-    drop(leader);
-    machine.kill();
+    leader.kill(&machine);
     let (newest, heap) = taken.last().unwrap();
-    roll_back(machine.disk(), Memory, Some(4)).unwrap();
-    machine.kill();
+    roll_back(&machine, Memory, 4).unwrap();
     let rolled_back = reopen(&machine, Memory, 1).unwrap();
     assert!(rolled_back.heap == *heap);
     assert_eq!(rolled_back.last, newest.stamp);
@@ -95,15 +81,14 @@ fn rollback_is_atomic_under_crash_at_any_step() {
     for power in [None, Some(Granularity::Word), Some(Granularity::Block)] {
         let (reference, ..) = machine(Durable);
         let before = reference.steps();
-        roll_back(reference.disk(), Durable, Some(2)).unwrap();
+        roll_back(&reference, Durable, 2).unwrap();
         let (mut old, mut new) = (0, 0);
         for steps in 0..=reference.steps() - before {
             let (machine, taken, newest) = machine(Durable);
             let disk = machine.disk();
             machine.kill_after(steps);
-            let mut store = match Store::create_or_open(disk, options(Durable, 1)) {
-                Ok(store) => store,
-                Err(_) => continue,
+            let Ok(mut store) = Store::create_or_open(disk, options(Durable, 1)) else {
+                continue;
             };
             let result = store.roll_back(Some(CheckpointId(2)));
             drop(store);
@@ -115,19 +100,13 @@ fn rollback_is_atomic_under_crash_at_any_step() {
             }
             let boot = if power.is_some() { 2 } else { 1 };
             let context = format!("{power:?} after {steps} steps");
-            let restored = reopen(&machine, Durable, boot);
-            let restored = restored.unwrap_or_else(|error| panic!("{context}: {error:?}"));
+            let restored = reopen(&machine, Durable, boot).expect(&context);
             let was_rolled_back = restored.last.number == taken[1].0.stamp.number;
-            assert!(
-                was_rolled_back || result.is_err(),
-                "{context}: a successful rollback was lost"
-            );
+            assert!(was_rolled_back || result.is_err(), "{context}");
             if was_rolled_back {
                 assert!(restored.heap == taken[1].1, "{context}");
-                assert!(
-                    restored.generation.is_some(),
-                    "{context}: commit numbers would be reused"
-                );
+                // Without a new generation, commit numbers would be reused.
+                assert!(restored.generation.is_some(), "{context}");
                 // Once the new WAL has started, each manifest alone records the rollback.
                 for manifest in ["manifest.0", "manifest.1"] {
                     let damaged = clone_machine(&machine);
@@ -143,13 +122,9 @@ fn rollback_is_atomic_under_crash_at_any_step() {
             // The store accepts new commits in either state.
             let mut leader = TestLeader::start(restored, 3).expect(&context);
             leader.append_commits(5);
-            leader
-                .checkpoint(CheckpointStrategy::NonBlocking)
-                .expect(&context);
+            leader.checkpoint(NonBlocking).expect(&context);
             leader.append_commits(2);
-            let heap = leader.nonzero_pages();
-            drop(leader);
-            machine.kill();
+            let heap = leader.kill(&machine);
             let recovered = reopen(&machine, Durable, boot).expect(&context);
             assert!(recovered.heap == heap, "{context}");
         }
@@ -160,8 +135,7 @@ fn rollback_is_atomic_under_crash_at_any_step() {
 #[test]
 fn damage_never_revives_abandoned_history() {
     let (original, taken, _) = machine(Memory);
-    roll_back(original.disk(), Memory, Some(2)).unwrap();
-    original.kill();
+    roll_back(&original, Memory, 2).unwrap();
     // Remove the file that the rollback wrote, or an older file that the checkpoint depends on.
     for file in ["images/0000000005.image", "images/0000000001.image"] {
         for boot in [1, 2] {
@@ -185,14 +159,12 @@ fn damage_never_revives_abandoned_history() {
             assert!(restored.heap == taken[1].1, "{manifest}");
         }
     }
-    // If a newer checkpoint is damaged, recovery falls back to the rollback checkpoint and its WAL.
+    // If a newer checkpoint is corrupt, recovery falls back to the rollback checkpoint and its WAL.
     let machine = clone_machine(&original);
-    let mut leader = TestLeader::start(reopen(&machine, Memory, 1).unwrap(), 8).unwrap();
+    let mut leader = TestLeader::open(&machine, Memory, 8);
     let newer = leader.take_checkpoints(1);
     leader.append_commits(3);
-    let heap = leader.nonzero_pages();
-    drop(leader);
-    machine.kill();
+    let heap = leader.kill(&machine);
     machine.remove(&format!("images/{:010}.image", newer[0].0.id.0));
     let restored = reopen(&machine, Memory, 1).unwrap();
     assert_eq!(restored.skipped, 1);
@@ -202,13 +174,11 @@ fn damage_never_revives_abandoned_history() {
 #[test]
 fn can_roll_back_again_after_target_is_damaged() {
     let (machine, taken, _) = machine(Memory);
-    roll_back(machine.disk(), Memory, Some(2)).unwrap();
-    machine.kill();
+    roll_back(&machine, Memory, 2).unwrap();
     machine.remove("images/0000000005.image");
     assert!(reopen(&machine, Memory, 1).is_err());
     machine.kill();
-    roll_back(machine.disk(), Memory, Some(3)).unwrap();
-    machine.kill();
+    roll_back(&machine, Memory, 3).unwrap();
     assert!(reopen(&machine, Memory, 1).unwrap().heap == taken[2].1);
 }
 
@@ -216,22 +186,19 @@ fn can_roll_back_again_after_target_is_damaged() {
 fn failed_rollback_changes_nothing() {
     let (machine, _, newest) = machine(Memory);
     machine.flip_bit("images/0000000002.image", 8 * 5000);
-    let unknown = roll_back(machine.disk(), Memory, Some(9)).unwrap_err();
+    let unknown = roll_back(&machine, Memory, 9).unwrap_err();
     assert!(unknown.to_string().contains("1, 2, 3, 4"), "{unknown}");
-    machine.kill();
-    let damaged = roll_back(machine.disk(), Memory, Some(2)).unwrap_err();
+    let damaged = roll_back(&machine, Memory, 2).unwrap_err();
     assert_matches!(damaged, RestoreError::Unusable { .. });
-    machine.kill();
     machine.set_free_bytes(Some(6000));
-    let full = roll_back(machine.disk(), Memory, Some(1)).unwrap_err();
+    let full = roll_back(&machine, Memory, 1).unwrap_err();
     assert!(full.to_string().contains("free some disk space"), "{full}");
-    machine.kill();
     machine.set_free_bytes(None);
     machine.flip_bit("images/0000000002.image", 8 * 5000);
     let restored = reopen(&machine, Memory, 1).unwrap();
     assert!(restored.heap == newest);
     let empty = Machine::new();
-    let none = roll_back(empty.disk(), Memory, None).unwrap_err();
+    let none = open_store(&empty, Memory, 1).roll_back(None).unwrap_err();
     assert!(matches!(none, RestoreError::NotFound(_)), "{none}");
 }
 

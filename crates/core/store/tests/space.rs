@@ -27,7 +27,7 @@ impl SmallDisk {
     fn new() -> Self {
         let machine = Machine::new();
         machine.set_free_bytes(Some(DISK_BYTES));
-        let mut leader = TestLeader::start(reopen(&machine, Memory, 1).unwrap(), 3).unwrap();
+        let mut leader = TestLeader::open(&machine, Memory, 3);
         leader.pages = 1;
         let now = Duration::ZERO;
         Self {
@@ -70,9 +70,7 @@ fn wal_that_stalls_for_checkpoints_never_fills_disk() {
         assert_eq!(disk.leader.store.pressure(), DiskPressure::Low);
         disk.leader.store.drain();
     }
-    let heap = disk.leader.nonzero_pages();
-    drop(disk.leader);
-    disk.machine.kill();
+    let heap = disk.leader.kill(&disk.machine);
     assert!(reopen(&disk.machine, Memory, 1).unwrap().heap == heap);
 }
 
@@ -95,10 +93,7 @@ fn stall_ends_on_timeout_or_checkpoint_failure() {
     assert!(disk.fill(NEXT) < 10, "small commits may still fit");
     disk.now += Duration::from_secs(1);
     assert!(disk.fill(NEXT) > 10);
-    assert!(
-        !disk.is_full(),
-        "the log allocates one segment and stalls again"
-    );
+    assert!(!disk.is_full(), "the log stalls again after one segment");
 
     disk.machine.fail_writes(true);
     assert!(disk.leader.checkpoint(NonBlocking).is_err());

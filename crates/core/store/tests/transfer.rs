@@ -1,30 +1,30 @@
 //! Tests of checkpoint inspection, export, import and pruning. An import reproduces the
-//! checkpoint's heap byte for byte, and a damaged file is rejected entirely.
+//! checkpoint's heap byte for byte, and a corrupt file is rejected entirely.
 use std::path::{Path, PathBuf};
 
+use plurix_store::FileState::{Damaged, Intact, Removed};
 use plurix_store::simulated::Machine;
 use plurix_store::{
     Checkpoint, Disk, ExportOptions, FileState, ImportError, ImportOptions, Imported, InspectError,
-    Inspector, OpenError, Origin, Store, import, prune,
+    Inspector, OpenError, Origin, import, prune,
 };
 use plurix_wire::Durability::Memory;
 use plurix_wire::{CheckpointId, ClusterId, Compression, Generation, PAGE_BYTES};
 use tempfile::TempDir;
 
-use crate::common::test_leader::{Heap, Restored, TestLeader, restore};
-use crate::common::{assert_matches, mix, options};
+use crate::common::test_leader::{Heap, Restored, TestLeader, reopen};
+use crate::common::{assert_matches, mix, open_store};
 
 /// Becomes leader of the restored store and takes `checkpoints` checkpoints.
 fn take_checkpoints<D: Disk>(restored: Restored<D>, checkpoints: usize) -> Vec<(Checkpoint, Heap)> {
-    TestLeader::start(restored, 7)
-        .unwrap()
-        .take_checkpoints(checkpoints)
+    let mut leader = TestLeader::start(restored, 7).unwrap();
+    leader.take_checkpoints(checkpoints)
 }
 
 /// Returns a machine whose store has `checkpoints` checkpoints, and each checkpoint with its heap.
 fn machine(checkpoints: usize) -> (Machine, Vec<(Checkpoint, Heap)>) {
     let machine = Machine::new();
-    let restored = restore(machine.disk(), options(Memory, 1)).unwrap();
+    let restored = reopen(&machine, Memory, 1).unwrap();
     let taken = take_checkpoints(restored, checkpoints);
     machine.kill();
     (machine, taken)
@@ -34,20 +34,12 @@ fn exported(machine: &Machine, id: u32, compression: Compression) -> (TempDir, P
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("heap.plurix");
     let inspector = Inspector::open(&machine.disk()).unwrap();
-    let export_options = ExportOptions {
+    let options = ExportOptions {
         compression,
-        ..ExportOptions::default()
+        overwrite: false,
     };
-    let written = inspector.export(
-        Some(CheckpointId(id)),
-        &file,
-        export_options,
-        &mut |_, _| {},
-    );
-    assert_eq!(
-        written.unwrap().bytes,
-        std::fs::metadata(&file).unwrap().len()
-    );
+    let written = inspector.export(Some(CheckpointId(id)), &file, options, &mut |_, _| {});
+    assert_eq!(written.unwrap().bytes, file.metadata().unwrap().len());
     (directory, file)
 }
 
@@ -67,14 +59,12 @@ fn import_reproduces_checkpoint_heap() {
         let copy = Machine::new();
         let result = imported(&file, &copy).unwrap();
         let (second, heap) = &taken[1];
-        assert_eq!(
-            (result.source_id, result.checkpoint.stamp),
-            (second.id, second.stamp)
-        );
+        assert_eq!(result.source_id, second.id);
+        assert_eq!(result.checkpoint.stamp, second.stamp);
         assert_eq!(result.checkpoint.origin, Origin::Imported);
         assert_eq!(result.cluster, ClusterId([1; 16]));
         copy.kill();
-        let restored = restore(copy.disk(), options(Memory, 1)).unwrap();
+        let restored = reopen(&copy, Memory, 1).unwrap();
         assert!(restored.heap == *heap);
         assert_eq!((restored.last, restored.records), (second.stamp, 0));
         assert_eq!(restored.generation, Some(Generation(1)));
@@ -83,7 +73,7 @@ fn import_reproduces_checkpoint_heap() {
         // pages.
         let newer = take_checkpoints(restored, 2);
         copy.kill();
-        let second_run = restore(copy.disk(), options(Memory, 1)).unwrap();
+        let second_run = reopen(&copy, Memory, 1).unwrap();
         assert!(second_run.heap == newer[1].1);
     }
 }
@@ -91,7 +81,7 @@ fn import_reproduces_checkpoint_heap() {
 #[test]
 fn import_skips_generations_used_by_source() {
     let (original, _) = machine(3);
-    let mut store = Store::create_or_open(original.disk(), options(Memory, 1)).unwrap();
+    let mut store = open_store(&original, Memory, 1);
     store.roll_back(Some(CheckpointId(1))).unwrap();
     drop(store);
     original.kill();
@@ -99,7 +89,7 @@ fn import_skips_generations_used_by_source() {
     let copy = Machine::new();
     imported(&file, &copy).unwrap();
     copy.kill();
-    let restored = restore(copy.disk(), options(Memory, 1)).unwrap();
+    let restored = reopen(&copy, Memory, 1).unwrap();
     // Generation 1 is already pending in the source store.
     assert_eq!(restored.generation, Some(Generation(2)));
 }
@@ -111,7 +101,7 @@ fn imported_store_has_no_lost_commits_before_first_term() {
     let copy = Machine::new();
     imported(&file, &copy).unwrap();
     copy.kill();
-    let on_boot = |boot| restore(copy.disk(), options(Memory, boot)).unwrap();
+    let on_boot = |boot| reopen(&copy, Memory, boot).unwrap();
     for boot in [1, 2] {
         let restored = on_boot(boot);
         assert_eq!(restored.generation, Some(Generation(1)));
@@ -134,9 +124,7 @@ fn import_rejects_corrupt_or_truncated_file() {
     let damaged = directory.path().join("damaged");
     // Corrupt every byte near both ends, and a sample of bytes in each block.
     let ends = (0..256).chain(intact.len() - 4096..intact.len());
-    let middle = (0..intact.len() as u64)
-        .step_by(97)
-        .map(|offset| offset as usize);
+    let middle = (0..intact.len()).step_by(97);
     for offset in ends.chain(middle) {
         let mut bytes = intact.clone();
         bytes[offset] ^= 1 << (mix(3, offset as u64) % 8);
@@ -168,14 +156,12 @@ fn import_is_atomic_under_kill() {
         machine.kill_after(steps);
         let reported = imported(&file, &machine);
         machine.kill();
-        match restore(machine.disk(), options(Memory, 1)) {
+        match reopen(&machine, Memory, 1) {
             Ok(restored) if restored.heap == taken[1].1 => all += 1,
             // The import had written nothing yet, so the directory opens as a new store.
             Ok(restored) => {
-                assert!(
-                    reported.is_err() && restored.heap.is_empty(),
-                    "after {steps} steps"
-                );
+                assert!(reported.is_err(), "after {steps} steps");
+                assert!(restored.heap.is_empty(), "after {steps} steps");
                 assert_eq!(restored.last.number.0, 0, "after {steps} steps");
                 none += 1;
             }
@@ -201,10 +187,7 @@ fn failed_import_leaves_no_files() {
     }
     let (taken, _) = machine(1);
     let rejected = imported(&file, &taken).unwrap_err();
-    assert!(
-        matches!(rejected, ImportError::NotEmpty { .. }),
-        "{rejected}"
-    );
+    assert_matches!(rejected, ImportError::NotEmpty { .. });
 }
 
 #[test]
@@ -213,19 +196,20 @@ fn export_is_atomic_and_overwrites_only_on_request() {
     let (directory, file) = exported(&original, 1, Compression::None);
     let before = std::fs::read(&file).unwrap();
     let inspector = Inspector::open(&original.disk()).unwrap();
-    let mut export_options = ExportOptions::default();
-    let rejected = inspector.export(None, &file, export_options, &mut |_, _| {});
-    assert!(matches!(rejected, Err(InspectError::Exists { .. })));
+    let export = |overwrite| {
+        let options = ExportOptions {
+            overwrite,
+            ..ExportOptions::default()
+        };
+        inspector.export(None, &file, options, &mut |_, _| {})
+    };
+    assert_matches!(export(false), Err(InspectError::Exists { .. }));
     // An unreadable page aborts the export partway through.
     original.flip_bit("images/0000000002.image", 8 * 5000);
-    export_options.overwrite = true;
-    let rejected = inspector.export(None, &file, export_options, &mut |_, _| {});
-    assert!(matches!(rejected, Err(InspectError::Unusable { .. })));
+    assert_matches!(export(true), Err(InspectError::Unusable { .. }));
     assert!(std::fs::read(&file).unwrap() == before);
     original.flip_bit("images/0000000002.image", 8 * 5000);
-    inspector
-        .export(None, &file, export_options, &mut |_, _| {})
-        .unwrap();
+    export(true).unwrap();
     assert!(std::fs::read(&file).unwrap() != before);
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
 }
@@ -238,19 +222,12 @@ fn diff_reports_changed_bytes_and_cache_lines() {
     let diff = inspector.diff(ids[0], ids[1], &mut |_, _| {}).unwrap();
     let page = |heap: &Heap, page: u32| heap.get(&page).copied().unwrap_or([0; PAGE_BYTES]);
     let mut bytes = 0;
-    for page_number in 0..64 {
-        let (a, b) = (
-            page(&taken[0].1, page_number),
-            page(&taken[2].1, page_number),
-        );
-        let differing: Vec<usize> = (0..PAGE_BYTES)
-            .filter(|offset| a[*offset] != b[*offset])
-            .collect();
-        let reported = diff.changed.iter().find(|it| it.page.0 == page_number);
+    for number in 0..64 {
+        let (a, b) = (page(&taken[0].1, number), page(&taken[2].1, number));
+        let differing: Vec<usize> = (0..PAGE_BYTES).filter(|&at| a[at] != b[at]).collect();
+        let reported = diff.changed.iter().find(|it| it.page.0 == number);
         assert_eq!(reported.map_or(0, |it| it.bytes as usize), differing.len());
-        let cache_lines = differing
-            .iter()
-            .fold(0u64, |cache_lines, offset| cache_lines | 1 << (offset / 64));
+        let cache_lines = differing.iter().fold(0, |mask, at| mask | 1 << (at / 64));
         assert_eq!(reported.map_or(0, |it| it.cache_lines.0), cache_lines);
         bytes += differing.len();
     }
@@ -262,38 +239,25 @@ fn diff_reports_changed_bytes_and_cache_lines() {
 #[test]
 fn verify_distinguishes_damaged_from_removed_files() {
     let (machine, taken) = machine(3);
-    let states = |inspector: &Inspector| -> Vec<bool> {
-        let all: Vec<&Checkpoint> = inspector.checkpoints().iter().collect();
-        let results = inspector.verify(&all, &mut |_, _| {});
-        let is_intact = |state: &FileState| matches!(state, FileState::Intact);
-        results
-            .iter()
-            .map(|verification| is_intact(&verification.state))
-            .collect()
-    };
     let inspector = Inspector::open(&machine.disk()).unwrap();
-    assert_eq!(states(&inspector), [true; 3]);
+    let all: Vec<&Checkpoint> = inspector.checkpoints().iter().collect();
+    let states = || -> Vec<FileState> {
+        let results = inspector.verify(&all, &mut |_, _| {});
+        results.into_iter().map(|result| result.state).collect()
+    };
+    assert_matches!(states()[..], [Intact, Intact, Intact]);
     machine.flip_bit("images/0000000002.image", 8 * 5000);
-    assert_eq!(states(&inspector), [true, false, true]);
+    assert_matches!(states()[..], [Intact, Damaged(_), Intact]);
     machine.flip_bit("images/0000000002.image", 8 * 5000);
     // A page server continues to run and removes obsolete files.
-    let restored = restore(machine.disk(), options(Memory, 1)).unwrap();
+    let restored = reopen(&machine, Memory, 1).unwrap();
     let first = taken[0].0.id;
     take_checkpoints(restored, 40);
     machine.kill();
     let current = Inspector::open(&machine.disk()).unwrap();
     assert!(current.checkpoint(Some(first)).is_err());
-    let all: Vec<&Checkpoint> = inspector.checkpoints().iter().collect();
-    let results = inspector.verify(&all, &mut |_, _| {});
-    let removed = |verification: &plurix_store::FileVerification| {
-        matches!(verification.state, FileState::Removed)
-    };
-    assert!(results.iter().any(removed));
-    assert!(
-        !results
-            .iter()
-            .any(|verification| matches!(verification.state, FileState::Damaged(_)))
-    );
+    assert!(states().iter().any(|state| matches!(state, Removed)));
+    assert!(!states().iter().any(|state| matches!(state, Damaged(_))));
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("file");
     let result = inspector.export(Some(first), &file, ExportOptions::default(), &mut |_, _| {});
@@ -304,19 +268,15 @@ fn verify_distinguishes_damaged_from_removed_files() {
 #[test]
 fn prune_retains_newest_checkpoints_and_heap() {
     let (machine, taken) = machine(4);
-    let locked_disk = machine.disk();
-    let store = Store::create_or_open(locked_disk, options(Memory, 1)).unwrap();
+    let store = open_store(&machine, Memory, 1);
     let rejected = prune(&mut machine.disk(), 2).unwrap_err();
-    let in_use = matches!(rejected, InspectError::Open(OpenError::Locked { .. }));
-    assert!(in_use, "{rejected}");
+    assert_matches!(rejected, InspectError::Open(OpenError::Locked { .. }));
     drop(store);
     let pruned = prune(&mut machine.disk(), 2).unwrap();
     let ids = |all: &[Checkpoint]| all.iter().map(|one| one.id.0).collect::<Vec<_>>();
-    assert_eq!(
-        (ids(&pruned.removed), ids(&pruned.remaining)),
-        (vec![1, 2], vec![3, 4])
-    );
-    let restored = restore(machine.disk(), options(Memory, 1)).unwrap();
+    assert_eq!(ids(&pruned.removed), [1, 2]);
+    assert_eq!(ids(&pruned.remaining), [3, 4]);
+    let restored = reopen(&machine, Memory, 1).unwrap();
     assert!(restored.heap == taken[3].1);
     drop(restored);
     // A second prune has nothing to remove.

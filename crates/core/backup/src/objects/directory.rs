@@ -15,7 +15,7 @@ use super::{ObjectStore, timed_out};
 
 /// Suffix of a file that is still being written.
 const TEMP_SUFFIX: &str = ".new";
-/// Bytes that are read, or written and synced, within one timeout.
+/// Number of bytes per read or synced write. The timeout applies to each chunk separately.
 const CHUNK_BYTES: u64 = 8 << 20;
 /// Maximum number of abandoned threads that are still blocked.
 const MAX_BLOCKED_THREADS: usize = 8;
@@ -24,7 +24,7 @@ const MAX_BLOCKED_THREADS: usize = 8;
 pub(super) struct DirectoryStore {
     root: PathBuf,
     timeout: Duration,
-    /// Each running thread holds a clone.
+    /// Counts the running I/O threads, each of which holds a clone of this `Arc`.
     threads: Arc<()>,
 }
 
@@ -66,10 +66,7 @@ fn read_chunk(from: impl Read, bytes_max: u64) -> io::Result<Vec<u8>> {
 impl ObjectStore for DirectoryStore {
     fn put(&self, name: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()> {
         let path = self.root.join(name);
-        let folder = path
-            .parent()
-            .expect("object names include a folder")
-            .to_owned();
+        let folder = path.parent().expect("names include a folder").to_owned();
         let temp_path = self.root.join(format!("{name}{TEMP_SUFFIX}"));
         let (parent, created) = (folder.clone(), temp_path.clone());
         let mut file = self.with_timeout(move || {

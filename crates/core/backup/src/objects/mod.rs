@@ -56,27 +56,19 @@ impl Target {
         Ok(Self { location, objects })
     }
 
-    pub(crate) fn put(
-        &self,
-        name: &str,
-        from: &mut dyn Read,
-        bytes: u64,
-    ) -> Result<(), BackupError> {
-        self.objects
-            .put(name, from, bytes)
-            .map_err(|error| self.wrap_error(error))
+    pub(crate) fn put(&self, name: &str, from: &mut dyn Read, len: u64) -> Result<(), BackupError> {
+        let written = self.objects.put(name, from, len);
+        written.map_err(|error| self.wrap_error(error))
     }
 
     pub(crate) fn list(&self, folder: &str) -> Result<BTreeMap<String, u64>, BackupError> {
-        self.objects
-            .list(folder)
-            .map_err(|error| self.wrap_error(error))
+        let listed = self.objects.list(folder);
+        listed.map_err(|error| self.wrap_error(error))
     }
 
     pub(crate) fn remove(&self, name: &str) -> Result<(), BackupError> {
-        self.objects
-            .remove(name)
-            .map_err(|error| self.wrap_error(error))
+        let removed = self.objects.remove(name);
+        removed.map_err(|error| self.wrap_error(error))
     }
 
     pub(crate) fn wrap_error(&self, source: io::Error) -> BackupError {
@@ -108,9 +100,8 @@ mod tests {
             Ok(bucket) => format!("s3://{bucket}/objects").parse().unwrap(),
             Err(_) => Location::Directory(dir.path().join("objects")),
         };
-        let objects = Target::open(&location, Duration::from_secs(60))
-            .unwrap()
-            .objects;
+        let target = Target::open(&location, Duration::from_secs(60)).unwrap();
+        let objects = target.objects;
         assert!(objects.list("a").unwrap().is_empty());
         // The last length requires a multipart upload.
         let lengths = [0, 5, 40 << 20];

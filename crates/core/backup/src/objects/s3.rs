@@ -27,7 +27,8 @@ const SIGNATURE_TTL: Duration = Duration::from_secs(3600);
 const MAX_ATTEMPTS: u32 = 4;
 /// Delay before the first retry. It doubles after each attempt.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-/// A part or a listing must be transferred within this many timeouts, however steadily it trickles.
+/// Limit on the total time to transfer one part or listing, as a multiple of the inactivity
+/// timeout.
 const TIMEOUTS_PER_BODY: u32 = 30;
 /// Maximum number of bytes that are read from an XML or error response.
 const MAX_TEXT_BYTES: u64 = 16 << 20;
@@ -46,7 +47,8 @@ pub(super) struct Bucket {
 #[derive(Clone, Copy)]
 enum Request<'a> {
     Get,
-    /// A `Get` of an object, whose length and therefore duration have no bound.
+    /// A `GET` of a whole object. It has no total timeout, because objects can be arbitrarily
+    /// large.
     Download,
     Delete,
     Put(&'a [u8]),
@@ -90,12 +92,13 @@ impl Bucket {
     }
 
     /// Sends a request, and retries transient failures with exponential backoff.
-    fn send_with_retry(&self, request: Request<'_>, url: &Url) -> io::Result<Response<Body>> {
+    fn send(&self, request: Request<'_>, url: &Url) -> io::Result<Response<Body>> {
         let mut backoff = INITIAL_BACKOFF;
         for _ in 1..MAX_ATTEMPTS {
             match self.send_once(request, url) {
                 Ok(response) if !is_transient(response.status()) => return check_status(response),
-                // Retrying would multiply the timeout, which bounds the delay of a shutdown.
+                // Do not retry after a timeout, so that a shutdown is delayed by at most one
+                // timeout.
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(error),
                 // Only the error of the last attempt is reported.
                 _ => thread::sleep(backoff),
@@ -109,13 +112,10 @@ impl Bucket {
         let url = url.as_str();
         let response = match request {
             Request::Get => self.agent.get(url).call(),
-            Request::Download => self
-                .agent
-                .get(url)
-                .config()
-                .timeout_recv_body(None)
-                .build()
-                .call(),
+            Request::Download => {
+                let config = self.agent.get(url).config();
+                config.timeout_recv_body(None).build().call()
+            }
             Request::Delete => self.agent.delete(url).call(),
             Request::Put(bytes) => self.agent.put(url).send(bytes),
             Request::Post(bytes) => self.agent.post(url).send(bytes),
@@ -130,8 +130,7 @@ impl Bucket {
     fn put_multipart(&self, key: &str, bytes: &mut dyn Read, length: u64) -> io::Result<()> {
         let credentials = self.credentials.as_ref();
         let create = self.bucket.create_multipart_upload(credentials, key);
-        let created =
-            read_text(self.send_with_retry(Request::Post(&[]), &create.sign(SIGNATURE_TTL))?)?;
+        let created = read_text(self.send(Request::Post(&[]), &create.sign(SIGNATURE_TTL))?)?;
         let created = CreateMultipartUpload::parse_response(&created).map_err(io::Error::other)?;
         let id = created.upload_id();
         let part_bytes = PART_BYTES.max(length.div_ceil(MAX_PARTS));
@@ -142,8 +141,7 @@ impl Bucket {
                 remaining -= part.len() as u64;
                 let number = etags.len() as u16 + 1;
                 let upload = self.bucket.upload_part(credentials, key, number, id);
-                let sent =
-                    self.send_with_retry(Request::Put(&part), &upload.sign(SIGNATURE_TTL))?;
+                let sent = self.send(Request::Put(&part), &upload.sign(SIGNATURE_TTL))?;
                 let tag = sent.headers().get("etag").and_then(|tag| tag.to_str().ok());
                 etags.push(tag.unwrap_or_default().to_owned());
             }
@@ -153,8 +151,7 @@ impl Bucket {
                 .complete_multipart_upload(credentials, key, id, etags);
             let url = complete.sign(SIGNATURE_TTL);
             // S3 can report an error in the body of a 200 response.
-            match read_text(self.send_with_retry(Request::Post(complete.body().as_bytes()), &url)?)?
-            {
+            match read_text(self.send(Request::Post(complete.body().as_bytes()), &url)?)? {
                 body if body.contains("<Error>") => Err(io::Error::other(error_message(&body))),
                 _ => Ok(()),
             }
@@ -175,14 +172,14 @@ impl ObjectStore for Bucket {
         }
         let put = self.bucket.put_object(self.credentials.as_ref(), &key);
         let all = read_part(bytes, length)?;
-        self.send_with_retry(Request::Put(&all), &put.sign(SIGNATURE_TTL))
+        self.send(Request::Put(&all), &put.sign(SIGNATURE_TTL))
             .map(drop)
     }
 
     fn get(&self, name: &str, into: &mut dyn Write) -> io::Result<()> {
         let key = self.key(name);
         let get = self.bucket.get_object(self.credentials.as_ref(), &key);
-        let response = self.send_with_retry(Request::Download, &get.sign(SIGNATURE_TTL))?;
+        let response = self.send(Request::Download, &get.sign(SIGNATURE_TTL))?;
         io::copy(&mut response.into_body().into_reader(), into).map(drop)
     }
 
@@ -194,7 +191,7 @@ impl ObjectStore for Bucket {
             if let Some(next) = next.take() {
                 list.with_continuation_token(next);
             }
-            let page = read_text(self.send_with_retry(Request::Get, &list.sign(SIGNATURE_TTL))?)?;
+            let page = read_text(self.send(Request::Get, &list.sign(SIGNATURE_TTL))?)?;
             let page = ListObjectsV2::parse_response(&page).map_err(io::Error::other)?;
             for object in page.contents {
                 if let Some(name) = object.key.strip_prefix(&self.prefix) {
@@ -213,7 +210,7 @@ impl ObjectStore for Bucket {
     fn remove(&self, name: &str) -> io::Result<()> {
         let key = self.key(name);
         let remove = self.bucket.delete_object(self.credentials.as_ref(), &key);
-        self.send_with_retry(Request::Delete, &remove.sign(SIGNATURE_TTL))
+        self.send(Request::Delete, &remove.sign(SIGNATURE_TTL))
             .map(drop)
     }
 }

@@ -182,13 +182,8 @@ impl<D: Disk> Core<D> {
 
     /// Replays the WAL after the checkpoint, passing each record to `observe`.
     pub fn replay(&mut self, observe: impl FnMut(&Record)) -> Result<Recovered, ServerError> {
-        let Self {
-            store,
-            stored,
-            leader,
-            ..
-        } = self;
-        let recovered = recovery::replay(store, stored, leader, None, observe)?;
+        let (store, leader) = (&mut self.store, &mut self.leader);
+        let recovered = recovery::replay(store, &self.stored, leader, None, observe)?;
         self.generation = recovered.new_generation;
         Ok(recovered)
     }
@@ -217,8 +212,8 @@ impl<D: Disk> Core<D> {
     /// Handles one event. The resulting outputs are returned by [`poll`](Self::poll).
     pub fn handle(&mut self, now: Time, event: Event) {
         // The leader rejects commits that do not fit into the WAL.
-        self.leader
-            .handle(now, Event::LogSpace(self.store.commit_capacity()));
+        let capacity = self.store.commit_capacity();
+        self.leader.handle(now, Event::LogSpace(capacity));
         self.leader.handle(now, event);
     }
 
@@ -358,14 +353,13 @@ impl<D: Disk> Core<D> {
     /// Preallocates WAL space while reserving disk space for the next checkpoint. Must be called
     /// frequently.
     pub fn maintain(&mut self, now: Time) -> &LogSpace {
-        let next = self
-            .leader
-            .uncheckpointed_pages()
-            .map(|pages| CheckpointEstimate {
-                pages,
-                // A follower cannot reject a record.
-                log_may_stall: self.is_leader() && !self.leader.is_team_checkpoint_stalled(),
-            });
+        let pages = self.leader.uncheckpointed_pages();
+        let next = pages.map(|pages| CheckpointEstimate {
+            pages,
+            // A follower's WAL must not stall, because a follower cannot reject the leader's
+            // records.
+            log_may_stall: self.is_leader() && !self.leader.is_team_checkpoint_stalled(),
+        });
         self.store.maintain_for(Duration::from_nanos(now.0), next)
     }
 
@@ -416,8 +410,8 @@ impl<D: Disk> Core<D> {
             }
             return Ok(CheckpointProgress::Finished(outcome));
         }
-        // Do not block while a quorum is missing, because the acknowledgments must still be
-        // received.
+        // Do not block until a quorum has the checkpoint's records, because the event loop must
+        // keep running to receive the followers' acknowledgments.
         if !is_committed || !self.is_checkpoint_blocking && !self.leader.must_block_for_checkpoint()
         {
             return Ok(CheckpointProgress::Idle);
@@ -458,9 +452,8 @@ impl<D: Disk> Core<D> {
     /// Preloads the next few pages, if preloading is enabled. When it completes, returns the number
     /// of pages in memory.
     pub fn preload(&mut self) -> Option<usize> {
-        self.preload_cursor = self
-            .leader
-            .preload(self.preload_cursor?, self.pages_per_iteration);
+        let from = self.preload_cursor?;
+        self.preload_cursor = self.leader.preload(from, self.pages_per_iteration);
         let is_done = self.preload_cursor.is_none();
         is_done.then(|| self.leader.pages_in_memory())
     }

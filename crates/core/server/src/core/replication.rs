@@ -44,6 +44,10 @@ pub struct ReplicaConfig {
     pub settings: replication::Settings,
 }
 
+fn save_hard_state(store: &mut Store<impl Disk>, state: &HardState) -> Result<(), AppendError> {
+    store.save_hard_state(state).map_err(AppendError::Identity)
+}
+
 impl<D: Disk> Core<D> {
     /// Opens a replicated page server as a follower. Replays the WAL, and truncates it if it had
     /// diverged from the leader's.
@@ -73,14 +77,9 @@ impl<D: Disk> Core<D> {
         });
         let limit = hard_state
             .truncate_to
-            .map(|index| index.saturating_sub(base.index));
+            .map(|it| it.saturating_sub(checkpoint));
         let mut records = Vec::new();
-        let Self {
-            store,
-            stored,
-            leader,
-            ..
-        } = &mut core;
+        let (store, stored, leader) = (&mut core.store, &core.stored, &mut core.leader);
         let recovered = recovery::replay(store, stored, leader, limit, |record| {
             records.push(record.clone());
         })?;
@@ -98,17 +97,13 @@ impl<D: Disk> Core<D> {
             number = first.stamp.number;
             records.splice(0..0, earlier.drain(begin + 1..));
         }
-        let was_synced = hard_state
-            .synced
-            .is_some_and(|synced| synced <= leader.records());
+        let was_synced = hard_state.synced.is_some_and(|it| it <= leader.records());
         hard_state.is_recovering |= recovered.new_generation.is_some() && !was_synced;
         hard_state.term = hard_state.term.max(Term(store.next_term().0 - 1));
         (hard_state.truncate_to, hard_state.synced) = (None, None);
-        // Save the hard state before the store overwrites the boot id, which reveals a power
-        // failure.
-        store
-            .save_hard_state(&hard_state)
-            .map_err(AppendError::Identity)?;
+        // Save the hard state first, because `start_following` overwrites the previous boot id,
+        // which is the only other evidence of a power failure.
+        save_hard_state(store, &hard_state)?;
         store.start_following().map_err(AppendError::Identity)?;
         let start = InitialState {
             hard_state,
@@ -179,10 +174,9 @@ impl<D: Disk> Core<D> {
     fn execute_replica_commands(&mut self, now: Time) -> Result<(), ServerError> {
         while let Some(command) = self.replica_mut().poll() {
             match command {
-                Command::SaveHardState(hard_state) => self
-                    .store
-                    .save_hard_state(&hard_state)
-                    .map_err(AppendError::Identity)?,
+                Command::SaveHardState(hard_state) => {
+                    save_hard_state(&mut self.store, &hard_state)?
+                }
                 Command::Append(records) => self.append_from_leader(now, records)?,
                 Command::Send(server, message) => {
                     self.outputs
@@ -250,9 +244,8 @@ impl<D: Disk> Core<D> {
         let limit = matched_term.map_or(0, |_| FETCH_PAGES_MAX as usize);
         for page in pages.take(limit) {
             let (store, stored) = (&mut self.store, &self.stored);
-            let copy = self
-                .leader
-                .serve_follower_read(page, |page| recovery::load(store, stored, page))?;
+            let load = |page| recovery::load(store, stored, page);
+            let copy = self.leader.serve_follower_read(page, load)?;
             response.pages.extend(copy);
         }
         Ok(response)
@@ -304,9 +297,8 @@ impl<D: Disk> Core<D> {
     /// Returns whether this page server is standalone or the leader of a replicated cluster.
     #[must_use]
     pub fn is_leader(&self) -> bool {
-        self.replica
-            .as_ref()
-            .is_none_or(|it| it.leader_term().is_some())
+        let replica = self.replica.as_ref();
+        replica.is_none_or(|replica| replica.leader_term().is_some())
     }
 
     /// Returns whether this page server accepts stations.
@@ -373,16 +365,15 @@ impl<D: Disk> Core<D> {
                     .map(ToString::to_string),
             }
         });
-        let members: Vec<_> = status.collect();
         let invited = replica.committed_servers().invited.iter();
+        let members = &replica.committed_servers().all;
         let awaited = invited.filter(|it| members.iter().all(|server| server.address != **it));
         let awaited = awaited.map(|address| ServerStatus {
             address: address.clone(),
             role: "invited".to_owned(),
             ..ServerStatus::default()
         });
-        let awaited: Vec<_> = awaited.collect();
-        members.into_iter().chain(awaited).collect()
+        status.chain(awaited).collect()
     }
 
     /// Returns when [`tick`](Self::tick) must be called next.
@@ -422,9 +413,7 @@ impl<D: Disk> Core<D> {
         self.store.sync()?;
         if let Some(mut hard_state) = self.store.hard_state()? {
             hard_state.synced = Some(self.leader.records());
-            self.store
-                .save_hard_state(&hard_state)
-                .map_err(AppendError::Identity)?;
+            save_hard_state(&mut self.store, &hard_state)?;
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ use rustix::process::{Resource, getrlimit};
 use tracing::{debug, warn};
 
 use super::close_reason::{self, CloseReason};
-use super::peer::{Peer, SendState, Stage};
+use super::peer::Stage;
 use super::{EPOLL_EVENTS_MAX, LISTENER, Peers};
 
 /// Maximum number of unauthenticated connections.
@@ -36,7 +36,7 @@ const QUIET: Duration = Duration::from_secs(60);
 /// Back-off and logging state of the listeners.
 #[derive(Debug, Default)]
 pub(super) struct Admission {
-    /// The listeners are not polled until then.
+    /// End of the current pause, during which the listeners are not polled.
     paused_until: Option<Instant>,
     shed: Option<Instant>,
     refused: Option<Instant>,
@@ -64,7 +64,8 @@ impl Peers {
         !next.is_ok_and(|next| (next.as_raw_fd() as u64) < limit - limit / fraction)
     }
 
-    /// Whether only the descriptors for the page server's own files are left.
+    /// Returns whether the only free file descriptors are those reserved for the WAL and
+    /// checkpoints.
     pub(crate) fn lacks_descriptors(&self) -> bool {
         self.is_in_reserve(6)
     }
@@ -76,7 +77,8 @@ impl Peers {
                 return;
             }
             while self.is_crowded() {
-                // Only the first attempt is known to have a connection waiting.
+                // Shed only in the first iteration, because later there may be no connection left
+                // to accept.
                 if attempt > 0 || !self.shed_oldest() {
                     return;
                 }
@@ -84,12 +86,11 @@ impl Peers {
             let is_full = self.peers.len() >= self.peers_max || self.lacks_descriptors();
             match self.listeners[index].accept(HANDSHAKE_BYTES_MAX) {
                 Ok(None) => return,
-                // Closing it fails the client immediately, where the backlog would stall it.
+                // Accept and close the connection, so that the client fails immediately instead of
+                // waiting in the listen backlog.
                 Ok(Some(_)) if is_full => {
-                    warn_once(
-                        &mut self.admission.refused,
-                        CloseReason::TooManyConnections(self.peers.len()),
-                    );
+                    let reason = CloseReason::TooManyConnections(self.peers.len());
+                    warn_once(&mut self.admission.refused, reason);
                 }
                 Ok(Some(connection)) => self.admit(connection),
                 Err(error) if concerns_one_connection(&error) => {}
@@ -128,31 +129,16 @@ impl Peers {
 
     fn admit(&mut self, connection: Connection) {
         let id = ConnectionId(self.next_id);
-        self.next_id += 1;
         debug!(target: "plurix::server", connection = id.0, "accepted");
-        let interest = EventFlags::IN;
-        if let Err(error) = epoll::add(&self.epoll, &connection, EventData::new_u64(id.0), interest)
-        {
-            return close_reason::log(
-                id,
-                &CloseReason::Connection(plurix_net::NetError::Io(error.into())),
-            );
-        }
         let handshake = ServerHandshake::new(self.cluster, self.credentials.clone());
         let stage = Stage::Handshaking {
             handshake: handshake.role(self.role.clone()),
             since: Instant::now(),
         };
-        let peer = Peer {
-            connection,
-            kind: ClientKind::Station,
-            in_transit: None,
-            stage,
-            send_state: SendState::Ready,
-            interest,
-        };
-        self.peers.insert(id, peer);
-        self.unauthenticated.push_back(id);
+        match self.insert(connection, ClientKind::Station, stage) {
+            Ok(id) => self.unauthenticated.push_back(id),
+            Err(error) => close_reason::log(id, &CloseReason::Connection(error.into())),
+        }
     }
 
     fn pause_until(&mut self, until: Instant) {

@@ -23,8 +23,8 @@ use plurix_net::{
 use plurix_protocol::ConnectionId;
 use plurix_wire::ClusterId;
 use plurix_wire::frame::Message;
+use plurix_wire::message::ToLeader;
 use plurix_wire::message::replication::ToServer;
-use plurix_wire::message::{ToLeader, ToStation};
 use rustc_hash::FxHashMap;
 use rustix::event::Timespec;
 use rustix::event::epoll::{self, CreateFlags, Event, EventData, EventFlags};
@@ -54,11 +54,7 @@ const DIALED: u64 = u64::MAX - 3;
 const LISTENER: u64 = u64::MAX - 1024;
 
 /// An event on one connection.
-#[derive(Debug)]
-pub(super) struct PeerEvent {
-    pub(super) connection: ConnectionId,
-    pub(super) kind: PeerEventKind,
-}
+pub(super) type PeerEvent = (ConnectionId, PeerEventKind);
 
 #[derive(Debug)]
 pub(super) enum PeerEventKind {
@@ -76,13 +72,14 @@ pub(super) enum PeerEventKind {
     Writable,
 }
 
-/// Where the recipients of recent messages are running. They may reply soon.
+/// The CPUs on which the recipients of recent messages run, which determines whether the event loop
+/// should spin or yield while it awaits their replies.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RecipientCpu {
     Unknown,
     /// On other CPUs of this host.
     Other,
-    /// At least one is on the event loop's CPU, which it needs in order to reply.
+    /// At least one recipient shares the event loop's CPU, and cannot reply until the loop yields.
     Same,
 }
 
@@ -91,7 +88,8 @@ pub(super) struct Peers {
     epoll: OwnedFd,
     listeners: Vec<Listener>,
     peers: FxHashMap<ConnectionId, Peer>,
-    /// Each station has one connection for its session and one for checkpoints.
+    /// Maximum number of connections. Each station needs one for its session and one for
+    /// checkpoints.
     peers_max: usize,
     admission: Admission,
     /// Connections that have not completed their handshake, oldest first.
@@ -108,8 +106,8 @@ pub(super) struct Peers {
     pub(super) recipient_cpu: RecipientCpu,
     cluster: ClusterId,
     credentials: Credentials,
-    /// The role that handshakes advertise.
-    role: ServerRole,
+    /// The role that future handshakes advertise.
+    pub(super) role: ServerRole,
     /// Present if snooping is enabled.
     pub(super) snooper: Option<Snooper>,
     pub(super) stopped: bool,
@@ -119,9 +117,9 @@ pub(super) struct Peers {
     pub(super) status_requested: bool,
     /// Set when an attempt to connect to another page server has finished.
     pub(super) dialed: bool,
-    /// A [`blocking`](Self::blocking) call has taken longer than a heartbeat period.
+    /// Set when a [`blocking`](Self::blocking) call has taken longer than a heartbeat period.
     pub(super) stalled: bool,
-    /// Shared with the watchdog, which only a replicated server has.
+    /// State shared with the watchdog thread. Present only on a replicated server.
     watchdog: Option<Arc<Mutex<watchdog::WatchdogState>>>,
 }
 
@@ -143,14 +141,13 @@ impl Peers {
             epoll::add(&epoll, &wakers.stop, stop, EventFlags::IN)?;
             // Edge-triggered, so that the eventfd counters never need to be reset.
             let edge = EventFlags::IN | EventFlags::ET;
-            epoll::add(&epoll, &wakers.synced, EventData::new_u64(SYNCED), edge)?;
-            epoll::add(
-                &epoll,
-                &wakers.status_requested,
-                EventData::new_u64(STATUS_REQUESTED),
-                edge,
-            )?;
-            epoll::add(&epoll, &wakers.dialed, EventData::new_u64(DIALED), edge)?;
+            for (waker, token) in [
+                (&wakers.synced, SYNCED),
+                (&wakers.status_requested, STATUS_REQUESTED),
+                (&wakers.dialed, DIALED),
+            ] {
+                epoll::add(&epoll, waker, EventData::new_u64(token), edge)?;
+            }
             for (index, listener) in listeners.iter().enumerate() {
                 let data = EventData::new_u64(LISTENER + index as u64);
                 epoll::add(&epoll, listener, data, EventFlags::IN)?;
@@ -198,29 +195,32 @@ impl Peers {
         }
     }
 
-    /// Sets the role that future handshakes advertise.
-    pub(super) fn set_role(&mut self, role: ServerRole) {
-        self.role = role;
-    }
-
     /// Registers an outgoing connection to another page server.
     pub(super) fn register(&mut self, connection: Connection) -> io::Result<ConnectionId> {
+        self.insert(connection, ClientKind::Server, Stage::Open)
+    }
+
+    /// Assigns the next id to `connection` and adds it to `epoll`.
+    fn insert(
+        &mut self,
+        connection: Connection,
+        kind: ClientKind,
+        stage: Stage,
+    ) -> io::Result<ConnectionId> {
         let id = ConnectionId(self.next_id);
         self.next_id += 1;
         let interest = EventFlags::IN;
         epoll::add(&self.epoll, &connection, EventData::new_u64(id.0), interest)?;
         self.shm_peers += usize::from(connection.uses_shm());
-        self.peers.insert(
-            id,
-            Peer {
-                connection,
-                kind: ClientKind::Server,
-                in_transit: None,
-                stage: Stage::Open,
-                send_state: SendState::Ready,
-                interest,
-            },
-        );
+        let peer = Peer {
+            connection,
+            kind,
+            in_transit: None,
+            stage,
+            send_state: SendState::Ready,
+            interest,
+        };
+        self.peers.insert(id, peer);
         Ok(id)
     }
 
@@ -230,11 +230,14 @@ impl Peers {
         peer.is_some_and(|peer| !peer.connection.is_local())
     }
 
-    /// Unregisters a connection and returns it to the caller.
-    pub(super) fn detach(&mut self, id: ConnectionId) -> Option<Connection> {
-        let peer = self.peers.remove(&id)?;
-        self.shm_peers -= usize::from(peer.connection.uses_shm());
+    /// Unregisters a connection and returns it. Dropping the result closes the connection abruptly.
+    pub(super) fn remove(&mut self, id: ConnectionId) -> Option<Connection> {
         self.hot.retain(|hot| *hot != id);
+        let peer = self.peers.remove(&id)?;
+        if peer.is_unauthenticated() {
+            self.unauthenticated.retain(|other| *other != id);
+        }
+        self.shm_peers -= usize::from(peer.connection.uses_shm());
         epoll::delete(&self.epoll, peer.connection.as_fd()).ok()?;
         Some(peer.connection)
     }
@@ -249,10 +252,7 @@ impl Peers {
     }
 
     pub(super) fn addresses(&self) -> Vec<Address> {
-        self.listeners
-            .iter()
-            .filter_map(|listener| listener.address().ok())
-            .collect()
+        self.listeners.iter().flat_map(Listener::address).collect()
     }
 
     /// Polls the shared-memory connections and the recently active sockets, and occasionally all
@@ -262,12 +262,8 @@ impl Peers {
         self.poll_shm(events);
         let sockets = self.peers.len() - self.shm_peers;
         let unknown = sockets > 0 && self.hot.is_empty();
-        if sockets > HOT_SOCKETS_MAX
-            || unknown
-            || self
-                .polls
-                .is_multiple_of(POLLS_PER_EPOLL * self.polls_per_socket_poll())
-        {
+        let period = POLLS_PER_EPOLL * self.polls_per_socket_poll();
+        if sockets > HOT_SOCKETS_MAX || unknown || self.polls.is_multiple_of(period) {
             return self.poll_epoll(Duration::ZERO, events);
         }
         // Iterate over a copy, because a read reorders the list and removes closed connections.
@@ -312,11 +308,8 @@ impl Peers {
             return;
         }
         let mut ready = std::mem::take(&mut self.ready);
-        let with_input = self
-            .peers
-            .iter()
-            .filter(|(_, peer)| peer.connection.is_ready());
-        ready.extend(with_input.map(|(id, _)| *id));
+        let peers = self.peers.iter();
+        ready.extend(peers.filter_map(|(id, peer)| peer.connection.is_ready().then_some(*id)));
         if ready.is_empty() {
             // Leave execution resources to the sibling hardware thread, if there is one.
             std::hint::spin_loop();
@@ -367,11 +360,7 @@ impl Peers {
             return self.advance_close(id);
         }
         if matches!(peer.send_state, SendState::Blocked { .. }) && self.flush(id) == Ok(true) {
-            let kind = PeerEventKind::Writable;
-            events.push(PeerEvent {
-                connection: id,
-                kind,
-            });
+            events.push((id, PeerEventKind::Writable));
         }
         self.read(id, receive, events);
     }
@@ -385,12 +374,7 @@ impl Peers {
             return;
         }
         let (before, was_unauthenticated) = (events.len(), peer.is_unauthenticated());
-        let read = peer.read(receive, |kind| {
-            events.push(PeerEvent {
-                connection: id,
-                kind,
-            });
-        });
+        let read = peer.read(receive, |kind| events.push((id, kind)));
         let uses_shm = peer.connection.uses_shm();
         if was_unauthenticated && !peer.is_unauthenticated() {
             self.unauthenticated.retain(|other| *other != id);
@@ -417,26 +401,13 @@ impl Peers {
         }
         let process_exited = peer.connection.is_local();
         self.remove(id);
-        let kind = PeerEventKind::Closed { process_exited };
-        events.push(PeerEvent {
-            connection: id,
-            kind,
-        });
+        events.push((id, PeerEventKind::Closed { process_exited }));
     }
 
-    /// Queues and sends a message to a station. Returns whether the connection can accept another
-    /// one.
-    pub(super) fn send(&mut self, id: ConnectionId, message: &ToStation) -> Result<bool, ()> {
-        self.send_message(id, message)
-    }
-
-    /// Like [`send`](Self::send), for any message type.
-    pub(super) fn send_message(
-        &mut self,
-        id: ConnectionId,
-        message: &impl Message,
-    ) -> Result<bool, ()> {
-        self.send_with(id, |connection| connection.send(message))
+    /// Queues and sends a message. Errors are ignored, because the next read detects a broken
+    /// connection.
+    pub(super) fn send(&mut self, id: ConnectionId, message: &impl Message) {
+        let _ = self.send_with(id, |connection| connection.send(message));
     }
 
     fn flush(&mut self, id: ConnectionId) -> Result<bool, ()> {
@@ -455,16 +426,16 @@ impl Peers {
             return Err(());
         }
         let sent = send(&mut peer.connection);
-        self.recipient_cpu = self
-            .recipient_cpu
-            .max(match peer.connection.peer_on_same_cpu() {
-                Some(true) => RecipientCpu::Same,
-                Some(false) => RecipientCpu::Other,
-                None => RecipientCpu::Unknown,
-            });
+        let cpu = match peer.connection.peer_on_same_cpu() {
+            Some(true) => RecipientCpu::Same,
+            Some(false) => RecipientCpu::Other,
+            None => RecipientCpu::Unknown,
+        };
+        self.recipient_cpu = self.recipient_cpu.max(cpu);
         peer.update_send_state(sent.as_ref().ok().copied());
         let flags = peer.desired_interest();
-        // A shared-memory peer itself signals when it has consumed data.
+        // A shared-memory connection needs no write interest, because its peer sends a wake-up
+        // after consuming data.
         if flags != peer.interest && !peer.connection.uses_shm() {
             peer.interest = flags;
             let data = EventData::new_u64(id.0);
@@ -496,34 +467,15 @@ impl Peers {
     /// Returns those that were open.
     pub(super) fn expire(&mut self) -> Vec<ConnectionId> {
         let now = Instant::now();
-        let expired = self
-            .peers
-            .iter()
-            .filter_map(|(id, peer)| Some((*id, peer.check_timeout(now)?)));
+        let peers = self.peers.iter();
+        let expired = peers.filter_map(|(id, peer)| Some((*id, peer.check_timeout(now)?)));
         let mut expired: Vec<_> = expired.collect();
         expired.sort_unstable_by_key(|(id, _)| *id);
         for (id, reason) in &expired {
-            self.reject(*id, reason);
+            close_reason::log(*id, reason);
+            self.remove(*id);
         }
         expired.retain(|(_, reason)| matches!(reason, CloseReason::SendTimeout));
         expired.into_iter().map(|(id, _)| id).collect()
-    }
-
-    /// Logs `reason` and drops the connection without a graceful close.
-    fn reject(&mut self, id: ConnectionId, reason: &CloseReason) {
-        close_reason::log(id, reason);
-        self.remove(id);
-    }
-
-    fn remove(&mut self, id: ConnectionId) {
-        if let Some(peer) = self.peers.remove(&id) {
-            if peer.is_unauthenticated() {
-                self.unauthenticated.retain(|other| *other != id);
-            }
-            self.shm_peers -= usize::from(peer.connection.uses_shm());
-            // Closing the descriptor also unregisters it, so a failure is harmless.
-            let _ = epoll::delete(&self.epoll, peer.connection.as_fd());
-        }
-        self.hot.retain(|hot| *hot != id);
     }
 }

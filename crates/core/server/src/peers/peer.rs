@@ -23,7 +23,8 @@ const SERVER_UNREAD_BYTES_MAX: usize = 128 << 20;
 /// A peer is disconnected if its send queue exceeds the limit for this long.
 pub(super) const UNREAD_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A message that takes longer to arrive delays heartbeats noticeably.
+/// A message that takes longer than this to arrive is reported as a stall, because it delays the
+/// heartbeats that are queued after it.
 const SLOW_TRANSFER: Duration = Duration::from_millis(100);
 
 /// A function that receives pending input on a connection.
@@ -35,7 +36,8 @@ pub(super) struct Peer {
     pub(super) connection: Connection,
     /// The kind of peer, which is known after the handshake.
     pub(super) kind: ClientKind,
-    /// When a message of another page server began to arrive, or was last reported as slow.
+    /// When the partly received message from another page server began to arrive, or was last
+    /// reported as slow.
     pub(super) in_transit: Option<Instant>,
     pub(super) stage: Stage,
     pub(super) send_state: SendState,
@@ -53,7 +55,7 @@ pub(super) enum SendState {
         /// it.
         bytes_max: usize,
         /// When the send queue started to exceed `bytes_max`.
-        exceeded_since: Option<Instant>,
+        since: Option<Instant>,
     },
     /// Sending has failed. Messages that the peer sent earlier are still processed.
     Broken,
@@ -104,7 +106,7 @@ impl Peer {
 
     /// Returns whether reading from the peer is suspended because its send queue exceeds the limit.
     pub(super) fn is_throttled(&self) -> bool {
-        let is_full = matches!(self.send_state, SendState::Blocked { exceeded_since, .. } if exceeded_since.is_some());
+        let is_full = matches!(self.send_state, SendState::Blocked { since: Some(_), .. });
         is_full && matches!(self.stage, Stage::Open)
     }
 
@@ -121,29 +123,23 @@ impl Peer {
     /// send failed.
     pub(super) fn update_send_state(&mut self, sent: Option<bool>) {
         let queued = self.connection.queued_bytes();
-        self.send_state = match (sent, &self.send_state) {
-            (None, _) => SendState::Broken,
-            (Some(true), _) => SendState::Ready,
-            (
-                Some(false),
-                SendState::Blocked {
-                    bytes_max,
-                    exceeded_since,
-                },
-            ) => SendState::Blocked {
-                bytes_max: *bytes_max,
-                exceeded_since: (queued > *bytes_max)
-                    .then(|| exceeded_since.unwrap_or_else(Instant::now)),
-            },
-            (Some(false), _) => SendState::Blocked {
-                bytes_max: queued
-                    + match self.kind {
-                        ClientKind::Server => SERVER_UNREAD_BYTES_MAX,
-                        _ => UNREAD_BYTES_MAX,
-                    },
-                exceeded_since: None,
-            },
-        };
+        match (sent, &mut self.send_state) {
+            (None, state) => *state = SendState::Broken,
+            (Some(true), state) => *state = SendState::Ready,
+            (Some(false), SendState::Blocked { bytes_max, since }) => {
+                *since = (queued > *bytes_max).then(|| since.unwrap_or_else(Instant::now));
+            }
+            (Some(false), state) => {
+                let allowance = match self.kind {
+                    ClientKind::Server => SERVER_UNREAD_BYTES_MAX,
+                    _ => UNREAD_BYTES_MAX,
+                };
+                *state = SendState::Blocked {
+                    bytes_max: queued + allowance,
+                    since: None,
+                };
+            }
+        }
     }
 
     /// Returns the reason to drop the connection, if one of its timeouts has expired.
@@ -155,13 +151,9 @@ impl Peer {
             (Stage::Closing { since, .. }, _) => {
                 (since, HANDSHAKE_TIMEOUT, CloseReason::CloseTimeout)
             }
-            (
-                Stage::Open,
-                SendState::Blocked {
-                    exceeded_since: Some(since),
-                    ..
-                },
-            ) => (since, UNREAD_TIMEOUT, CloseReason::SendTimeout),
+            (Stage::Open, SendState::Blocked { since, .. }) => {
+                (since.as_ref()?, UNREAD_TIMEOUT, CloseReason::SendTimeout)
+            }
             (Stage::Open, _) => return None,
         };
         (now.duration_since(*since) > limit).then_some(reason)
@@ -226,7 +218,8 @@ impl Peer {
                 self.in_transit = None;
                 emit(message);
             }
-            // A close is also reported only after the remaining messages.
+            // Ignore a read error for now, so that the buffered messages are delivered before the
+            // close.
             return Ok(true);
         }
         received?;

@@ -56,9 +56,7 @@ impl Peers {
         lock(state).peers = Some(take(&mut self.peers));
         let result = call();
         let returned = take(&mut *lock(state));
-        self.peers = returned
-            .peers
-            .expect("the watchdog never takes the connections");
+        self.peers = returned.peers.expect("the connections were stored above");
         self.stalled |= returned.has_stalled;
         if let Some(took) = returned.noticed.map(|noticed| noticed.elapsed())
             && took > Duration::from_secs(1)

@@ -2,42 +2,30 @@
 //! servers, redirection of stations, and restarts after a leader change.
 
 use std::collections::BTreeSet;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 
-use plurix_net::Spinner;
 use plurix_net::handshake::ServerRole;
 use plurix_protocol::leader::Event;
-use plurix_protocol::replication;
 use plurix_protocol::{ConnectionId, Time};
 use plurix_wire::ServerId;
-use plurix_wire::message::ToLeader;
-use plurix_wire::message::ToStation;
 use plurix_wire::message::replication::{SnapshotChunk, ToServer};
+use plurix_wire::message::{ToLeader, ToStation};
 use plurix_wire::server_membership::Servers;
-use rustix::fd::OwnedFd;
 
 use super::links::ReplicaLinks;
 use super::snapshot_transfer::SnapshotTransfers;
 use super::startup::Bootstrap;
 use crate::event_loop::LoopAction;
-use crate::events::{EventReporter, ServerEvent};
-use crate::monitor::Monitor;
+use crate::events::ServerEvent;
 use crate::peers::Peers;
-use crate::{
-    OpenedHeap, PageServer, ServerError, ServerOptions, StartupInfo, StopHandle, Wakers,
-    system_error,
-};
+use crate::{PageServer, ServerError, ServerOptions, Wakers, system_error};
 
 /// The additional state of a replicated page server.
 pub(crate) struct Replicated {
-    options: ServerOptions,
     bootstrap: Bootstrap,
     pub(crate) links: ReplicaLinks,
     transfers: SnapshotTransfers,
-    synced: Arc<OwnedFd>,
-    heap_bytes: u64,
     /// The readiness, leader and membership from which the role advertised in handshakes was last
     /// derived.
     advertised: Option<(bool, Option<ServerId>, Servers)>,
@@ -65,70 +53,23 @@ impl PageServer {
         let mut bootstrap = Bootstrap::run(&options, &mut peers)?;
         let origin = Instant::now();
         let mut repaired = None;
-        let opened = bootstrap
-            .open_as_follower(&options, &wakers.synced, Time(0))
-            .or_else(|error| {
-                repaired = Some(bootstrap.repair(&options, &mut peers, error)?);
-                bootstrap.open_as_follower(&options, &wakers.synced, Time(0))
-            })?;
-        let OpenedHeap {
-            core,
-            recovered,
-            base,
-            heap_bytes,
-            heap_size_reduced,
-            load_time,
-            replay_time,
-        } = opened;
-        let cluster = core.store().cluster();
-        peers.set_cluster(cluster);
-        let replica = core.replica().expect("the server is replicated");
-        let mut links = ReplicaLinks::new(
-            bootstrap.own_address.clone(),
-            (replica.id(), false),
-            cluster,
-            options.credentials.clone(),
-            Arc::clone(&wakers.dialed),
-        );
-        links.add_targets(bootstrap.servers.iter().map(String::as_str));
-        let log_dir: PathBuf = options.dir.join("log");
-        let mut server = Self {
-            core,
-            peers,
-            startup_info: StartupInfo {
-                cluster,
-                term: replica_term(None),
-                generation: recovered.last.generation,
-                commit: recovered.last.number,
-                heap_bytes,
-                heap_size_reduced,
-                checkpoint: base.checkpoint,
-                skipped_checkpoints: base.skipped,
-                load_time,
-                replayed_records: recovered.records,
-                replay_time: replay_time.saturating_sub(load_time),
-                torn_tail: recovered.torn.map(|torn| torn.to_string()),
-                rolled_back: false,
-                restored: false,
-                repaired,
-            },
-            spinner: Spinner::new(options.spin, origin).for_server(),
-            log_dir,
-            events: EventReporter::default(),
-            monitor: Monitor::new(wakers.status_requested),
-            stop: Arc::new(StopHandle { wake: wakers.stop }),
-            origin,
-            replicated: Some(Replicated {
-                options,
-                bootstrap,
-                links,
-                transfers: SnapshotTransfers::default(),
-                synced: wakers.synced,
-                heap_bytes,
-                advertised: None,
-            }),
-            standalone: None,
-        };
+        let opened = bootstrap.open_as_follower(&options, &wakers.synced, Time(0));
+        let (core, mut info) = opened.or_else(|error| {
+            repaired = Some(bootstrap.repair(&options, &mut peers, error)?);
+            bootstrap.open_as_follower(&options, &wakers.synced, Time(0))
+        })?;
+        info.repaired = repaired;
+        peers.set_cluster(info.cluster);
+        let id = core.replica().expect("the server is replicated").id();
+        let (address, dialed) = (bootstrap.own_address.clone(), Arc::clone(&wakers.dialed));
+        let links = ReplicaLinks::new(address, (id, false), info.cluster, &options, dialed);
+        let mut server = Self::new((core, info), peers, options, wakers, origin);
+        server.replicated = Some(Replicated {
+            bootstrap,
+            links,
+            transfers: SnapshotTransfers::default(),
+            advertised: None,
+        });
         let mut pending = Vec::new();
         while !server.has_joined() {
             match server.run_iteration(&mut pending)? {
@@ -139,7 +80,8 @@ impl PageServer {
                 LoopAction::Restart(snapshot_source) => server = server.restart(snapshot_source)?,
             }
         }
-        server.startup_info.term = replica_term(server.core.replica());
+        let replica = server.core.replica().expect("the server is replicated");
+        server.startup_info.term = replica.term();
         server.startup_info.commit = server.core.leader().last_commit();
         on_ready();
         Ok(server)
@@ -164,22 +106,18 @@ impl PageServer {
         };
         match message {
             ToServer::RequestSnapshot if self.core.is_leader() => {
-                let (dir, cluster) = (&replicated.options.dir, self.core.store().cluster());
-                if let Some(connection) = self.peers.detach(connection) {
-                    replicated
-                        .transfers
-                        .send(connection, dir, cluster, replicated.heap_bytes);
+                let (dir, info) = (&self.options.dir, &self.startup_info);
+                let (cluster, heap_bytes) = (self.core.store().cluster(), info.heap_bytes);
+                if let Some(connection) = self.peers.remove(connection) {
+                    let transfers = &replicated.transfers;
+                    transfers.send(connection, dir, cluster, heap_bytes);
                 }
-                return Ok(LoopAction::Continue);
             }
             ToServer::RequestSnapshot => {
                 let leader = self.core.replica().and_then(|it| it.leader());
                 let leader = leader.and_then(|leader| replicated.links.address(leader));
                 let chunk = SnapshotChunk::NotLeader(leader.map(str::to_owned));
-                let _ = self
-                    .peers
-                    .send_message(connection, &ToServer::Snapshot(chunk));
-                return Ok(LoopAction::Continue);
+                self.peers.send(connection, &ToServer::Snapshot(chunk));
             }
             ToServer::RequestPosition => {
                 let replica = self.core.replica().filter(|it| it.leader_term().is_some());
@@ -195,21 +133,20 @@ impl PageServer {
                         generation,
                         servers,
                     };
-                    let _ = self.peers.send_message(connection, &message);
+                    self.peers.send(connection, &message);
                 }
-                return Ok(LoopAction::Continue);
             }
             ToServer::ShutDown => return Ok(LoopAction::Leave),
-            _ => {}
+            message => {
+                let links = &mut replicated.links;
+                if let Some(event) = links.handle_message(&mut self.peers, connection, message) {
+                    self.peers
+                        .blocking(|| self.core.handle_replica_event(now, event))?;
+                }
+                return self.process_outputs(now);
+            }
         }
-        if let Some(event) = replicated
-            .links
-            .handle_message(&mut self.peers, connection, message)
-        {
-            self.peers
-                .blocking(|| self.core.handle_replica_event(now, event))?;
-        }
-        self.process_outputs(now)
+        Ok(LoopAction::Continue)
     }
 
     /// Handles a message from a station, or closes its connection if this server is not a ready
@@ -229,7 +166,7 @@ impl PageServer {
         {
             self.core.change_servers(address.clone(), *joins);
             if *joins {
-                replicated.links.add_targets([address.as_str()]);
+                replicated.links.add_targets([address]);
             }
         }
         self.core.handle(now, Event::Message(connection, message));
@@ -243,20 +180,12 @@ impl PageServer {
         connection: ConnectionId,
         process_exited: bool,
     ) -> Result<LoopAction, ServerError> {
-        let replicated = self.replicated.as_mut();
-        if let Some(event) =
-            replicated.and_then(|replicated| replicated.links.on_closed(connection, process_exited))
-        {
+        let links = self.replicated.as_mut().map(|it| &mut it.links);
+        if let Some(event) = links.and_then(|links| links.on_closed(connection, process_exited)) {
             self.peers
                 .blocking(|| self.core.handle_replica_event(now, event))?;
         } else if self.core.is_leader() {
-            self.core.handle(
-                now,
-                Event::Closed {
-                    connection,
-                    process_exited,
-                },
-            );
+            self.on_station_closed(now, connection, process_exited);
         }
         self.process_outputs(now)
     }
@@ -287,30 +216,23 @@ impl PageServer {
             return;
         };
         let (is_ready, leader) = (replica.is_ready(), replica.leader());
-        let is_unchanged =
-            replicated
-                .advertised
-                .as_ref()
-                .is_some_and(|(open, known_leader, servers)| {
-                    (*open, *known_leader) == (is_ready, leader) && servers == replica.servers()
-                });
-        if is_unchanged {
+        let servers = replica.servers();
+        if let Some((was_ready, old_leader, old_servers)) = &replicated.advertised
+            && (*was_ready, *old_leader, old_servers) == (is_ready, leader, servers)
+        {
             return;
         }
-        let servers = replica.servers();
         let addresses = servers.all.iter().map(|server| server.address.clone());
         // A server that has lost its disk is temporarily listed twice, under its old and new ids.
         let addresses: BTreeSet<_> = addresses.collect();
-        replicated
-            .links
-            .add_targets(addresses.iter().map(String::as_str));
+        replicated.links.add_targets(&addresses);
         let leader_address = leader.and_then(|leader| servers.get(leader));
         let leader_address = leader_address.map(|server| server.address.clone());
-        self.peers.set_role(ServerRole {
+        self.peers.role = ServerRole {
             servers: addresses.into_iter().collect(),
             redirect: (!is_ready).then_some(leader_address),
             is_witness: false,
-        });
+        };
         replicated.advertised = Some((is_ready, leader, servers.clone()));
     }
 
@@ -319,44 +241,22 @@ impl PageServer {
     ///
     /// Connections to other page servers stay open. Stations are disconnected and look for the new
     /// leader.
-    pub(crate) fn restart(self, snapshot_source: Option<ServerId>) -> Result<Self, ServerError> {
-        let Self {
-            core,
-            mut peers,
-            mut events,
-            replicated,
-            origin,
-            ..
-        } = self;
-        let mut replicated = replicated.expect("only a replicated server restarts");
-        events.emit(ServerEvent::Restarting);
-        peers.close_stations();
-        drop(core);
-        let address = snapshot_source.and_then(|server| replicated.links.address(server));
-        if let Some(address) = address.map(str::to_owned) {
-            replicated
-                .bootstrap
-                .replace_with_snapshot(&replicated.options, &address);
+    pub(crate) fn restart(
+        mut self,
+        snapshot_source: Option<ServerId>,
+    ) -> Result<Self, ServerError> {
+        let mut replicated = self.replicated.take().expect("the server is replicated");
+        self.events.emit(ServerEvent::Restarting);
+        self.peers.close_stations();
+        drop(self.core);
+        let bootstrap = &mut replicated.bootstrap;
+        if let Some(address) = snapshot_source.and_then(|server| replicated.links.address(server)) {
+            bootstrap.replace_with_snapshot(&self.options, address);
         }
-        let now = Time(origin.elapsed().as_nanos() as u64);
-        let opened =
-            replicated
-                .bootstrap
-                .open_as_follower(&replicated.options, &replicated.synced, now)?;
+        let now = Time(self.origin.elapsed().as_nanos() as u64);
+        let (core, _) = bootstrap.open_as_follower(&self.options, &self.synced, now)?;
         replicated.advertised = None;
-        let mut server = Self {
-            core: opened.core,
-            peers,
-            events,
-            startup_info: self.startup_info,
-            spinner: self.spinner,
-            log_dir: self.log_dir,
-            monitor: self.monitor,
-            stop: self.stop,
-            origin,
-            replicated: None,
-            standalone: None,
-        };
+        let mut server = Self { core, ..self };
         for event in replicated.links.connected_events() {
             server.core.handle_replica_event(now, event)?;
         }
@@ -375,20 +275,14 @@ impl PageServer {
 
     /// Shuts down all page servers of the cluster.
     pub(crate) fn shut_down_cluster(mut self, connection: ConnectionId) -> Result<(), ServerError> {
-        if let Some(replicated) = &self.replicated {
-            replicated
-                .links
-                .broadcast(&mut self.peers, &ToServer::ShutDown);
+        if let Some(Replicated { links, .. }) = &self.replicated {
+            links.broadcast(&mut self.peers, &ToServer::ShutDown);
         }
         let now = self.now();
         self.core.replicate(now)?;
         self.core.leave()?;
-        let _ = self.peers.send(connection, &ToStation::Stopping);
+        self.peers.send(connection, &ToStation::Stopping);
         self.peers.shut_down();
         Ok(())
     }
-}
-
-fn replica_term(replica: Option<&replication::Replica>) -> plurix_wire::Term {
-    replica.map(replication::Replica::term).unwrap_or_default()
 }

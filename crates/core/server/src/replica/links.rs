@@ -24,7 +24,7 @@ use rustix::fd::OwnedFd;
 use tracing::{debug, info, warn};
 
 use crate::peers::Peers;
-use crate::wake;
+use crate::{ServerOptions, wake};
 
 /// Initial timeout of a connection attempt. It is short so that a link returns soon after a
 /// partition heals.
@@ -80,45 +80,45 @@ pub(crate) struct ReplicaLinks {
 }
 
 impl ReplicaLinks {
-    /// Creates an instance without connections. `wake` is signaled whenever a connection attempt
-    /// finishes.
+    /// Creates an instance that will connect to `options.servers`. `wake` is signaled whenever a
+    /// connection attempt finishes.
     pub(super) fn new(
         own_address: String,
         (id, is_witness): (ServerId, bool),
         cluster: ClusterId,
-        credentials: Credentials,
+        options: &ServerOptions,
         wake: Arc<OwnedFd>,
     ) -> Self {
         let (dialer, dialed) = channel();
-        Self {
+        let mut links = Self {
             own_address,
             id,
             is_witness,
             cluster,
-            credentials,
+            credentials: options.credentials.clone(),
             targets: BTreeMap::new(),
             links: BTreeMap::new(),
             dialed,
             dialer,
             wake,
             last_heartbeat: Instant::now(),
-        }
+        };
+        links.add_targets(&options.servers);
+        links
     }
 
     /// Adds addresses of page servers to stay connected to.
-    pub(super) fn add_targets<'a>(&mut self, addresses: impl IntoIterator<Item = &'a str>) {
-        for address in addresses {
-            if address != self.own_address && !self.targets.contains_key(address) {
-                let target = Target {
-                    server: None,
-                    is_witness: false,
-                    is_dialing: false,
-                    retry_at: Instant::now(),
-                    backoff: BACKOFF_MIN,
-                    timeout: CONNECT_TIMEOUT_MIN,
-                };
-                self.targets.insert(address.to_owned(), target);
-            }
+    pub(super) fn add_targets(&mut self, addresses: impl IntoIterator<Item = impl ToString>) {
+        let addresses = addresses.into_iter().map(|address| address.to_string());
+        for address in addresses.filter(|address| *address != self.own_address) {
+            self.targets.entry(address).or_insert_with(|| Target {
+                server: None,
+                is_witness: false,
+                is_dialing: false,
+                retry_at: Instant::now(),
+                backoff: BACKOFF_MIN,
+                timeout: CONNECT_TIMEOUT_MIN,
+            });
         }
     }
 
@@ -135,15 +135,14 @@ impl ReplicaLinks {
             debug!(target: "plurix::server", to = %server, ?message, "election message");
         }
         if let Some(connection) = self.connection(server) {
-            // A broken connection is detected by the next read.
-            let _ = peers.send_message(connection, message);
+            peers.send(connection, message);
         }
     }
 
     /// Sends `message` on all connections.
     pub(super) fn broadcast(&self, peers: &mut Peers, message: &ToServer) {
         for connection in self.links.keys() {
-            let _ = peers.send_message(*connection, message);
+            peers.send(*connection, message);
         }
     }
 
@@ -153,7 +152,7 @@ impl ReplicaLinks {
             address: self.own_address.clone(),
             is_witness: self.is_witness,
         };
-        let _ = peers.send_message(connection, &hello);
+        peers.send(connection, &hello);
         self.links.insert(connection, Link::default());
     }
 
@@ -181,7 +180,7 @@ impl ReplicaLinks {
         };
         link.server = Some(id);
         info!(target: "plurix::server", %id, address, "connected to page server");
-        self.add_targets([address.as_str()]);
+        self.add_targets([&address]);
         if let Some(target) = self.targets.get_mut(&address) {
             (target.server, target.backoff) = (Some(id), BACKOFF_MIN);
             target.is_witness = is_witness;
@@ -237,13 +236,17 @@ impl ReplicaLinks {
         target.map(|(address, _)| address.as_str())
     }
 
+    /// Returns the targets that have neither a connection nor a pending connection attempt.
+    fn disconnected(&self) -> impl Iterator<Item = (&String, &Target)> {
+        self.targets.iter().filter(|(_, target)| {
+            let connection = target.server.and_then(|server| self.connection(server));
+            connection.is_none() && !target.is_dialing
+        })
+    }
+
     /// Returns when [`poll`](Self::poll) must be called next.
     pub(super) fn next_timeout(&self) -> Instant {
-        let missing = self.targets.values().filter(|target| {
-            let server = target.server.and_then(|server| self.connection(server));
-            server.is_none() && !target.is_dialing
-        });
-        let retries = missing.map(|target| target.retry_at);
+        let retries = self.disconnected().map(|(_, target)| target.retry_at);
         retries.fold(self.last_heartbeat + HEARTBEAT_INTERVAL, Instant::min)
     }
 
@@ -255,63 +258,47 @@ impl ReplicaLinks {
             events.extend(self.on_dialed(peers, &address, connected));
         }
         let now = Instant::now();
-        let missing: Vec<String> = self
-            .targets
-            .iter()
-            .filter(|(_, target)| {
-                let server = target.server.and_then(|server| self.connection(server));
-                server.is_none() && !target.is_dialing && target.retry_at <= now
-            })
-            .map(|(address, _)| address.clone())
-            .collect();
-        missing.iter().for_each(|address| self.dial(address));
+        let due = self.disconnected().filter(|(_, it)| it.retry_at <= now);
+        let due: Vec<_> = due.map(|(address, _)| address.clone()).collect();
+        due.into_iter().for_each(|address| self.dial(address));
         if now.duration_since(self.last_heartbeat) >= HEARTBEAT_INTERVAL {
             self.last_heartbeat = now;
             self.broadcast(peers, &ToServer::Heartbeat);
             let mut silent = Vec::new();
             for (id, link) in &mut self.links {
-                let received = peers
-                    .traffic(*id)
-                    .map_or(0, |(_, traffic)| traffic.received);
-                let is_silent = std::mem::replace(&mut link.received, received) == received;
-                link.silent_periods = if is_silent {
-                    link.silent_periods.saturating_add(1)
-                } else {
-                    0
-                };
-                // A server that is still starting completes handshakes but never introduces itself.
+                let received = peers.traffic(*id).map_or(0, |(_, it)| it.received);
+                link.silent_periods = link.silent_periods.saturating_add(1);
+                if std::mem::replace(&mut link.received, received) != received {
+                    link.silent_periods = 0;
+                }
+                // A local connection also expires if its peer has sent no `Hello`, because a server
+                // that is still starting completes handshakes but then ignores the connection.
                 let may_expire = peers.is_remote(*id) || link.server.is_none();
                 if may_expire && link.silent_periods >= SILENT_PERIODS_MAX {
                     silent.push(*id);
                 }
             }
             for connection in silent {
-                peers.detach(connection);
+                peers.remove(connection);
                 events.extend(self.on_closed(connection, false));
             }
         }
         events
     }
 
-    fn dial(&mut self, address: &str) {
-        let (text, credentials) = (address.to_owned(), self.credentials.clone());
+    fn dial(&mut self, address: String) {
+        let target = self.targets.get_mut(&address).expect("the target is known");
+        let (timeout, credentials) = (target.timeout, self.credentials.clone());
         let (cluster, dialer, wake_up) = (self.cluster, self.dialer.clone(), self.wake.clone());
-        let timeout = self
-            .targets
-            .get(address)
-            .map_or(CONNECT_TIMEOUT_MIN, |it| it.timeout);
         let attempt = move || {
-            let connected = connect_with_timeout(&text, &credentials, Some(cluster), timeout);
+            let connected = connect_with_timeout(&address, &credentials, Some(cluster), timeout);
             // The receiver has been dropped if the server has shut down.
-            let _ = dialer.send((text, connected));
+            let _ = dialer.send((address, connected));
             wake(&wake_up);
         };
         let thread = std::thread::Builder::new().name("plurix-dial".to_owned());
-        let is_dialing = thread.spawn(attempt).is_ok();
-        if let Some(target) = self.targets.get_mut(address) {
-            target.is_dialing = is_dialing;
-            target.retry_at = Instant::now() + target.backoff;
-        }
+        target.is_dialing = thread.spawn(attempt).is_ok();
+        target.retry_at = Instant::now() + target.backoff;
     }
 
     fn on_dialed(
@@ -349,13 +336,9 @@ impl ReplicaLinks {
     }
 }
 
-/// Connects to the page server at `address`, identifying as a page server.
-pub(super) fn connect(
-    address: &str,
-    credentials: &Credentials,
-    cluster: Option<ClusterId>,
-) -> Result<Connected, ConnectError> {
-    connect_with_timeout(address, credentials, cluster, CONNECT_TIMEOUT_MAX / 2)
+/// Connects to the page server at `address`, whichever cluster it belongs to.
+pub(super) fn connect(address: &str, credentials: &Credentials) -> Result<Connected, ConnectError> {
+    connect_with_timeout(address, credentials, None, CONNECT_TIMEOUT_MAX / 2)
 }
 
 fn connect_with_timeout(
@@ -381,11 +364,6 @@ fn connect_with_timeout(
 
 /// Returns whether `error` shows that no process is listening at the address.
 fn is_refused(error: &ConnectError) -> bool {
-    let ConnectError::Unreachable { source, .. } = error else {
-        return false;
-    };
-    matches!(
-        source.kind(),
-        ErrorKind::ConnectionRefused | ErrorKind::NotFound
-    )
+    let kinds = [ErrorKind::ConnectionRefused, ErrorKind::NotFound];
+    matches!(error, ConnectError::Unreachable { source, .. } if kinds.contains(&source.kind()))
 }

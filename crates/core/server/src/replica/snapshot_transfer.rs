@@ -16,9 +16,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use plurix_net::{Connection, Credentials};
+use plurix_net::Connection;
 use plurix_store::{
-    CheckpointDescriptor, RealDisk, import_replica, install_snapshot, prepare_incoming_dir,
+    CheckpointDescriptor, RealDisk, import_files, install_snapshot, prepare_incoming_dir,
 };
 use plurix_wire::ClusterId;
 use plurix_wire::message::replication::{SnapshotChunk, ToServer};
@@ -27,7 +27,7 @@ use tracing::warn;
 use super::links::connect;
 use super::startup::random_server_id;
 use super::transfer_link::TransferLink;
-use crate::{ServerError, checkpoints, system_error};
+use crate::{ServerError, ServerOptions, checkpoints, system_error};
 
 /// Maximum number of bytes of a checkpoint file in one message.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -62,9 +62,8 @@ impl SnapshotTransfers {
             let sent = TransferLink::run(connection, PEER_TIMEOUT, |link| {
                 send(link, &dir, cluster, heap_bytes).inspect_err(|error| {
                     if error.kind() != io::ErrorKind::TimedOut {
-                        let _ = link.send(&ToServer::Snapshot(SnapshotChunk::Failed(
-                            error.to_string(),
-                        )));
+                        let failed = SnapshotChunk::Failed(error.to_string());
+                        let _ = link.send(&ToServer::Snapshot(failed));
                     }
                 })?;
                 link.wait_for_close()
@@ -93,10 +92,8 @@ fn send(link: &TransferLink, dir: &Path, cluster: ClusterId, heap_bytes: u64) ->
     }
     let descriptor = inspector.describe(None).map_err(io::Error::other)?;
     // Open all files first, so that they remain readable if the checkpoint is pruned meanwhile.
-    let files = descriptor
-        .files()
-        .map(|it| File::open(inspector.file_path(it.id)));
-    let files: Vec<File> = files.collect::<io::Result<_>>()?;
+    let paths = descriptor.files().map(|file| inspector.file_path(file.id));
+    let files: Vec<File> = paths.map(File::open).collect::<io::Result<_>>()?;
     let encoded = SnapshotChunk::Metadata(descriptor.encode().into());
     link.send(&ToServer::Snapshot(encoded))?;
     for mut file in files {
@@ -119,26 +116,22 @@ fn send(link: &TransferLink, dir: &Path, cluster: ClusterId, heap_bytes: u64) ->
 pub(super) enum FetchOutcome {
     /// The snapshot has replaced the heap in the directory.
     Installed,
-    /// The cluster has no checkpoint yet, so its whole heap is in the WAL.
-    Empty { cluster: ClusterId, heap_bytes: u64 },
+    /// The cluster has no checkpoint yet, so its whole heap is in the WAL. Contains the cluster id
+    /// and the heap size in bytes.
+    Empty(ClusterId, u64),
     /// The server is not the leader. Contains the leader's address, if known.
     NotLeader(Option<String>),
 }
 
-/// Fetches a snapshot from the page server at `address` and installs it in `dir`, replacing any
-/// existing heap.
-pub(super) fn fetch(
-    address: &str,
-    credentials: &Credentials,
-    dir: &Path,
-    segment_bytes: u64,
-) -> Result<FetchOutcome, ServerError> {
+/// Fetches a snapshot from the page server at `address` and installs it in `options.dir`, replacing
+/// any existing heap.
+pub(super) fn fetch(address: &str, options: &ServerOptions) -> Result<FetchOutcome, ServerError> {
     let failed = system_error("cannot fetch a snapshot from another page server");
-    let connected = connect(address, credentials, None).map_err(io::Error::other);
+    let connected = connect(address, &options.credentials).map_err(io::Error::other);
     let fetched = connected.and_then(|connected| {
         TransferLink::run(connected.connection, PEER_TIMEOUT, |link| {
             link.send(&ToServer::RequestSnapshot)?;
-            receive(link, dir, segment_bytes)
+            receive(link, &options.dir, options.segment_bytes)
         })
     });
     fetched.map_err(failed)
@@ -150,12 +143,7 @@ fn receive(link: &TransferLink, dir: &Path, segment_bytes: u64) -> io::Result<Fe
         SnapshotChunk::Empty {
             cluster,
             heap_bytes,
-        } => {
-            return Ok(FetchOutcome::Empty {
-                cluster,
-                heap_bytes,
-            });
-        }
+        } => return Ok(FetchOutcome::Empty(cluster, heap_bytes)),
         SnapshotChunk::NotLeader(leader) => return Ok(FetchOutcome::NotLeader(leader)),
         SnapshotChunk::Failed(reason) => return Err(io::Error::other(reason)),
         SnapshotChunk::Bytes(_) => return Err(io::ErrorKind::InvalidData.into()),
@@ -182,10 +170,12 @@ fn receive(link: &TransferLink, dir: &Path, segment_bytes: u64) -> io::Result<Fe
         }
         Ok(())
     };
-    let imported = import_replica(
+    let is_replica = true;
+    let imported = import_files(
         &descriptor,
         &mut disk,
         segment_bytes,
+        is_replica,
         &mut receive_file,
         &mut |_, _| {},
     );

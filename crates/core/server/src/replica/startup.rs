@@ -26,8 +26,8 @@ use super::snapshot_transfer::{FetchOutcome, fetch};
 use crate::core::{Core, ReplicaConfig};
 use crate::peers::Peers;
 use crate::{
-    IntoSpan as _, OpenedHeap, PAGES_PER_ITERATION, ServerError, ServerOptions, Wakers,
-    checkpoints, leader_settings, open_store, system_error,
+    IntoSpan as _, OpenedHeap, PAGES_PER_ITERATION, ServerError, ServerOptions, StartupInfo,
+    Wakers, checkpoints, leader_settings, open_store, system_error,
 };
 
 /// Delay before the other servers are probed again.
@@ -54,22 +54,13 @@ pub(super) struct Bootstrap {
 /// Returns this server's entry in `options.servers`: the configured address if there is one, or
 /// else an entry that this server listens on.
 pub(super) fn own_address(options: &ServerOptions) -> Result<String, ServerError> {
-    if let Some(own) = &options.address {
-        let found = options.servers.iter().find(|server| *server == own);
-        return found
-            .map(ToString::to_string)
-            .ok_or(ServerError::OwnAddressUnknown);
-    }
-    let is_own = |server: &&Address| options.listen.contains(server);
-    let own = options.servers.iter().find(is_own);
-    let own = own.or_else(|| {
-        options
-            .servers
-            .iter()
-            .find(|server| matches_wildcard_listener(server, options))
-    });
-    own.map(ToString::to_string)
-        .ok_or(ServerError::OwnAddressUnknown)
+    let find = |is_own: &dyn Fn(&Address) -> bool| options.servers.iter().find(|it| is_own(it));
+    let own = match &options.address {
+        Some(own) => find(&|server| server == own),
+        None => find(&|server| options.listen.contains(server))
+            .or_else(|| find(&|server| matches_wildcard_listener(server, options))),
+    };
+    Ok(own.ok_or(ServerError::OwnAddressUnknown)?.to_string())
 }
 
 /// Returns whether `server` is a local address whose port this server has bound on all interfaces.
@@ -99,10 +90,7 @@ fn is_local_address(text: &str) -> bool {
 
 /// Returns the only address in `servers` that belongs to this host.
 pub(crate) fn address_of_this_host(servers: &[Address]) -> Result<Address, ServerError> {
-    let is_own = |server: &&Address| match server {
-        Address::Tcp(text) => is_local_address(text),
-        _ => false,
-    };
+    let is_own = |server: &&Address| matches!(server, Address::Tcp(text) if is_local_address(text));
     let mut own = servers.iter().filter(is_own);
     match (own.next(), own.next()) {
         (Some(own), None) => Ok(own.clone()),
@@ -119,22 +107,23 @@ impl Bootstrap {
         install_snapshot(&options.dir, random_server_id()?)
             .map_err(system_error("cannot install the received snapshot"))?;
         let has_heap = options.dir.join("cluster").exists();
+        let has_hard_state = options.dir.join(plurix_store::HARD_STATE_FILE).exists();
         let mut bootstrap = Self {
             own_address: own,
-            is_founder: has_heap && !options.dir.join(plurix_store::HARD_STATE_FILE).exists(),
+            is_founder: has_heap && !has_hard_state,
             servers,
             new_heap: None,
             failed_transfers: 0,
         };
-        peers.set_role(ServerRole {
+        peers.role = ServerRole {
             servers: bootstrap.servers.clone(),
             redirect: Some(None),
             is_witness: false,
-        });
+        };
         if !has_heap {
-            // A server with a hard state once had a heap, which the other servers still have.
-            let may_create = !options.dir.join(plurix_store::HARD_STATE_FILE).exists();
-            bootstrap.acquire_heap(options, peers, may_create)?;
+            // A server with a hard state has lost its heap. It must not create a new cluster,
+            // because the other servers still have that heap.
+            bootstrap.acquire_heap(options, peers, !has_hard_state)?;
         } else if bootstrap.is_founder {
             bootstrap.check_no_peer_has_heap(options)?;
             reset_membership(options)?;
@@ -142,12 +131,12 @@ impl Bootstrap {
         Ok(bootstrap)
     }
 
-    /// Replaces a damaged local heap with a snapshot from another server, and returns a description
-    /// of the damage.
+    /// Replaces a corrupt local heap with a snapshot from another server, and returns a description
+    /// of the corruption.
     ///
-    /// Returns `damaged` itself if that error does not indicate damage, or if no other server can
-    /// have the heap. During the repair, handshakes report that this server has a heap, so that no
-    /// peer creates a new cluster.
+    /// Returns `damaged` itself if that error does not indicate corruption, or if no other server
+    /// can have the heap. During the repair, handshakes report that this server has a heap, so that
+    /// no peer creates a new cluster.
     pub(super) fn repair(
         &mut self,
         options: &ServerOptions,
@@ -181,28 +170,26 @@ impl Bootstrap {
         may_create: bool,
     ) -> Result<(), ServerError> {
         while !self.probe_peers(options, peers, may_create)? {
-            let pause = Instant::now() + RETRY_INTERVAL;
-            while Instant::now() < pause {
-                serve_handshakes(peers, RETRY_INTERVAL)?;
-            }
+            pause(peers, RETRY_INTERVAL)?;
         }
         if self.new_heap.is_some() {
-            // The cluster's whole heap is still in the leader's WAL, so any local remains are
-            // useless.
+            // Start from an empty directory, because the leader will replicate its WAL from the
+            // first record.
             remove_heap(&options.dir).map_err(system_error("cannot remove the damaged heap"))?;
         }
         Ok(())
     }
 
+    /// Returns the addresses of the other page servers.
+    fn others(&self) -> impl Iterator<Item = &String> {
+        self.servers.iter().filter(|it| **it != self.own_address)
+    }
+
     /// Fails if another server has a heap, because bootstrapping a cluster from the local heap
     /// would then create a second one.
     fn check_no_peer_has_heap(&self, options: &ServerOptions) -> Result<(), ServerError> {
-        for server in self
-            .servers
-            .iter()
-            .filter(|server| **server != self.own_address)
-        {
-            let result = connect(server, &options.credentials, None);
+        for server in self.others() {
+            let result = connect(server, &options.credentials);
             if result.is_ok_and(|connected| connected.cluster != ClusterId::default()) {
                 return Err(ServerError::ConflictingHeap(server.clone()));
             }
@@ -218,16 +205,12 @@ impl Bootstrap {
         peers: &mut Peers,
         may_create: bool,
     ) -> Result<bool, ServerError> {
-        let peer_addresses = self
-            .servers
-            .iter()
-            .filter(|server| **server != self.own_address);
-        let peer_addresses: Vec<String> = peer_addresses.cloned().collect();
+        let others = self.others().count();
         let (sender, receiver) = channel();
-        for server in peer_addresses.clone() {
+        for server in self.others().cloned() {
             let (sender, credentials) = (sender.clone(), options.credentials.clone());
             let probe = move || {
-                let result = connect(&server, &credentials, None);
+                let result = connect(&server, &credentials);
                 // The receiver has been dropped if another server has already answered.
                 let _ = sender.send((server, result.map(|connected| connected.cluster)));
             };
@@ -238,13 +221,13 @@ impl Bootstrap {
         }
         drop(sender);
         let (mut empty, mut answers) = (0, 0);
-        while answers < peer_addresses.len() {
+        while answers < others {
             serve_handshakes(peers, Duration::from_millis(2))?;
             while let Ok((server, cluster)) = receiver.try_recv() {
                 answers += 1;
                 match cluster {
                     Ok(cluster) if cluster != ClusterId::default() => {
-                        return self.fetch_snapshot(options, server);
+                        return Ok(self.fetch_snapshot(options, server));
                     }
                     Ok(_) => empty += 1,
                     Err(error) if !error.is_transient() => {
@@ -254,7 +237,7 @@ impl Bootstrap {
                 }
             }
         }
-        let are_empty = empty == peer_addresses.len();
+        let are_empty = empty == others;
         self.is_founder =
             may_create && are_empty && self.servers.iter().min() == Some(&self.own_address);
         Ok(self.is_founder)
@@ -262,11 +245,7 @@ impl Bootstrap {
 
     /// Fetches a snapshot from `server`, following redirects to the leader. Returns whether it
     /// succeeded.
-    fn fetch_snapshot(
-        &mut self,
-        options: &ServerOptions,
-        server: String,
-    ) -> Result<bool, ServerError> {
+    fn fetch_snapshot(&mut self, options: &ServerOptions, server: String) -> bool {
         let mut source = Some(server);
         // Redirects can form a chain, because the leader may have changed.
         for _ in 0..self.servers.len() {
@@ -274,27 +253,21 @@ impl Bootstrap {
                 break;
             };
             info!(target: "plurix::server", server, "requesting a snapshot");
-            let (credentials, dir) = (&options.credentials, &options.dir);
-            let fetched = fetch(&server, credentials, dir, options.segment_bytes);
-            self.failed_transfers = if fetched.is_ok() {
-                0
-            } else {
-                self.failed_transfers.saturating_add(1)
-            };
-            match fetched {
-                Ok(FetchOutcome::Installed) => return Ok(true),
-                Ok(FetchOutcome::Empty {
-                    cluster,
-                    heap_bytes,
-                }) => {
+            let failures = std::mem::take(&mut self.failed_transfers);
+            match fetch(&server, options) {
+                Ok(FetchOutcome::Installed) => return true,
+                Ok(FetchOutcome::Empty(cluster, heap_bytes)) => {
                     self.new_heap = Some((cluster, heap_bytes));
-                    return Ok(true);
+                    return true;
                 }
                 Ok(FetchOutcome::NotLeader(leader)) => source = leader,
-                Err(error) => self.back_off(&server, &error),
+                Err(error) => {
+                    self.failed_transfers = failures.saturating_add(1);
+                    self.back_off(&server, &error);
+                }
             }
         }
-        Ok(false)
+        false
     }
 
     /// Pauses after a failed snapshot transfer, and reports the cause at growing intervals.
@@ -320,8 +293,7 @@ impl Bootstrap {
             options.heap_bytes = Some(heap_bytes);
         }
         let cluster = self.new_heap.map(|(cluster, _)| cluster);
-        let opened = open_store(&options, synced, cluster)?;
-        let (mut store, heap_bytes, heap_size_reduced) = opened;
+        let (mut store, heap_bytes, is_reduced) = open_store(&options, synced, cluster)?;
         let started = Instant::now();
         let base = store.base().clone();
         let load_time = started.elapsed();
@@ -335,25 +307,16 @@ impl Bootstrap {
         };
         let settings = leader_settings(&options, heap_bytes);
         let (core, recovered) = Core::join(store, settings, PAGES_PER_ITERATION, now, config)?;
-        Ok(OpenedHeap {
-            core,
-            recovered,
-            base,
-            heap_bytes,
-            heap_size_reduced,
-            load_time,
-            replay_time: started.elapsed(),
-        })
+        let size = (heap_bytes, is_reduced);
+        let info = StartupInfo::new(&core, base, recovered, size, started, load_time);
+        Ok((core, info))
     }
 
     /// Replaces the local heap with a snapshot from the server at `address`.
     pub(super) fn replace_with_snapshot(&mut self, options: &ServerOptions, address: &str) {
         // If the transfer fails, the outdated local WAL triggers another attempt.
-        let copied = self.fetch_snapshot(options, address.to_owned());
+        self.fetch_snapshot(options, address.to_owned());
         self.new_heap = None;
-        if let Err(error) = copied {
-            info!(target: "plurix::server", %error, "no snapshot received; keeping the local heap");
-        }
     }
 }
 
@@ -364,13 +327,10 @@ impl Bootstrap {
 fn reset_membership(options: &ServerOptions) -> Result<(), ServerError> {
     let mut standalone = options.clone();
     standalone.servers.clear();
-    let wakers = Wakers::new().map_err(system_error("cannot create an eventfd"))?;
+    let wakers = Wakers::new()?;
     let (store, heap_bytes, _) = open_store(&standalone, &wakers.synced, None)?;
-    let mut core = Core::open(
-        store,
-        leader_settings(&standalone, heap_bytes),
-        PAGES_PER_ITERATION,
-    )?;
+    let settings = leader_settings(&standalone, heap_bytes);
+    let mut core = Core::open(store, settings, PAGES_PER_ITERATION)?;
     core.replay(|_| {})?;
     core.start_term(Time(0))?;
     core.close(Time(0))
@@ -378,14 +338,22 @@ fn reset_membership(options: &ServerOptions) -> Result<(), ServerError> {
 
 /// Generates the id of a new page server.
 pub(super) fn random_server_id() -> Result<ServerId, ServerError> {
-    let mut id = [0; 8];
-    let filled = getrandom::fill(&mut id).map_err(std::io::Error::other);
-    filled.map_err(system_error("cannot generate a server id"))?;
-    Ok(ServerId(u64::from_ne_bytes(id)))
+    let id = getrandom::u64().map_err(std::io::Error::other);
+    id.map(ServerId)
+        .map_err(system_error("cannot generate a server id"))
+}
+
+/// Waits for `duration`, and serves incoming handshakes meanwhile.
+pub(super) fn pause(peers: &mut Peers, duration: Duration) -> Result<(), ServerError> {
+    let end = Instant::now() + duration;
+    while Instant::now() < end {
+        serve_handshakes(peers, duration)?;
+    }
+    Ok(())
 }
 
 /// Serves incoming handshakes for at most `limit`.
-pub(super) fn serve_handshakes(peers: &mut Peers, limit: Duration) -> Result<(), ServerError> {
+fn serve_handshakes(peers: &mut Peers, limit: Duration) -> Result<(), ServerError> {
     let mut events = Vec::new();
     peers.wait(limit, &mut events)?;
     peers.expire();

@@ -49,9 +49,8 @@ impl TransferLink {
     }
 
     fn connection(&self) -> MutexGuard<'_, Connection> {
-        self.connection
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
+        let locked = self.connection.lock();
+        locked.unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends `message` and waits until the socket has accepted all of it.
@@ -118,7 +117,8 @@ impl TransferLink {
                     return Err(io::Error::new(io::ErrorKind::TimedOut, message));
                 }
             }
-            // The heartbeat thread cannot take the lock during this wait.
+            // Send heartbeats here, because this wait holds the lock that the heartbeat thread
+            // needs.
             let period = self.timeout / HEARTBEATS;
             if heartbeat.elapsed() >= period && !connection.is_sending() {
                 heartbeat = Instant::now();

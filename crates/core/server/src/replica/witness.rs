@@ -14,9 +14,8 @@ use std::time::{Duration, Instant};
 
 use plurix_net::Address;
 use plurix_net::handshake::ServerRole;
-use plurix_protocol::Span;
-use plurix_protocol::Time;
 use plurix_protocol::replication::{self, Command, Event, HardState, InitialState, Replica};
+use plurix_protocol::{Span, Time};
 use plurix_store::{WitnessState, WitnessStore, boot_id};
 use plurix_wire::message::replication::{LogId, SnapshotChunk, ToServer};
 use plurix_wire::server_membership::Servers;
@@ -24,7 +23,7 @@ use plurix_wire::wal_record::Body;
 use plurix_wire::{ClusterId, Durability, ServerId};
 
 use super::links::{ReplicaLinks, connect};
-use super::startup::{own_address, random_server_id, serve_handshakes};
+use super::startup::{own_address, pause, random_server_id};
 use crate::peers::{PeerEvent, PeerEventKind, Peers};
 use crate::{IntoSpan as _, ServerError, ServerOptions, StopHandle, Wakers, system_error};
 
@@ -64,23 +63,18 @@ impl Witness {
     /// Returns a [`ServerError`] if any of this fails. The data on disk is unchanged.
     pub fn open(options: &ServerOptions) -> Result<Self, ServerError> {
         let election_timeout = options.election_timeout.into_span();
-        let wakers = Wakers::new().map_err(system_error("cannot create an eventfd"))?;
+        let wakers = Wakers::new()?;
         let boot = boot_id().map_err(system_error("cannot read the boot id"))?;
         let created = std::fs::create_dir_all(&options.dir);
         created.map_err(system_error("cannot create the witness directory"))?;
         let own_address = own_address(options)?;
         let (store, found) = WitnessStore::open(&options.dir, boot)?;
         let mut peers = Peers::listen(options, ClusterId::default(), &wakers)?;
-        peers.set_role(ServerRole {
-            redirect: Some(None),
-            ..ServerRole::default()
-        });
+        peers.role.redirect = Some(None);
         let known = store.hard_state()?;
         // A witness that has lost its acknowledged position must recover before its vote is
         // trusted.
-        let is_intact = found
-            .as_ref()
-            .map_or(known.is_none(), |(_, intact)| *intact);
+        let is_intact = found.as_ref().map_or(known.is_none(), |(_, it)| *it);
         let mut hard_state = match known {
             Some(hard_state) => hard_state,
             None => HardState {
@@ -103,17 +97,9 @@ impl Witness {
             },
         };
         peers.set_cluster(confirmed.cluster);
-        let (cluster, credentials) = (confirmed.cluster, options.credentials.clone());
-        let wake = Arc::clone(&wakers.dialed);
-        let mut links = ReplicaLinks::new(
-            own_address.clone(),
-            (hard_state.id, true),
-            cluster,
-            credentials,
-            wake,
-        );
-        let servers: Vec<_> = options.servers.iter().map(ToString::to_string).collect();
-        links.add_targets(servers.iter().map(String::as_str));
+        let (address, wake) = (own_address.clone(), Arc::clone(&wakers.dialed));
+        let identity = (hard_state.id, true);
+        let links = ReplicaLinks::new(address, identity, confirmed.cluster, options, wake);
         Ok(Self {
             replica: new_replica(
                 Time(0),
@@ -155,18 +141,10 @@ impl Witness {
 
     /// Restarts the replica from the acknowledged position.
     fn restart_replica(&mut self, hard_state: HardState) -> Result<(), ServerError> {
-        self.replica = new_replica(
-            self.now(),
-            &self.own_address,
-            hard_state,
-            &self.confirmed,
-            self.election_timeout,
-        );
+        let (address, timeout) = (&self.own_address, self.election_timeout);
+        self.replica = new_replica(self.now(), address, hard_state, &self.confirmed, timeout);
         self.advertised.1 = false;
-        for event in self.links.connected_events() {
-            self.drive_replica(event)?;
-        }
-        Ok(())
+        self.drive_replica(self.links.connected_events())
     }
 
     /// Runs the witness until it is stopped.
@@ -190,18 +168,16 @@ impl Witness {
                 }
             }
             if self.replica.next_timeout() <= self.now() {
-                self.drive_replica(Event::Tick)?;
+                self.drive_replica([Event::Tick])?;
             }
             for connection in self.peers.expire() {
-                if let Some(event) = self.links.on_closed(connection, false) {
-                    self.drive_replica(event)?;
-                }
+                let event = self.links.on_closed(connection, false);
+                self.drive_replica(event)?;
             }
             if std::mem::take(&mut self.peers.dialed) || self.links.next_timeout() <= Instant::now()
             {
-                for event in self.links.poll(&mut self.peers) {
-                    self.drive_replica(event)?;
-                }
+                let events = self.links.poll(&mut self.peers);
+                self.drive_replica(events)?;
             }
             if self.needs_position && self.last_position_request.elapsed() >= RETRY_INTERVAL {
                 self.last_position_request = Instant::now();
@@ -213,15 +189,12 @@ impl Witness {
     }
 
     /// Handles one event from a connection. Returns `true` if a shutdown was requested.
-    fn handle_event(&mut self, peer_event: PeerEvent) -> Result<bool, ServerError> {
-        let PeerEvent { connection, kind } = peer_event;
+    fn handle_event(&mut self, (connection, kind): PeerEvent) -> Result<bool, ServerError> {
         match kind {
             PeerEventKind::Server(ToServer::ShutDown) => return Ok(true),
             PeerEventKind::Server(ToServer::RequestSnapshot) => {
                 let chunk = SnapshotChunk::NotLeader(self.leader_address());
-                let _ = self
-                    .peers
-                    .send_message(connection, &ToServer::Snapshot(chunk));
+                self.peers.send(connection, &ToServer::Snapshot(chunk));
             }
             PeerEventKind::Server(ToServer::Position {
                 term,
@@ -249,17 +222,14 @@ impl Witness {
                 }
             }
             PeerEventKind::Server(message) => {
-                if let Some(event) = self
+                let event = self
                     .links
-                    .handle_message(&mut self.peers, connection, message)
-                {
-                    self.drive_replica(event)?;
-                }
+                    .handle_message(&mut self.peers, connection, message);
+                self.drive_replica(event)?;
             }
             PeerEventKind::Closed { process_exited } => {
-                if let Some(event) = self.links.on_closed(connection, process_exited) {
-                    self.drive_replica(event)?;
-                }
+                let event = self.links.on_closed(connection, process_exited);
+                self.drive_replica(event)?;
             }
             PeerEventKind::Message(_) | PeerEventKind::Reader(_) => self.peers.close(connection),
             PeerEventKind::Writable => {}
@@ -273,16 +243,23 @@ impl Witness {
         self.links.address(leader).map(str::to_owned)
     }
 
+    /// Passes each of `events` to the replica.
+    fn drive_replica(
+        &mut self,
+        events: impl IntoIterator<Item = Event>,
+    ) -> Result<(), ServerError> {
+        events.into_iter().try_for_each(|event| self.step(event))
+    }
+
     /// Passes `event` to the replica and executes the resulting commands.
-    fn drive_replica(&mut self, event: Event) -> Result<(), ServerError> {
+    fn step(&mut self, event: Event) -> Result<(), ServerError> {
         let now = self.now();
         self.replica.handle(now, event);
         while let Some(command) = self.replica.poll() {
             match command {
                 Command::SaveHardState(hard_state) => {
-                    let saved = self
-                        .peers
-                        .blocking(|| self.store.save_hard_state(&hard_state));
+                    let save = || self.store.save_hard_state(&hard_state);
+                    let saved = self.peers.blocking(save);
                     saved.map_err(system_error("cannot save the hard state"))?;
                 }
                 Command::Append(records) => {
@@ -335,9 +312,8 @@ impl Witness {
     }
 
     fn save_position(&mut self, sync: bool) -> Result<(), ServerError> {
-        let saved = self
-            .peers
-            .blocking(|| self.store.save_state(&self.confirmed, sync));
+        let save = || self.store.save_state(&self.confirmed, sync);
+        let saved = self.peers.blocking(save);
         saved.map_err(system_error("cannot save the acknowledged log position"))
     }
 
@@ -347,11 +323,11 @@ impl Witness {
             return;
         }
         let servers = self.confirmed.servers.all.iter();
-        self.peers.set_role(ServerRole {
+        self.peers.role = ServerRole {
             servers: servers.map(|server| server.address.clone()).collect(),
             redirect: Some(self.leader_address()),
             is_witness: true,
-        });
+        };
     }
 
     fn shut_down(mut self) -> Result<(), ServerError> {
@@ -404,7 +380,7 @@ fn find_cluster(
             if server == own_address {
                 continue;
             }
-            match connect(&server, &options.credentials, None) {
+            match connect(&server, &options.credentials) {
                 Ok(connected) if connected.cluster != ClusterId::default() => {
                     return Ok(connected.cluster);
                 }
@@ -414,9 +390,6 @@ fn find_cluster(
                 _ => {}
             }
         }
-        let pause = Instant::now() + RETRY_INTERVAL;
-        while Instant::now() < pause {
-            serve_handshakes(peers, RETRY_INTERVAL)?;
-        }
+        pause(peers, RETRY_INTERVAL)?;
     }
 }

@@ -14,8 +14,9 @@ use std::sync::RwLock;
 
 use plurix_wire::PageNumber;
 
+use super::read_lock;
 use crate::checkpoint_file::format::Entry;
-use crate::checkpoint_file::locations::Locations;
+use crate::checkpoint_file::locations::{LiveData, Locations};
 use crate::checkpoint_file::reader::CheckpointFile;
 use crate::checkpoint_file::writer::CheckpointFileWriter;
 use crate::disk::Files;
@@ -42,27 +43,19 @@ pub(super) fn compact(
     let Some(newest) = manifest.checkpoints.last() else {
         return Ok(0);
     };
-    let mut chain: Vec<FileUsage<'_>> = {
-        let locations = locations.read().expect("the lock is not poisoned");
-        let records = newest.files.iter().filter_map(|id| manifest.file(*id));
-        records
-            .map(|file| FileUsage {
-                file,
-                live_pages: locations.live_pages_in(file.id),
-                live_bytes: locations.live_bytes_in(file.id),
-            })
-            .collect()
-    };
-    let changed: Vec<PageNumber> = writer
-        .sorted_entries()
-        .iter()
-        .map(|entry| entry.page)
+    let live = read_lock(locations);
+    let mut chain: Vec<_> = manifest
+        .files_of(newest)
+        .map(|file| (file, live.live_in(file.id)))
         .collect();
+    drop(live);
+    let changed = writer.sorted_entries().iter();
+    let changed: Vec<PageNumber> = changed.map(|entry| entry.page).collect();
     let mut budget = 2 * changed.len() as u64 + BUDGET_PAGES;
     let mut compacted = 0;
     while let Some(victim) = pick_victim(&chain) {
-        let usage = chain.remove(victim);
-        let file = CheckpointFile::open(directory, manifest.cluster, usage.file)?;
+        let (record, _) = chain.remove(victim);
+        let file = CheckpointFile::open(directory, manifest.cluster, record)?;
         let entries = live_entries(&file, locations, &changed)?;
         for entry in entries.iter().take(budget as usize) {
             writer.write_blob(files, entry.page, entry.blob.codec, &file.blob(entry)?)?;
@@ -76,35 +69,25 @@ pub(super) fn compact(
     Ok(compacted)
 }
 
-/// A file of the chain and the amount of live data in it.
-struct FileUsage<'a> {
-    file: &'a FileRecord,
-    live_pages: u64,
-    live_bytes: u64,
-}
-
 /// Returns the index in `chain` of the next file to compact, if compaction is due.
-fn pick_victim(chain: &[FileUsage<'_>]) -> Option<usize> {
-    let total_pages: u64 = chain.iter().map(|usage| usage.file.entries).sum();
-    let live_pages: u64 = chain.iter().map(|usage| usage.live_pages).sum();
+fn pick_victim(chain: &[(&FileRecord, LiveData)]) -> Option<usize> {
+    let total_pages: u64 = chain.iter().map(|(file, _)| file.entries).sum();
+    let live_pages: u64 = chain.iter().map(|(_, live)| live.pages).sum();
     let indices = 0..chain.len();
     if total_pages > 2 * live_pages + SLACK_PAGES {
         // Pick the lowest fraction of live pages. Cross-multiply to avoid division.
-        let by_live_ratio = |a: &usize, b: &usize| {
-            let (a, b) = (&chain[*a], &chain[*b]);
-            (a.live_pages * b.file.entries).cmp(&(b.live_pages * a.file.entries))
-        };
-        return indices.min_by(by_live_ratio);
+        return indices.min_by(|&a, &b| {
+            let ((a, live_a), (b, live_b)) = (chain[a], chain[b]);
+            (live_a.pages * b.entries).cmp(&(live_b.pages * a.entries))
+        });
     }
-    let is_mostly_dead =
-        |usage: &FileUsage<'_>| usage.file.bytes > 4 * usage.live_bytes + SLACK_BYTES;
-    if let Some(index) = chain.iter().position(is_mostly_dead) {
-        return Some(index);
+    let mut files = chain.iter();
+    let mostly_dead = files.position(|(file, live)| file.bytes > 4 * live.bytes + SLACK_BYTES);
+    // A chain of `FILES_MAX` files is too long, because the file being written will be added to it.
+    if mostly_dead.is_none() && chain.len() >= FILES_MAX {
+        return indices.min_by_key(|&index| chain[index].1.pages);
     }
-    // The file being written will add one to the chain.
-    (chain.len() >= FILES_MAX)
-        .then(|| indices.min_by_key(|index| chain[*index].live_pages))
-        .flatten()
+    mostly_dead
 }
 
 /// Returns the live entries of `file`, excluding the pages in `changed`.
@@ -114,7 +97,7 @@ fn live_entries(
     changed: &[PageNumber],
 ) -> Result<Vec<Entry>, CheckpointError> {
     let mut entries = file.entries()?;
-    let locations = locations.read().expect("the lock is not poisoned");
+    let locations = read_lock(locations);
     entries.retain(|entry| {
         let served_by = locations.get(entry.page).map(|(id, _)| id);
         served_by == Some(file.footer.id) && changed.binary_search(&entry.page).is_err()
@@ -138,19 +121,14 @@ mod tests {
         }
     }
 
+    fn live(pages: u64, bytes: u64) -> LiveData {
+        LiveData { pages, bytes }
+    }
+
     #[test]
     fn picks_emptiest_file_once_half_the_chain_is_dead() {
         let records = [record(1, 20_000), record(2, 10_000), record(3, 100)];
-        let chain = |live_pages: [u64; 3]| -> Vec<FileUsage<'_>> {
-            let usages = records.iter().zip(live_pages);
-            usages
-                .map(|(file, live_pages)| FileUsage {
-                    file,
-                    live_pages,
-                    live_bytes: 0,
-                })
-                .collect()
-        };
+        let chain = |pages: [u64; 3]| [0, 1, 2].map(|i| (&records[i], live(pages[i], 0)));
         assert_eq!(pick_victim(&chain([20_000, 10_000, 100])), None);
         assert_eq!(pick_victim(&chain([12_000, 1_000, 50])), None);
         assert_eq!(pick_victim(&chain([9_000, 1_000, 50])), Some(1));
@@ -161,12 +139,7 @@ mod tests {
     fn picks_file_whose_pages_were_discarded() {
         let (mut old, mut zeros) = (record(1, 100_000), record(2, 100_000));
         (old.bytes, zeros.bytes) = (400 << 20, 2 << 20);
-        let usage = |file, live_pages, live_bytes| FileUsage {
-            file,
-            live_pages,
-            live_bytes,
-        };
-        let chain = [usage(&old, 10, 40 << 10), usage(&zeros, 100_000, 2 << 20)];
+        let chain = [(&old, live(10, 40 << 10)), (&zeros, live(100_000, 2 << 20))];
         assert_eq!(pick_victim(&chain), Some(0));
         assert_eq!(pick_victim(&chain[1..]), None);
     }
@@ -174,14 +147,8 @@ mod tests {
     #[test]
     fn picks_smallest_file_when_chain_is_too_long() {
         let records: Vec<_> = (1..=FILES_MAX as u32).map(|id| record(id, 50)).collect();
-        let chain: Vec<_> = records
-            .iter()
-            .map(|file| FileUsage {
-                file,
-                live_pages: if file.id.0 == 9 { 3 } else { 50 },
-                live_bytes: 0,
-            })
-            .collect();
+        let mut chain: Vec<_> = records.iter().map(|file| (file, live(50, 0))).collect();
+        chain[8].1.pages = 3;
         assert_eq!(pick_victim(&chain), Some(8));
         assert_eq!(pick_victim(&chain[1..]), None);
     }

@@ -112,12 +112,9 @@ impl PageBuilder<'_> {
                 let found = wal_record::decode(&chunk, index, offset);
                 match found.map_err(|error| damaged(offset, &error.to_string()))? {
                     Decoded::Record { record, next, .. } => {
-                        let is_complete = self.apply_record(&record.body)?;
-                        if !is_complete {
-                            return Err(damaged(
-                                offset,
-                                "the record refers to pages that are not in the log",
-                            ));
+                        if !self.apply_record(&record.body)? {
+                            let reason = "the record refers to pages that are not in the log";
+                            return Err(damaged(offset, reason));
                         }
                         offset = next;
                     }
@@ -142,7 +139,7 @@ impl PageBuilder<'_> {
     fn apply_record(&mut self, body: &Body) -> Result<bool, CheckpointError> {
         match body {
             Body::Commit { writes, .. } => self.apply_writes(writes)?,
-            // Only stations hold the data of this commit.
+            // In invalidate mode, the data of a commit stays on the station and is not in the WAL.
             Body::RetainedCommit { .. } => return Ok(false),
             Body::TeamCheckpointChunk {
                 team,
@@ -202,9 +199,7 @@ impl PageBuilder<'_> {
     }
 
     fn load(&self, page: PageNumber) -> Result<Arc<PageBytes>, CheckpointError> {
-        let locations = self.locations.read().expect("the lock is not poisoned");
-        let location = locations.get(page);
-        drop(locations);
+        let location = super::read_lock(self.locations).get(page);
         match location {
             Some((file_id, entry)) => Ok(read_page(self.directory, file_id, &entry)?),
             None => Ok(Arc::new([0; PAGE_BYTES])),

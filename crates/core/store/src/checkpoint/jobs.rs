@@ -8,7 +8,8 @@ use std::sync::{Arc, RwLock};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{CheckpointId, ClusterId, Compression};
 
-use super::{CheckpointSpec, CollectedPage, JobState, StageResult, compaction, from_wal};
+use super::{ActiveCheckpoint, CheckpointSpec, CollectedPage, JobState, StageResult};
+use super::{compaction, from_wal, read_lock};
 use crate::checkpoint_file::format as file_format;
 use crate::checkpoint_file::locations::Locations;
 use crate::checkpoint_file::writer::{CheckpointFileWriter, WrittenFile};
@@ -23,7 +24,7 @@ const LOCATIONS_PER_LOCK: usize = 256;
 
 /// Returns a job that creates the checkpoint file.
 pub(super) fn create(
-    progress: Arc<JobState>,
+    progress: &Arc<JobState>,
     id: CheckpointId,
     cluster: ClusterId,
     compression: Compression,
@@ -36,7 +37,7 @@ pub(super) fn create(
 }
 
 /// Returns a job that appends `pages` to the checkpoint file.
-pub(super) fn append(progress: Arc<JobState>, pages: Vec<CollectedPage>) -> Job {
+pub(super) fn append(progress: &Arc<JobState>, pages: Vec<CollectedPage>) -> Job {
     guarded_job(progress, move |files, progress| {
         let mut writer = progress.writer.lock().expect("no job panicked");
         let writer = writer.as_mut().expect("the checkpoint file was created");
@@ -49,17 +50,6 @@ pub(super) fn append(progress: Arc<JobState>, pages: Vec<CollectedPage>) -> Job 
     })
 }
 
-/// Input of [`complete`].
-pub(super) struct Completion {
-    pub(super) spec: CheckpointSpec,
-    pub(super) state: Vec<u8>,
-    /// The manifest before this checkpoint.
-    pub(super) manifest: Manifest,
-    /// If set, the pages are built from the WAL, starting at this position.
-    pub(super) wal_start: Option<LogPosition>,
-    pub(super) locations: Arc<RwLock<Locations>>,
-}
-
 /// A fully written checkpoint file.
 pub(super) struct CompletedFile {
     written: WrittenFile,
@@ -69,23 +59,23 @@ pub(super) struct CompletedFile {
     unsynced_writer: Option<CheckpointFileWriter>,
 }
 
-/// Returns a job that compacts, completes and syncs the checkpoint file.
-pub(super) fn complete(completion: Completion, progress: Arc<JobState>) -> Job {
-    guarded_job(progress, move |files, progress| {
-        let Completion {
-            spec,
-            state,
-            manifest,
-            wal_start,
-            locations,
-        } = completion;
+/// Returns a job that compacts, completes and syncs the checkpoint file. `manifest` does not list
+/// the `running` checkpoint yet.
+pub(super) fn complete(
+    running: &mut ActiveCheckpoint,
+    manifest: Manifest,
+    locations: Arc<RwLock<Locations>>,
+) -> Job {
+    let (spec, state) = (running.spec, std::mem::take(&mut running.state));
+    guarded_job(&running.progress, move |files, progress| {
         let writer = progress.writer.lock().expect("no job panicked").take();
         let mut writer = writer.expect("the checkpoint file was created");
-        let changed = match wal_start {
-            Some(from) => {
-                from_wal::write_changed_pages(files, &mut writer, from, spec.position, &locations)?
-            }
-            None => writer.sorted_entries().len() as u64,
+        let changed = if spec.strategy.collects_pages() {
+            writer.sorted_entries().len() as u64
+        } else {
+            let previous = manifest.checkpoints.last();
+            let from = previous.map_or(LogPosition::segment_start(1), |it| it.position);
+            from_wal::write_changed_pages(files, &mut writer, from, spec.position, &locations)?
         };
         let compacted = compaction::compact(files, &mut writer, &manifest, &locations)?;
         let written = writer.complete(files, spec.stamp, &state)?;
@@ -103,28 +93,17 @@ pub(super) fn complete(completion: Completion, progress: Arc<JobState>) -> Job {
     })
 }
 
-/// Input of [`publish`].
-pub(super) struct Publication {
-    pub(super) spec: CheckpointSpec,
-    pub(super) file: CompletedFile,
-    /// The manifest before this checkpoint.
-    pub(super) manifest: Manifest,
-    /// Number of checkpoints to retain.
-    pub(super) keep: usize,
-    pub(super) locations: Arc<RwLock<Locations>>,
-}
-
-/// Returns a job that commits the checkpoint by writing the manifest, then updates the page
-/// locations.
-pub(super) fn publish(publication: Publication, progress: Arc<JobState>) -> Job {
-    guarded_job(progress, move |files, progress| {
-        let Publication {
-            spec,
-            file,
-            mut manifest,
-            keep,
-            locations,
-        } = publication;
+/// Returns a job that commits the `running` checkpoint by adding it to `manifest`, and then updates
+/// the page locations. The new manifest retains the latest `keep` checkpoints.
+pub(super) fn publish(
+    running: &ActiveCheckpoint,
+    file: CompletedFile,
+    mut manifest: Manifest,
+    keep: usize,
+    locations: Arc<RwLock<Locations>>,
+) -> Job {
+    let spec = running.spec;
+    guarded_job(&running.progress, move |files, progress| {
         let checkpoint = build_checkpoint(files, &spec, &file, &locations);
         let written = &file.written;
         manifest.files.push(written.record);
@@ -136,9 +115,9 @@ pub(super) fn publish(publication: Publication, progress: Arc<JobState>) -> Job 
         }
         for entries in written.entries.chunks(LOCATIONS_PER_LOCK) {
             let mut locations = locations.write().expect("the lock is not poisoned");
-            entries
-                .iter()
-                .for_each(|entry| locations.set(spec.id, entry));
+            for entry in entries {
+                locations.set(spec.id, entry);
+            }
         }
         progress.set_outcome(Ok(StageResult::Published(manifest)));
         Ok(())
@@ -148,9 +127,10 @@ pub(super) fn publish(publication: Publication, progress: Arc<JobState>) -> Job 
 /// Wraps `work` in a job that is skipped if an earlier job failed, and that reports its own
 /// failure.
 fn guarded_job(
-    progress: Arc<JobState>,
+    progress: &Arc<JobState>,
     work: impl FnOnce(&mut dyn Files, &JobState) -> Result<(), CheckpointError> + Send + 'static,
 ) -> Job {
+    let progress = Arc::clone(progress);
     Box::new(move |files| {
         if progress.has_failed.load(Ordering::Relaxed) {
             return;
@@ -187,43 +167,30 @@ fn build_checkpoint(
     file: &CompletedFile,
     locations: &RwLock<Locations>,
 ) -> Checkpoint {
-    let CheckpointSpec {
-        id,
-        stamp,
-        strategy,
-        snooped_percent,
-        position,
-        started_at,
-    } = *spec;
-    let written = &file.written;
-    let locations = locations.read().expect("the lock is not poisoned");
+    let (written, locations) = (&file.written, read_lock(locations));
     let mut replaced = BTreeMap::<CheckpointId, u64>::new();
-    for (file_id, _) in written
-        .entries
-        .iter()
-        .filter_map(|entry| locations.get(entry.page))
-    {
+    let entries = written.entries.iter();
+    for (file_id, _) in entries.filter_map(|entry| locations.get(entry.page)) {
         *replaced.entry(file_id).or_default() += 1;
     }
     let pages = locations.len() + written.entries.len() as u64 - replaced.values().sum::<u64>();
-    let is_needed =
-        |file_id: &CheckpointId| Some(&locations.live_pages_in(*file_id)) != replaced.get(file_id);
+    let is_needed = |id: &CheckpointId| Some(&locations.live_in(*id).pages) != replaced.get(id);
     let mut file_ids: Vec<_> = locations.file_ids().filter(is_needed).collect();
-    file_ids.push(id);
+    file_ids.push(spec.id);
     let now = files.directory().now();
     Checkpoint {
-        id,
-        stamp,
-        origin: Origin::Taken(strategy),
+        id: spec.id,
+        stamp: spec.stamp,
+        origin: Origin::Taken(spec.strategy),
         taken_at_ms: now.as_millis() as u64,
-        duration_us: now.saturating_sub(started_at).as_micros() as u64,
+        duration_us: now.saturating_sub(spec.started_at).as_micros() as u64,
         pages,
         changed: file.changed,
         compacted: file.compacted,
-        snooped_percent,
+        snooped_percent: spec.snooped_percent,
         bytes: written.record.bytes,
         files: file_ids,
-        position,
+        position: spec.position,
     }
 }
 
@@ -234,20 +201,14 @@ pub(super) fn remove_garbage(manifest: &Manifest) -> Job {
     let first_needed = manifest.first_needed_segment();
     Box::new(move |files| {
         let files = files.directory();
-        let file_ids = files.list(file_format::DIRECTORY).unwrap_or_default();
-        let file_ids = file_ids
-            .iter()
-            .filter_map(|entry| file_format::id_of(entry));
+        let names = files.list(file_format::DIRECTORY).unwrap_or_default();
+        let file_ids = names.iter().filter_map(|name| file_format::id_of(name));
         for id in file_ids.filter(|id| !needed.contains(id)) {
             let _ = files.remove(&file_format::name(id));
         }
-        let segments = files.list(segment::DIRECTORY).unwrap_or_default();
-        let segments = segments.iter().filter_map(|entry| segment::index_of(entry));
-        let mut old: Vec<u64> = segments.filter(|index| *index < first_needed).collect();
-        // Remove the oldest first, so that the remaining segments have no gap.
-        old.sort_unstable();
-        for index in old {
-            if files.remove(&segment::name(index)).is_err() {
+        // Remove the oldest segment first, so that the remaining segments have no gap.
+        for index in segment::list(&*files).unwrap_or_default() {
+            if index >= first_needed || files.remove(&segment::name(index)).is_err() {
                 break;
             }
         }

@@ -7,10 +7,10 @@
 //! ```
 //!
 //! All I/O runs in the background. A crash before the manifest is written leaves an unreferenced
-//! file, which is removed later. A crash after it leaves only obsolete files.
+//! file, which is removed later. A crash after the manifest is written leaves only obsolete files.
 //!
-//! **Invariant**: a manifest is written only after its newest checkpoint file and the WAL up to the
-//! checkpoint position are durable. Nothing that the two newest checkpoints need is removed,
+//! **Invariant**: a manifest is written only after its latest checkpoint file and the WAL up to the
+//! checkpoint position are durable. Nothing that the two latest checkpoints need is removed,
 //! including the WAL after them.
 
 mod compaction;
@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{
-    CheckpointId, CheckpointStrategy, ClusterId, Compression, PAGE_BYTES, PageBytes, PageNumber,
+    CheckpointId, CheckpointStrategy, Compression, PAGE_BYTES, PageBytes, PageNumber,
 };
 
 use crate::checkpoint_file::locations::Locations;
@@ -49,7 +49,7 @@ const QUEUED_PAGES_MAX: u64 = 2048;
 /// Parameters of a new checkpoint.
 #[derive(Debug, Clone)]
 pub struct CheckpointRequest {
-    /// Stamp of the newest commit to include.
+    /// Stamp of the latest commit to include.
     pub stamp: Stamp,
     /// Serialized leader state that is needed, in addition to the pages, to resume from the
     /// checkpoint.
@@ -65,16 +65,15 @@ pub type CollectedPage = (PageNumber, Arc<PageBytes>);
 
 /// Manages the checkpoints of one store.
 pub(crate) struct Checkpoints {
-    cluster: ClusterId,
     /// Size of the heap in pages.
     heap_pages: u64,
     keep: usize,
     compression: Compression,
-    manifest: Manifest,
+    pub(crate) manifest: Manifest,
     locations: Arc<RwLock<Locations>>,
     running: Option<ActiveCheckpoint>,
     /// Whether the most recent checkpoint attempt failed.
-    has_failed: bool,
+    pub(crate) has_failed: bool,
     /// Number of unfinished garbage removal jobs.
     removals: Arc<AtomicU64>,
 }
@@ -154,7 +153,7 @@ impl JobState {
     }
 }
 
-/// Reads pages of the newest checkpoint from its files. Usable from any thread.
+/// Reads pages of the latest checkpoint from its files. Usable from any thread.
 #[derive(Clone)]
 pub struct StoredPages {
     directory: Arc<dyn Directory>,
@@ -168,7 +167,7 @@ impl std::fmt::Debug for StoredPages {
 }
 
 impl StoredPages {
-    /// Returns the contents of `page` as of the newest checkpoint, or `None` if it is not stored.
+    /// Returns the contents of `page` as of the latest checkpoint, or `None` if it is not stored.
     ///
     /// # Errors
     /// Returns [`UnreadablePage`] if the page cannot be read intact. See
@@ -177,10 +176,8 @@ impl StoredPages {
         let Some((file_id, entry)) = read_lock(&self.locations).get(page) else {
             return Ok(None);
         };
-        let bytes = reader::read_page(&*self.directory, file_id, &entry);
-        bytes
-            .map(Some)
-            .map_err(|source| UnreadablePage { file_id, source })
+        let bytes = reader::read_page(&*self.directory, file_id, &entry).map(Some);
+        bytes.map_err(|source| UnreadablePage { file_id, source })
     }
 
     /// Returns the numbers of all stored pages in ascending order.
@@ -193,7 +190,6 @@ impl StoredPages {
 impl Checkpoints {
     pub(crate) fn new(manifest: Manifest, options: &Options) -> Self {
         Self {
-            cluster: manifest.cluster,
             heap_pages: options.heap_bytes / PAGE_BYTES as u64,
             keep: options.keep_checkpoints.max(2),
             compression: options.compression,
@@ -205,10 +201,6 @@ impl Checkpoints {
         }
     }
 
-    pub(crate) fn manifest(&self) -> &Manifest {
-        &self.manifest
-    }
-
     pub(crate) fn stored_pages(&self, disk: &impl Disk) -> StoredPages {
         StoredPages {
             directory: disk.directory(),
@@ -218,10 +210,6 @@ impl Checkpoints {
 
     pub(crate) fn is_running(&self) -> bool {
         self.running.is_some()
-    }
-
-    pub(crate) fn has_failed(&self) -> bool {
-        self.has_failed
     }
 
     /// Returns whether obsolete files are being removed in the background.
@@ -247,12 +235,8 @@ impl Checkpoints {
             started_at: disk.directory().now(),
         };
         let progress = Arc::<JobState>::default();
-        disk.start_job(jobs::create(
-            Arc::clone(&progress),
-            spec.id,
-            self.cluster,
-            self.compression,
-        ));
+        let cluster = self.manifest.cluster;
+        disk.start_job(jobs::create(&progress, spec.id, cluster, self.compression));
         self.running = Some(ActiveCheckpoint {
             spec,
             state: request.state,
@@ -268,10 +252,8 @@ impl Checkpoints {
         let Some(running) = &self.running else {
             return 0;
         };
-        if !matches!(running.stage, Stage::Collecting) {
-            return 0;
-        }
-        if running.progress.has_outcome.load(Ordering::Acquire) {
+        let is_collecting = matches!(running.stage, Stage::Collecting);
+        if !is_collecting || running.progress.has_outcome.load(Ordering::Acquire) {
             return 0;
         }
         let appended = running.progress.pages.load(Ordering::Relaxed);
@@ -284,7 +266,7 @@ impl Checkpoints {
         let is_open = matches!(running.stage, Stage::Collecting);
         assert!(is_open, "pages were added after finish()");
         running.sent += pages.len() as u64;
-        disk.start_job(jobs::append(Arc::clone(&running.progress), pages));
+        disk.start_job(jobs::append(&running.progress, pages));
     }
 
     /// Signals that all pages have been added, and starts completing the checkpoint file.
@@ -293,19 +275,8 @@ impl Checkpoints {
         let is_open = matches!(running.stage, Stage::Collecting);
         assert!(is_open, "finish() was called twice");
         running.stage = Stage::Completing;
-        let newest = self.manifest.checkpoints.last();
-        let wal_start =
-            newest.map_or_else(|| LogPosition::segment_start(1), |newest| newest.position);
-        disk.start_job(jobs::complete(
-            jobs::Completion {
-                spec: running.spec,
-                state: std::mem::take(&mut running.state),
-                manifest: self.manifest.clone(),
-                wal_start: (!running.spec.strategy.collects_pages()).then_some(wal_start),
-                locations: Arc::clone(&self.locations),
-            },
-            Arc::clone(&running.progress),
-        ));
+        let (manifest, locations) = (self.manifest.clone(), Arc::clone(&self.locations));
+        disk.start_job(jobs::complete(running, manifest, locations));
     }
 
     /// Advances the running checkpoint and returns its result once, when it ends. `is_synced`
@@ -337,21 +308,13 @@ impl Checkpoints {
             let Stage::AwaitingLog(file) = stage else {
                 unreachable!("matched above");
             };
-            disk.start_job(jobs::publish(
-                jobs::Publication {
-                    spec: running.spec,
-                    file,
-                    manifest: self.manifest.clone(),
-                    keep: self.keep,
-                    locations: Arc::clone(&self.locations),
-                },
-                Arc::clone(&running.progress),
-            ));
+            let (manifest, locations) = (self.manifest.clone(), Arc::clone(&self.locations));
+            disk.start_job(jobs::publish(running, file, manifest, self.keep, locations));
         }
         None
     }
 
-    /// Marks a checkpoint file as damaged in the manifest, so that checkpoints that depend on it
+    /// Marks a checkpoint file as corrupt in the manifest, so that checkpoints that depend on it
     /// are skipped.
     pub(crate) fn mark_damaged(
         &mut self,
@@ -367,11 +330,6 @@ impl Checkpoints {
         manifest.write(&*disk.directory())?;
         self.manifest = manifest;
         Ok(())
-    }
-
-    /// See [`Manifest::first_needed_segment`].
-    pub(crate) fn first_needed_segment(&self) -> u64 {
-        self.manifest.first_needed_segment()
     }
 
     /// Starts removing the checkpoint files and WAL segments that no checkpoint needs.

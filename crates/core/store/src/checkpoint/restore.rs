@@ -1,7 +1,6 @@
-//! Loads the current manifest and selects the newest usable checkpoint.
+//! Loads the current manifest and selects the latest usable checkpoint.
 
 use std::fmt;
-use std::path::Path;
 
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{CheckpointId, ClusterId};
@@ -10,6 +9,7 @@ use super::Checkpoints;
 use crate::checkpoint_file::CHECKPOINT_FILE_VERSION;
 use crate::checkpoint_file::locations::Locations;
 use crate::checkpoint_file::reader::CheckpointFile;
+use crate::directory;
 use crate::disk::{Directory, Disk, SegmentFile as _};
 use crate::error::{CheckpointFileError, NewerVersion, OpenError, ReplayError};
 use crate::manifest::{self, Checkpoint, LogPosition, Manifest, Origin};
@@ -55,9 +55,8 @@ impl RecoveryBase {
     /// Returns the stamp of the checkpoint, or all zero for the empty heap.
     #[must_use]
     pub fn stamp(&self) -> Stamp {
-        self.checkpoint
-            .as_ref()
-            .map_or_else(Stamp::default, |checkpoint| checkpoint.stamp)
+        let stamp = self.checkpoint.as_ref().map(|checkpoint| checkpoint.stamp);
+        stamp.unwrap_or_default()
     }
 
     /// Returns whether a new WAL starts at the checkpoint.
@@ -67,13 +66,11 @@ impl RecoveryBase {
     }
 
     pub(crate) fn position(&self) -> Option<LogPosition> {
-        self.checkpoint
-            .as_ref()
-            .map(|checkpoint| checkpoint.position)
+        Some(self.checkpoint.as_ref()?.position)
     }
 }
 
-/// Returns the newest valid manifest, and the reason for skipping the other one if it is invalid.
+/// Reads both manifest files. Returns the latest valid manifest and a list of the invalid ones.
 /// Returns an empty manifest if none has been written yet.
 pub(crate) fn load(
     directory: &dyn Directory,
@@ -82,45 +79,38 @@ pub(crate) fn load(
     let mut newest: Option<Manifest> = None;
     let mut skipped = Vec::new();
     for name in manifest::NAMES {
-        if !directory.list("")?.iter().any(|entry| entry == name) {
+        if !directory::contains(directory, name)? {
             continue;
         }
-        let (path, length) = (directory.path(name), directory.length(name)?);
-        let mut bytes = Vec::new();
-        if length <= manifest::BYTES_MAX {
-            directory.read(name, 0..0, &mut bytes)?;
-            bytes.resize(length as usize, 0);
-        }
-        match Manifest::decode(&bytes) {
-            Ok(found) if found.cluster != cluster => {
-                skipped.push(unusable(&path, "it belongs to another cluster"));
-            }
+        let file = directory.path(name);
+        let bytes = directory::read_file(directory, name, manifest::BYTES_MAX)?;
+        let reason = match Manifest::decode(&bytes.unwrap_or_default()) {
+            Ok(found) if found.cluster != cluster => "it belongs to another cluster",
             Ok(found) => {
-                if newest
-                    .as_ref()
-                    .is_none_or(|newest| newest.sequence < found.sequence)
-                {
-                    newest = Some(found);
-                }
+                newest = newest
+                    .filter(|it| it.sequence >= found.sequence)
+                    .or(Some(found));
+                continue;
             }
+            Err(DecodeError::Damaged(reason)) => reason,
             Err(DecodeError::NewerVersion(found)) => {
-                let (file, supported) = (path, CHECKPOINT_FILE_VERSION);
-                return Err(NewerVersion {
+                return Err(OpenError::from(NewerVersion {
                     file,
                     found,
-                    supported,
-                }
-                .into());
+                    supported: CHECKPOINT_FILE_VERSION,
+                }));
             }
-            Err(DecodeError::Damaged(reason)) => skipped.push(unusable(&path, reason)),
-        }
+        };
+        skipped.push(Skipped {
+            checkpoint: None,
+            reason: format!("{} is damaged: {reason}", file.display()),
+        });
     }
     if newest.is_none()
         && let Some(damaged) = skipped.first()
     {
-        return Err(OpenError::ManifestDamaged {
-            reason: damaged.reason.clone(),
-        });
+        let reason = damaged.reason.clone();
+        return Err(OpenError::ManifestDamaged { reason });
     }
     let empty = Manifest {
         cluster,
@@ -129,15 +119,8 @@ pub(crate) fn load(
     Ok((newest.unwrap_or(empty), skipped))
 }
 
-fn unusable(path: &Path, reason: &str) -> Skipped {
-    Skipped {
-        checkpoint: None,
-        reason: format!("{} is damaged: {reason}", path.display()),
-    }
-}
-
 impl Checkpoints {
-    /// Loads the newest usable checkpoint and forgets newer ones. Never falls back past a rollback
+    /// Loads the latest usable checkpoint and forgets newer ones. Never falls back past a rollback
     /// or import, because the WAL does not continue from the checkpoints before it.
     pub(crate) fn restore(&mut self, disk: &impl Disk) -> RecoveryBase {
         let directory = disk.directory();
@@ -174,9 +157,9 @@ impl Checkpoints {
     /// Starts the WAL after a restored or imported checkpoint, unless it has already been started.
     ///
     /// The first segment was created as a spare, so that a crash could not leave an inconsistent
-    /// WAL. A crash may have left the checkpoint in only one manifest, and damage to that one would
-    /// revive the abandoned history. The second manifest is therefore written before the WAL is
-    /// started.
+    /// WAL. A crash may have left the checkpoint in only one manifest, and if that manifest were
+    /// corrupted, recovery would resume the history that the rollback abandoned. The second
+    /// manifest is therefore written before the WAL is started.
     pub(crate) fn start_new_log<D: Disk>(
         &mut self,
         disk: &mut D,
@@ -193,12 +176,8 @@ impl Checkpoints {
             return Ok(());
         }
         self.manifest.write(&*directory)?;
-        let opened = disk.open(
-            &name,
-            directory.length(&name)?,
-            SEGMENT_HEADER_BYTES as u64,
-            false,
-        );
+        let bytes = directory.length(&name)?;
+        let opened = disk.open(&name, bytes, SEGMENT_HEADER_BYTES as u64, false);
         let mut file = opened.map_err(|error| failed("open", error))?;
         let stamp = base.stamp();
         let marker = segment::encode_start_marker(position.segment, stamp, stamp.number);
@@ -207,7 +186,7 @@ impl Checkpoints {
     }
 }
 
-/// Reads the indexes of the files of `checkpoint`, newest first. Returns the page locations and the
+/// Reads the indexes of the files of `checkpoint`, latest first. Returns the page locations and the
 /// leader's state. Page numbers must be below `heap_pages`.
 pub(crate) fn open(
     directory: &dyn Directory,
@@ -221,8 +200,8 @@ pub(crate) fn open(
         let record = manifest.file(*id).expect("a manifest is consistent");
         let file = CheckpointFile::open(directory, manifest.cluster, record)?;
         if record.damaged {
-            // The file was marked damaged, but it may have been restored from a backup since.
-            file.verify()?;
+            // The file was marked as corrupt, but it may have been restored from a backup since.
+            file.verify(&mut |_| {})?;
         }
         if *id == checkpoint.id {
             state = file.state()?;

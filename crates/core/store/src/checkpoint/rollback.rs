@@ -8,21 +8,20 @@
 //!
 //! The order of operations is crash-safe. Creating a spare segment, writing a checkpoint file
 //! without pages and recording a pending generation leave the heap unchanged, and the manifest
-//! write commits the rollback. Both manifest files are written, so damage to one cannot revive the
-//! abandoned history.
+//! write commits the rollback. Both manifest files are written, so corruption of one cannot revive
+//! the abandoned history.
 //!
 //! **Invariant**: the WAL of an abandoned history is never continued, and its commits after its
-//! newest checkpoint are lost. Its checkpoints remain valid rollback targets until retention drops
+//! latest checkpoint are lost. Its checkpoints remain valid rollback targets until retention drops
 //! them.
 
 use plurix_wire::CheckpointId;
 
 use super::{Checkpoints, jobs, open};
-use crate::checkpoint_file::locations::Locations;
 use crate::checkpoint_file::reader::read_page;
 use crate::checkpoint_file::writer::CheckpointFileWriter;
-use crate::disk::{Directory, Disk};
-use crate::error::{CheckpointError, CheckpointFileError, RestoreError};
+use crate::disk::Disk;
+use crate::error::{CheckpointError, RestoreError};
 use crate::manifest::{Checkpoint, FileRecord, LogPosition, Manifest, Origin};
 use crate::segment;
 use crate::wal::SegmentConfig;
@@ -35,7 +34,7 @@ pub(crate) struct PreparedRollback {
 }
 
 impl Checkpoints {
-    /// Prepares a rollback to checkpoint `to`, or to the newest one. Verifies all of its pages
+    /// Prepares a rollback to checkpoint `to`, or to the latest one. Verifies all of its pages
     /// first.
     pub(crate) fn prepare_rollback(
         &self,
@@ -51,12 +50,14 @@ impl Checkpoints {
         };
         let opened = open(&*directory, &self.manifest, target, self.heap_pages);
         let (locations, state) = opened.map_err(unusable)?;
-        verify(&*directory, &locations).map_err(unusable)?;
+        for (file_id, entry) in locations.pages().filter_map(|page| locations.get(page)) {
+            read_page(&*directory, file_id, &entry).map_err(unusable)?;
+        }
         let position = create_segment(disk, &self.manifest, config)?;
         let id = self.manifest.newest_id.next();
         let started_at = directory.now();
         // The new checkpoint file holds the leader's state but no pages.
-        let (cluster, compression, stamp) = (self.cluster, self.compression, target.stamp);
+        let (cluster, compression, stamp) = (self.manifest.cluster, self.compression, target.stamp);
         let written = jobs::run(disk, move |files| {
             let mut writer = CheckpointFileWriter::create(files, id, cluster, compression)?;
             let written = writer.complete(files, stamp, &state)?;
@@ -101,15 +102,6 @@ impl Checkpoints {
     }
 }
 
-/// Reads every page in `locations` to verify its checksum.
-pub(crate) fn verify(
-    directory: &dyn Directory,
-    locations: &Locations,
-) -> Result<(), CheckpointFileError> {
-    let mut pages = locations.pages().filter_map(|page| locations.get(page));
-    pages.try_for_each(|(file_id, entry)| read_page(directory, file_id, &entry).map(drop))
-}
-
 /// Creates the first segment of a new WAL that does not continue the existing one, and returns its
 /// start position. The segment is an ordinary spare until its start marker is written.
 pub(crate) fn create_segment(
@@ -118,8 +110,7 @@ pub(crate) fn create_segment(
     config: &SegmentConfig,
 ) -> Result<LogPosition, CheckpointError> {
     let directory = disk.directory();
-    let listed = directory.list(segment::DIRECTORY)?;
-    let existing = listed.iter().filter_map(|entry| segment::index_of(entry));
+    let existing = segment::list(&*directory)?.into_iter();
     let checkpoints = manifest.checkpoints.iter();
     let referenced = checkpoints.map(|checkpoint| checkpoint.position.segment);
     let index = existing.chain(referenced).max().unwrap_or(0) + 1;

@@ -88,10 +88,8 @@ mod tests {
             assert_eq!(round_trip(&zero, compression), (Codec::Zero, 0));
             assert_eq!(round_trip(&random, compression), (Codec::Raw, PAGE_BYTES));
         }
-        assert_eq!(
-            round_trip(&sparse, Compression::None),
-            (Codec::Raw, PAGE_BYTES)
-        );
+        let uncompressed = round_trip(&sparse, Compression::None);
+        assert_eq!(uncompressed, (Codec::Raw, PAGE_BYTES));
         for (compression, codec) in [
             (Compression::Lz4, Codec::Lz4),
             (Compression::Zstd, Codec::Zstd),

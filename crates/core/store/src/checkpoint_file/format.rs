@@ -39,7 +39,7 @@ pub(crate) fn id_of(entry: &str) -> Option<CheckpointId> {
 
 /// Encoding of a page in a checkpoint file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub enum Codec {
+pub(crate) enum Codec {
     /// The page is all zero, and no bytes are stored.
     Zero,
     /// Uncompressed.
@@ -62,8 +62,7 @@ impl Field for Codec {
     }
 
     fn take(input: &mut &[u8]) -> Option<Self> {
-        let [index]: [u8; 1] = Field::take(input)?;
-        Self::ALL.get(usize::from(index)).copied()
+        Self::ALL.get(usize::from(u8::take(input)?)).copied()
     }
 }
 
@@ -99,12 +98,8 @@ layout!(Header { id [4], cluster });
 
 /// Encodes the first block of checkpoint file `id`.
 pub(crate) fn encode_header(id: CheckpointId, cluster: ClusterId) -> Vec<u8> {
-    preamble::encode(
-        HEADER_MAGIC,
-        CHECKPOINT_FILE_VERSION,
-        &Header { id, cluster },
-        BLOCK_BYTES,
-    )
+    let header = Header { id, cluster };
+    preamble::encode(HEADER_MAGIC, CHECKPOINT_FILE_VERSION, &header, BLOCK_BYTES)
 }
 
 /// Validates the first block of checkpoint file `id`.
@@ -116,9 +111,8 @@ pub(crate) fn check_header(
     let bad_magic = "expected magic bytes PLURIXIM";
     let header: Header = preamble::decode(bytes, HEADER_MAGIC, CHECKPOINT_FILE_VERSION, bad_magic)?;
     if header.id != id {
-        return Err(DecodeError::Damaged(
-            "the checkpoint id does not match the file name",
-        ));
+        let reason = "the checkpoint id does not match the file name";
+        return Err(DecodeError::Damaged(reason));
     }
     if header.cluster != cluster {
         return Err(DecodeError::Damaged("the file belongs to another cluster"));
@@ -131,7 +125,7 @@ pub(crate) fn check_header(
 pub(crate) struct Footer {
     pub(crate) id: CheckpointId,
     pub(crate) cluster: ClusterId,
-    /// Stamp of the newest commit in the checkpoint.
+    /// Stamp of the latest commit in the checkpoint.
     pub(crate) stamp: Stamp,
     pub(crate) index_offset: u64,
     pub(crate) entries: u64,
@@ -146,9 +140,8 @@ layout!(Footer {
 });
 
 impl Footer {
-    pub(crate) fn encode(&self) -> [u8; FOOTER_BYTES] {
-        let out = preamble::encode(FOOTER_MAGIC, CHECKPOINT_FILE_VERSION, self, FOOTER_BYTES);
-        out.try_into().expect("encode() pads to FOOTER_BYTES")
+    pub(crate) fn encode(&self) -> Vec<u8> {
+        preamble::encode(FOOTER_MAGIC, CHECKPOINT_FILE_VERSION, self, FOOTER_BYTES)
     }
 
     /// Decodes the footer from the last [`FOOTER_BYTES`] bytes of a file of length `file_bytes`.
@@ -200,12 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn round_trips() {
-        assert_eq!(
-            check_header(&encode_header(ID, CLUSTER), ID, CLUSTER),
-            Ok(())
-        );
-        assert_eq!(Footer::decode(&footer().encode(), 12288), Ok(footer()));
+    fn entries_round_trip() {
         for codec in [Codec::Zero, Codec::Raw, Codec::Lz4, Codec::Zstd] {
             let blob = Blob {
                 offset: 1 << 33,
@@ -223,22 +211,16 @@ mod tests {
     }
 
     #[test]
-    fn detects_bit_flips_and_newer_versions() {
+    fn header_and_footer_round_trip_and_detect_bit_flips_and_newer_versions() {
         let (header, foot) = (encode_header(ID, CLUSTER), footer().encode());
-        testing::assert_detects_flips_and_versions(&header, |bytes| {
-            check_header(bytes, ID, CLUSTER)
-        });
-        testing::assert_detects_flips_and_versions(&foot, |bytes| Footer::decode(bytes, 12288));
+        testing::assert_decodes(&header, (), |bytes| check_header(bytes, ID, CLUSTER));
+        testing::assert_decodes(&foot, footer(), |bytes| Footer::decode(bytes, 12288));
     }
 
     #[test]
     fn rejects_footer_that_points_outside_the_file() {
         for file_bytes in [0, 127, 8252, 8390] {
-            let decoded = Footer::decode(&footer().encode(), file_bytes);
-            assert!(
-                matches!(decoded, Err(DecodeError::Damaged(_))),
-                "{file_bytes}"
-            );
+            testing::assert_damaged(Footer::decode(&footer().encode(), file_bytes));
         }
         assert!(Footer::decode(&footer().encode(), 8391).is_ok());
     }

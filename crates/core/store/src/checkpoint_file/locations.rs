@@ -1,4 +1,4 @@
-//! In-memory index that maps each page to its newest version in a chain of checkpoint files.
+//! In-memory index that maps each page to its latest version in a chain of checkpoint files.
 
 use std::collections::BTreeMap;
 
@@ -24,10 +24,11 @@ pub(crate) struct Locations {
 }
 
 /// Number and total size of the live pages in one checkpoint file.
-#[derive(Debug, Default)]
-struct LiveData {
-    pages: u64,
-    bytes: u64,
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct LiveData {
+    pub(crate) pages: u64,
+    /// Includes the index entries of the pages.
+    pub(crate) bytes: u64,
 }
 
 impl LiveData {
@@ -49,28 +50,21 @@ impl Locations {
         (file_id != CheckpointId(0)).then_some((file_id, Entry { page, blob }))
     }
 
-    /// Records that the newest version of the page in `entry` is in file `file_id`.
+    /// Records that the latest version of the page in `entry` is in file `file_id`.
     pub(crate) fn set(&mut self, file_id: CheckpointId, entry: &Entry) {
-        let location = Location {
-            file_id,
-            blob: entry.blob,
-        };
-        let before = std::mem::replace(self.slot_mut(entry.page), location);
+        let Entry { page, blob } = *entry;
+        let before = std::mem::replace(self.slot_mut(page), Location { file_id, blob });
         if before.file_id != CheckpointId(0) {
-            let live = self
-                .live
-                .get_mut(&before.file_id)
-                .expect("the file holds this live page");
+            let live = self.live.get_mut(&before.file_id);
+            let live = live.expect("the file holds this live page");
             live.pages -= 1;
             live.bytes -= bytes_of(before.blob);
             if live.pages == 0 {
                 self.live.remove(&before.file_id);
             }
         }
-        self.live
-            .entry(file_id)
-            .or_default()
-            .add(1, bytes_of(entry.blob));
+        let live = self.live.entry(file_id).or_default();
+        live.add(1, bytes_of(entry.blob));
     }
 
     /// Like [`set`](Self::set), but only for pages that have no location yet. Updates the live
@@ -100,14 +94,9 @@ impl Locations {
         &mut chunk[index]
     }
 
-    /// Returns the number of live pages in a file.
-    pub(crate) fn live_pages_in(&self, file_id: CheckpointId) -> u64 {
-        self.live.get(&file_id).map_or(0, |live| live.pages)
-    }
-
-    /// Returns the bytes that live pages and their index entries occupy in a file.
-    pub(crate) fn live_bytes_in(&self, file_id: CheckpointId) -> u64 {
-        self.live.get(&file_id).map_or(0, |live| live.bytes)
+    /// Returns the amount of live data in a file.
+    pub(crate) fn live_in(&self, file_id: CheckpointId) -> LiveData {
+        self.live.get(&file_id).copied().unwrap_or_default()
     }
 
     /// Returns the number of stored pages.

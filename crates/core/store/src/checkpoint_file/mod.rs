@@ -14,4 +14,4 @@ pub(crate) mod locations;
 pub(crate) mod reader;
 pub(crate) mod writer;
 
-pub use format::{CHECKPOINT_FILE_VERSION, Codec};
+pub use format::CHECKPOINT_FILE_VERSION;

@@ -5,17 +5,20 @@ use std::sync::Arc;
 
 use plurix_wire::{CheckpointId, ClusterId, PAGE_BYTES, PageBytes, PageNumber};
 
-use super::compression;
 use super::format::{
     self, BLOCK_BYTES, Codec, DecodeError, ENTRY_BYTES, Entry, FOOTER_BYTES, Footer,
 };
+use super::{CHECKPOINT_FILE_VERSION, compression};
 use crate::disk::Directory;
-use crate::error::{CheckpointFileError, FileError, NewerVersion};
+use crate::error::{CheckpointFileError, FileError};
 use crate::fields::{Field, array};
 use crate::manifest::FileRecord;
 
 /// Number of index entries per batch, about 256 KiB.
 const ENTRIES_PER_BATCH: usize = 13_107;
+
+/// Number of pages verified between progress reports.
+const PROGRESS_INTERVAL_PAGES: usize = 256;
 
 /// An open checkpoint file with a validated header and footer.
 pub(crate) struct CheckpointFile<'a> {
@@ -38,21 +41,15 @@ impl<'a> CheckpointFile<'a> {
         let file = RawFile::new(directory, format::name(record.id));
         let length = file.length()?;
         if length != record.bytes {
-            return Err(file.damaged(
-                length.min(record.bytes),
-                format!("the file has {length} bytes instead of {}", record.bytes),
-            ));
+            let reason = format!("the file has {length} bytes instead of {}", record.bytes);
+            return Err(file.damaged(length.min(record.bytes), reason));
         }
         let header = file.read(0, BLOCK_BYTES as u64)?;
         format::check_header(&header, record.id, cluster)
             .map_err(|fault| file.decode_error(0, fault))?;
         let opened = Self::read(file, length)?;
-        let Footer {
-            id,
-            cluster: footer_cluster,
-            ..
-        } = opened.footer;
-        if (id, footer_cluster, opened.footer_crc) != (record.id, cluster, record.footer_crc) {
+        let found = (opened.footer.id, opened.footer.cluster, opened.footer_crc);
+        if found != (record.id, cluster, record.footer_crc) {
             return Err(opened.damaged("the file does not match its manifest entry"));
         }
         Ok(opened)
@@ -98,9 +95,9 @@ impl<'a> CheckpointFile<'a> {
         Ok(all)
     }
 
-    /// Passes the index to `visitor` in page order, in batches that fit the CPU cache, because
-    /// startup waits for this. The checksum is verified last, so the entries are valid only if this
-    /// returns `Ok`.
+    /// Passes the index to `visitor` in page order. The batches fit into the CPU cache, which
+    /// shortens startup. The checksum is verified last, so the entries are valid only if this
+    /// method returns `Ok`.
     pub(crate) fn visit_index(
         &self,
         mut visitor: impl FnMut(&[Entry]) -> Result<(), CheckpointFileError>,
@@ -118,8 +115,7 @@ impl<'a> CheckpointFile<'a> {
             self.file.fill(offset, bytes)?;
             checksum.update(bytes);
             entries.clear();
-            let is_valid = decode_entries(bytes, self.footer.index_offset, last, &mut entries);
-            if !is_valid {
+            if !decode_entries(bytes, self.footer.index_offset, last, &mut entries) {
                 return Err(damaged("the index is invalid"));
             }
             visitor(&entries)?;
@@ -150,12 +146,20 @@ impl<'a> CheckpointFile<'a> {
         })
     }
 
-    /// Reads and verifies the entire file.
-    pub(crate) fn verify(&self) -> Result<(), CheckpointFileError> {
+    /// Reads and verifies the entire file. Periodically passes the number of pages read so far to
+    /// `progress`.
+    pub(crate) fn verify(&self, progress: &mut dyn FnMut(u64)) -> Result<(), CheckpointFileError> {
         self.verify_tail()?;
+        let mut done = 0;
         self.visit_index(|entries| {
-            let mut pages = entries.iter();
-            pages.try_for_each(|entry| self.page(entry).map(drop))
+            for entries in entries.chunks(PROGRESS_INTERVAL_PAGES) {
+                for entry in entries {
+                    self.page(entry)?;
+                }
+                done += entries.len() as u64;
+                progress(done);
+            }
+            Ok(())
         })
     }
 
@@ -173,15 +177,11 @@ impl<'a> CheckpointFile<'a> {
 
     /// Reads the leader's state as of the checkpoint.
     pub(crate) fn state(&self) -> Result<Vec<u8>, CheckpointFileError> {
-        let Footer {
-            state_offset: state_at,
-            state_bytes,
-            ..
-        } = self.footer;
-        let state = self.file.read(state_at, state_bytes)?;
+        let offset = self.footer.state_offset;
+        let state = self.file.read(offset, self.footer.state_bytes)?;
         if crc32fast::hash(&state) != self.footer.state_crc {
             let reason = "checksum mismatch in the leader's state";
-            return Err(self.file.damaged(state_at, reason));
+            return Err(self.file.damaged(offset, reason));
         }
         Ok(state)
     }
@@ -196,7 +196,7 @@ impl<'a> CheckpointFile<'a> {
         self.file.page(entry)
     }
 
-    /// Builds an error for damage that concerns the file as a whole.
+    /// Builds an error for corruption that concerns the file as a whole.
     pub(crate) fn damaged(&self, reason: &str) -> CheckpointFileError {
         self.file.damaged(self.bytes, reason)
     }
@@ -288,7 +288,7 @@ impl<'a> RawFile<'a> {
     }
 
     /// Reads and decodes a page. Uncompressed pages are read directly into their final buffer,
-    /// because starting with a large heap waits for these reads one by one.
+    /// because a page server that restarts with a large heap reads many pages sequentially.
     fn page(&self, entry: &Entry) -> Result<Arc<PageBytes>, CheckpointFileError> {
         let mut page = Arc::new([0; PAGE_BYTES]);
         let bytes = Arc::get_mut(&mut page).expect("the page is not shared yet");
@@ -302,21 +302,8 @@ impl<'a> RawFile<'a> {
     }
 
     fn decode_error(&self, offset: u64, error: DecodeError) -> CheckpointFileError {
-        match error {
-            DecodeError::Damaged(reason) => self.damaged(offset, reason),
-            DecodeError::NewerVersion(found) => {
-                let (file, supported) = (
-                    self.directory.path(&self.name),
-                    format::CHECKPOINT_FILE_VERSION,
-                );
-                NewerVersion {
-                    file,
-                    found,
-                    supported,
-                }
-                .into()
-            }
-        }
+        let (file, supported) = (self.directory.path(&self.name), CHECKPOINT_FILE_VERSION);
+        error.in_file(&file, supported, |reason| self.damaged(offset, reason))
     }
 
     fn damaged(&self, offset: u64, reason: impl Into<String>) -> CheckpointFileError {

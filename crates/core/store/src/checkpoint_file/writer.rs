@@ -40,14 +40,8 @@ impl CheckpointFileWriter {
         cluster: ClusterId,
         compression: Compression,
     ) -> Result<Self, FileError> {
-        let header = format::encode_header(id, cluster);
-        Self::create_with_header(
-            files,
-            &format::name(id),
-            &header,
-            (id, cluster),
-            compression,
-        )
+        let (name, header) = (format::name(id), format::encode_header(id, cluster));
+        Self::create_with_header(files, &name, &header, (id, cluster), compression)
     }
 
     /// Creates the file `name` with `header` as its first block.
@@ -136,14 +130,9 @@ impl CheckpointFileWriter {
         state: &[u8],
     ) -> Result<WrittenFile, FileError> {
         self.sorted_entries();
-        let duplicate = self
-            .entries
-            .windows(2)
-            .find(|pair| pair[0].page == pair[1].page);
-        assert!(
-            duplicate.is_none(),
-            "a page was written twice: {duplicate:?}"
-        );
+        let mut pairs = self.entries.windows(2);
+        let twice = pairs.find(|pair| pair[0].page == pair[1].page);
+        assert!(twice.is_none(), "a page was written twice: {twice:?}");
         let mut index = Vec::with_capacity(self.entries.len() * format::ENTRY_BYTES);
         self.entries.iter().for_each(|entry| entry.put(&mut index));
         let footer = Footer {

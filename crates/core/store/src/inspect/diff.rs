@@ -43,7 +43,7 @@ impl Inspector {
     ) -> Result<CheckpointDiff, InspectError> {
         let a = self.open_checkpoint(self.checkpoint(Some(a))?)?;
         let b = self.open_checkpoint(self.checkpoint(Some(b))?)?;
-        let mut pages: Vec<PageNumber> = a.locations.pages().chain(b.locations.pages()).collect();
+        let mut pages: Vec<PageNumber> = a.pages().chain(b.pages()).collect();
         pages.sort_unstable();
         pages.dedup();
         let total = pages.len() as u64;

@@ -3,16 +3,15 @@
 //!
 //! The page server replaces its manifest atomically and never modifies a checkpoint file, so the
 //! data read is consistent, though possibly stale. The server may remove obsolete checkpoint files
-//! at any time. Rereading the manifest distinguishes such a removal from damage.
+//! at any time. Rereading the manifest distinguishes such a removal from corruption.
 
 mod diff;
 mod verify;
 
 use std::sync::Arc;
 
-use plurix_wire::PAGE_BYTES;
 use plurix_wire::wal_record::Stamp;
-use plurix_wire::{CheckpointId, ClusterId, PageBytes, PageNumber};
+use plurix_wire::{CheckpointId, ClusterId, PAGE_BYTES, PageBytes, PageNumber};
 
 use crate::checkpoint::{self, Skipped};
 use crate::checkpoint_file::locations::Locations;
@@ -21,12 +20,11 @@ use crate::directory;
 use crate::disk::{Directory, Disk};
 use crate::error::{CheckpointFileError, InspectError, OpenError};
 use crate::identity::Identity;
-use crate::manifest::{Checkpoint, Manifest};
+use crate::manifest::{Checkpoint, FileRecord, Manifest};
 pub use diff::{CheckpointDiff, PageDiff};
-pub(crate) use verify::verify_file;
 pub use verify::{FileState, FileVerification};
 
-/// Number of attempts to read a file. A file that is replaced during a read appears damaged until
+/// Number of attempts to read a file. A file that is replaced during a read appears corrupt until
 /// it is read again.
 const READ_ATTEMPTS: u32 = 5;
 
@@ -34,10 +32,11 @@ const READ_ATTEMPTS: u32 = 5;
 pub type Progress<'a> = &'a mut dyn FnMut(u64, u64);
 
 /// A read-only view of a store's checkpoints as of the time it was opened.
+#[derive(Clone)]
 pub struct Inspector {
-    directory: Arc<dyn Directory>,
-    identity: Identity,
-    manifest: Manifest,
+    pub(crate) directory: Arc<dyn Directory>,
+    pub(crate) identity: Identity,
+    pub(crate) manifest: Manifest,
     skipped: Vec<Skipped>,
 }
 
@@ -50,8 +49,19 @@ pub struct CheckpointFileInfo {
     pub bytes: u64,
     /// Number of pages in the file.
     pub pages: u64,
-    /// Whether a page server has marked the file as damaged.
+    /// Whether a page server has marked the file as corrupt.
     pub is_marked_damaged: bool,
+}
+
+impl CheckpointFileInfo {
+    fn new(record: &FileRecord) -> Self {
+        Self {
+            id: record.id,
+            bytes: record.bytes,
+            pages: record.entries,
+            is_marked_damaged: record.damaged,
+        }
+    }
 }
 
 impl Inspector {
@@ -96,7 +106,7 @@ impl Inspector {
         &self.skipped
     }
 
-    /// Returns checkpoint `id`, or the newest checkpoint if `id` is `None`.
+    /// Returns checkpoint `id`, or the latest checkpoint if `id` is `None`.
     pub fn checkpoint(&self, id: Option<CheckpointId>) -> Result<&Checkpoint, InspectError> {
         Ok(self.manifest.checkpoint(id)?)
     }
@@ -104,27 +114,8 @@ impl Inspector {
     /// Returns the files that make up `checkpoint`, oldest first.
     #[must_use]
     pub fn files(&self, checkpoint: &Checkpoint) -> Vec<CheckpointFileInfo> {
-        let records = checkpoint.files.iter();
-        let records = records.filter_map(|id| self.manifest.file(*id));
-        let files = records.map(|record| CheckpointFileInfo {
-            id: record.id,
-            bytes: record.bytes,
-            pages: record.entries,
-            is_marked_damaged: record.damaged,
-        });
-        files.collect()
-    }
-
-    pub(crate) fn identity(&self) -> &Identity {
-        &self.identity
-    }
-
-    pub(crate) fn manifest(&self) -> &Manifest {
-        &self.manifest
-    }
-
-    pub(crate) fn directory(&self) -> &dyn Directory {
-        &*self.directory
+        let records = self.manifest.files_of(checkpoint);
+        records.map(CheckpointFileInfo::new).collect()
     }
 
     /// Loads the page locations and the leader's state of `checkpoint`. Its pages then remain
@@ -132,63 +123,38 @@ impl Inspector {
     pub(crate) fn open_checkpoint(
         &self,
         checkpoint: &Checkpoint,
-    ) -> Result<OpenCheckpoint<'_>, InspectError> {
+    ) -> Result<Snapshot, InspectError> {
         let pages = self.identity.heap_bytes / PAGE_BYTES as u64;
         let opened = checkpoint::open(&*self.directory, &self.manifest, checkpoint, pages);
         let (locations, state) = opened.map_err(|error| self.read_error(checkpoint.id, error))?;
-        Ok(OpenCheckpoint {
-            inspector: self,
+        Ok(Snapshot {
+            inspector: self.clone(),
             id: checkpoint.id,
+            stamp: checkpoint.stamp,
             locations,
             state,
         })
     }
 
-    /// Opens the newest checkpoint as a snapshot that stays readable for as long as it is held.
+    /// Opens the latest checkpoint as a snapshot that stays readable for as long as it is held.
     ///
     /// # Errors
     /// Returns [`InspectError`], for example if there is no checkpoint yet.
     pub fn into_snapshot(self) -> Result<Snapshot, InspectError> {
-        let newest = self.checkpoint(None)?;
-        let (id, stamp) = (newest.id, newest.stamp);
-        let OpenCheckpoint {
-            locations, state, ..
-        } = self.open_checkpoint(newest)?;
-        Ok(Snapshot {
-            id,
-            stamp,
-            locations,
-            state,
-            inspector: self,
-        })
+        self.open_checkpoint(self.checkpoint(None)?)
     }
 
-    fn page(
-        &self,
-        id: CheckpointId,
-        locations: &Locations,
-        page: PageNumber,
-    ) -> Result<Option<Arc<PageBytes>>, InspectError> {
-        let Some((file_id, entry)) = locations.get(page) else {
-            return Ok(None);
-        };
-        let bytes = read_page(&*self.directory, file_id, &entry);
-        bytes.map(Some).map_err(|error| self.read_error(id, error))
-    }
-
-    /// Converts a read error of checkpoint `id`, distinguishing concurrent removal from damage.
+    /// Converts a read error of checkpoint `id`, distinguishing concurrent removal from corruption.
     fn read_error(&self, id: CheckpointId, source: CheckpointFileError) -> InspectError {
         let is_missing = matches!(source, CheckpointFileError::Missing { .. });
-        if is_missing
-            && !self.check_current_manifest(|current| current.checkpoint(Some(id)).is_ok())
-        {
+        if is_missing && !self.manifest_satisfies(|it| it.checkpoint(Some(id)).is_ok()) {
             return InspectError::Removed { id };
         }
         InspectError::Unusable { id, source }
     }
 
     /// Rereads the manifest and returns whether it satisfies `predicate`.
-    fn check_current_manifest(&self, predicate: impl Fn(&Manifest) -> bool) -> bool {
+    fn manifest_satisfies(&self, predicate: impl Fn(&Manifest) -> bool) -> bool {
         let current = checkpoint::load(&*self.directory, self.identity.cluster);
         current.is_ok_and(|(manifest, _)| predicate(&manifest))
     }
@@ -209,27 +175,12 @@ fn retry<T>(
     found
 }
 
-/// A checkpoint whose files are open, so that all of its pages can be read.
-pub(crate) struct OpenCheckpoint<'a> {
-    inspector: &'a Inspector,
-    id: CheckpointId,
-    pub(crate) locations: Locations,
-    pub(crate) state: Vec<u8>,
-}
-
-impl OpenCheckpoint<'_> {
-    /// Returns the contents of `page`, or `None` if it is not stored.
-    pub(crate) fn page(&self, page: PageNumber) -> Result<Option<Arc<PageBytes>>, InspectError> {
-        self.inspector.page(self.id, &self.locations, page)
-    }
-}
-
 /// An open checkpoint that stays readable even if the page server removes it.
 pub struct Snapshot {
     inspector: Inspector,
     id: CheckpointId,
     stamp: Stamp,
-    locations: Locations,
+    pub(crate) locations: Locations,
     state: Vec<u8>,
 }
 
@@ -259,6 +210,10 @@ impl Snapshot {
 
     /// Returns the contents of `page`, or `None` if it is not stored.
     pub fn page(&self, page: PageNumber) -> Result<Option<Arc<PageBytes>>, InspectError> {
-        self.inspector.page(self.id, &self.locations, page)
+        let Some((file_id, entry)) = self.locations.get(page) else {
+            return Ok(None);
+        };
+        let bytes = read_page(&*self.inspector.directory, file_id, &entry).map(Some);
+        bytes.map_err(|error| self.inspector.read_error(self.id, error))
     }
 }

@@ -2,16 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use plurix_wire::{CheckpointId, ClusterId};
-
 use super::{CheckpointFileInfo, Inspector, Progress};
 use crate::checkpoint_file::reader::CheckpointFile;
-use crate::disk::Directory;
 use crate::error::CheckpointFileError;
-use crate::manifest::{Checkpoint, FileRecord};
-
-/// Number of pages read between progress reports.
-const PROGRESS_INTERVAL_PAGES: usize = 256;
+use crate::manifest::Checkpoint;
 
 /// Result of verifying one checkpoint file.
 #[derive(Debug)]
@@ -40,63 +34,26 @@ impl Inspector {
         checkpoints: &[&Checkpoint],
         progress: Progress<'_>,
     ) -> Vec<FileVerification> {
-        let ids: BTreeSet<CheckpointId> = checkpoints
-            .iter()
-            .flat_map(|checkpoint| checkpoint.files.iter().copied())
-            .collect();
-        let records: Vec<_> = ids
-            .into_iter()
-            .filter_map(|id| self.manifest.file(id))
-            .collect();
+        let ids: BTreeSet<_> = checkpoints.iter().flat_map(|it| &it.files).collect();
+        let files = self.manifest.files.iter();
+        let records: Vec<_> = files.filter(|file| ids.contains(&file.id)).collect();
         let total = records.iter().map(|record| record.entries).sum();
         let mut done = 0;
         let mut results = Vec::new();
         for record in records {
-            let mut report_progress = |pages: u64| progress(done + pages, total);
-            let cluster = self.identity.cluster;
-            let state = match verify_file(&*self.directory, cluster, record, &mut report_progress) {
+            let opened = CheckpointFile::open(&*self.directory, self.identity.cluster, record);
+            let verified =
+                opened.and_then(|it| it.verify(&mut |pages| progress(done + pages, total)));
+            let is_listed = || self.manifest_satisfies(|it| it.file(record.id).is_some());
+            let state = match verified {
                 Ok(()) => FileState::Intact,
-                Err(CheckpointFileError::Missing { .. })
-                    if !self
-                        .check_current_manifest(|current| current.file(record.id).is_some()) =>
-                {
-                    FileState::Removed
-                }
+                Err(CheckpointFileError::Missing { .. }) if !is_listed() => FileState::Removed,
                 Err(error) => FileState::Damaged(error),
             };
             done += record.entries;
-            results.push(FileVerification {
-                file: CheckpointFileInfo {
-                    id: record.id,
-                    bytes: record.bytes,
-                    pages: record.entries,
-                    is_marked_damaged: record.damaged,
-                },
-                state,
-            });
+            let file = CheckpointFileInfo::new(record);
+            results.push(FileVerification { file, state });
         }
         results
     }
-}
-
-/// Reads and verifies an entire checkpoint file, periodically reporting the number of pages read.
-pub(crate) fn verify_file(
-    directory: &dyn Directory,
-    cluster: ClusterId,
-    record: &FileRecord,
-    report_progress: &mut dyn FnMut(u64),
-) -> Result<(), CheckpointFileError> {
-    let file = CheckpointFile::open(directory, cluster, record)?;
-    file.verify_tail()?;
-    let mut done = 0;
-    file.visit_index(|entries| {
-        for entries in entries.chunks(PROGRESS_INTERVAL_PAGES) {
-            for entry in entries {
-                file.page(entry)?;
-            }
-            done += entries.len() as u64;
-            report_progress(done);
-        }
-        Ok(())
-    })
 }

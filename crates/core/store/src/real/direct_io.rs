@@ -5,6 +5,7 @@ use std::io;
 use std::mem;
 use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustix::fs::{FallocateFlags, OFlags};
@@ -12,8 +13,7 @@ use rustix::io::Errno;
 use zerocopy::{FromBytes, Immutable, IntoBytes, KnownLayout};
 
 use super::worker::Worker;
-use super::{RealDirectory, make_directory, rename};
-use crate::directory::TEMP_SUFFIX;
+use super::{RealDirectory, make_directory, rename, temp_path};
 use crate::disk::{Directory, Files};
 
 /// Size of one write.
@@ -43,7 +43,7 @@ pub(crate) struct RealFiles {
 
 /// A file that is being written under a temporary name.
 struct PendingFile {
-    name: String,
+    path: PathBuf,
     file: Arc<File>,
     /// Number of bytes submitted to the writer thread.
     offset: u64,
@@ -172,19 +172,18 @@ impl Files for RealFiles {
 
     fn create(&mut self, name: &str) -> io::Result<()> {
         self.abort();
-        let path = self.directory.path(&format!("{name}{TEMP_SUFFIX}"));
+        let path = self.directory.path(name);
         if let Some(parent) = path.parent() {
             make_directory(parent)?;
         }
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true);
-        let file = options
-            .clone()
-            .custom_flags(OFlags::DIRECT.bits() as i32)
-            .open(&path)
-            .or_else(|_| options.open(&path))?;
+        let mut direct = options.clone();
+        direct.custom_flags(OFlags::DIRECT.bits() as i32);
+        let temp = temp_path(&path);
+        let file = direct.open(&temp).or_else(|_| options.open(&temp))?;
         self.pending = Some(PendingFile {
-            name: name.to_owned(),
+            path,
             file: Arc::new(file),
             offset: 0,
             buffered: 0,
@@ -215,11 +214,7 @@ impl Files for RealFiles {
         // Release the preallocated blocks that were not used.
         pending.file.set_len(pending.offset)?;
         pending.file.sync_all()?;
-        let path = self.directory.path(&pending.name);
-        let temp_path = self
-            .directory
-            .path(&format!("{}{TEMP_SUFFIX}", pending.name));
-        rename(&temp_path, &path)?;
+        rename(&temp_path(&pending.path), &pending.path)?;
         self.pending = None;
         Ok(())
     }
@@ -228,17 +223,13 @@ impl Files for RealFiles {
         // Write errors are irrelevant for a file that is being discarded.
         let _ = self.wait_for_all_writes();
         if let Some(pending) = self.pending.take() {
-            let path = self
-                .directory
-                .path(&format!("{}{TEMP_SUFFIX}", pending.name));
             // If removal fails, the file is removed when the store is next opened.
-            let _ = fs::remove_file(path);
+            let _ = fs::remove_file(temp_path(&pending.path));
         }
     }
 }
 
 fn require_pending(pending: &mut Option<PendingFile>) -> io::Result<&mut PendingFile> {
-    pending
-        .as_mut()
-        .ok_or_else(|| io::Error::other("no file is open for writing"))
+    let pending = pending.as_mut();
+    pending.ok_or_else(|| io::Error::other("no file is open for writing"))
 }

@@ -18,7 +18,7 @@ use crate::directory::TEMP_SUFFIX;
 use crate::disk::Directory;
 use crate::error::FileError;
 
-/// Size of one read. Chunks that are all zero are discarded again.
+/// Number of bytes per read. A chunk that turns out to be all zero is not kept in memory.
 const READ_BYTES: usize = 1 << 20;
 
 /// A data directory in a real file system.
@@ -69,9 +69,8 @@ impl Directory for RealDirectory {
     }
 
     fn read_at(&self, name: &str, offset: u64, buffer: &mut [u8]) -> Result<(), FileError> {
-        let read = self
-            .file(name)
-            .and_then(|it| it.read_exact_at(buffer, offset));
+        let file = self.file(name);
+        let read = file.and_then(|file| file.read_exact_at(buffer, offset));
         read.map_err(|error| self.file_error("read", name, error))
     }
 
@@ -120,23 +119,18 @@ fn read(path: &Path, skip: Range<u64>, buffer: &mut Vec<u8>) -> io::Result<()> {
         file.read_exact_at(&mut buffer[..skip.start as usize], 0)?;
     }
     let from = buffer.len() as u64;
-    let chunks = data_ranges(&file, from..length)?
-        .into_iter()
-        .flat_map(|range| {
-            let end = range.end;
-            range
-                .step_by(READ_BYTES)
-                .map(move |offset| offset..end.min(offset + READ_BYTES as u64))
-        });
+    let ranges = data_ranges(&file, from..length)?.into_iter();
+    let chunks = ranges.flat_map(|Range { start, end }| {
+        let offsets = (start..end).step_by(READ_BYTES);
+        offsets.map(move |offset| offset..end.min(offset + READ_BYTES as u64))
+    });
     // Keep only nonzero chunks in memory, because a segment is mostly empty.
     for chunk in chunks {
         let used = buffer.len();
         buffer.resize(used + (chunk.end - chunk.start) as usize, 0);
         file.read_exact_at(&mut buffer[used..], chunk.start)?;
-        if buffer[used..]
-            .chunks(BLOCK_BYTES)
-            .all(|block| *block == ZEROS[..block.len()])
-        {
+        let mut blocks = buffer[used..].chunks(BLOCK_BYTES);
+        if blocks.all(|block| *block == ZEROS[..block.len()]) {
             buffer.truncate(used);
         } else {
             let left_out = chunk.start as usize - used;
@@ -151,10 +145,7 @@ fn read(path: &Path, skip: Range<u64>, buffer: &mut Vec<u8>) -> io::Result<()> {
 fn data_ranges(file: &File, within: Range<u64>) -> io::Result<Vec<Range<u64>>> {
     fadvise(file, 0, None, Advice::Random)?;
     let mut ranges = Vec::new();
-    let Range {
-        start: mut offset,
-        end: length,
-    } = within;
+    let (mut offset, length) = (within.start, within.end);
     while offset < length {
         let start = match rustix::fs::seek(file, SeekFrom::Data(offset)) {
             Ok(start) => start,
@@ -173,11 +164,16 @@ fn data_ranges(file: &File, within: Range<u64>) -> io::Result<Vec<Range<u64>>> {
     Ok(ranges)
 }
 
-/// Atomically creates or replaces the file at `path`.
-fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+/// Returns the path under which the file at `path` is written until it has been synced.
+pub(crate) fn temp_path(path: &Path) -> PathBuf {
     let mut temp_path = path.as_os_str().to_owned();
     temp_path.push(TEMP_SUFFIX);
-    let temp_path = PathBuf::from(temp_path);
+    temp_path.into()
+}
+
+/// Atomically creates or replaces the file at `path`.
+fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let temp_path = temp_path(path);
     let mut file = File::create(&temp_path)?;
     file.write_all(bytes)?;
     file.sync_all()?;

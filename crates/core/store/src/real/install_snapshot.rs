@@ -38,8 +38,8 @@ pub fn install_snapshot(dir: &Path, id: ServerId) -> io::Result<bool> {
     if !incoming.join(identity::NAME).exists() {
         return Ok(false);
     }
-    // Clear the founder flag. Other servers have this heap, but the snapshot may predate the
-    // membership record, and a founder without that record would lead alone.
+    // Clear the founder flag. The snapshot may predate the WAL record that lists the page servers,
+    // and a founder without that record would assume that it is the only server and lead alone.
     let directory = RealDirectory::new(dir);
     let hard_state = hard_state::load(&directory).map_err(io::Error::other)?;
     let hard_state = without_heap(hard_state.unwrap_or(HardState {
@@ -127,10 +127,8 @@ mod tests {
             };
             write(dir.path(), "old");
             fs::write(dir.path().join("manifest.1"), "old").unwrap();
-            assert!(
-                !install_snapshot(dir.path(), ServerId(5)).unwrap(),
-                "no snapshot has been received"
-            );
+            let is_installed = install_snapshot(dir.path(), ServerId(5)).unwrap();
+            assert!(!is_installed, "no snapshot has been received");
             let snapshot = prepare_incoming_dir(dir.path()).unwrap();
             write(&snapshot, "new");
             // Simulate a crash partway through the installation.

@@ -21,13 +21,12 @@ use plurix_sys::MappedFile;
 use rustix::fs::{Advice, FallocateFlags, FlockOperation, fadvise};
 use rustix::io::Errno;
 
-use crate::directory::{LOCK_FILE, TEMP_SUFFIX};
+use crate::directory::LOCK_FILE;
 use crate::disk::{Directory, Disk, Job, LockError, NewSegment, SegmentFile, UnsyncedRange};
 use crate::identity::BootId;
 use crate::segment;
 pub(crate) use direct_io::RealFiles;
-pub(crate) use directory::RealDirectory;
-pub(crate) use directory::{make_directory, rename};
+pub(crate) use directory::{RealDirectory, make_directory, rename, temp_path};
 pub use install_snapshot::{install_snapshot, mark_recovering, prepare_incoming_dir, remove_heap};
 use syncer::Syncer;
 pub use witness::{WitnessState, WitnessStore};
@@ -102,9 +101,8 @@ impl RealDisk {
     }
 
     fn workers(&mut self) -> &mut Workers {
-        self.workers
-            .as_mut()
-            .expect("the directory is locked before it is written")
+        let workers = self.workers.as_mut();
+        workers.expect("the directory is locked before it is written")
     }
 }
 
@@ -118,25 +116,14 @@ impl Disk for RealDisk {
     fn lock(&mut self) -> Result<(), LockError> {
         let (directory, path) = (self.directory.path(""), self.directory.path(LOCK_FILE));
         make_directory(&directory)?;
-        let mut options = OpenOptions::new();
-        let mut file = options
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&path)?;
+        let mut file = read_write().create(true).truncate(false).open(&path)?;
         match rustix::fs::flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
             Err(Errno::WOULDBLOCK) => {
                 let pid = fs::read_to_string(&path)?.trim().parse().ok();
                 return Err(LockError::Held { pid });
             }
-            Err(errno) => {
-                return Err(LockError::Io(mount::explain_lock_error(
-                    &path,
-                    errno.into(),
-                )));
-            }
+            Err(errno) => return Err(mount::explain_lock_error(&path, errno.into()).into()),
         }
         file.set_len(0)?;
         // If the disk is too full for the pid, the lock still works, but errors cannot name its
@@ -149,14 +136,11 @@ impl Disk for RealDisk {
         let create = move |segment| create(&directory, &segment);
         let (synced, done) = (Arc::clone(&self.on_done), Arc::clone(&self.on_done));
         let mut files = RealFiles::new(Arc::clone(&self.directory))?;
+        let run_job = move |job: Job| job(&mut files);
         self.workers = Some(Workers {
             creator: Worker::start("plurix-segments", create, || {})?,
             syncer: Syncer::start(Arc::clone(&self.directory), move || synced())?,
-            job_runner: Worker::start(
-                "plurix-images",
-                move |job: Job| job(&mut files),
-                move || done(),
-            )?,
+            job_runner: Worker::start("plurix-images", run_job, move || done())?,
             pending_jobs: 0,
         });
         Ok(())
@@ -169,10 +153,7 @@ impl Disk for RealDisk {
         offset: u64,
         cold: bool,
     ) -> io::Result<MappedSegment> {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open(self.directory.path(name))?;
+        let file = read_write().open(self.directory.path(name))?;
         allocate(&file, bytes)?;
         if cold {
             // Readahead has filled the page cache with large folios, and a sync writes a whole
@@ -269,10 +250,14 @@ impl SegmentFile for MappedSegment {
     }
 }
 
+fn read_write() -> OpenOptions {
+    OpenOptions::new().read(true).write(true).clone()
+}
+
 /// Creates a segment under a temporary name and renames it after it has been synced.
 fn create(directory: &Path, segment: &NewSegment) -> io::Result<MappedSegment> {
     let path = directory.join(&segment.name);
-    let temp_path = directory.join(format!("{}{TEMP_SUFFIX}", segment.name));
+    let temp_path = temp_path(&path);
     make_directory(&directory.join(segment::DIRECTORY))?;
     let created = initialize(&temp_path, segment).and_then(|file| {
         rename(&temp_path, &path)?;
@@ -286,13 +271,7 @@ fn create(directory: &Path, segment: &NewSegment) -> io::Result<MappedSegment> {
 }
 
 fn initialize(path: &Path, segment: &NewSegment) -> io::Result<File> {
-    let mut options = OpenOptions::new();
-    let file = options
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .open(path)?;
+    let file = read_write().create(true).truncate(true).open(path)?;
     allocate(&file, segment.bytes)?;
     if segment.zero_fill {
         write_zeros(&file, segment.bytes)?;
@@ -307,7 +286,7 @@ fn initialize(path: &Path, segment: &NewSegment) -> io::Result<File> {
 /// with the rest of its block.
 fn rewrite(directory: &dyn Directory, range: &UnsyncedRange) -> io::Result<()> {
     let path = directory.path(&range.name);
-    let file = OpenOptions::new().read(true).write(true).open(path)?;
+    let file = read_write().open(path)?;
     let bytes = &range.bytes;
     let records = bytes.start.max(segment::SEGMENT_HEADER_BYTES as u64)..bytes.end;
     let mut block = [0; BLOCK_BYTES];
@@ -368,9 +347,8 @@ fn prefault(file: File, range: Range<u64>) -> io::Result<()> {
 }
 
 fn map(file: File, bytes: u64) -> io::Result<MappedSegment> {
-    MappedFile::new(file, bytes)
-        .map(MappedSegment)
-        .map_err(io::Error::other)
+    let mapped = MappedFile::new(file, bytes).map_err(io::Error::other)?;
+    Ok(MappedSegment(mapped))
 }
 
 #[cfg(test)]

@@ -69,16 +69,9 @@ fn unescape(field: &[u8]) -> Vec<u8> {
     while let Some((&byte, tail)) = rest.split_first() {
         let digits = tail.get(..3).filter(|_| byte == b'\\');
         let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
-        match digits.and_then(|digits| u8::from_str_radix(digits, 8).ok()) {
-            Some(escaped) => {
-                bytes.push(escaped);
-                rest = &tail[3..];
-            }
-            None => {
-                bytes.push(byte);
-                rest = tail;
-            }
-        }
+        let escaped = digits.and_then(|digits| u8::from_str_radix(digits, 8).ok());
+        bytes.push(escaped.unwrap_or(byte));
+        rest = if escaped.is_some() { &tail[3..] } else { tail };
     }
     bytes
 }
@@ -94,10 +87,8 @@ mod tests {
             41 21 0:41 / /home rw shared:7 master:2 - nfs4 server:/home rw\n\
             42 21 0:42 / /home rw - tmpfs tmpfs rw\n";
         let found = |path| parse(list, Path::new(path)).unwrap().to_string();
-        assert_eq!(
-            found("/lustre/my work/heap"),
-            "the lustre at /lustre/my work"
-        );
+        let escaped = found("/lustre/my work/heap");
+        assert_eq!(escaped, "the lustre at /lustre/my work");
         assert_eq!(found("/home/me"), "the tmpfs at /home");
         assert_eq!(found("/homes"), "the ext4 at /");
     }
@@ -106,10 +97,8 @@ mod tests {
     fn lock_error_names_file_system_and_remedy() {
         let error = io::Error::from_raw_os_error(rustix::io::Errno::NOSYS.raw_os_error());
         let message = explain_lock_error(Path::new("/proc"), error).to_string();
-        assert!(
-            message.contains("the proc at /proc does not support file locks"),
-            "{message}"
-        );
+        let cause = "the proc at /proc does not support file locks";
+        assert!(message.contains(cause), "{message}");
         assert!(message.contains("flock"), "{message}");
     }
 }

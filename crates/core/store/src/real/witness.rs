@@ -20,7 +20,7 @@
 //!
 //! `servers` has the same encoding as in the WAL.
 
-use std::fs::{File, OpenOptions};
+use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -29,10 +29,10 @@ use plurix_wire::message::replication::LogId;
 use plurix_wire::server_membership::{HardState, Servers};
 use plurix_wire::{ClusterId, CommitNumber, Generation, Term};
 
-use super::RealDisk;
-use super::directory::{RealDirectory, sync_parent};
+use super::directory::sync_parent;
+use super::{RealDisk, read_write};
 use crate::directory::lock;
-use crate::disk::Directory as _;
+use crate::disk::Disk as _;
 use crate::error::OpenError;
 use crate::fields::layout;
 use crate::identity::BootId;
@@ -52,7 +52,7 @@ pub struct WitnessState {
     pub cluster: ClusterId,
     /// End of the acknowledged log.
     pub position: LogId,
-    /// Newest commit in the acknowledged log.
+    /// Latest commit in the acknowledged log.
     pub number: CommitNumber,
     /// Generation at the end of the acknowledged log.
     pub generation: Generation,
@@ -84,8 +84,7 @@ layout!(OnDisk {
 
 /// The data directory of a witness, locked until dropped.
 pub struct WitnessStore {
-    _locked: RealDisk,
-    directory: RealDirectory,
+    disk: RealDisk,
     file: File,
     boot: BootId,
 }
@@ -99,13 +98,12 @@ impl WitnessStore {
     ) -> Result<(Self, Option<(WitnessState, bool)>), OpenError> {
         let mut disk = RealDisk::new(dir);
         lock(&mut disk)?;
-        let directory = RealDirectory::new(dir);
+        let directory = disk.directory();
         let failed = |action, source| directory.file_error(action, NAME, source);
         let path = dir.join(NAME);
-        let mut options = OpenOptions::new();
-        let file = options.read(true).write(true).create(true).truncate(false);
-        let file = file.open(&path).map_err(|error| failed("open", error))?;
-        // `save_state` syncs only the contents, which are lost without the directory entry.
+        let file = read_write().create(true).truncate(false).open(&path);
+        let file = file.map_err(|error| failed("open", error))?;
+        // Sync the directory entry now, because `save_state` syncs only the file's contents.
         sync_parent(&path).map_err(|error| failed("sync", error))?;
         let mut bytes = vec![0; BYTES];
         let found = match file.read_exact_at(&mut bytes, 0) {
@@ -114,23 +112,17 @@ impl WitnessStore {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => None,
             Err(error) => return Err(failed("read", error).into()),
         };
-        let store = Self {
-            _locked: disk,
-            directory,
-            file,
-            boot,
-        };
-        Ok((store, found))
+        Ok((Self { disk, file, boot }, found))
     }
 
     /// Loads the Raft hard state, if it has been saved.
     pub fn hard_state(&self) -> Result<Option<HardState>, OpenError> {
-        hard_state::load(&self.directory)
+        hard_state::load(&*self.disk.directory())
     }
 
     /// Durably saves the Raft hard state.
     pub fn save_hard_state(&self, hard_state: &HardState) -> io::Result<()> {
-        hard_state::save(&self.directory, hard_state).map_err(io::Error::other)
+        hard_state::save(&*self.disk.directory(), hard_state).map_err(io::Error::other)
     }
 
     /// Saves the acknowledged `state`. It survives a process crash, and also a power failure if
@@ -164,7 +156,7 @@ fn encode(state: &WitnessState, boot: BootId, is_synced: bool) -> Vec<u8> {
     bytes
 }
 
-/// Decodes the file. A damaged file is treated as missing, because the peers have the same
+/// Decodes the file. A corrupt file is treated as missing, because the peers have the same
 /// information.
 fn decode(bytes: &[u8], boot: BootId) -> Option<(WitnessState, bool)> {
     let bad_magic = "expected magic bytes PLURIXWI";

@@ -41,11 +41,8 @@ impl<J: Send + 'static, O: Send + 'static> Worker<J, O> {
 
     /// Queues a job. If the thread has exited, `poll` and `wait` report the error.
     pub(crate) fn send(&self, job: J) {
-        let _ = self
-            .jobs
-            .as_ref()
-            .expect("the sender exists until drop")
-            .send(job);
+        let jobs = self.jobs.as_ref().expect("the sender exists until drop");
+        let _ = jobs.send(job);
     }
 
     /// Returns the next outcome, if one is ready.

@@ -1,8 +1,8 @@
 //! The [`Disk`] implementation of the simulated machine.
 
 use std::collections::VecDeque;
+use std::io;
 use std::sync::Arc;
-use std::{fmt, io};
 
 use super::files::{Process, SimulatedFiles};
 use super::{Contents, Snapshot};
@@ -76,14 +76,6 @@ impl SimulatedDisk {
     }
 }
 
-impl fmt::Debug for SimulatedDisk {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SimulatedDisk")
-            .field("process", &self.process.id)
-            .finish_non_exhaustive()
-    }
-}
-
 impl Drop for SimulatedDisk {
     fn drop(&mut self) {
         let mut state = self.process.machine.state();
@@ -103,27 +95,16 @@ impl Disk for SimulatedDisk {
     fn lock(&mut self) -> Result<(), LockError> {
         let mut state = self.process.step()?;
         if let Some(holder) = state.lock {
-            return Err(LockError::Held {
-                pid: u32::try_from(holder).ok(),
-            });
+            let pid = u32::try_from(holder).ok();
+            return Err(LockError::Held { pid });
         }
         state.lock = Some(self.process.id);
         Ok(())
     }
 
-    fn open(
-        &mut self,
-        name: &str,
-        bytes: u64,
-        _offset: u64,
-        _cold: bool,
-    ) -> io::Result<SimulatedSegment> {
-        let mut state = self.process.step()?;
-        assert_eq!(
-            state.file(name)?.cached.len() as u64,
-            bytes,
-            "a segment is opened with its full length"
-        );
+    fn open(&mut self, name: &str, bytes: u64, _: u64, _: bool) -> io::Result<SimulatedSegment> {
+        let length = self.process.step()?.file(name)?.cached.len() as u64;
+        assert_eq!(length, bytes, "a segment is opened with its full length");
         Ok(self.segment(name))
     }
 
@@ -164,10 +145,7 @@ impl Disk for SimulatedDisk {
     }
 
     fn start_create(&mut self, segment: NewSegment) {
-        assert!(
-            self.creating.is_none(),
-            "a segment is already being created"
-        );
+        assert!(self.creating.is_none(), "a creation is already in progress");
         let polls = self.process.machine.state().create_polls;
         self.creating = Some((segment, polls));
     }
@@ -195,19 +173,11 @@ impl Disk for SimulatedDisk {
             let _ = alive.and_then(|()| state.rewrite(range));
         }
         let retired = self.retired.drain(..).map(|file| file.name);
-        let names = earlier
-            .into_iter()
-            .map(|range| range.name)
-            .chain(retired)
-            .chain([file.name.clone()]);
+        let earlier = earlier.into_iter().map(|range| range.name);
+        let names = earlier.chain(retired).chain([file.name.clone()]);
         // A removed file has nothing left to sync.
-        let snapshots = names
-            .filter_map(|name| {
-                let snapshot = state.file(&name).ok()?.snapshot();
-                Some((name, snapshot))
-            })
-            .collect();
-        self.syncing = Some((snapshots, state.sync_polls));
+        let snapshot = |name: String| Some((name.clone(), state.file(&name).ok()?.snapshot()));
+        self.syncing = Some((names.filter_map(snapshot).collect(), state.sync_polls));
     }
 
     fn poll_sync(&mut self) -> Option<io::Result<()>> {
@@ -220,13 +190,10 @@ impl Disk for SimulatedDisk {
     }
 
     fn finish_syncs(&mut self) -> io::Result<()> {
-        let mut ended = Ok(());
         if let Some((files, _)) = self.syncing.take() {
             let outcome = self.complete_sync(&files);
-            ended = clone_result(&outcome);
-            self.synced = Some(outcome);
+            clone_result(self.synced.insert(outcome))?;
         }
-        ended?;
         self.retired.drain(..).try_for_each(|mut file| file.sync())
     }
 
@@ -263,22 +230,17 @@ impl SegmentFile for SimulatedSegment {
         let mut state = self.process.machine.state();
         let mut offset = offset as usize;
         for word in bytes.chunks(8) {
-            if !state.step(self.process.id) {
+            if state.operation(self.process.id).is_err() {
                 return;
             }
-            state
-                .file(&self.name)
-                .expect("an open segment is not removed")
-                .store(offset, word);
+            let file = state.file(&self.name).expect("an open segment exists");
+            file.store(offset, word);
             offset += word.len();
         }
     }
 
     fn publish(&mut self, offset: u64, word: u64) {
-        assert!(
-            offset.is_multiple_of(8),
-            "only aligned words can be written atomically"
-        );
+        assert!(offset.is_multiple_of(8), "only aligned words are atomic");
         self.write(offset, &word.to_le_bytes());
     }
 

@@ -46,14 +46,10 @@ impl Directory for Process {
 
     fn read(&self, name: &str, skip: Range<u64>, buffer: &mut Vec<u8>) -> Result<(), FileError> {
         let mut state = self.machine.state();
-        let file = state.file(name);
-        let cached = &file
-            .map_err(|error| self.file_error("read", name, error))?
-            .cached;
-        let end = cached
-            .iter()
-            .rposition(|&byte| byte != 0)
-            .map_or(0, |last| last + 1);
+        let failed = |error| self.file_error("read", name, error);
+        let cached = &state.file(name).map_err(failed)?.cached;
+        let last = cached.iter().rposition(|&byte| byte != 0);
+        let end = last.map_or(0, |last| last + 1);
         buffer.clear();
         buffer.extend_from_slice(&cached[..end]);
         if let Some(skipped) = buffer.get_mut(skip.start as usize..end.min(skip.end as usize)) {
@@ -67,9 +63,8 @@ impl Directory for Process {
         let mut read = || {
             state.check_alive(self.id)?;
             let cached = &state.file(name)?.cached;
-            let bytes = usize::try_from(offset)
-                .ok()
-                .and_then(|offset| cached.get(offset..)?.get(..buffer.len()));
+            let rest = cached.get(offset as usize..);
+            let bytes = rest.and_then(|rest| rest.get(..buffer.len()));
             buffer.copy_from_slice(bytes.ok_or(io::ErrorKind::UnexpectedEof)?);
             Ok(())
         };
@@ -127,10 +122,8 @@ impl Files for SimulatedFiles<'_> {
         let mut state = self.process.step()?;
         state.sync_outcome()?;
         state.operation(self.process.id)?;
-        let mut contents = state
-            .files
-            .remove(&temp_name)
-            .ok_or(io::ErrorKind::NotFound)?;
+        let removed = state.files.remove(&temp_name);
+        let mut contents = removed.ok_or(io::ErrorKind::NotFound)?;
         contents.sync();
         state.files.insert(name, contents);
         *self.pending_file = None;
@@ -149,7 +142,6 @@ impl Files for SimulatedFiles<'_> {
 }
 
 fn require_pending(pending: &Option<String>) -> io::Result<String> {
-    pending
-        .clone()
-        .ok_or_else(|| io::Error::other("no file is open for writing"))
+    let name = pending.clone();
+    name.ok_or_else(|| io::Error::other("no file is open for writing"))
 }

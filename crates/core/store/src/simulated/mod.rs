@@ -3,8 +3,8 @@
 //!
 //! A [`Machine`] outlives its processes, and each [`SimulatedDisk`] is one process's view of it.
 //! Every file has cached contents, which processes see, and on-disk contents. [`Machine::kill`]
-//! ends the processes without losing data. [`Machine::power_cut`] also loses unsynced data as the
-//! caller chooses. All randomness comes from the caller.
+//! ends the processes without losing data. [`Machine::power_cut`] also loses unsynced data as
+//! the caller chooses. All randomness comes from the caller.
 //!
 //! A [failed sync](Machine::fail_syncs) behaves as on Linux: the affected pages are marked clean.
 //! Processes still see their contents and later syncs succeed without writing them, but a power
@@ -27,18 +27,9 @@ use files::Process;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Granularity {
     /// Blocks of 4 KiB.
-    Block,
+    Block = 4096,
     /// Words of 8 bytes.
-    Word,
-}
-
-impl Granularity {
-    fn bytes(self) -> usize {
-        match self {
-            Self::Block => 4096,
-            Self::Word => 8,
-        }
-    }
+    Word = 8,
 }
 
 /// The simulated hardware and kernel, whose state outlives processes. Clones share the same
@@ -160,22 +151,12 @@ impl Contents {
 struct Snapshot(Vec<(usize, Vec<u8>)>);
 
 impl State {
-    /// Counts one operation by `process`. Returns `false` if the process has been killed.
-    fn step(&mut self, process: u64) -> bool {
-        if self.check_alive(process).is_err() {
-            return false;
-        }
+    /// Counts one operation by `process`. Fails if the process has been killed.
+    fn operation(&mut self, process: u64) -> io::Result<()> {
+        self.check_alive(process)?;
         self.steps += 1;
         self.steps_left = self.steps_left.map(|left| left - 1);
-        true
-    }
-
-    fn operation(&mut self, process: u64) -> io::Result<()> {
-        if self.step(process) {
-            Ok(())
-        } else {
-            Err(io::Error::other("the process was killed"))
-        }
+        Ok(())
     }
 
     /// Returns an error if `process` has been killed. Does not count as an operation.
@@ -187,18 +168,13 @@ impl State {
     }
 
     fn list(&self, directory: &str) -> Vec<String> {
-        let mut entries: Vec<String> = Vec::new();
-        for name in self.files.keys() {
-            let relative = match directory {
-                "" => Some(name.as_str()),
-                _ => name
-                    .strip_prefix(directory)
-                    .and_then(|rest| rest.strip_prefix('/')),
-            };
-            if let Some(entry) = relative.and_then(|relative| relative.split('/').next()) {
-                entries.push(entry.into());
-            }
-        }
+        let prefix = match directory {
+            "" => String::new(),
+            _ => format!("{directory}/"),
+        };
+        let names = self.files.keys();
+        let entries = names.filter_map(|name| name.strip_prefix(&prefix)?.split('/').next());
+        let mut entries: Vec<_> = entries.map(str::to_owned).collect();
         entries.dedup();
         entries
     }
@@ -206,9 +182,8 @@ impl State {
     fn replace(&mut self, name: &str, bytes: &[u8]) -> io::Result<()> {
         // The old and the new file both occupy space until the rename.
         self.allocate(bytes.len() as u64)?;
-        let old = self
-            .files
-            .insert(name.into(), Contents::synced(bytes.to_vec()));
+        let contents = Contents::synced(bytes.to_vec());
+        let old = self.files.insert(name.into(), contents);
         self.release(old.map_or(0, |old| old.cached.len() as u64));
         Ok(())
     }
@@ -221,9 +196,7 @@ impl State {
     }
 
     fn file(&mut self, name: &str) -> io::Result<&mut Contents> {
-        self.files
-            .get_mut(name)
-            .ok_or_else(|| io::ErrorKind::NotFound.into())
+        Ok(self.files.get_mut(name).ok_or(io::ErrorKind::NotFound)?)
     }
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
@@ -283,10 +256,8 @@ impl Machine {
         let mut state = self.state();
         let id = state.next_process;
         state.next_process += 1;
-        SimulatedDisk::new(Process {
-            machine: self.clone(),
-            id,
-        })
+        let machine = self.clone();
+        SimulatedDisk::new(Process { machine, id })
     }
 
     /// Kills all processes immediately. No written data is lost.
@@ -326,7 +297,7 @@ impl Machine {
     /// reached the disk.
     pub fn power_cut(&self, granularity: Granularity, mut keep: impl FnMut(&str, u64) -> bool) {
         self.kill();
-        let granule = granularity.bytes();
+        let granule = granularity as usize;
         for (name, contents) in &mut self.state().files {
             for page in std::mem::take(&mut contents.lost) {
                 let range = contents.page(page);
@@ -387,17 +358,13 @@ impl Machine {
     /// Returns the contents of a file as processes see them, or `None` if it does not exist.
     #[must_use]
     pub fn bytes(&self, name: &str) -> Option<Vec<u8>> {
-        self.state()
-            .files
-            .get(name)
-            .map(|contents| contents.cached.clone())
+        Some(self.state().files.get(name)?.cached.clone())
     }
 
     /// Creates or replaces a file with durable contents `bytes`.
     pub fn put(&self, name: &str, bytes: Vec<u8>) {
-        self.state()
-            .files
-            .insert(name.into(), Contents::synced(bytes));
+        let contents = Contents::synced(bytes);
+        self.state().files.insert(name.into(), contents);
     }
 
     /// Removes a file.

@@ -13,10 +13,10 @@ impl<D: Disk> Store<D> {
     /// Returns the checkpoints, oldest first.
     #[must_use]
     pub fn checkpoints(&self) -> &[Checkpoint] {
-        &self.checkpoints.manifest().checkpoints
+        &self.checkpoints.manifest.checkpoints
     }
 
-    /// Returns a reader for the pages of the newest checkpoint, usable from any thread.
+    /// Returns a reader for the pages of the latest checkpoint, usable from any thread.
     #[must_use]
     pub fn stored_pages(&self) -> StoredPages {
         self.checkpoints.stored_pages(&self.disk)
@@ -28,11 +28,8 @@ impl<D: Disk> Store<D> {
     /// # Panics
     /// If a checkpoint is running, or `request.stamp` is not the stamp of the last record.
     pub fn begin_checkpoint(&mut self, request: CheckpointRequest) -> CheckpointId {
-        assert_eq!(
-            request.stamp,
-            self.last(),
-            "a checkpoint must start at the end of the log"
-        );
+        let is_at_end = request.stamp == self.last();
+        assert!(is_at_end, "a checkpoint must start at the end of the log");
         let position = self.log().position();
         self.checkpoints.begin(&mut self.disk, request, position)
     }
@@ -83,20 +80,20 @@ impl<D: Disk> Store<D> {
             is_committed && log.is_synced(position)
         })?;
         if outcome.is_ok() {
-            log.forget_before(self.checkpoints.first_needed_segment());
+            log.forget_before(self.checkpoints.manifest.first_needed_segment());
             self.checkpoints.remove_garbage(&mut self.disk);
         }
         Some(outcome)
     }
 
-    /// Marks a checkpoint file as damaged. The next startup skips the checkpoints that depend on
+    /// Marks a checkpoint file as corrupt. The next startup skips the checkpoints that depend on
     /// it, and recovers from an older checkpoint and the WAL. Call this before exiting because of
     /// an unreadable page.
     pub fn mark_damaged(&mut self, file_id: CheckpointId) -> Result<(), FileError> {
         self.checkpoints.mark_damaged(&mut self.disk, file_id)
     }
 
-    /// Rolls the heap back to checkpoint `to`, or to the newest checkpoint.
+    /// Rolls the heap back to checkpoint `to`, or to the latest checkpoint.
     ///
     /// Adds a duplicate of that checkpoint, starts a new WAL after it, and requires a new
     /// generation, so that new commits cannot be confused with abandoned ones. The rollback is
@@ -108,18 +105,11 @@ impl<D: Disk> Store<D> {
     /// # Panics
     /// If [`base`](Self::base) has already been called.
     pub fn roll_back(&mut self, to: Option<CheckpointId>) -> Result<Checkpoint, RestoreError> {
-        assert!(
-            self.base.is_none(),
-            "cannot roll back after the recovery base has been chosen"
-        );
+        assert!(self.base.is_none(), "cannot roll back after base()");
         let config = self.options.segment_config(self.identity.cluster);
-        let rollback = self
-            .checkpoints
-            .prepare_rollback(&mut self.disk, to, &config)?;
-        let generations = self
-            .checkpoints()
-            .iter()
-            .map(|known| known.stamp.generation);
+        let checkpoints = &self.checkpoints;
+        let rollback = checkpoints.prepare_rollback(&mut self.disk, to, &config)?;
+        let generations = self.checkpoints().iter().map(|it| it.stamp.generation);
         let used = generations.fold(self.identity.generation, Generation::max);
         let identity = Identity {
             generation: used.next(),
@@ -130,7 +120,7 @@ impl<D: Disk> Store<D> {
         self.checkpoints.commit_rollback(&mut self.disk, rollback)
     }
 
-    /// Like [`roll_back`](Self::roll_back), with the newest usable checkpoint as the target.
+    /// Like [`roll_back`](Self::roll_back), with the latest usable checkpoint as the target.
     ///
     /// # Errors
     /// Returns [`RestoreError`]. The heap is unchanged in that case.
@@ -145,9 +135,6 @@ impl<D: Disk> Store<D> {
                 result => return result,
             }
         }
-        match unusable {
-            Some(error) => Err(error),
-            None => self.roll_back(None),
-        }
+        unusable.map_or_else(|| self.roll_back(None), Err)
     }
 }

@@ -12,7 +12,7 @@ use plurix_wire::{ClusterId, CommitNumber, Durability, Generation, Term};
 use crate::checkpoint::{self, Checkpoints, RecoveryBase, Skipped};
 use crate::directory;
 use crate::disk::Disk;
-use crate::error::{AppendError, FileError, OpenError, ReplayError};
+use crate::error::{AppendError, ApplyError, FileError, OpenError, ReplayError};
 use crate::hard_state;
 use crate::identity::{self, Identity};
 use crate::options::Options;
@@ -35,7 +35,7 @@ pub struct Store<D: Disk> {
     /// Set by the first call to `base`.
     base: Option<RecoveryBase>,
     /// Set once the WAL has been replayed.
-    log: Option<Wal<D::File>>,
+    log: Option<Wal<D>>,
     /// Generation that must start before the next commit.
     pending_generation: Option<Generation>,
     is_writable: bool,
@@ -60,10 +60,8 @@ impl<D: Disk> Store<D> {
         let segments = directory::remove_temp_files(directory)?;
         let (manifest, skipped) = checkpoint::load(directory, identity.cluster)?;
         if segments == 0 && identity.term == Term(0) && manifest.checkpoints.is_empty() {
-            directory::create_log(
-                &mut disk,
-                options.segment_config(identity.cluster).first_segment(),
-            )?;
+            let first = options.segment_config(identity.cluster).first_segment();
+            directory::create_log(&mut disk, first)?;
         }
         Ok(Self {
             checkpoints: Checkpoints::new(manifest, &options),
@@ -79,7 +77,7 @@ impl<D: Disk> Store<D> {
         })
     }
 
-    /// Returns the starting point of recovery, which is the newest usable checkpoint.
+    /// Returns the starting point of recovery, which is the latest usable checkpoint.
     pub fn base(&mut self) -> &RecoveryBase {
         self.base.get_or_insert_with(|| {
             let mut base = self.checkpoints.restore(&self.disk);
@@ -99,27 +97,21 @@ impl<D: Disk> Store<D> {
     ///
     /// # Panics
     /// If the WAL has already been replayed.
-    pub fn replay<E>(
+    pub fn replay<E: Into<ApplyError>>(
         &mut self,
         apply: impl FnMut(&Record) -> Result<(), E>,
-    ) -> Result<Recovered, ReplayError>
-    where
-        E: Into<Box<dyn std::error::Error + Send + Sync>>,
-    {
+    ) -> Result<Recovered, ReplayError> {
         self.replay_until(None, apply)
     }
 
     /// Like [`replay`](Self::replay), but permanently truncates the WAL after `max_records` records
     /// past the base. If the process crashes during this call, it must be repeated with the same
     /// limit.
-    pub fn replay_until<E>(
+    pub fn replay_until<E: Into<ApplyError>>(
         &mut self,
         max_records: Option<u64>,
         mut apply: impl FnMut(&Record) -> Result<(), E>,
-    ) -> Result<Recovered, ReplayError>
-    where
-        E: Into<Box<dyn std::error::Error + Send + Sync>>,
-    {
+    ) -> Result<Recovered, ReplayError> {
         assert!(self.log.is_none(), "the log has already been replayed");
         let same_boot = self.identity.boot == self.options.boot;
         self.base();
@@ -133,16 +125,14 @@ impl<D: Disk> Store<D> {
         let mut reader = LogReader::new(&*directory, self.identity.cluster, base, max_records)?;
         let stop = reader.run(&mut apply)?;
         let hit_limit = stop == Stop::Limit;
-        let tail = repair::classify_tail(&mut reader, stop, same_boot, self.identity.term)?;
+        let ended_clean = !hit_limit && reader.ended_clean(self.identity.term);
+        let torn = repair::classify_tail(&mut reader, stop, same_boot || ended_clean)?;
         let (records, bytes, newest) = (reader.records, reader.bytes, reader.newest);
         let (end, segment) = reader.into_end(same_boot);
         let last = end.last;
         let file = repair::truncate(&mut self.disk, &end, &segment, newest, same_boot, hit_limit)?;
-        let mut log = Wal::new(
-            file,
-            end,
-            self.options.segment_config(self.identity.cluster),
-        );
+        let config = self.options.segment_config(self.identity.cluster);
+        let mut log = Wal::new(file, end, config);
         log.ensure_reserve(&mut self.disk);
         if self.options.durability == Durability::Durable {
             // Replayed records may become visible to other members from now on, so they must be
@@ -150,22 +140,22 @@ impl<D: Disk> Store<D> {
             log.sync(&mut self.disk).map_err(into_replay_error)?;
         }
         self.log = Some(log);
-        let new_generation = self.required_generation(&last, same_boot || tail.ended_clean);
+        let new_generation = self.required_generation(&last, same_boot || ended_clean);
         self.pending_generation = new_generation.filter(|_| !self.options.is_replicated);
         Ok(Recovered {
             last,
             records,
             bytes,
-            ended_clean: tail.ended_clean,
+            ended_clean,
             same_boot,
-            torn: tail.torn,
+            torn,
             new_generation,
         })
     }
 
-    /// Returns the WAL records that precede the [`base`](Self::base), for page servers that lag.
-    /// They start at the oldest checkpoint whose WAL is still retained. `replayed` is the number of
-    /// records after the base. Returns an empty list if the records cannot be read.
+    /// Returns the WAL records that precede the [`base`](Self::base), which lagging followers may
+    /// need. They start at the oldest checkpoint whose WAL is still retained. `replayed` is the
+    /// number of records after the base. Returns an empty list if the records cannot be read.
     #[must_use]
     pub fn records_before_base(&self, replayed: u64) -> Vec<Record> {
         let newest = self.base.as_ref().and_then(|base| base.checkpoint.as_ref());
@@ -173,13 +163,11 @@ impl<D: Disk> Store<D> {
             return Vec::new();
         };
         let directory = self.disk.directory();
-        let segments = directory.list(segment::DIRECTORY).unwrap_or_default();
-        let first = segments.iter().filter_map(|it| segment::index_of(it)).min();
-        let first = first.unwrap_or(u64::MAX);
-        let mut earlier = None;
-        let mut checkpoints = self.checkpoints().iter().rev();
-        let mut starts_new_log = false;
-        for checkpoint in checkpoints.by_ref().filter(|it| it.id < newest.id) {
+        let segments = segment::list(&*directory).unwrap_or_default();
+        let first = segments.first().copied().unwrap_or(u64::MAX);
+        let (mut earlier, mut starts_new_log) = (None, false);
+        let checkpoints = self.checkpoints().iter().rev();
+        for checkpoint in checkpoints.filter(|it| it.id < newest.id) {
             if checkpoint.position.segment < first {
                 break;
             }
@@ -256,7 +244,7 @@ impl<D: Disk> Store<D> {
         self.disk.directory().remove(hard_state::NAME)
     }
 
-    /// Returns the newest generation that was started or is due to start on this store.
+    /// Returns the latest generation that was started or is due to start on this store.
     #[must_use]
     pub fn newest_generation(&self) -> Generation {
         self.identity.generation.max(self.last().generation)
@@ -310,19 +298,13 @@ impl<D: Disk> Store<D> {
         if is_control {
             self.prepare_control_record(record)?;
         }
-        assert!(
-            self.is_writable,
-            "a term must start before any record is appended"
-        );
+        assert!(self.is_writable, "a term must start before any append");
         assert!(
             is_control || self.pending_generation.is_none(),
             "generation {:?} must begin before a commit",
             self.pending_generation
         );
-        let log = self
-            .log
-            .as_mut()
-            .expect("the log must be replayed before a term starts");
+        let log = self.log.as_mut().expect("the log must be replayed first");
         log.append(&mut self.disk, record)?;
         if let Body::Generation = record.body {
             self.pending_generation = None;
@@ -342,9 +324,7 @@ impl<D: Disk> Store<D> {
         if bytes > available {
             return Err(AppendError::NoSpace { bytes, available });
         }
-        let Stamp {
-            generation, term, ..
-        } = record.stamp;
+        let (generation, term) = (record.stamp.generation, record.stamp.term);
         let identity = match record.body {
             Body::Term => {
                 let known = self.identity.generation.max(generation);
@@ -384,10 +364,10 @@ impl<D: Disk> Store<D> {
     /// Returns the state of WAL preallocation as of the last [`maintain`](Self::maintain).
     #[must_use]
     pub fn space(&self) -> &LogSpace {
-        self.log().space()
+        &self.log().space
     }
 
-    /// Syncs all appended records and returns the newest durable commit.
+    /// Syncs all appended records and returns the latest durable commit.
     ///
     /// # Errors
     /// Returns [`AppendError::Failed`], as do all later calls, because it is unknown whether the
@@ -405,7 +385,7 @@ impl<D: Disk> Store<D> {
         log.start_sync(&mut self.disk)
     }
 
-    /// Returns the newest durable commit, once for each completed background sync. Cheap to call
+    /// Returns the latest durable commit, once for each completed background sync. Cheap to call
     /// when no sync has completed.
     pub fn poll_sync(&mut self) -> Option<Result<CommitNumber, AppendError>> {
         let log = self.log.as_mut().expect("the log must be replayed first");
@@ -415,13 +395,13 @@ impl<D: Disk> Store<D> {
     /// Returns whether a background sync is running.
     #[must_use]
     pub fn is_syncing(&self) -> bool {
-        self.log().is_syncing()
+        self.log().syncing.is_some()
     }
 
-    /// Returns the newest commit that is known to survive a power failure.
+    /// Returns the latest commit that is known to survive a power failure.
     #[must_use]
     pub fn synced(&self) -> CommitNumber {
-        self.log().synced()
+        self.log().end.synced
     }
 
     /// Waits until all background jobs have finished.
@@ -432,7 +412,7 @@ impl<D: Disk> Store<D> {
     /// The stamp of the last record.
     #[must_use]
     pub fn last(&self) -> Stamp {
-        self.log().last()
+        self.log().end.last
     }
 
     /// Returns the cluster that the store belongs to.
@@ -455,7 +435,7 @@ impl<D: Disk> Store<D> {
         self.options.durability
     }
 
-    fn log(&self) -> &Wal<D::File> {
+    fn log(&self) -> &Wal<D> {
         self.log.as_ref().expect("the log must be replayed first")
     }
 

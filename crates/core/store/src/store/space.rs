@@ -81,7 +81,7 @@ impl<D: Disk> Store<D> {
         let stalls = next.is_some_and(|next| self.should_stall(now, next));
         let log = self.log.as_mut().expect("the log must be replayed first");
         match stalls {
-            true => log.space(),
+            true => &log.space,
             false => log.maintain(&mut self.disk, now),
         }
     }
@@ -103,8 +103,8 @@ impl<D: Disk> Store<D> {
             return false;
         }
         self.disk.poll_jobs();
-        // Read this before measuring, so that a concurrent removal is either counted as free space
-        // or waited for once more.
+        // Check for running removals before measuring the free space. A removal that finishes in
+        // between is then either included in the measurement or awaited by the next call.
         let is_removing = self.checkpoints.is_removing();
         let old_log = self.old_log_bytes();
         if old_log == 0 && !is_removing {
@@ -138,11 +138,11 @@ impl<D: Disk> Store<D> {
         // large as the last.
         let last = self.checkpoints().last().map_or(0, |last| last.changed);
         let file_bytes = next.pages.max(last) * PAGE_BYTES as u64;
-        // The second segment accounts for the pages that change while the first is filled.
+        // Reserve one segment for the WAL, and another for the pages that change while it fills up.
         let needed = RESERVED_CHECKPOINT_FILES * file_bytes + 2 * self.options.segment_bytes;
         match free.checked_sub(needed) {
             // Do not stall for a checkpoint that may fail again.
-            None if self.checkpoints.has_failed() => DiskPressure::High,
+            None if self.checkpoints.has_failed => DiskPressure::High,
             None => DiskPressure::Critical,
             Some(rest) if rest < old_log => DiskPressure::High,
             Some(_) => DiskPressure::Low,
@@ -150,7 +150,7 @@ impl<D: Disk> Store<D> {
     }
 
     fn old_log_bytes(&self) -> u64 {
-        let first = self.checkpoints.first_needed_segment().max(1);
+        let first = self.checkpoints.manifest.first_needed_segment().max(1);
         self.log().position().segment.saturating_sub(first) * self.options.segment_bytes
     }
 }

@@ -7,9 +7,9 @@ use plurix_wire::{CheckpointId, Compression};
 
 use super::header::ExportHeader;
 use crate::checkpoint_file::writer::CheckpointFileWriter;
-use crate::disk::{Directory as _, Files};
-use crate::error::{CheckpointError, FileError, InspectError};
-use crate::inspect::{Inspector, OpenCheckpoint, Progress};
+use crate::disk::{Directory as _, Files as _};
+use crate::error::InspectError;
+use crate::inspect::{Inspector, Progress};
 use crate::manifest::Checkpoint;
 use crate::real::{RealDirectory, RealFiles};
 
@@ -35,7 +35,7 @@ pub struct Exported {
 }
 
 impl Inspector {
-    /// Atomically writes checkpoint `id`, or the newest checkpoint, to `file`.
+    /// Atomically writes checkpoint `id`, or the latest checkpoint, to `file`.
     pub fn export(
         &self,
         id: Option<CheckpointId>,
@@ -60,60 +60,27 @@ impl Inspector {
         let directory = RealDirectory::new(file.parent().unwrap_or(Path::new("")));
         let directory = Arc::new(directory);
         let files = RealFiles::new(Arc::clone(&directory));
-        let mut files =
-            files.map_err(|error| write_error(directory.file_error("write", name, error)))?;
-        let written = self
-            .write(&source, checkpoint, &mut files, name, options, progress)
-            .and_then(|(writer, bytes)| {
-                check_not_exists()?;
-                writer.finish(&mut files).map_err(write_error)?;
-                Ok(bytes)
-            });
-        if written.is_err() {
-            files.abort();
-        }
-        Ok(Exported {
-            checkpoint: checkpoint.clone(),
-            bytes: written?,
-        })
-    }
-
-    fn write(
-        &self,
-        source: &OpenCheckpoint<'_>,
-        checkpoint: &Checkpoint,
-        files: &mut dyn Files,
-        name: &str,
-        options: ExportOptions,
-        progress: Progress<'_>,
-    ) -> Result<(CheckpointFileWriter, u64), InspectError> {
-        let identity = self.identity();
-        let header = ExportHeader::new(identity, checkpoint);
-        let ids = (checkpoint.id, identity.cluster);
-        let mut writer = CheckpointFileWriter::create_with_header(
-            files,
-            name,
-            &header.encode(),
-            ids,
-            options.compression,
-        )
-        .map_err(write_error)?;
-        let total = source.locations.len();
-        for (page, done) in source.locations.pages().zip(1..) {
-            let bytes = source.page(page)?.expect("the entry was listed");
-            writer
-                .write_page(files, page, &bytes)
-                .map_err(write_error)?;
-            if done % PROGRESS_INTERVAL_PAGES == 0 || done == total {
-                progress(done, total);
+        let files = &mut files.map_err(|error| directory.file_error("write", name, error))?;
+        let mut write = || -> Result<u64, InspectError> {
+            let header = ExportHeader::new(&self.identity, checkpoint).encode();
+            let (ids, compression) = ((checkpoint.id, self.cluster()), options.compression);
+            let mut writer =
+                CheckpointFileWriter::create_with_header(files, name, &header, ids, compression)?;
+            let total = source.locations.len();
+            for (page, done) in source.pages().zip(1..) {
+                let bytes = source.page(page)?.expect("the entry was listed");
+                writer.write_page(files, page, &bytes)?;
+                if done % PROGRESS_INTERVAL_PAGES == 0 || done == total {
+                    progress(done, total);
+                }
             }
-        }
-        let written = writer.complete(files, checkpoint.stamp, &source.state);
-        let bytes = written.map_err(write_error)?.record.bytes;
-        Ok((writer, bytes))
+            let written = writer.complete(files, checkpoint.stamp, source.state())?;
+            check_not_exists()?;
+            writer.finish(files)?;
+            Ok(written.record.bytes)
+        };
+        let bytes = write().inspect_err(|_| files.abort())?;
+        let checkpoint = checkpoint.clone();
+        Ok(Exported { checkpoint, bytes })
     }
-}
-
-fn write_error(error: FileError) -> InspectError {
-    CheckpointError::from(error).into()
 }

@@ -9,20 +9,20 @@ use std::path::{Path, PathBuf};
 
 use plurix_wire::{CheckpointId, ClusterId, Generation, Term};
 
-use super::ImportOptions;
 use super::header::{EXPORT_VERSION, ExportHeader};
-use super::import::{Imported, clean_up, imported_identity, prepare_directory};
+use super::import::{Imported, clean_up, commit_import, imported_identity, prepare_directory};
 use crate::checkpoint_file::format::{self, BLOCK_BYTES};
+use crate::checkpoint_file::reader::CheckpointFile;
 use crate::directory::TEMP_SUFFIX;
 use crate::disk::Disk;
-use crate::error::{
-    CheckpointError, CheckpointFileError, FileError, ImportError, InspectError, NewerVersion,
-};
-use crate::identity::{self, Identity};
-use crate::inspect::{Inspector, Progress, verify_file};
+use crate::error::{CheckpointError, CheckpointFileError, ImportError, InspectError};
+use crate::inspect::{Inspector, Progress};
 use crate::manifest::{Checkpoint, Manifest, Origin};
 use crate::preamble::DecodeError;
-use crate::real::{RealDirectory, make_directory, rename};
+use crate::real::{RealDirectory, make_directory, rename, temp_path};
+
+/// Callback that writes a copy of a checkpoint file to the given path.
+type Fetch<'a> = &'a mut dyn FnMut(&CheckpointFileRef, &Path) -> io::Result<()>;
 
 /// The metadata that is needed, in addition to its files, to build a store from a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,29 +45,22 @@ pub struct CheckpointFileRef {
 }
 
 impl Inspector {
-    /// Returns the descriptor of checkpoint `id`, or of the newest checkpoint.
+    /// Returns the descriptor of checkpoint `id`, or of the latest checkpoint.
     ///
     /// # Errors
-    /// Returns [`InspectError`], for example if one of the checkpoint's files is marked as damaged.
+    /// Returns [`InspectError`], for example if one of the checkpoint's files is marked as corrupt.
     pub fn describe(&self, id: Option<CheckpointId>) -> Result<CheckpointDescriptor, InspectError> {
         let checkpoint = self.checkpoint(id)?;
-        let files = checkpoint.files.iter();
-        let files = files.filter_map(|id| self.manifest().file(*id).copied());
-        let files: Vec<_> = files.collect();
-        if let Some(damaged) = files.iter().find(|file| file.damaged) {
-            let source = CheckpointFileError::Damaged {
-                file: self.file_path(damaged.id),
-                offset: 0,
-                reason: "a page server found an unreadable page in this file".to_owned(),
-            };
-            let id = checkpoint.id;
+        let files: Vec<_> = self.manifest.files_of(checkpoint).copied().collect();
+        if let Some(file) = files.iter().find(|file| file.damaged) {
+            let reason = "a page server found an unreadable page in this file";
+            let (id, source) = (checkpoint.id, damaged(&self.file_path(file.id), reason));
             return Err(InspectError::Unusable { id, source });
         }
-        let identity = self.identity();
         Ok(CheckpointDescriptor {
-            header: ExportHeader::new(identity, checkpoint),
+            header: ExportHeader::new(&self.identity, checkpoint),
             manifest: Manifest {
-                cluster: identity.cluster,
+                cluster: self.cluster(),
                 newest_id: checkpoint.id,
                 checkpoints: vec![checkpoint.clone()],
                 files,
@@ -79,7 +72,7 @@ impl Inspector {
     /// Returns the path of checkpoint file `id`. The file exists only while a checkpoint needs it.
     #[must_use]
     pub fn file_path(&self, id: CheckpointId) -> PathBuf {
-        self.directory().path(&format::name(id))
+        self.directory.path(&format::name(id))
     }
 }
 
@@ -87,9 +80,7 @@ impl CheckpointDescriptor {
     /// Serializes the descriptor, to be stored with the copied files.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = self.header.encode();
-        bytes.extend(self.manifest.encode());
-        bytes
+        [self.header.encode(), self.manifest.encode()].concat()
     }
 
     /// Parses the output of [`encode`](Self::encode). `file` is used in error messages.
@@ -99,20 +90,10 @@ impl CheckpointDescriptor {
             Ok(Self { header, manifest })
         });
         let short = DecodeError::Damaged("the file is too short");
-        let file = || file.to_owned();
         match decoded.unwrap_or(Err(short)) {
             Ok(found) if found.is_consistent() => Ok(found),
-            Err(DecodeError::NewerVersion(found)) => {
-                let (file, supported) = (file(), EXPORT_VERSION);
-                Err(NewerVersion {
-                    file,
-                    found,
-                    supported,
-                }
-                .into())
-            }
-            Err(DecodeError::Damaged(reason)) => Err(damaged(file(), reason)),
-            Ok(_) => Err(damaged(file(), "the header and the manifest do not match")),
+            Ok(_) => Err(damaged(file, "the header and the manifest do not match")),
+            Err(error) => Err(error.in_file(file, EXPORT_VERSION, |reason| damaged(file, reason))),
         }
     }
 
@@ -135,7 +116,7 @@ impl CheckpointDescriptor {
         self.header.cluster
     }
 
-    /// Returns the newest generation and term that the source store had used. A later descriptor of
+    /// Returns the latest generation and term that the source store had used. A later descriptor of
     /// that store, or of a store built from this one, has a greater pair, or the same pair and a
     /// greater checkpoint id.
     #[must_use]
@@ -159,47 +140,40 @@ impl CheckpointDescriptor {
         &self,
         file: &CheckpointFileRef,
         scratch: &Path,
-        download: &mut dyn FnMut(&CheckpointFileRef, &Path) -> io::Result<()>,
+        download: Fetch<'_>,
     ) -> io::Result<Result<(), CheckpointFileError>> {
         let record = self.manifest.file(file.id);
         let record = record.ok_or(io::ErrorKind::InvalidInput)?;
         std::fs::create_dir_all(scratch.join(format::DIRECTORY))?;
         download(file, &scratch.join(format::name(file.id)))?;
         let directory = RealDirectory::new(scratch);
-        Ok(verify_file(&directory, self.cluster(), record, &mut |_| {}))
+        let opened = CheckpointFile::open(&directory, self.cluster(), record);
+        Ok(opened.and_then(|file| file.verify(&mut |_| {})))
     }
 }
 
-fn damaged(file: PathBuf, reason: &str) -> CheckpointFileError {
-    let reason = reason.to_owned();
+fn damaged(file: &Path, reason: &str) -> CheckpointFileError {
     CheckpointFileError::Damaged {
-        file,
+        file: file.to_owned(),
         offset: 0,
-        reason,
+        reason: reason.to_owned(),
     }
-}
-
-fn write_error(error: FileError) -> CheckpointError {
-    error.into()
 }
 
 /// Calls `fetch` to write a temporary file, then syncs the file and renames it to `path`.
-fn fetch_atomically(
-    file: &CheckpointFileRef,
-    path: &Path,
-    fetch: &mut dyn FnMut(&CheckpointFileRef, &Path) -> io::Result<()>,
-) -> io::Result<()> {
+fn fetch_atomically(file: &CheckpointFileRef, path: &Path, fetch: Fetch<'_>) -> io::Result<()> {
     path.parent().map_or(Ok(()), make_directory)?;
-    let mut temp_path = path.as_os_str().to_owned();
-    temp_path.push(TEMP_SUFFIX);
-    let temp_path = Path::new(&temp_path);
-    fetch(file, temp_path)?;
-    File::open(temp_path)?.sync_all()?;
-    rename(temp_path, path)
+    let temp_path = temp_path(path);
+    fetch(file, &temp_path)?;
+    File::open(&temp_path)?.sync_all()?;
+    rename(&temp_path, path)
 }
 
 /// Builds a store on `disk` from a descriptor and copies of its files. `fetch` must write each file
 /// to the given path. All files are verified.
+///
+/// The store starts a new generation, unless `is_replica` is set. A replica continues the history
+/// of the source store instead.
 ///
 /// # Errors
 /// Returns [`ImportError`]. Partially imported files are removed in that case.
@@ -207,79 +181,38 @@ pub fn import_files(
     descriptor: &CheckpointDescriptor,
     disk: &mut impl Disk,
     segment_bytes: u64,
-    fetch: &mut dyn FnMut(&CheckpointFileRef, &Path) -> io::Result<()>,
-    progress: Progress<'_>,
-) -> Result<Imported, ImportError> {
-    let identity = imported_identity(&descriptor.header, descriptor.header.cluster);
-    create_store(descriptor, disk, segment_bytes, identity, fetch, progress)
-}
-
-/// Like [`import_files`], but does not start a new generation, so the store is a replica of the
-/// source heap.
-pub fn import_replica(
-    descriptor: &CheckpointDescriptor,
-    disk: &mut impl Disk,
-    segment_bytes: u64,
-    fetch: &mut dyn FnMut(&CheckpointFileRef, &Path) -> io::Result<()>,
-    progress: Progress<'_>,
-) -> Result<Imported, ImportError> {
-    let identity = Identity {
-        generation: descriptor.header.generation,
-        ..imported_identity(&descriptor.header, descriptor.header.cluster)
-    };
-    create_store(descriptor, disk, segment_bytes, identity, fetch, progress)
-}
-
-fn create_store(
-    descriptor: &CheckpointDescriptor,
-    disk: &mut impl Disk,
-    segment_bytes: u64,
-    identity: Identity,
-    fetch: &mut dyn FnMut(&CheckpointFileRef, &Path) -> io::Result<()>,
+    is_replica: bool,
+    fetch: Fetch<'_>,
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
     let header = &descriptor.header;
-    let options = ImportOptions {
-        cluster: None,
-        segment_bytes,
-    };
-    let position = prepare_directory(disk, header, options)?;
+    let mut identity = imported_identity(header, header.cluster);
+    if is_replica {
+        identity.generation = header.generation;
+    }
+    let position = prepare_directory(disk, &identity, segment_bytes)?;
     let directory = &*disk.directory();
-    let mut make = || {
+    let mut import = || -> Result<Imported, ImportError> {
         let total = 2 * descriptor.checkpoint().pages.max(1);
         let mut done = 0;
-        for file in descriptor.files() {
+        for (file, record) in descriptor.files().zip(&descriptor.manifest.files) {
             let name = format::name(file.id);
-            let fetched = fetch_atomically(&file, &directory.path(&name), fetch);
-            fetched.map_err(|error| write_error(directory.file_error("fetch", &name, error)))?;
-            let record = descriptor
-                .manifest
-                .file(file.id)
-                .expect("the manifest lists the file");
+            let failed = |error| CheckpointError::from(directory.file_error("fetch", &name, error));
+            fetch_atomically(&file, &directory.path(&name), fetch).map_err(failed)?;
             done += record.entries;
             progress(done.min(total), total);
-            let mut report_progress = |pages: u64| progress((done + pages).min(total), total);
-            verify_file(directory, header.cluster, record, &mut report_progress)?;
+            let opened = CheckpointFile::open(directory, header.cluster, record)?;
+            opened.verify(&mut |pages| progress((done + pages).min(total), total))?;
             done += record.entries;
         }
         let mut manifest = descriptor.manifest.clone();
         let checkpoint = &mut manifest.checkpoints[0];
         (checkpoint.position, checkpoint.origin) = (position, Origin::Imported);
-        manifest.write_both(directory).map_err(write_error)?;
-        let replaced = directory.replace(identity::NAME, &identity.encode());
-        replaced.map_err(write_error)?;
-        Ok(manifest.checkpoints.remove(0))
+        Ok(commit_import(directory, manifest, &identity, header.id)?)
     };
-    let result: Result<Checkpoint, ImportError> = make();
-    if result.is_err() {
+    import().inspect_err(|_| {
         let names = descriptor.files().map(|file| format::name(file.id));
         let names = names.flat_map(|name| [format!("{name}{TEMP_SUFFIX}"), name]);
         clean_up(directory, names);
-    }
-    Ok(Imported {
-        cluster: header.cluster,
-        heap_bytes: header.heap_bytes,
-        checkpoint: result?,
-        source_id: header.id,
     })
 }

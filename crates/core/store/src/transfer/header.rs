@@ -9,7 +9,7 @@
 //! +----------+---------+-------+-----+------------+-------+-------+------+------------+---------+
 //! ```
 //!
-//! `term` and `generation` are the newest that the store had used at the time of the export. A
+//! `term` and `generation` are the latest that the store had used at the time of the export. A
 //! store imported from the file continues with higher values.
 
 use plurix_wire::wal_record::Stamp;
@@ -60,16 +60,10 @@ impl ExportHeader {
     pub(crate) fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let bad_magic = "not an exported checkpoint";
         let header: Self = preamble::decode(bytes, MAGIC, EXPORT_VERSION, bad_magic)?;
-        let used = Stamp {
-            generation: header.generation,
-            term: header.term,
-            ..Stamp::default()
-        };
+        let used = Stamp::new(header.generation, header.term, Default::default());
         // An imported store immediately starts a new term and a new generation.
         let can_continue = used.has_successor() && header.generation.next().0 < u32::MAX;
-        can_continue.then_some(header).ok_or(DecodeError::Damaged(
-            "the term or generation is out of range",
-        ))
+        can_continue.then_some(header).ok_or(preamble::OUT_OF_RANGE)
     }
 }
 
@@ -90,25 +84,14 @@ mod tests {
     }
 
     #[test]
-    fn round_trips() {
-        assert_eq!(ExportHeader::decode(&sample().encode()), Ok(sample()));
-    }
-
-    #[test]
-    fn detects_bit_flips_and_newer_versions() {
-        testing::assert_detects_flips_and_versions(&sample().encode(), ExportHeader::decode);
+    fn round_trips_and_detects_bit_flips_and_newer_versions() {
+        testing::assert_decodes(&sample().encode(), sample(), ExportHeader::decode);
     }
 
     #[test]
     fn rejects_generation_without_successor() {
-        let generation = Generation(u32::MAX - 1);
-        let last = ExportHeader {
-            generation,
-            ..sample()
-        };
-        assert!(matches!(
-            ExportHeader::decode(&last.encode()),
-            Err(DecodeError::Damaged(_))
-        ));
+        let mut header = sample();
+        header.generation = Generation(u32::MAX - 1);
+        testing::assert_damaged(ExportHeader::decode(&header.encode()));
     }
 }

@@ -14,7 +14,7 @@ use crate::checkpoint_file::reader::CheckpointFile;
 use crate::checkpoint_file::writer::{CheckpointFileWriter, WrittenFile};
 use crate::directory::{self, LOCK_FILE};
 use crate::disk::{Directory, Disk};
-use crate::error::{CheckpointError, CheckpointFileError, FileError, ImportError, OpenError};
+use crate::error::{CheckpointError, CheckpointFileError, ImportError, OpenError};
 use crate::identity::{self, BootId, Identity};
 use crate::inspect::Progress;
 use crate::manifest::{self, Checkpoint, LogPosition, Manifest, Origin};
@@ -69,42 +69,51 @@ pub fn import(
     let parent = RealDirectory::new(file.parent().unwrap_or(Path::new("")));
     let source = Source::open(&parent, file, progress)?;
     let cluster = options.cluster.unwrap_or(source.header.cluster);
-    let position = prepare_directory(disk, &source.header, options)?;
-    let result = create_store(&source, disk, cluster, position, progress);
-    if result.is_err() {
-        clean_up(&*disk.directory(), [format::name(ID)]);
-    }
-    result
+    let identity = imported_identity(&source.header, cluster);
+    let position = prepare_directory(disk, &identity, options.segment_bytes)?;
+    let created = create_store(&source, disk, &identity, position, progress);
+    created.inspect_err(|_| clean_up(&*disk.directory(), [format::name(ID)]))
 }
 
 /// Locks the target directory, checks that it is empty, and creates the first WAL segment.
 pub(super) fn prepare_directory(
     disk: &mut impl Disk,
-    header: &ExportHeader,
-    options: ImportOptions,
+    identity: &Identity,
+    segment_bytes: u64,
 ) -> Result<LogPosition, ImportError> {
-    let cluster = options.cluster.unwrap_or(header.cluster);
-    let store_options = Options::new(header.heap_bytes, cluster, BootId::NONE);
-    let store_options = store_options.with_segment_size(options.segment_bytes);
-    store_options.check()?;
+    let options = Options::new(identity.heap_bytes, identity.cluster, BootId::NONE);
+    let options = options.with_segment_size(segment_bytes);
+    options.check()?;
     let directory = &*disk.directory();
     check_empty(directory)?;
     directory::lock(disk)?;
     check_empty(directory)?;
-    let created = create_segment(
-        disk,
-        &Manifest::default(),
-        &store_options.segment_config(cluster),
-    );
-    if created.is_err() {
-        clean_up(directory, []);
-    }
-    Ok(created?)
+    let config = options.segment_config(identity.cluster);
+    let created = create_segment(disk, &Manifest::default(), &config);
+    Ok(created.inspect_err(|_| clean_up(directory, []))?)
+}
+
+/// Completes an import by writing `manifest`, which lists one checkpoint, and then the identity
+/// file. `source_id` is the id of the checkpoint in the source store.
+pub(super) fn commit_import(
+    directory: &dyn Directory,
+    mut manifest: Manifest,
+    identity: &Identity,
+    source_id: CheckpointId,
+) -> Result<Imported, CheckpointError> {
+    manifest.write_both(directory)?;
+    directory.replace(identity::NAME, &identity.encode())?;
+    Ok(Imported {
+        cluster: identity.cluster,
+        heap_bytes: identity.heap_bytes,
+        checkpoint: manifest.checkpoints.remove(0),
+        source_id,
+    })
 }
 
 /// Removes the manifests, the first segment and `files` after a failed import.
 pub(super) fn clean_up(directory: &dyn Directory, files: impl IntoIterator<Item = String>) {
-    let manifests = [manifest::NAMES[0], manifest::NAMES[1]].map(str::to_owned);
+    let manifests = manifest::NAMES.map(str::to_owned);
     for name in manifests.into_iter().chain(files).chain([segment::name(1)]) {
         // Errors are ignored: the file may not exist, and leftovers without an identity file are
         // not a store.
@@ -158,10 +167,8 @@ impl<'a> Source<'a> {
             for entry in entries {
                 reader.page(entry)?;
             }
-            progress(
-                (batch * PROGRESS_INTERVAL_PAGES).min(total) as u64,
-                2 * total as u64,
-            );
+            let done = (batch * PROGRESS_INTERVAL_PAGES).min(total);
+            progress(done as u64, 2 * total as u64);
         }
         Ok(Self {
             reader,
@@ -189,11 +196,11 @@ fn check_empty(directory: &dyn Directory) -> Result<(), ImportError> {
 fn create_store(
     source: &Source<'_>,
     disk: &mut impl Disk,
-    cluster: ClusterId,
+    identity: &Identity,
     position: LogPosition,
     progress: Progress<'_>,
 ) -> Result<Imported, ImportError> {
-    let stamp = source.reader.footer.stamp;
+    let (cluster, stamp) = (identity.cluster, source.reader.footer.stamp);
     let directory = disk.directory();
     let started_at = directory.now();
     let written = write_checkpoint_file(source, disk, cluster, progress)?;
@@ -213,24 +220,15 @@ fn create_store(
         files: vec![ID],
         position,
     };
-    let mut manifest = Manifest {
+    let manifest = Manifest {
         cluster,
         newest_id: ID,
         files: vec![written.record],
-        checkpoints: vec![checkpoint.clone()],
+        checkpoints: vec![checkpoint],
         ..Manifest::default()
     };
-    let write_error = |error: FileError| CheckpointError::from(error);
-    manifest.write_both(&*directory).map_err(write_error)?;
-    let identity = imported_identity(&source.header, cluster);
-    let replaced = directory.replace(identity::NAME, &identity.encode());
-    replaced.map_err(write_error)?;
-    Ok(Imported {
-        cluster,
-        heap_bytes: source.header.heap_bytes,
-        checkpoint,
-        source_id: source.header.id,
-    })
+    let imported = commit_import(&*directory, manifest, identity, source.header.id);
+    Ok(imported?)
 }
 
 fn write_checkpoint_file(
@@ -254,10 +252,8 @@ fn write_checkpoint_file(
             }
             Ok(writer)
         })?;
-        progress(
-            (total + (batch * PROGRESS_INTERVAL_PAGES).min(total)) as u64,
-            2 * total as u64,
-        );
+        let done = total + (batch * PROGRESS_INTERVAL_PAGES).min(total);
+        progress(done as u64, 2 * total as u64);
     }
     let (stamp, state) = (source.reader.footer.stamp, source.reader.state()?);
     let written = run(disk, move |files| {

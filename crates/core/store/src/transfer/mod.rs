@@ -6,7 +6,7 @@
 //! ```
 //!
 //! An export is a checkpoint file that contains all pages and has a different [`header`]. That
-//! header holds what a store keeps in its identity file: the heap size and the newest term and
+//! header holds what a store keeps in its identity file: the heap size and the latest term and
 //! generation.
 
 mod export;
@@ -15,5 +15,5 @@ mod header;
 mod import;
 
 pub use export::{ExportOptions, Exported};
-pub use file_copy::{CheckpointDescriptor, CheckpointFileRef, import_files, import_replica};
+pub use file_copy::{CheckpointDescriptor, CheckpointFileRef, import_files};
 pub use import::{ImportOptions, Imported, import};

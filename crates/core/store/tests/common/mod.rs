@@ -5,7 +5,7 @@ pub(crate) mod test_leader;
 use std::convert::Infallible;
 use std::time::Duration;
 
-use plurix_store::simulated::{Machine, SimulatedDisk};
+use plurix_store::simulated::{Granularity, Machine, SimulatedDisk};
 use plurix_store::{
     AppendError, BootId, Disk, OpenError, Options, Recovered, ReplayError, Store, UnreadablePage,
 };
@@ -38,10 +38,8 @@ pub(crate) fn options(durability: Durability, boot: u8) -> Options {
 
 /// Builds the commit that follows `last` and writes `length` bytes of value `fill`.
 pub(crate) fn commit(last: Stamp, length: usize, fill: u8) -> Record {
-    commit_of(
-        last,
-        WriteSet::single(PageNumber(3), 8, &vec![fill; length]),
-    )
+    let writes = WriteSet::single(PageNumber(3), 8, &vec![fill; length]);
+    commit_of(last, writes)
 }
 
 /// Builds the commit that follows `last` with the given `writes`.
@@ -129,7 +127,22 @@ pub(crate) fn open_leader(
     durability: Durability,
     boot: u8,
 ) -> OpenStore<SimulatedDisk> {
-    try_open_leader(machine.disk(), options(durability, boot)).expect("the store opens as leader")
+    try_open_leader(machine.disk(), options(durability, boot)).unwrap()
+}
+
+/// Like [`open_leader`], but returns only the store.
+pub(crate) fn leader_store(machine: &Machine, mode: Durability, boot: u8) -> Store<SimulatedDisk> {
+    open_leader(machine, mode, boot).store
+}
+
+/// Opens a store on a simulated machine without replaying it.
+pub(crate) fn open_store(machine: &Machine, mode: Durability, boot: u8) -> Store<SimulatedDisk> {
+    Store::create_or_open(machine.disk(), options(mode, boot)).unwrap()
+}
+
+/// Simulates a power failure that loses all unsynced data.
+pub(crate) fn lose_unsynced(machine: &Machine) {
+    machine.power_cut(Granularity::Word, |_, _| false);
 }
 
 /// Appends `count` commits of `length` bytes, preparing segments as needed, and returns them.
@@ -139,11 +152,8 @@ pub(crate) fn fill<D: Disk>(store: &mut Store<D>, count: usize, length: usize) -
         store.maintain(Duration::ZERO);
         store.maintain(Duration::ZERO);
         let record = commit(store.last(), length, store.last().number.0 as u8 + 1);
-        assert!(
-            record.encoded_bytes() as u64 <= store.commit_capacity(),
-            "enough space is available"
-        );
-        store.append(&record).expect("the log is open");
+        assert!(record.encoded_bytes() as u64 <= store.commit_capacity());
+        store.append(&record).unwrap();
         records.push(record);
     }
     records
@@ -153,8 +163,7 @@ pub(crate) fn fill<D: Disk>(store: &mut Store<D>, count: usize, length: usize) -
 pub(crate) fn clone_machine(machine: &Machine) -> Machine {
     let other = Machine::new();
     for name in machine.names() {
-        let bytes = machine.bytes(&name).expect("the entry was listed");
-        other.put(&name, bytes);
+        other.put(&name, machine.bytes(&name).unwrap());
     }
     other
 }

@@ -7,9 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use plurix_store::simulated::{Machine, SimulatedDisk};
-use plurix_store::{
-    Checkpoint, CheckpointError, CheckpointRequest, Disk, Options, ReplayError, Store,
-};
+use plurix_store::{Checkpoint, CheckpointError, CheckpointRequest, Disk, Options, Store};
 use plurix_wire::team_checkpoint_pages::{self, StagedTeamCheckpoint};
 use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
@@ -68,14 +66,13 @@ pub(crate) fn restore<D: Disk>(disk: D, options: Options) -> Result<Restored<D>,
     let stored = store.stored_pages();
     for page in stored.pages() {
         let bytes = stored.read(page).map_err(Error::Page)?;
-        heap.insert(page.0, *bytes.expect("the entry was listed"));
+        heap.insert(page.0, *bytes.unwrap());
     }
-    let recovered = store
-        .replay(|record| {
-            apply(&mut heap, &mut staged, record);
-            Ok::<_, Infallible>(())
-        })
-        .map_err(|error: ReplayError| Error::Replay(error))?;
+    let recovered = store.replay(|record| {
+        apply(&mut heap, &mut staged, record);
+        Ok::<_, Infallible>(())
+    });
+    let recovered = recovered.map_err(Error::Replay)?;
     heap.retain(|_, bytes| *bytes != [0; PAGE_BYTES]);
     Ok(Restored {
         store,
@@ -113,12 +110,23 @@ pub(crate) struct TestLeader<D: Disk> {
     pub(crate) pages: u64,
 }
 
+impl TestLeader<SimulatedDisk> {
+    /// Opens the store on `machine` during its first boot, and starts a term.
+    pub(crate) fn open(machine: &Machine, durability: Durability, seed: u64) -> Self {
+        Self::start(reopen(machine, durability, 1).unwrap(), seed).unwrap()
+    }
+
+    /// Kills the leader's process, and returns the nonzero pages of its heap.
+    pub(crate) fn kill(self, machine: &Machine) -> Heap {
+        machine.kill();
+        self.nonzero_pages()
+    }
+}
+
 impl<D: Disk> TestLeader<D> {
     /// Starts a term on a restored store. Returns `None` if the disk fails.
     pub(crate) fn start(restored: Restored<D>, seed: u64) -> Option<Self> {
-        let Restored {
-            mut store, heap, ..
-        } = restored;
+        let (mut store, heap) = (restored.store, restored.heap);
         super::start_term(&mut store, restored.generation).ok()?;
         // Pages changed by replay are dirty. Treating all pages as dirty is a safe approximation.
         let dirty = match restored.records {
@@ -172,10 +180,7 @@ impl<D: Disk> TestLeader<D> {
         let taken = (0..checkpoints).map(|_| {
             self.append_commits(10);
             let checkpoint = self.checkpoint(CheckpointStrategy::NonBlocking);
-            (
-                checkpoint.expect("the checkpoint succeeds"),
-                self.nonzero_pages(),
-            )
+            (checkpoint.unwrap(), self.nonzero_pages())
         });
         taken.collect()
     }
@@ -193,7 +198,7 @@ impl<D: Disk> TestLeader<D> {
         if record.encoded_bytes() as u64 > self.store.commit_capacity() {
             return false;
         }
-        self.store.append(record).expect("the log is open");
+        self.store.append(record).unwrap();
         if let Body::Commit { writes, .. } | Body::TeamCheckpointChunk { writes, .. } = &record.body
         {
             self.dirty
@@ -244,13 +249,10 @@ impl<D: Disk> TestLeader<D> {
             snooped_percent: None,
         });
         self.in_checkpoint = std::mem::take(&mut self.dirty);
-        let frozen = self
-            .in_checkpoint
-            .iter()
-            .filter_map(|page| self.heap.get_key_value(page));
-        self.frozen = frozen.map(|(page, bytes)| (*page, *bytes)).collect();
-        if !strategy.collects_pages() {
-            self.frozen.clear();
+        if strategy.collects_pages() {
+            let pages = self.in_checkpoint.iter();
+            let frozen = pages.filter_map(|page| Some((*page, *self.heap.get(page)?)));
+            self.frozen = frozen.collect();
         }
         self.collect();
     }
@@ -267,9 +269,7 @@ impl<D: Disk> TestLeader<D> {
             self.store.add_to_checkpoint(pages);
         }
         if self.frozen.is_empty() && self.store.checkpoint_capacity() > 0 {
-            self.store
-                .finish_checkpoint()
-                .expect("the log has not failed");
+            self.store.finish_checkpoint().unwrap();
         }
     }
 
