@@ -47,7 +47,17 @@ impl Address {
         Self::Unix(format!("@plurix-{:016x}", hasher.finish()).into())
     }
 
-    /// The same address, independent of the working directory.
+    /// Returns the individual addresses: those in [`Self::Any`], or else only `self`.
+    #[must_use]
+    pub fn into_vec(self) -> Vec<Self> {
+        match self {
+            Self::Any(addresses) => addresses,
+            one => vec![one],
+        }
+    }
+
+    /// Makes the paths of Unix sockets absolute, so that the address is valid in any working
+    /// directory.
     #[must_use]
     pub fn absolute(self) -> Self {
         match self {
@@ -131,17 +141,6 @@ impl From<&Path> for Address {
     }
 }
 
-impl Address {
-    /// Returns the individual addresses: those in [`Self::Any`], or else only `self`.
-    #[must_use]
-    pub fn into_vec(self) -> Vec<Self> {
-        match self {
-            Self::Any(addresses) => addresses,
-            one => vec![one],
-        }
-    }
-}
-
 impl FromStr for Address {
     type Err = AddressError;
 
@@ -151,21 +150,15 @@ impl FromStr for Address {
         {
             return Ok(Self::Any(addresses));
         }
-        if let Some(path) = text.strip_prefix("unix:") {
-            return if path.is_empty() {
-                Err(AddressError {
-                    text: text.to_owned(),
-                })
-            } else {
-                Ok(Self::Unix(percent_decode(path)))
-            };
-        }
-        if text.starts_with(['/', '.']) {
-            return Ok(Self::Unix(percent_decode(text)));
-        }
         let error = || AddressError {
             text: text.to_owned(),
         };
+        match text.strip_prefix("unix:") {
+            Some("") => return Err(error()),
+            Some(path) => return Ok(Self::Unix(percent_decode(path))),
+            None if text.starts_with(['/', '.']) => return Ok(Self::Unix(percent_decode(text))),
+            None => {}
+        }
         let (host, port) = text.rsplit_once(':').ok_or_else(error)?;
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         let is_host = !bare.is_empty() && !bare.contains(',');
@@ -177,14 +170,14 @@ impl FromStr for Address {
     }
 }
 
-/// Reverses the encoding of a socket's path. Any other `%` is taken literally.
+/// Decodes the percent-escapes for `%`, `,` and non-ASCII bytes in a socket path. Any other `%` is
+/// taken literally.
 fn percent_decode(text: &str) -> PathBuf {
     let mut parts = text.split('%');
     let mut path = Vec::from(parts.next().unwrap_or_default());
     for part in parts {
-        let byte = part
-            .get(..2)
-            .and_then(|hex| u8::from_str_radix(hex, 16).ok());
+        let hex = part.get(..2);
+        let byte = hex.and_then(|hex| u8::from_str_radix(hex, 16).ok());
         let (byte, rest) = match byte {
             Some(byte @ (b'%' | b',' | 0x80..)) => (byte, &part[2..]),
             _ => (b'%', part),
@@ -210,11 +203,8 @@ impl fmt::Display for Address {
             }
             Self::Tcp(text) => f.write_str(text),
             Self::Any(addresses) => {
-                for (index, address) in addresses.iter().enumerate() {
-                    f.write_str(if index > 0 { "," } else { "" })?;
-                    address.fmt(f)?;
-                }
-                Ok(())
+                let texts: Vec<_> = addresses.iter().map(Self::to_string).collect();
+                f.write_str(&texts.join(","))
             }
         }
     }

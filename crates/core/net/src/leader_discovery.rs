@@ -102,7 +102,8 @@ impl LeaderLocator {
         let (sender, outcomes) = channel();
         let mut seen: BTreeSet<Address> = queue.iter().cloned().collect();
         let mut failed = BTreeSet::new();
-        // A follower may win an election while the attempt on the crashed leader is still pending.
+        // Followers are tried again, because one may win an election while the attempt to reach the
+        // crashed leader is still pending.
         let mut followers = VecDeque::new();
         let mut failure = None;
         let mut next_attempt = Instant::now();
@@ -158,7 +159,8 @@ impl LeaderLocator {
     }
 }
 
-/// Connects to `address` and sends the outcome; in a new thread if other attempts may `overlap`.
+/// Connects to `address` and sends the result to `outcomes`. If `overlap` is set, the attempt runs
+/// on a new thread, so that other attempts can start meanwhile.
 fn attempt(
     address: Address,
     client: &Client<'_>,

@@ -22,14 +22,12 @@ mod unix;
 use std::time::Duration;
 
 pub use address::{Address, AddressError};
-pub use connection::NetError;
-pub use connection::{Connection, Traffic};
+pub use connection::{Connection, NetError, Traffic};
 pub use credentials::{Credentials, CredentialsError};
 pub use handshake::ConnectError;
 pub use keys::Keys;
 pub use leader_discovery::LeaderLocator;
-pub use listener::ListenError;
-pub use listener::Listener;
+pub use listener::{ListenError, Listener};
 pub use secret::{Secret, SecretError};
 pub use spinner::{SHM_POLLS_PER_SOCKET_POLL, Spinner};
 pub use tls::TlsError;

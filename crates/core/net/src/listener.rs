@@ -1,7 +1,7 @@
 //! Listens for incoming connections on a Unix socket or a TCP port.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, ToSocketAddrs};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixListener;
 use std::path::PathBuf;
@@ -71,11 +71,7 @@ impl Listener {
     /// Listens on `address`.
     pub fn bind(address: &Address) -> Result<Self, ListenError> {
         let socket = match address {
-            Address::Tcp(text) => {
-                let addresses = text.to_socket_addrs().map(Iterator::collect::<Vec<_>>);
-                let bound = addresses.and_then(|addresses| TcpListener::bind(&addresses[..]));
-                bound.map(Socket::Tcp)
-            }
+            Address::Tcp(text) => TcpListener::bind(text).map(Socket::Tcp),
             Address::Unix(path) => {
                 unix::bind(path).map(|socket| Socket::Unix(socket, path.clone()))
             }
@@ -106,11 +102,9 @@ impl Listener {
         if address.ip() == Ipv6Addr::UNSPECIFIED && ipv6_v6only(socket) == Ok(false) {
             hosts.push(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         }
-        let paths = hosts
-            .into_iter()
-            .map(|host| unix::alias_path(host, address.port()));
-        let bound = paths.map(|path| Self::bind(&Address::Unix(path)));
-        bound.filter_map(Result::ok).collect()
+        let alias = |host| Address::Unix(unix::alias_path(host, address.port()));
+        let aliases = hosts.into_iter().map(alias);
+        aliases.flat_map(|alias| Self::bind(&alias)).collect()
     }
 
     /// Checks that `credentials` are sufficient to listen on `address`.
@@ -151,10 +145,7 @@ impl Listener {
     }
 
     fn set_nonblocking(&self) -> io::Result<()> {
-        match &self.socket {
-            Socket::Unix(socket, _) => socket.set_nonblocking(true),
-            Socket::Tcp(socket) => socket.set_nonblocking(true),
-        }
+        Ok(rustix::io::ioctl_fionbio(self, true)?)
     }
 }
 
@@ -223,10 +214,8 @@ mod tests {
         ] {
             let error = Listener::bind(&address.parse().unwrap()).unwrap_err();
             let message = error.to_string();
-            assert!(
-                message.contains(&address) && message.contains(remedy),
-                "{message}"
-            );
+            assert!(message.contains(&address), "{message}");
+            assert!(message.contains(remedy), "{message}");
         }
         assert_eq!(std::fs::read(&file).unwrap(), b"years of work");
     }

@@ -46,16 +46,16 @@ pub(crate) enum Side {
 }
 
 /// The values that bind a proof to one handshake, so that it cannot be replayed in another.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct ProofContext<'a> {
+#[derive(Debug)]
+pub(crate) struct ProofContext {
     /// The client's nonce.
-    pub(crate) client: &'a Nonce,
+    pub(crate) client: Nonce,
     /// The server's nonce.
-    pub(crate) server: &'a Nonce,
+    pub(crate) server: Nonce,
     /// The server's cluster.
     pub(crate) cluster: ClusterId,
     /// The TLS channel binding, or empty without TLS.
-    pub(crate) channel_binding: &'a [u8],
+    pub(crate) channel_binding: Vec<u8>,
 }
 
 impl Secret {
@@ -78,29 +78,31 @@ impl Secret {
     }
 
     /// Computes the proof that `side` sends to show that it knows the secret.
-    pub(crate) fn proof(&self, side: Side, context: ProofContext<'_>) -> Proof {
+    pub(crate) fn proof(&self, side: Side, context: &ProofContext) -> Proof {
         self.mac(side, context).finalize().into_bytes().into()
     }
 
     /// Checks in constant time that `proof` is valid for `side`.
-    pub(crate) fn verify(&self, side: Side, context: ProofContext<'_>, proof: &Proof) -> bool {
+    pub(crate) fn verify(&self, side: Side, context: &ProofContext, proof: &Proof) -> bool {
         self.mac(side, context).verify_slice(proof).is_ok()
     }
 
-    fn mac(&self, side: Side, context: ProofContext<'_>) -> Hmac<Sha256> {
+    fn mac(&self, side: Side, context: &ProofContext) -> Hmac<Sha256> {
         let side = match side {
             Side::Client => b"client",
             Side::Server => b"server",
         };
-        let ProofContext {
+        let (client, server) = (&context.client, &context.server);
+        let transcript = transcript(
+            side,
             client,
             server,
-            cluster,
-            channel_binding,
-        } = context;
+            context.cluster,
+            &context.channel_binding,
+        );
         let mut mac =
             Hmac::<Sha256>::new_from_slice(&self.0).expect("HMAC takes a key of any length");
-        mac.update(&transcript(side, client, server, cluster, channel_binding));
+        mac.update(&transcript);
         mac
     }
 }

@@ -87,8 +87,8 @@ pub struct Spinner {
     max_backoff: Duration,
     /// The time slice to request from the scheduler under sustained contention.
     time_slice: Duration,
-    /// Contended yields, minus a weighted count of the others. Stays at [`CONTENDED_YIELDS`] once
-    /// it gets there.
+    /// Number of contended yields, minus a weighted count of uncontended ones. No longer changes
+    /// after reaching [`CONTENDED_YIELDS`].
     contention: u32,
 }
 
@@ -221,10 +221,15 @@ mod tests {
 
     const LONG: Duration = Duration::from_secs(1);
 
+    /// Returns the current time and a spinner that starts at that time.
+    fn start() -> (Instant, Spinner) {
+        let now = Instant::now();
+        (now, Spinner::new(LONG, now))
+    }
+
     #[test]
     fn spins_until_the_deadline_on_an_idle_cpu() {
-        let now = Instant::now();
-        let mut spinner = Spinner::new(LONG, now);
+        let (now, mut spinner) = start();
         assert!(spinner.record_yield(now, now));
         assert_eq!(spinner.spin_deadline(now), now + LONG);
         assert_eq!(spinner.polls_per_yield(), MAX_POLLS_PER_YIELD);
@@ -232,8 +237,7 @@ mod tests {
 
     #[test]
     fn yields_after_each_poll_when_other_threads_spin() {
-        let now = Instant::now();
-        let mut spinner = Spinner::new(LONG, now);
+        let (now, mut spinner) = start();
         for _ in 0..20 {
             assert!(spinner.record_yield(now, now + CONTEXT_SWITCH_THRESHOLD));
             assert_eq!(spinner.polls_per_yield(), 1);
@@ -245,8 +249,7 @@ mod tests {
 
     #[test]
     fn single_slow_yield_causes_no_backoff() {
-        let now = Instant::now();
-        let mut spinner = Spinner::new(LONG, now);
+        let (now, mut spinner) = start();
         for _ in 0..20 {
             assert!(spinner.record_yield(now, now + CPU_BOUND_THRESHOLD));
             assert!(spinner.record_yield(now, now + CONTEXT_SWITCH_THRESHOLD));
@@ -256,21 +259,18 @@ mod tests {
 
     #[test]
     fn backs_off_after_a_slow_yield_that_delayed_input() {
-        let now = Instant::now();
-        let mut spinner = Spinner::new(LONG, now);
+        let (now, mut spinner) = start();
         assert!(spinner.record_yield(now, now + 4 * CPU_BOUND_THRESHOLD));
         spinner.on_input();
         let backoff = 4 * CPU_BOUND_THRESHOLD * BACKOFF_FACTOR;
         assert_eq!(spinner.backoff, backoff);
-        assert!(
-            spinner.is_backing_off(now + backoff) && !spinner.is_backing_off(now + 2 * backoff)
-        );
+        assert!(spinner.is_backing_off(now + backoff));
+        assert!(!spinner.is_backing_off(now + 2 * backoff));
     }
 
     #[test]
     fn slow_yield_that_delayed_no_input_causes_no_backoff() {
-        let now = Instant::now();
-        let mut spinner = Spinner::new(LONG, now);
+        let (now, mut spinner) = start();
         assert!(spinner.record_yield(now, now + 4 * CPU_BOUND_THRESHOLD));
         assert!(spinner.record_yield(now, now));
         spinner.on_input();
@@ -282,8 +282,7 @@ mod tests {
 
     #[test]
     fn backoff_grows_with_slow_yields_up_to_the_maximum() {
-        let mut now = Instant::now();
-        let mut spinner = Spinner::new(LONG, now);
+        let (mut now, mut spinner) = start();
         spinner.record_yield(now, now + CPU_BOUND_THRESHOLD);
         let mut backoffs = Vec::new();
         for _ in 0..20 {
@@ -300,24 +299,20 @@ mod tests {
 
     #[test]
     fn backoff_decays_when_the_cpu_is_idle() {
-        let now = Instant::now();
-        let mut spinner = Spinner::new(LONG, now);
+        let (now, mut spinner) = start();
         for _ in 0..20 {
             spinner.record_yield(now, now + CPU_BOUND_THRESHOLD);
         }
         (0..20).for_each(|_| assert!(spinner.record_yield(now, now)));
         spinner.record_yield(now, now + CPU_BOUND_THRESHOLD);
         spinner.record_yield(now, now + CPU_BOUND_THRESHOLD);
-        assert_eq!(
-            spinner.backoff_until,
-            now + CPU_BOUND_THRESHOLD + MIN_BACKOFF
-        );
+        let resumed = now + CPU_BOUND_THRESHOLD;
+        assert_eq!(spinner.backoff_until, resumed + MIN_BACKOFF);
     }
 
     #[test]
     fn backs_off_after_two_consecutive_spin_timeouts() {
-        let now = Instant::now();
-        let mut spinner = Spinner::new(LONG, now);
+        let (now, mut spinner) = start();
         spinner.on_spin_timeout(now);
         spinner.on_input();
         spinner.on_spin_timeout(now);
@@ -328,8 +323,7 @@ mod tests {
 
     #[test]
     fn detects_sustained_contention_but_not_short_bursts() {
-        let now = Instant::now();
-        let mut spinner = Spinner::new(LONG, now);
+        let (now, mut spinner) = start();
         for _ in 0..CONTENDED_YIELDS {
             (0..SHORT_YIELD_WEIGHT)
                 .for_each(|_| assert!(spinner.record_yield(now, now + CONTENDED_THRESHOLD)));

@@ -60,8 +60,8 @@ impl Stream {
                 // Frames are written whole, so Nagle's algorithm would only delay them.
                 stream.set_nodelay(true)?;
                 stream.set_nonblocking(false)?;
-                // Releases idle connections of crashed hosts. The peer's kernel answers the probes,
-                // so a busy or suspended process is not affected.
+                // Keepalive probes close an idle connection whose peer's host has crashed. The
+                // peer's kernel answers the probes, so a busy or suspended process is not affected.
                 SockRef::from(stream).set_tcp_keepalive(&KEEPALIVE)?;
                 // Optional: some sandboxes do not support this socket option.
                 let _ = SockRef::from(stream).set_tcp_notsent_lowat(MAX_UNSENT_BYTES);
@@ -89,11 +89,16 @@ pub(super) enum Wait {
 }
 
 impl Wait {
-    pub(super) fn flags(self) -> RecvFlags {
-        match self {
+    /// Reads from `socket` and returns the number of bytes, which is zero if none are available.
+    #[inline]
+    pub(super) fn recv(self, socket: impl AsFd, into: &mut [u8]) -> Result<usize, NetError> {
+        let flags = match self {
             Self::Never => RecvFlags::DONTWAIT,
             Self::Short => RecvFlags::empty(),
-        }
+        };
+        // Use the raw system call. The libc wrapper is a cancellation point, which accounts for a
+        // fifth of the cost of polling an empty socket.
+        map_recv_result(recv(socket, into, flags).map(|(count, _)| count))
     }
 }
 
@@ -102,9 +107,9 @@ impl Wait {
 pub(super) struct Transport {
     stream: Stream,
     /// The shared-memory rings that carry all data once both sides have mapped them.
-    rings: Option<Rings>,
+    pub(super) rings: Option<Rings>,
     /// The TLS session that encrypts the socket's traffic, if there is one.
-    tls: Option<Box<Session>>,
+    pub(super) tls: Option<Box<Session>>,
     /// Set when the peer has closed the socket. The rings may still hold unread data.
     peer_closed: bool,
 }
@@ -135,33 +140,11 @@ impl Transport {
         }
     }
 
-    pub(super) fn uses_shm(&self) -> bool {
-        self.rings.is_some()
-    }
-
-    /// Switches all further traffic to `rings`.
-    pub(super) fn attach_rings(&mut self, rings: Rings) {
-        self.rings = Some(rings);
-    }
-
-    /// Encrypts all further traffic with `session`.
-    pub(super) fn start_tls(&mut self, session: Session) {
-        self.tls = Some(Box::new(session));
-    }
-
-    /// Returns the TLS session, if there is one.
-    pub(super) fn tls(&mut self) -> Option<&mut Session> {
-        self.tls.as_deref_mut()
-    }
-
     /// Whether a read, or a send if `is_sending`, is known to make progress. Makes no system call.
     #[inline]
     pub(super) fn is_ready(&self, is_sending: bool) -> bool {
-        self.peer_closed
-            || self
-                .rings
-                .as_ref()
-                .is_some_and(|rings| rings.has_input() || is_sending && rings.has_space())
+        let is_ready = |rings: &Rings| rings.has_input() || is_sending && rings.has_space();
+        self.peer_closed || self.rings.as_ref().is_some_and(is_ready)
     }
 
     /// Reads without blocking, and returns the number of bytes read. With shared memory, it checks
@@ -179,9 +162,7 @@ impl Transport {
             if let Some(tls) = &mut self.tls {
                 return tls.receive(self.stream.as_fd(), into, wait);
             }
-            // Use the raw system call. The libc wrapper is a cancellation point, which accounts for
-            // a fifth of the cost of polling an empty socket.
-            return map_recv_result(recv(&self.stream, into, wait.flags()).map(|(count, _)| count));
+            return wait.recv(&self.stream, into);
         };
         match wait {
             Wait::Never => self.drain_wakeups(wait)?,
@@ -205,33 +186,23 @@ impl Transport {
 
     /// Discards wake-up bytes from the socket, and records EOF.
     fn drain_wakeups(&mut self, wait: Wait) -> Result<(), NetError> {
-        match map_recv_result(
-            recv(&self.stream, &mut [0; 64], wait.flags()).map(|(count, _)| count),
-        ) {
-            Ok(_) => Ok(()),
-            Err(NetError::Closed) => {
-                self.peer_closed = true;
-                Ok(())
-            }
-            Err(error) => Err(error),
+        match wait.recv(&self.stream, &mut [0; 64]) {
+            Ok(_) => {}
+            Err(NetError::Closed) => self.peer_closed = true,
+            Err(error) => return Err(error),
         }
+        Ok(())
     }
 
     fn read_ring(&mut self, into: &mut [u8]) -> Result<usize, NetError> {
-        let rings = self
-            .rings
-            .as_mut()
-            .expect("read_ring requires the shm transport");
+        let rings = self.rings.as_mut().expect("the transport has rings");
         let count = rings.pull(into)?;
-        if count == 0 {
+        if count > 0 {
+            self.wake_peer(WakeOn::InputOrSpace);
+        } else if self.peer_closed {
             // The peer wrote all its data to the ring before closing, so none is lost.
-            return if self.peer_closed {
-                Err(NetError::Closed)
-            } else {
-                Ok(0)
-            };
+            return Err(NetError::Closed);
         }
-        self.wake_peer(WakeOn::InputOrSpace);
         Ok(count)
     }
 
@@ -343,21 +314,13 @@ impl Transport {
             (false, true) => WakeOn::Urgent,
             (false, false) => WakeOn::Input,
         };
-        !self.peer_closed
-            && self
-                .rings
-                .as_ref()
-                .is_none_or(|rings| rings.prepare_to_sleep(wake_on))
+        let rings = self.rings.as_ref();
+        !self.peer_closed && rings.is_none_or(|rings| rings.prepare_to_sleep(wake_on))
     }
 
     /// Announces that this side has woken up.
     pub(super) fn mark_awake(&self) {
         self.rings.iter().for_each(Rings::mark_awake);
-    }
-
-    /// Whether the peer last sent from this thread's CPU. Known only with shared memory.
-    pub(super) fn peer_on_same_cpu(&self) -> Option<bool> {
-        self.rings.as_ref()?.peer_shares_cpu()
     }
 
     /// Returns the poll events to wait for on the socket.
@@ -399,7 +362,7 @@ impl AsFd for Transport {
 }
 
 /// Converts the result of `recv` to a byte count, which is zero if no data is available.
-pub(super) fn map_recv_result(count: Result<usize, Errno>) -> Result<usize, NetError> {
+fn map_recv_result(count: Result<usize, Errno>) -> Result<usize, NetError> {
     match count {
         Ok(0) | Err(Errno::CONNRESET) => Err(NetError::Closed),
         Ok(count) => Ok(count),

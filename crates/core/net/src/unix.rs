@@ -45,7 +45,8 @@ pub(crate) fn connect_alias(address: SocketAddr, timeout: Duration) -> Option<Un
     hosts.find_map(|host| connect(&alias_path(host, address.port()), timeout).ok())
 }
 
-/// Connects, waiting at most `timeout` if the backlog is full, as that of a stopped process can be.
+/// Connects to `path`. Waits at most `timeout` if the listen backlog is full, which happens when
+/// the listening process is stopped.
 fn connect_timeout(path: &Path, timeout: Duration) -> io::Result<UnixStream> {
     let (address, _directory) = socket_address(path)?;
     let address = match address.as_abstract_name() {
@@ -160,11 +161,8 @@ mod tests {
     }
 
     fn has_alias(host: &str, port: u16) -> bool {
-        connect_alias(
-            SocketAddr::new(host.parse().unwrap(), port),
-            Duration::from_secs(60),
-        )
-        .is_some()
+        let address = SocketAddr::new(host.parse().unwrap(), port);
+        connect_alias(address, Duration::from_secs(60)).is_some()
     }
 
     #[test]
@@ -177,10 +175,7 @@ mod tests {
         drop(TcpListener::bind(("127.0.0.2", port)).unwrap());
         assert!(!has_alias("127.0.0.2", port));
         drop(aliases);
-        assert!(
-            !has_alias("127.0.0.1", port),
-            "the alias disappears with its listener"
-        );
+        assert!(!has_alias("127.0.0.1", port), "the alias was dropped");
     }
 
     #[test]

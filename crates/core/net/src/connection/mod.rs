@@ -9,6 +9,7 @@ use plurix_sys::Rings;
 use plurix_wire::frame::{self, BorrowedAttachment, Message};
 use rustix::event::PollFlags;
 use serde::de::DeserializeOwned;
+use socket2::{SockRef, TcpKeepalive};
 
 use super::tls::{Session, TlsError, starts_tls};
 use super::transport::{Stream, Transport, Wait};
@@ -109,26 +110,24 @@ impl Connection {
         let received = self.input[self.filled.clone()].to_vec();
         let decrypted = session.decrypt(&received, &mut self.input);
         // Install the session even after an error, because it may have an alert to send.
-        self.transport.start_tls(session);
+        self.transport.tls = Some(Box::new(session));
         self.filled = 0..decrypted?;
         Ok(())
     }
 
     /// Decodes the unencrypted reply of a peer that was expected to use TLS.
     pub(super) fn plaintext_reply<M: Message + DeserializeOwned>(&mut self) -> Option<M> {
-        let plaintext = self.transport.tls()?.plaintext_reply();
+        let plaintext = &self.transport.tls.as_ref()?.plaintext_reply;
         let length = frame::length(plaintext, self.max_frame_bytes).ok()??;
         frame::decode(plaintext.get(..length)?).ok()
     }
 
     /// Returns the TLS channel binding, or an empty vector without TLS.
     pub(super) fn channel_binding(&mut self) -> Result<Vec<u8>, NetError> {
-        let channel_binding = self
-            .transport
-            .tls()
-            .map(|tls| tls.channel_binding())
-            .transpose()?;
-        Ok(channel_binding.map_or_else(Vec::new, Vec::from))
+        match &self.transport.tls {
+            Some(tls) => Ok(tls.channel_binding()?.into()),
+            None => Ok(Vec::new()),
+        }
     }
 
     /// Whether the peer's first bytes start a TLS handshake, or `None` if too few have arrived.
@@ -170,7 +169,7 @@ impl Connection {
 
     /// Whether the connection uses the shared-memory transport.
     pub fn uses_shm(&self) -> bool {
-        self.transport.uses_shm()
+        self.transport.rings.is_some()
     }
 
     /// Sends the queued output together with the file descriptor of `rings`, and switches all
@@ -180,18 +179,18 @@ impl Connection {
             .send_with_fd(&self.output[self.sent..], descriptor)?;
         self.output.clear();
         self.sent = 0;
-        self.transport.attach_rings(rings);
+        self.transport.rings = Some(rings);
         Ok(())
     }
 
-    /// Like [`receive`](Self::receive), but also returns the file descriptor that the peer sent
-    /// with [`offer_shm`](Self::offer_shm).
-    pub(super) fn receive_with_fd(&mut self) -> Result<(bool, Option<OwnedFd>), NetError> {
+    /// Reads without blocking, and returns the file descriptor that the peer sent with
+    /// [`offer_shm`](Self::offer_shm), if any.
+    pub(super) fn receive_with_fd(&mut self) -> Result<Option<OwnedFd>, NetError> {
         self.reserve_input()?;
         let into = &mut self.input[self.filled.end..];
         let (count, fd) = self.transport.receive_with_fd(into)?;
         self.filled.end += count;
-        Ok((count > 0, fd))
+        Ok(fd)
     }
 
     /// Maps the rings that the peer has offered, and switches all further traffic to them.
@@ -199,11 +198,12 @@ impl Connection {
         if !self.filled.is_empty() {
             return Err(plurix_wire::Error::Invalid("bytes after the handshake").into());
         }
-        self.transport.attach_rings(Rings::open(descriptor)?);
+        self.transport.rings = Some(Rings::open(descriptor)?);
         Ok(())
     }
 
-    /// Whether a read or a pending send is known to make progress. Makes no system call.
+    /// Returns whether a read or a pending send is known to succeed without waiting, judging only
+    /// from shared memory. Makes no system call.
     #[inline]
     pub fn is_ready(&self) -> bool {
         self.transport.is_ready(self.is_sending())
@@ -304,14 +304,12 @@ impl Connection {
         decode: impl FnOnce(&[u8]) -> Result<M, plurix_wire::Error>,
     ) -> Result<Option<M>, NetError> {
         let buffered = &self.input[self.filled.clone()];
-        let Some(length) = frame::length(buffered, self.max_frame_bytes)? else {
-            return Ok(None);
-        };
-        let Some(bytes) = buffered.get(..length) else {
+        let length = frame::length(buffered, self.max_frame_bytes)?;
+        let Some(bytes) = length.and_then(|length| buffered.get(..length)) else {
             return Ok(None);
         };
         let message = decode(bytes)?;
-        self.filled.start += length;
+        self.filled.start += bytes.len();
         if self.filled.is_empty() {
             self.filled = 0..0;
         }
@@ -386,13 +384,11 @@ impl Connection {
     fn flush_inner(&mut self, deferrable: bool) -> Result<bool, NetError> {
         while self.sent < self.output.len() {
             let rest = IoSlice::new(&self.output[self.sent..]);
-            match self.transport.send(&[rest], deferrable)? {
-                Some(count) => {
-                    self.sent += count;
-                    self.traffic.sent += count as u64;
-                }
-                None => return Ok(false),
-            }
+            let Some(count) = self.transport.send(&[rest], deferrable)? else {
+                return Ok(false);
+            };
+            self.sent += count;
+            self.traffic.sent += count as u64;
         }
         self.output.clear();
         self.output.shrink_to(MAX_IDLE_OUTPUT_BYTES);
@@ -426,10 +422,8 @@ impl Connection {
             return Ok(());
         }
         let probe = Duration::from_secs(1);
-        let keepalive = socket2::TcpKeepalive::new()
-            .with_time(probe)
-            .with_interval(probe);
-        let socket = socket2::SockRef::from(self);
+        let keepalive = TcpKeepalive::new().with_time(probe).with_interval(probe);
+        let socket = SockRef::from(self);
         socket.set_tcp_keepalive(&keepalive)?;
         socket.set_tcp_user_timeout(Some(timeout))
     }
@@ -460,7 +454,7 @@ impl Connection {
     /// Whether the peer last sent from this thread's CPU, in which case the two cannot run in
     /// parallel. Returns `None` if that is unknown, as it always is without shared memory.
     pub fn peer_on_same_cpu(&self) -> Option<bool> {
-        self.transport.peer_on_same_cpu()
+        self.transport.rings.as_ref()?.peer_shares_cpu()
     }
 
     /// Returns the poll events to wait for on the connection's socket.
@@ -486,13 +480,11 @@ impl Connection {
         self.filled = 0..self.filled.len();
         // Grow in proportion to the bytes received, not to the announced frame length, which costs
         // an attacker nothing.
-        let wanted = frame
-            .min(4 * self.filled.len())
-            .max(self.filled.len() + READ_BYTES);
-        if self.input.len() < wanted.max(READ_BYTES) {
+        let buffered = self.filled.len();
+        let wanted = frame.min(4 * buffered).max(buffered + READ_BYTES);
+        if self.input.len() < wanted {
             // Add headroom, so that slowly growing frames do not reallocate each time.
-            let min_len = wanted.max(READ_BYTES);
-            self.input.resize(min_len + min_len / 8, 0);
+            self.input.resize(wanted + wanted / 8, 0);
         }
         Ok(())
     }

@@ -8,7 +8,17 @@ use plurix_wire::message::{Batch, FetchedPage, PageContent, StreamItem, ToStatio
 use plurix_wire::{CommitNumber, Generation, PAGE_BYTES, PageNumber, StreamSequence, Term};
 
 use super::*;
+use TransportKind::{Shm, Socket, Tls};
 use serde::{Deserialize, Serialize};
+
+/// Asserts that an expression matches a pattern, and prints the value otherwise.
+macro_rules! assert_matches {
+    ($found:expr, $expected:pat) => {{
+        let found = &$found;
+        assert!(matches!(found, $expected), "{found:?}");
+    }};
+}
+pub(crate) use assert_matches;
 
 /// Wraps any serializable value as a message.
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -23,36 +33,34 @@ enum TransportKind {
     Tls,
 }
 
-const TRANSPORTS: [TransportKind; 3] = [
-    TransportKind::Socket,
-    TransportKind::Shm,
-    TransportKind::Tls,
-];
+const TRANSPORTS: [TransportKind; 3] = [Socket, Shm, Tls];
+
+/// Returns both ends of a connection over a Unix socket.
+pub(crate) fn unix_pair(max_frame_bytes: usize) -> (Connection, Connection) {
+    let (a, b) = UnixStream::pair().unwrap();
+    let connection = |stream| Connection::new(Stream::Unix(stream), max_frame_bytes).unwrap();
+    (connection(a), connection(b))
+}
 
 /// Returns both ends of a new connection.
 fn pair(max_frame_bytes: usize, transport: TransportKind) -> (Connection, Connection) {
     match transport {
-        TransportKind::Socket => {
-            let (a, b) = UnixStream::pair().unwrap();
-            let connection =
-                |stream| Connection::new(Stream::Unix(stream), max_frame_bytes).unwrap();
-            (connection(a), connection(b))
-        }
-        TransportKind::Shm => {
+        Socket => unix_pair(max_frame_bytes),
+        Shm => {
             let (a, b, _) = shm_pair(max_frame_bytes);
             (a, b)
         }
-        TransportKind::Tls => crate::tls::tests::pair(max_frame_bytes),
+        Tls => crate::tls::tests::pair(max_frame_bytes),
     }
 }
 
 /// Returns both ends of a shared-memory connection, and the file that backs its rings.
 fn shm_pair(max_frame_bytes: usize) -> (Connection, Connection, File) {
-    let (mut a, mut b) = pair(max_frame_bytes, TransportKind::Socket);
+    let (mut a, mut b) = unix_pair(max_frame_bytes);
     let (rings, descriptor) = Rings::create().unwrap();
     a.queue(&TestMessage(0)).unwrap();
     a.offer_shm(rings, &descriptor).unwrap();
-    let (_, fd) = b.receive_with_fd().unwrap();
+    let fd = b.receive_with_fd().unwrap();
     assert_eq!(b.next().unwrap(), Some(TestMessage(0)));
     b.attach_shm(&fd.unwrap()).unwrap();
     (a, b, File::from(descriptor))
@@ -71,10 +79,9 @@ fn pump(from: &mut Connection, to: &mut Connection, count: usize) -> Vec<TestMes
         // Data that the kernel has accepted may still be in transit.
         let is_done = messages.len() >= count || start.elapsed().as_secs() >= 10;
         if sent && !received && is_done {
-            break;
+            return messages;
         }
     }
-    messages
 }
 
 #[test]
@@ -148,10 +155,11 @@ fn oversized_frame_is_rejected() {
         from.queue(&TestMessage(vec![0u8; 5000])).unwrap();
         from.flush().unwrap();
         to.receive().unwrap();
-        assert!(matches!(
-            to.next::<TestMessage<Vec<u8>>>(),
-            Err(NetError::Wire(plurix_wire::Error::FrameTooLong { .. }))
-        ));
+        let error = to.next::<TestMessage<Vec<u8>>>().unwrap_err();
+        assert_matches!(
+            error,
+            NetError::Wire(plurix_wire::Error::FrameTooLong { .. })
+        );
     }
 }
 
@@ -172,7 +180,7 @@ fn close_is_reported_after_the_last_message() {
 
 #[test]
 fn shm_poll_reports_close_only_after_check_closed() {
-    let (from, mut to) = pair(1000, TransportKind::Shm);
+    let (from, mut to) = pair(1000, Shm);
     drop(from);
     assert!(!to.poll_input().unwrap());
     to.check_closed().unwrap();
@@ -183,9 +191,8 @@ fn shm_poll_reports_close_only_after_check_closed() {
 fn corrupted_ring_positions_are_rejected() {
     let corrupted = |at| {
         let (local, remote, memory) = shm_pair(1 << 20);
-        memory
-            .write_all_at(&(1u64 << 40).to_ne_bytes(), at)
-            .unwrap();
+        let position = (1u64 << 40).to_ne_bytes();
+        memory.write_all_at(&position, at).unwrap();
         (local, remote)
     };
     // Offsets of the two write positions.

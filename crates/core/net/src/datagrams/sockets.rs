@@ -48,9 +48,8 @@ impl PageSender {
         bytes: &PageBytes,
     ) {
         encode(to, page, bytes, &mut self.datagram);
-        let _ = self
-            .socket
-            .send_to(&self.datagram, &to_socket_addr(address).into());
+        let address = to_socket_addr(address).into();
+        let _ = self.socket.send_to(&self.datagram, &address);
     }
 }
 
@@ -143,10 +142,8 @@ pub(super) fn interfaces() -> io::Result<Vec<(String, u32)>> {
     let socket = udp()?;
     let table = std::fs::read_to_string("/proc/net/dev")?;
     // After two header lines, each line starts with an interface name and a colon.
-    let names = table
-        .lines()
-        .skip(2)
-        .filter_map(|line| line.split_once(':'));
+    let lines = table.lines().skip(2);
+    let names = lines.filter_map(|line| line.split_once(':'));
     let indexed = names.filter_map(|(name, _)| {
         let name = name.trim();
         let index = name_to_index(&socket, name).ok()?;
@@ -178,20 +175,11 @@ mod tests {
         };
         let (page, bytes) = (PageNumber(4), [3; PAGE_BYTES]);
         sender.send(group, to, page, &bytes);
-        sender.send(
-            unicast.address().expect("the receiver is bound"),
-            to,
-            page,
-            &bytes,
-        );
+        sender.send(unicast.address().unwrap(), to, page, &bytes);
         for mut receiver in receivers.into_iter().chain([unicast]) {
-            receiver
-                .set_read_timeout(Some(Duration::from_secs(10)))
-                .expect("cannot set the read timeout");
-            let received = receiver
-                .receive()
-                .expect("no datagram received")
-                .expect("not a page datagram");
+            let timeout = Duration::from_secs(10);
+            receiver.set_read_timeout(Some(timeout)).unwrap();
+            let received = receiver.receive().unwrap().expect("not a page datagram");
             assert_eq!((received.to, received.page), (to, page));
             assert_eq!(received.bytes[..], bytes);
         }

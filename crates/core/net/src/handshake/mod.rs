@@ -172,17 +172,13 @@ fn open(address: &Address, client: &Client<'_>) -> Result<Connection, ConnectErr
         Address::Tcp(text) => text,
         Address::Any(_) => {
             let reason = "expected one address, not a list";
-            return Err(unreachable(io::Error::new(
-                io::ErrorKind::InvalidInput,
-                reason,
-            )));
+            let error = io::Error::new(io::ErrorKind::InvalidInput, reason);
+            return Err(unreachable(error));
         }
     };
     let credentials = client.credentials;
-    let mut last_error = io::Error::new(
-        io::ErrorKind::NotFound,
-        "the host name resolves to no address",
-    );
+    let reason = "the host name resolves to no address";
+    let mut last_error = io::Error::new(io::ErrorKind::NotFound, reason);
     for socket in text.to_socket_addrs().map_err(unreachable)? {
         if let Some(stream) = unix::connect_alias(socket, client.timeout) {
             return over_unix(stream);
@@ -193,11 +189,13 @@ fn open(address: &Address, client: &Client<'_>) -> Result<Connection, ConnectErr
         match TcpStream::connect_timeout(&socket, client.timeout) {
             Ok(stream) => {
                 let connection = Connection::new(Stream::Tcp(stream), HANDSHAKE_BYTES_MAX);
-                return start_tls_if_configured(
-                    connection.map_err(unreachable)?,
-                    address,
-                    credentials,
-                );
+                let mut connection = connection.map_err(unreachable)?;
+                if let Some(keys) = &credentials.keys {
+                    let session = Session::client(keys, address.host()).map_err(NetError::from);
+                    let started = session.and_then(|session| connection.start_tls(session));
+                    started.map_err(|source| ConnectError::from_net_error(address, source))?;
+                }
+                return Ok(connection);
             }
             Err(error) => last_error = error,
         }
@@ -205,21 +203,12 @@ fn open(address: &Address, client: &Client<'_>) -> Result<Connection, ConnectErr
     Err(unreachable(last_error))
 }
 
-/// Starts a TLS client session if `credentials` include keys.
-fn start_tls_if_configured(
-    mut connection: Connection,
-    address: &Address,
-    credentials: &Credentials,
-) -> Result<Connection, ConnectError> {
-    if let Some(keys) = &credentials.keys {
-        let session = Session::client(keys, address.host()).map_err(NetError::from);
-        let started = session.and_then(|session| connection.start_tls(session));
-        started.map_err(|source| ConnectError::from_net_error(address, source))?;
-    }
-    Ok(connection)
-}
-
 impl ConnectError {
+    fn rejected(address: &Address, reason: Rejection) -> Self {
+        let address = address.clone();
+        Self::Rejected { address, reason }
+    }
+
     fn from_net_error(address: &Address, source: NetError) -> Self {
         let address = address.clone();
         match source {
@@ -236,57 +225,42 @@ fn client_handshake(
     caller: ClientKind,
     deadline: Instant,
 ) -> Result<Connected, ConnectError> {
-    let Client {
-        credentials,
-        cluster,
-        shm_transport,
-        ..
-    } = *client;
     let handshake_error = |source| ConnectError::from_net_error(address, source);
-    let rejected = |reason| ConnectError::Rejected {
-        address: address.clone(),
-        reason,
-    };
+    let rejected = |reason| ConnectError::rejected(address, reason);
     let client_nonce = random_nonce().map_err(|error| handshake_error(error.into()))?;
     let hello = ClientHello {
         magic: MAGIC,
         version: VERSION,
         nonce: client_nonce,
-        cluster,
+        cluster: client.cluster,
     };
     connection.queue(&hello).map_err(handshake_error)?;
     let (hello, _) = await_reply(&mut connection, address, deadline)?;
     let (server_cluster, server_nonce, proof) = parse_server_hello(hello).map_err(rejected)?;
-    let channel_binding = connection.channel_binding().map_err(handshake_error)?;
     let context = ProofContext {
-        client: &client_nonce,
-        server: &server_nonce,
+        client: client_nonce,
+        server: server_nonce,
         cluster: server_cluster,
-        channel_binding: &channel_binding,
+        channel_binding: connection.channel_binding().map_err(handshake_error)?,
     };
-    let secret = credentials.secret.as_ref();
-    if let Some(secret) = secret {
-        let proven = proof.is_some_and(|proof| secret.verify(Side::Server, context, &proof));
-        if !proven {
-            return Err(rejected(Rejection::BadSecret));
-        }
+    let secret = client.credentials.secret.as_ref();
+    if let Some(secret) = secret
+        && !proof.is_some_and(|proof| secret.verify(Side::Server, &context, &proof))
+    {
+        return Err(rejected(Rejection::BadSecret));
     }
-    let proof = secret.map(|secret| secret.proof(Side::Client, context));
     let proof = ClientProof {
-        proof,
-        shares_memory: shm_transport,
+        proof: secret.map(|secret| secret.proof(Side::Client, &context)),
+        shares_memory: client.shm_transport,
         kind: caller,
     };
     connection.queue(&proof).map_err(handshake_error)?;
     let (verdict, fd) = await_reply(&mut connection, address, deadline)?;
-    match (verdict, fd) {
-        (
-            ServerFrame::Accepted {
-                shares_memory: uses_shm,
-                servers,
-            },
-            fd,
-        ) if uses_shm == fd.is_some() => {
+    match verdict {
+        ServerFrame::Accepted {
+            shares_memory,
+            servers,
+        } if shares_memory == fd.is_some() => {
             if let Some(memory) = fd {
                 connection.attach_shm(&memory).map_err(handshake_error)?;
             }
@@ -297,13 +271,13 @@ fn client_handshake(
                 servers: parse_addresses(&servers),
             })
         }
-        (ServerFrame::Redirect { leader, servers }, _) => Err(ConnectError::NotLeader {
+        ServerFrame::Redirect { leader, servers } => Err(ConnectError::NotLeader {
             address: address.clone(),
             leader: leader.and_then(|leader| leader.parse().ok()),
             servers: parse_addresses(&servers),
         }),
-        (ServerFrame::Rejected(reason), _) => Err(rejected(reason)),
-        (ServerFrame::Accepted { .. } | ServerFrame::Hello { .. }, _) => {
+        ServerFrame::Rejected(reason) => Err(rejected(reason)),
+        ServerFrame::Accepted { .. } | ServerFrame::Hello { .. } => {
             Err(rejected(Rejection::NotPlurix))
         }
     }
@@ -345,17 +319,13 @@ fn await_reply(
         // A server closes the connection after a rejection, which can make the flush fail. Read
         // first, because the rejection is the more useful error.
         let flushed = connection.flush();
-        let received = connection.receive_with_fd().map(|(_, fd)| {
-            memory = fd.or(memory.take());
-        });
+        let received = connection.receive_with_fd();
+        let received = received.map(|fd| memory = fd.or(memory.take()));
         if let Err(NetError::Tls(source)) = received {
             // Send the TLS alert to the peer.
             let _ = connection.flush();
             return Err(match connection.plaintext_reply() {
-                Some(ServerFrame::Rejected(reason)) => ConnectError::Rejected {
-                    address: address.clone(),
-                    reason,
-                },
+                Some(ServerFrame::Rejected(reason)) => ConnectError::rejected(address, reason),
                 _ => handshake_error(source.into()),
             });
         }
@@ -364,10 +334,7 @@ fn await_reply(
             Ok(None) => {}
             // The peer uses another protocol, so report a permanent error.
             Err(NetError::Wire(_)) => {
-                return Err(ConnectError::Rejected {
-                    address: address.clone(),
-                    reason: Rejection::NotPlurix,
-                });
+                return Err(ConnectError::rejected(address, Rejection::NotPlurix));
             }
             Err(error) => return Err(handshake_error(error)),
         }
@@ -388,4 +355,4 @@ fn random_nonce() -> io::Result<Nonce> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

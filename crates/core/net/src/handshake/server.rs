@@ -6,9 +6,7 @@ use std::io;
 use plurix_sys::Rings;
 use plurix_wire::ClusterId;
 use plurix_wire::frame::FRAME_BYTES_MAX;
-use plurix_wire::handshake::{
-    ClientKind, ClientProof, Greeting, Nonce, Rejection, ServerFrame, VERSION,
-};
+use plurix_wire::handshake::{ClientKind, ClientProof, Greeting, Rejection, ServerFrame, VERSION};
 
 use super::random_nonce;
 use crate::connection::{Connection, NetError};
@@ -33,11 +31,7 @@ enum ServerState {
         /// Set if TLS is required but the client did not start it.
         lacks_tls: bool,
     },
-    AwaitingProof {
-        client: Nonce,
-        server: Nonce,
-        channel_binding: Vec<u8>,
-    },
+    AwaitingProof(ProofContext),
 }
 
 /// The status of a [`ServerHandshake`].
@@ -83,11 +77,24 @@ impl ServerHandshake {
     pub fn advance(&mut self, connection: &mut Connection) -> Result<Progress, NetError> {
         loop {
             let reply = match &self.state {
-                ServerState::New => match self.detect_tls(connection)? {
-                    Some(None) => continue,
-                    Some(Some(reason)) => ServerFrame::Rejected(reason),
-                    None => return Ok(Progress::Waiting),
-                },
+                ServerState::New => {
+                    let Some(starts_tls) = connection.peer_starts_tls() else {
+                        return Ok(Progress::Waiting);
+                    };
+                    // A Unix socket cannot be intercepted, so it needs no TLS.
+                    let keys = self.credentials.keys.as_ref();
+                    let keys = keys.filter(|_| !connection.is_local());
+                    let lacks_tls = keys.is_some() && !starts_tls;
+                    self.state = ServerState::AwaitingHello { lacks_tls };
+                    match keys {
+                        _ if !starts_tls => continue,
+                        None => ServerFrame::Rejected(Rejection::TlsUnavailable),
+                        Some(keys) => {
+                            connection.start_tls(Session::server(keys)?)?;
+                            continue;
+                        }
+                    }
+                }
                 ServerState::AwaitingHello { lacks_tls } => {
                     match connection.next_with(Greeting::decode) {
                         Ok(None) => return Ok(Progress::Waiting),
@@ -101,16 +108,18 @@ impl ServerHandshake {
                         Err(error) => return Err(error),
                     }
                 }
-                ServerState::AwaitingProof { .. } => {
+                ServerState::AwaitingProof(context) => {
                     let Some(proof) = connection.next::<ClientProof>()? else {
                         return Ok(Progress::Waiting);
                     };
                     self.caller = proof.kind;
                     let servers = self.role.servers.clone();
+                    let is_authentic = self.credentials.secret.as_ref().is_none_or(|secret| {
+                        let is_valid = |proof| secret.verify(Side::Client, context, &proof);
+                        proof.proof.is_some_and(is_valid)
+                    });
                     match self.role.redirect_for(proof.kind, self.cluster) {
-                        _ if !self.verify_proof(&proof) => {
-                            ServerFrame::Rejected(Rejection::BadSecret)
-                        }
+                        _ if !is_authentic => ServerFrame::Rejected(Rejection::BadSecret),
                         Some(leader) => ServerFrame::Redirect { leader, servers },
                         _ => {
                             accept(connection, proof.shares_memory, servers)?;
@@ -126,30 +135,6 @@ impl ServerHandshake {
                 _ => {}
             }
         }
-    }
-
-    /// Detects whether the client starts with TLS, and starts a TLS session if so.
-    ///
-    /// Returns `None` if more input is needed, `Some(None)` to continue, and `Some(Some(reason))`
-    /// to reject the client.
-    fn detect_tls(
-        &mut self,
-        connection: &mut Connection,
-    ) -> Result<Option<Option<Rejection>>, NetError> {
-        let Some(starts_tls) = connection.peer_starts_tls() else {
-            return Ok(None);
-        };
-        let keys = self.credentials.keys.as_ref();
-        // A Unix socket cannot be intercepted, so it needs no TLS.
-        let keys = keys.filter(|_| !connection.is_local());
-        let lacks_tls = keys.is_some() && !starts_tls;
-        self.state = ServerState::AwaitingHello { lacks_tls };
-        match keys {
-            None if starts_tls => return Ok(Some(Some(Rejection::TlsUnavailable))),
-            Some(keys) if starts_tls => connection.start_tls(Session::server(keys)?)?,
-            _ => {}
-        }
-        Ok(Some(None))
     }
 
     fn handle_hello(
@@ -171,47 +156,21 @@ impl ServerHandshake {
         if has_cluster_id && hello.cluster.is_some_and(|cluster| cluster != self.cluster) {
             return Ok(ServerFrame::Rejected(Rejection::WrongCluster(self.cluster)));
         }
-        let (client, server, cluster) = (hello.nonce, random_nonce()?, self.cluster);
+        let (server, cluster) = (random_nonce()?, self.cluster);
         let context = ProofContext {
-            client: &client,
-            server: &server,
-            cluster,
-            channel_binding: &channel_binding,
-        };
-        let secret = self.credentials.secret.as_ref();
-        let proof = secret.map(|secret| secret.proof(Side::Server, context));
-        self.state = ServerState::AwaitingProof {
-            client,
+            client: hello.nonce,
             server,
+            cluster,
             channel_binding,
         };
+        let secret = self.credentials.secret.as_ref();
+        let proof = secret.map(|secret| secret.proof(Side::Server, &context));
+        self.state = ServerState::AwaitingProof(context);
         Ok(ServerFrame::Hello {
             version: VERSION,
             cluster,
             nonce: server,
             proof,
-        })
-    }
-
-    fn verify_proof(&self, message: &ClientProof) -> bool {
-        let ServerState::AwaitingProof {
-            client,
-            server,
-            channel_binding,
-        } = &self.state
-        else {
-            return false;
-        };
-        let context = ProofContext {
-            client,
-            server,
-            cluster: self.cluster,
-            channel_binding,
-        };
-        self.credentials.secret.as_ref().is_none_or(|secret| {
-            message
-                .proof
-                .is_some_and(|proof| secret.verify(Side::Client, context, &proof))
         })
     }
 }
@@ -223,11 +182,8 @@ fn accept(
     wants_shm: bool,
     servers: Vec<String>,
 ) -> Result<(), NetError> {
-    let memory = if wants_shm && connection.is_local() {
-        Rings::create().ok()
-    } else {
-        None
-    };
+    let uses_shm = wants_shm && connection.is_local();
+    let memory = uses_shm.then(Rings::create).and_then(Result::ok);
     connection.queue(&ServerFrame::Accepted {
         shares_memory: memory.is_some(),
         servers,

@@ -1,52 +1,55 @@
 //! Tests of which handshakes are accepted or rejected, and of the result on each side.
 
-use std::os::unix::net::UnixStream;
-
 use super::*;
 use crate::Secret;
-use crate::connection::tests::TestMessage;
+use crate::connection::tests::{TestMessage, unix_pair};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
-fn pair() -> (Connection, Connection) {
-    let (a, b) = UnixStream::pair().unwrap();
-    let connection = |stream| Connection::new(Stream::Unix(stream), HANDSHAKE_BYTES_MAX).unwrap();
-    (connection(a), connection(b))
-}
-
-fn client(credentials: &Credentials, cluster: Option<ClusterId>) -> Client<'_> {
+/// Returns a client that requests shared memory and accepts a server of any cluster.
+pub(crate) fn client(credentials: &Credentials) -> Client<'_> {
     Client {
         credentials,
-        cluster,
+        cluster: None,
         shm_transport: true,
-        timeout: Duration::from_secs(10),
+        timeout: Duration::from_secs(20),
         read_only: false,
     }
 }
 
+/// Returns the reason for which a handshake was rejected. Panics on any other result.
+#[track_caller]
+pub(crate) fn rejection<T: std::fmt::Debug>(result: &Result<T, ConnectError>) -> Rejection {
+    match result {
+        Err(ConnectError::Rejected { reason, .. }) => *reason,
+        other => panic!("{other:?}"),
+    }
+}
+
+/// Runs the client side of a handshake on `connection`.
+fn run_client(connection: Connection, client: &Client<'_>) -> Result<Connected, ConnectError> {
+    let (address, kind) = (Address::Unix("pair".into()), ClientKind::Station);
+    let deadline = Instant::now() + client.timeout;
+    client_handshake(connection, &address, client, kind, deadline)
+}
+
 /// Runs a handshake over a socket pair. Returns the client's result, the server's result and the
 /// server's connection.
-fn run_handshake(
+fn handshake(
     server_secret: Option<&str>,
     client_secret: Option<&str>,
     wanted: Option<ClusterId>,
-) -> (
-    Result<(Connection, ClusterId), ConnectError>,
-    Progress,
-    Connection,
-) {
+) -> (Result<Connected, ConnectError>, Progress, Connection) {
     let secret = |text: Option<&str>| {
         let secret = text.map(|text| Secret::new(text).unwrap());
         Credentials::from(secret.as_ref())
     };
-    let (mut server_end, client_end) = pair();
+    let (mut server_end, client_end) = unix_pair(HANDSHAKE_BYTES_MAX);
     let credentials = secret(client_secret);
     let client = std::thread::spawn(move || {
-        let address = Address::Unix("pair".into());
-        let client = client(&credentials, wanted);
-        let deadline = Instant::now() + client.timeout;
-        let result = client_handshake(client_end, &address, &client, ClientKind::Station, deadline);
-        result.map(|connected| (connected.connection, connected.cluster))
+        let mut client = client(&credentials);
+        client.cluster = wanted;
+        run_client(client_end, &client)
     });
     let mut server = ServerHandshake::new(CLUSTER, secret(server_secret));
     let progress = loop {
@@ -63,30 +66,22 @@ fn run_handshake(
     (client.join().unwrap(), progress, server_end)
 }
 
-fn handshake(
-    server_secret: Option<&str>,
-    client_secret: Option<&str>,
-    wanted: Option<ClusterId>,
-) -> (Result<ClusterId, ConnectError>, Progress) {
-    let (client, progress, _) = run_handshake(server_secret, client_secret, wanted);
-    (client.map(|(_, cluster)| cluster), progress)
-}
-
 const SECRET: &str = "a secret of good length";
 const WRONG_SECRET: &str = "a different secret that is wrong";
 
 #[test]
 fn equal_secrets_or_none_are_accepted() {
     for secret in [None, Some(SECRET)] {
-        let (client, server) = handshake(secret, secret, Some(CLUSTER));
-        assert_eq!((client.unwrap(), server), (CLUSTER, Progress::Accepted));
+        let (client, server, _) = handshake(secret, secret, Some(CLUSTER));
+        assert_eq!(client.unwrap().cluster, CLUSTER);
+        assert_eq!(server, Progress::Accepted);
     }
 }
 
 #[test]
 fn local_connection_switches_to_shared_memory() {
-    let (client, _, mut server) = run_handshake(None, None, None);
-    let (mut client, _) = client.unwrap();
+    let (client, _, mut server) = handshake(None, None, None);
+    let mut client = client.unwrap().connection;
     assert!(client.uses_shm() && server.uses_shm());
     client.queue(&TestMessage("there")).unwrap();
     server.queue(&TestMessage("back")).unwrap();
@@ -99,59 +94,34 @@ fn local_connection_switches_to_shared_memory() {
 
 #[test]
 fn a_client_without_the_secret_is_rejected() {
-    let (client, server) = handshake(Some(SECRET), None, None);
-    assert!(matches!(
-        client,
-        Err(ConnectError::Rejected {
-            reason: Rejection::BadSecret,
-            ..
-        })
-    ));
+    let (client, server, _) = handshake(Some(SECRET), None, None);
+    assert_eq!(rejection(&client), Rejection::BadSecret);
     assert_eq!(server, Progress::Rejected(Rejection::BadSecret));
 }
 
 #[test]
 fn client_rejects_server_without_the_secret() {
     for server_secret in [None, Some(WRONG_SECRET)] {
-        let (client, server) = handshake(server_secret, Some(SECRET), None);
-        assert!(matches!(
-            client,
-            Err(ConnectError::Rejected {
-                reason: Rejection::BadSecret,
-                ..
-            })
-        ));
+        let (client, server, _) = handshake(server_secret, Some(SECRET), None);
+        assert_eq!(rejection(&client), Rejection::BadSecret);
         assert_eq!(server, Progress::Waiting);
     }
 }
 
 #[test]
 fn wrong_cluster_rejection_names_the_server_cluster() {
-    let (client, _) = handshake(None, None, Some(ClusterId([9; 16])));
-    let reason = Rejection::WrongCluster(CLUSTER);
-    assert!(matches!(client, Err(ConnectError::Rejected { reason: found, .. }) if found == reason));
+    let (client, ..) = handshake(None, None, Some(ClusterId([9; 16])));
+    assert_eq!(rejection(&client), Rejection::WrongCluster(CLUSTER));
 }
 
 #[test]
 fn client_rejects_server_with_another_protocol() {
-    let (mut server_end, client_end) = pair();
-    server_end
-        .queue(&TestMessage("HTTP/1.1 400 Bad Request"))
-        .unwrap();
-    server_end.flush().unwrap();
-    let address = Address::Unix("pair".into());
-    let deadline = Instant::now() + Duration::from_secs(10);
-    let error = client_handshake(
-        client_end,
-        &address,
-        &client(&Credentials::default(), None),
-        ClientKind::Station,
-        deadline,
-    )
-    .unwrap_err();
-    assert!(!error.is_transient());
-    let reason = Rejection::NotPlurix;
-    assert!(matches!(error, ConnectError::Rejected { reason: found, .. } if found == reason));
+    let (mut server_end, client_end) = unix_pair(HANDSHAKE_BYTES_MAX);
+    let reply = TestMessage("HTTP/1.1 400 Bad Request");
+    server_end.send(&reply).unwrap();
+    let result = run_client(client_end, &client(&Credentials::default()));
+    assert_eq!(rejection(&result), Rejection::NotPlurix);
+    assert!(!result.unwrap_err().is_transient());
 }
 
 #[test]
@@ -166,11 +136,9 @@ fn server_rejects_other_protocols_and_versions() {
         (MAGIC, 99, "", version(99)),
         (MAGIC, 99, "fields of a later version", version(99)),
     ] {
-        let (mut server_end, mut client_end) = pair();
-        client_end
-            .queue(&TestMessage((magic, client_version, more)))
-            .unwrap();
-        client_end.flush().unwrap();
+        let (mut server_end, mut client_end) = unix_pair(HANDSHAKE_BYTES_MAX);
+        let hello = TestMessage((magic, client_version, more));
+        client_end.send(&hello).unwrap();
         server_end.receive().unwrap();
         let mut server = ServerHandshake::new(CLUSTER, Credentials::default());
         let progress = server.advance(&mut server_end).unwrap();

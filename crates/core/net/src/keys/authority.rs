@@ -49,24 +49,19 @@ impl Authority {
     /// failed.
     pub fn init(dir: &Path, days: u32, replace: bool) -> Result<Self, KeysError> {
         let key = KeyPair::generate()?;
-        let mut params = certificate_params(
-            &format!("plurix authority {}", random_hex::<4>()?),
-            days,
-            u64::MAX,
-        )?;
+        let name = format!("plurix authority {}", random_hex::<4>()?);
+        let mut params = certificate_params(&name, days, u64::MAX)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let pem = params.self_signed(&key)?.pem();
         files::create_dir(dir)?;
         let secret = random_hex::<32>()? + "\n";
+        let key = key.serialize_pem();
         let contents = [
-            (CA_KEY_FILE, key.serialize_pem()),
-            (CA_CERT_FILE, pem),
-            (SECRET_FILE, secret),
+            (CA_KEY_FILE, key.as_bytes()),
+            (CA_CERT_FILE, pem.as_bytes()),
+            (SECRET_FILE, secret.as_bytes()),
         ];
-        let contents = contents
-            .each_ref()
-            .map(|(name, text)| (*name, text.as_bytes()));
         files::write_all(dir, &contents, replace)?;
         Self::open(dir)
     }
@@ -81,10 +76,8 @@ impl Authority {
         let text = text.map_err(|error| KeysError::malformed(&key, error))?;
         let pair = KeyPair::from_pem(&text).map_err(|error| KeysError::malformed(&key, error))?;
         if !certificate.is_authority() {
-            return Err(KeysError::malformed(
-                &path,
-                "the certificate is not a CA certificate",
-            ));
+            let reason = "the certificate is not a CA certificate";
+            return Err(KeysError::malformed(&path, reason));
         }
         if certificate.not_after() <= unix_now() {
             let days = (unix_now() - certificate.not_after()) / SECONDS_PER_DAY;
@@ -185,12 +178,9 @@ fn subject_alt_name(host: &str) -> Result<SanType, KeysError> {
     if let Ok(address) = host.parse() {
         return Ok(SanType::IpAddress(address));
     }
-    let is_name = rustls::pki_types::DnsName::try_from(host).is_ok();
+    rustls::pki_types::DnsName::try_from(host).map_err(|_| bad())?;
     let name = host.to_owned().try_into().map_err(|_| bad())?;
-    match is_name {
-        true => Ok(SanType::DnsName(name)),
-        false => Err(bad()),
-    }
+    Ok(SanType::DnsName(name))
 }
 
 fn random<const N: usize>() -> Result<[u8; N], KeysError> {

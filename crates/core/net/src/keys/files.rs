@@ -12,6 +12,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 
 use super::KeysError;
 
@@ -34,7 +35,13 @@ pub(super) fn read(path: &Path) -> Result<Vec<u8>, KeysError> {
 
 /// Reads the certificates in a PEM file. Fails if there are none.
 pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, KeysError> {
-    super::parse_certificates(&read(path)?).map_err(|error| KeysError::malformed(path, error))
+    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&read(path)?).collect();
+    let all = all.map_err(|error| KeysError::malformed(path, error))?;
+    if all.is_empty() {
+        let reason = "the file contains no certificate";
+        return Err(KeysError::malformed(path, reason));
+    }
+    Ok(all)
 }
 
 /// Fails if the file at `path` grants any permission to all users.
@@ -90,11 +97,8 @@ fn write_atomically(path: &Path, bytes: &[u8], replace: bool) -> io::Result<()> 
     // A crashed process with the same PID may have left this file.
     let _ = fs::remove_file(temp_path);
     let mut options = OpenOptions::new();
-    let mut file = options
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(temp_path)?;
+    options.write(true).create_new(true).mode(0o600);
+    let mut file = options.open(temp_path)?;
     let written = file.write_all(bytes).and_then(|()| file.sync_all());
     let installed = written.and_then(|()| match replace {
         true => fs::rename(temp_path, path),

@@ -23,7 +23,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use rustls::client::Resumption;
 use rustls::crypto::{CryptoProvider, ring};
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::pki_types::{PrivateKeyDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 use rustls::version::TLS13;
 use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
@@ -170,35 +170,23 @@ fn verification_error(
     certificate: &Certificate,
     error: rustls::Error,
 ) -> KeysError {
+    use CertificateError as Invalid;
     let path = machine.to_owned();
-    match error {
-        rustls::Error::InvalidCertificate(
-            CertificateError::Expired | CertificateError::ExpiredContext { .. },
-        ) => KeysError::Expired {
+    let rustls::Error::InvalidCertificate(reason) = &error else {
+        return KeysError::malformed(machine, error);
+    };
+    match reason {
+        Invalid::Expired | Invalid::ExpiredContext { .. } => KeysError::Expired {
             path,
             days: unix_now().saturating_sub(certificate.not_after()) / SECONDS_PER_DAY,
         },
-        rustls::Error::InvalidCertificate(
-            CertificateError::NotValidYet | CertificateError::NotValidYetContext { .. },
-        ) => KeysError::NotYetValid(path),
-        rustls::Error::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature,
-        ) => KeysError::WrongIssuer {
+        Invalid::NotValidYet | Invalid::NotValidYetContext { .. } => KeysError::NotYetValid(path),
+        Invalid::UnknownIssuer | Invalid::BadSignature => KeysError::WrongIssuer {
             certificate: path,
             authority: authority.to_owned(),
         },
-        error => KeysError::malformed(machine, error),
+        _ => KeysError::malformed(machine, error),
     }
-}
-
-/// Parses the certificates in `pem`. Fails if there are none.
-fn parse_certificates(pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, String> {
-    let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem).collect();
-    let all = all.map_err(|error| error.to_string())?;
-    if all.is_empty() {
-        return Err("the file contains no certificate".to_owned());
-    }
-    Ok(all)
 }
 
 /// Returns the current time in seconds since the Unix epoch.

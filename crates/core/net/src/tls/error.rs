@@ -94,14 +94,14 @@ impl From<CertificateError> for TlsError {
             Certificate::NotValidForNameContext {
                 expected,
                 presented,
-            } => Self::WrongHost {
-                expected: expected.to_str().into_owned(),
-                presented: presented
-                    .iter()
-                    .map(|name| strip_name_type(name))
-                    .collect::<Vec<_>>()
-                    .join(", "),
-            },
+            } => {
+                let names: Vec<_> = presented.iter().map(|name| strip_name_type(name)).collect();
+                let (expected, presented) = (expected.to_str().into_owned(), names.join(", "));
+                Self::WrongHost {
+                    expected,
+                    presented,
+                }
+            }
             Certificate::InvalidPurpose | Certificate::InvalidPurposeContext { .. } => {
                 Self::WrongPurpose
             }
@@ -112,9 +112,8 @@ impl From<CertificateError> for TlsError {
 
 /// Extracts `node-1` from a name that rustls formats as `DnsName("node-1")`.
 fn strip_name_type(name: &str) -> &str {
-    let inside = name
-        .split_once('(')
-        .and_then(|(_, rest)| rest.strip_suffix(')'));
+    let rest = name.split_once('(');
+    let inside = rest.and_then(|(_, rest)| rest.strip_suffix(')'));
     inside.unwrap_or(name).trim_matches('"')
 }
 

@@ -17,12 +17,12 @@ mod error;
 #[cfg(test)]
 pub(super) mod tests;
 
-use std::io::{self, IoSlice, Read, Write};
+use std::io::{self, ErrorKind, IoSlice, Read, Write};
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
 use rustix::io::Errno;
-use rustix::net::{SendAncillaryBuffer, SendFlags, recv, sendmsg};
+use rustix::net::{SendAncillaryBuffer, SendFlags, sendmsg};
 use rustls::pki_types::ServerName;
 use rustls::{ClientConnection, ServerConnection};
 
@@ -30,7 +30,7 @@ pub use error::TlsError;
 
 use super::connection::NetError;
 use super::keys::Keys;
-use super::transport::{Wait, map_recv_result};
+use super::transport::Wait;
 
 /// Maximum number of bytes per socket read.
 const READ_BYTES: usize = 64 << 10;
@@ -76,8 +76,8 @@ pub(crate) struct Session {
     peer_closed: bool,
     /// Set after a TLS error. Further input is not decrypted.
     has_failed: bool,
-    /// The first bytes from a server that does not use TLS.
-    plaintext_reply: Vec<u8>,
+    /// The first bytes from a server that does not use TLS. Empty if the server uses TLS.
+    pub(crate) plaintext_reply: Vec<u8>,
     /// Whether any bytes have been received.
     has_received: bool,
 }
@@ -110,15 +110,11 @@ impl Session {
 
     /// Returns the channel binding. Fails until the TLS handshake is complete.
     pub(crate) fn channel_binding(&self) -> Result<ChannelBinding, TlsError> {
-        let empty = ChannelBinding::default();
-        Ok(self
+        let (output, label) = (ChannelBinding::default(), CHANNEL_BINDING_LABEL);
+        let exported = self
             .session
-            .export_keying_material(empty, CHANNEL_BINDING_LABEL, Some(b""))?)
-    }
-
-    /// Returns the reply of a peer that does not use TLS, or an empty slice.
-    pub(crate) fn plaintext_reply(&self) -> &[u8] {
-        &self.plaintext_reply
+            .export_keying_material(output, label, Some(b""));
+        Ok(exported?)
     }
 
     /// Reads from the socket and decrypts to `into`. Returns the number of plaintext bytes, which
@@ -138,8 +134,7 @@ impl Session {
             max_len > 0,
             "the read buffer must be larger than one TLS record"
         );
-        let read = recv(socket, &mut self.ciphertext[..max_len], wait.flags());
-        let count = map_recv_result(read.map(|(count, _)| count))?;
+        let count = wait.recv(socket, &mut self.ciphertext[..max_len])?;
         if self.has_failed || count == 0 {
             return Ok(count);
         }
@@ -158,10 +153,8 @@ impl Session {
         self.record_plaintext_reply(ciphertext);
         let mut filled = 0;
         while !ciphertext.is_empty() && !self.peer_closed {
-            let done = self
-                .session
-                .read_tls(&mut ciphertext)
-                .map_err(TlsError::from);
+            let done = self.session.read_tls(&mut ciphertext);
+            let done = done.map_err(TlsError::from);
             let state = done.and_then(|_| Ok(self.session.process_new_packets()?));
             let state = state.map_err(|error| self.fail(error))?;
             let count = state.plaintext_bytes_to_read();
@@ -186,13 +179,11 @@ impl Session {
     }
 
     fn record_plaintext_reply(&mut self, ciphertext: &[u8]) {
-        if ciphertext.is_empty() {
+        let Some(first) = ciphertext.first() else {
             return;
-        }
+        };
         let is_plaintext = match self.has_received {
-            false => ciphertext
-                .first()
-                .is_some_and(|kind| !CONTENT_TYPES.contains(kind)),
+            false => !CONTENT_TYPES.contains(first),
             true => !self.plaintext_reply.is_empty(),
         };
         self.has_received = true;
@@ -225,16 +216,14 @@ impl Session {
     /// Sends buffered records. Returns `true` if none remain.
     pub(crate) fn flush(&mut self, socket: BorrowedFd<'_>) -> Result<bool, NetError> {
         while self.session.wants_write() {
-            match self.session.write_tls(&mut SocketWriter(socket)) {
-                Ok(_) => {}
-                Err(error) => match error.kind() {
-                    io::ErrorKind::WouldBlock => return Ok(false),
-                    io::ErrorKind::Interrupted => {}
-                    io::ErrorKind::BrokenPipe | io::ErrorKind::ConnectionReset => {
-                        return Err(NetError::Closed);
-                    }
-                    _ => return Err(error.into()),
-                },
+            let Err(error) = self.session.write_tls(&mut SocketWriter(socket)) else {
+                continue;
+            };
+            match error.kind() {
+                ErrorKind::WouldBlock => return Ok(false),
+                ErrorKind::Interrupted => {}
+                ErrorKind::BrokenPipe | ErrorKind::ConnectionReset => return Err(NetError::Closed),
+                _ => return Err(error.into()),
             }
         }
         Ok(true)

@@ -1,10 +1,9 @@
 //! Tests of TLS authentication and of man-in-the-middle attacks. Each attack must fail with a
 //! specific error.
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::fd::AsFd;
-use std::path::Path;
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -14,8 +13,9 @@ use plurix_wire::handshake::{ClientHello, ClientProof, Rejection, ServerFrame};
 
 use super::*;
 use crate::connection::Connection;
-use crate::connection::tests::TestMessage;
-use crate::handshake::{Client, ConnectError, Progress, ServerHandshake, connect};
+use crate::connection::tests::{TestMessage, assert_matches};
+use crate::handshake::tests::{client, rejection};
+use crate::handshake::{ConnectError, Progress, ServerHandshake, connect};
 use crate::keys::{Authority, KeysError, Machine};
 use crate::transport::Stream;
 use crate::{Address, Credentials, Secret};
@@ -77,11 +77,28 @@ fn with_keys(keys: Keys) -> Credentials {
     }
 }
 
-/// Returns a pair of connected TCP sockets.
-fn socket_pair() -> (TcpStream, TcpStream) {
+/// Binds a TCP listener on an ephemeral port.
+fn listen() -> (TcpListener, Address) {
     let listener = TcpListener::bind((LOCALHOST, 0)).unwrap();
-    let client = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
-    (listener.accept().unwrap().0, client)
+    let address = listener.local_addr().unwrap().into();
+    (listener, address)
+}
+
+/// Starts TLS with `keys` as the client on `connection`.
+fn start_client(connection: &mut Connection, keys: &Keys) {
+    let session = Session::client(keys, LOCALHOST).unwrap();
+    connection.start_tls(session).unwrap();
+    connection.flush().unwrap();
+}
+
+/// Waits for the client's first bytes, and starts TLS with `keys` as the server on `connection`.
+fn start_server(connection: &mut Connection, keys: &Keys) {
+    while connection.peer_starts_tls().is_none() {
+        connection.wait(TIMEOUT).unwrap();
+        connection.receive().unwrap();
+    }
+    let session = Session::server(keys).unwrap();
+    connection.start_tls(session).unwrap();
 }
 
 fn connection(stream: TcpStream, max_frame_bytes: usize) -> Connection {
@@ -98,20 +115,13 @@ fn raw_socket(connection: &Connection) -> TcpStream {
 /// Returns both ends of a connection that has completed the TLS handshake.
 pub(crate) fn pair(max_frame_bytes: usize) -> (Connection, Connection) {
     let ca = TestCa::new();
-    let (a, b) = socket_pair();
-    let (mut a, mut b) = (
-        connection(a, max_frame_bytes),
-        connection(b, max_frame_bytes),
-    );
+    let (listener, address) = listen();
+    let client = TcpStream::connect(address.to_string()).unwrap();
+    let mut a = connection(listener.accept().unwrap().0, max_frame_bytes);
+    let mut b = connection(client, max_frame_bytes);
     let keys = ca.issue("both", &[LOCALHOST], 10).unwrap();
-    b.start_tls(Session::client(&keys, LOCALHOST).unwrap())
-        .unwrap();
-    b.flush().unwrap();
-    while a.peer_starts_tls().is_none() {
-        a.wait(TIMEOUT).unwrap();
-        a.receive().unwrap();
-    }
-    a.start_tls(Session::server(&keys).unwrap()).unwrap();
+    start_client(&mut b, &keys);
+    start_server(&mut a, &keys);
     while a.channel_binding().is_err() || b.channel_binding().is_err() {
         for side in [&mut a, &mut b] {
             side.flush().unwrap();
@@ -124,8 +134,7 @@ pub(crate) fn pair(max_frame_bytes: usize) -> (Connection, Connection) {
 
 /// Spawns a thread that runs the server handshake for one connection and returns its result.
 fn serve(credentials: Credentials) -> (Address, JoinHandle<Result<Progress, NetError>>) {
-    let listener = TcpListener::bind((LOCALHOST, 0)).unwrap();
-    let address = Address::from(listener.local_addr().unwrap());
+    let (listener, address) = listen();
     let thread = std::thread::spawn(move || {
         let mut connection = connection(listener.accept().unwrap().0, HANDSHAKE_BYTES_MAX);
         let mut handshake = ServerHandshake::new(CLUSTER, credentials);
@@ -147,14 +156,7 @@ fn serve(credentials: Credentials) -> (Address, JoinHandle<Result<Progress, NetE
 }
 
 fn connect_as(address: &Address, credentials: &Credentials) -> Result<Connection, ConnectError> {
-    let client = Client {
-        credentials,
-        cluster: None,
-        shm_transport: true,
-        timeout: TIMEOUT,
-        read_only: false,
-    };
-    connect(address, &client).map(|(connection, _)| connection)
+    connect(address, &client(credentials)).map(|(connection, _)| connection)
 }
 
 /// Runs a handshake, and returns the client's and the server's result.
@@ -172,33 +174,28 @@ fn run_handshake(
 fn peers_of_one_ca_connect_with_or_without_a_secret() {
     let ca = TestCa::new();
     let (mut server, mut client) = (ca.machine("server"), ca.machine("client"));
-    let (client_result, served) = run_handshake(server.clone(), &client);
-    assert!(
-        client_result.is_ok() && matches!(served, Ok(Progress::Accepted)),
-        "{client_result:?}"
-    );
+    assert_accepted(server.clone(), &client);
     let secret = Secret::new("a secret of good length").unwrap();
     server.secret = Some(secret.clone());
     let (client_result, served) = run_handshake(server.clone(), &client);
-    let missing = Rejection::BadSecret;
-    assert!(
-        matches!(client_result, Err(ConnectError::Rejected { reason, .. }) if reason == missing)
-    );
-    assert!(matches!(served, Ok(Progress::Rejected(reason)) if reason == missing));
+    assert_eq!(rejection(&client_result), Rejection::BadSecret);
+    assert_eq!(served.unwrap(), Progress::Rejected(Rejection::BadSecret));
     client.secret = Some(secret);
-    let (client_result, served) = run_handshake(server, &client);
-    assert!(
-        client_result.is_ok() && matches!(served, Ok(Progress::Accepted)),
-        "{client_result:?}"
-    );
+    assert_accepted(server, &client);
+}
+
+#[track_caller]
+fn assert_accepted(server: Credentials, client: &Credentials) {
+    let (client_result, served) = run_handshake(server, client);
+    client_result.unwrap();
+    assert_eq!(served.unwrap(), Progress::Accepted);
 }
 
 #[test]
 fn certificate_without_hosts_is_valid_only_for_clients() {
     let ca = TestCa::new();
     let operator = with_keys(ca.issue("operator", &[], 10).unwrap());
-    let (client_result, _) = run_handshake(ca.machine("server"), &operator);
-    assert!(client_result.is_ok(), "{client_result:?}");
+    assert_accepted(ca.machine("server"), &operator);
     // The same certificate is not accepted from a server.
     let (client_result, served) = run_handshake(operator, &ca.machine("client"));
     let error = client_result.unwrap_err();
@@ -212,38 +209,29 @@ fn client_of_another_ca_is_rejected_with_a_reason() {
     // The client trusts both CAs, so that the rejection has to come from the server.
     let path = other_ca.dir.path().join("client");
     other_ca.issue("client", &[LOCALHOST], 10).unwrap();
-    let both = [our_ca.dir.path(), other_ca.dir.path()].map(|dir| read(&dir.join("authority.pem")));
+    let read = |ca: &TestCa| std::fs::read(ca.dir.path().join("authority.pem")).unwrap();
+    let both = [read(&our_ca), read(&other_ca)];
     std::fs::write(path.join("authority.pem"), both.concat()).unwrap();
     let client = with_keys(Keys::from_dir(&path).unwrap());
     let (client_result, served) = run_handshake(our_ca.machine("server"), &client);
     let error = client_result.unwrap_err();
     assert_tls_error!(error, TlsError::CertificateRejected { .. });
-    assert!(
-        matches!(served, Err(NetError::Tls(TlsError::UnknownAuthority))),
-        "{served:?}"
-    );
-}
-
-fn read(path: &Path) -> Vec<u8> {
-    std::fs::read(path).unwrap()
+    assert_matches!(served, Err(NetError::Tls(TlsError::UnknownAuthority)));
 }
 
 #[test]
 fn client_rejects_server_with_wrong_ca_or_name() {
     let (our_ca, other_ca) = (TestCa::new(), TestCa::new());
     let (client_result, _) = run_handshake(other_ca.machine("server"), &our_ca.machine("client"));
-    let error = client_result.unwrap_err();
-    assert_tls_error!(error, TlsError::UnknownAuthority);
+    assert_tls_error!(client_result.unwrap_err(), TlsError::UnknownAuthority);
     // One machine's keys cannot be used to impersonate another.
     let stolen = with_keys(our_ca.issue("other", &["10.9.9.9"], 10).unwrap());
     let (client_result, served) = run_handshake(stolen, &our_ca.machine("client"));
     let error = client_result.unwrap_err();
     assert_tls_error!(error, TlsError::WrongHost { .. });
     let text = error.to_string();
-    assert!(
-        text.contains("10.9.9.9") && text.contains(LOCALHOST),
-        "{text}"
-    );
+    assert!(text.contains("10.9.9.9"), "{text}");
+    assert!(text.contains(LOCALHOST), "{text}");
     assert!(served.is_err());
 }
 
@@ -263,20 +251,14 @@ fn expired_certificate_is_rejected() {
         }
     };
     assert!(matches!(expiry_error, KeysError::Expired { days: 0, .. }));
-    assert!(
-        expiry_error.to_string().contains("plurix keys issue"),
-        "{expiry_error}"
-    );
+    let text = expiry_error.to_string();
+    assert!(text.contains("plurix keys issue"), "{text}");
     let (client_result, served) = run_handshake(old.clone(), &ca.machine("client"));
-    let error = client_result.unwrap_err();
-    assert_tls_error!(error, TlsError::Expired);
+    assert_tls_error!(client_result.unwrap_err(), TlsError::Expired);
     assert!(served.is_err());
     let (client_result, served) = run_handshake(ca.machine("server"), &old);
     assert!(client_result.is_err());
-    assert!(
-        matches!(served, Err(NetError::Tls(TlsError::Expired))),
-        "{served:?}"
-    );
+    assert_matches!(served, Err(NetError::Tls(TlsError::Expired)));
 }
 
 #[test]
@@ -288,13 +270,9 @@ fn tls_and_plaintext_mismatch_is_reported_on_both_sides() {
         (plain, machine, Rejection::TlsUnavailable),
     ] {
         let (client_result, served) = run_handshake(server, &client);
-        let error = client_result.unwrap_err();
-        assert!(
-            matches!(error, ConnectError::Rejected { reason, .. } if reason == expected),
-            "{error:?}"
-        );
-        assert!(error.to_string().contains("--keys"));
-        assert!(matches!(served, Ok(Progress::Rejected(reason)) if reason == expected));
+        assert_eq!(rejection(&client_result), expected);
+        assert!(client_result.unwrap_err().to_string().contains("--keys"));
+        assert_eq!(served.unwrap(), Progress::Rejected(expected));
     }
 }
 
@@ -304,13 +282,11 @@ fn remote_connection_requires_keys_or_explicit_opt_out() {
     let remote = "192.0.2.1:7700".parse().unwrap();
     let error = connect_as(&remote, &Credentials::default()).unwrap_err();
     assert!(matches!(error, ConnectError::KeysNeeded(_)) && !error.is_transient());
-    assert!(
-        Credentials {
-            insecure_plain: true,
-            ..Default::default()
-        }
-        .allows_plaintext([192, 0, 2, 1].into())
-    );
+    let insecure = Credentials {
+        insecure_plain: true,
+        ..Credentials::default()
+    };
+    assert!(insecure.allows_plaintext([192, 0, 2, 1].into()));
 }
 
 /// Spawns a man-in-the-middle proxy for `server`. `tamper` receives the client's and the server's
@@ -319,8 +295,7 @@ fn spawn_proxy(
     server: &Address,
     tamper: impl FnOnce(TcpStream, TcpStream) + Send + 'static,
 ) -> (Address, JoinHandle<()>) {
-    let listener = TcpListener::bind((LOCALHOST, 0)).unwrap();
-    let address = Address::from(listener.local_addr().unwrap());
+    let (listener, address) = listen();
     let server = server.to_string();
     let thread = std::thread::spawn(move || {
         let client = listener.accept().unwrap().0;
@@ -333,16 +308,11 @@ fn spawn_proxy(
 /// sockets.
 fn forward(mut from: TcpStream, mut to: TcpStream, mut change: impl FnMut(&mut Vec<u8>)) {
     let mut part = [0; 4096];
-    loop {
-        match from.read(&mut part) {
-            Ok(0) | Err(_) => break,
-            Ok(count) => {
-                let mut bytes = part[..count].to_vec();
-                change(&mut bytes);
-                if to.write_all(&bytes).is_err() {
-                    break;
-                }
-            }
+    while let Ok(count @ 1..) = from.read(&mut part) {
+        let mut bytes = part[..count].to_vec();
+        change(&mut bytes);
+        if to.write_all(&bytes).is_err() {
+            break;
         }
     }
     let _ = to.shutdown(Shutdown::Both);
@@ -382,12 +352,8 @@ fn bit_flips_fail_the_handshake() {
             let flip = |wanted: bool| {
                 let mut seen = 0;
                 move |bytes: &mut Vec<u8>| {
-                    if let Some(byte) = bytes
-                        .get_mut(at - seen.min(at))
-                        .filter(|_| wanted && seen <= at)
-                    {
-                        *byte ^= 1;
-                        seen = at + 1;
+                    if wanted && (seen..seen + bytes.len()).contains(&at) {
+                        bytes[at - seen] ^= 1;
                     }
                     seen += bytes.len();
                 }
@@ -426,25 +392,15 @@ fn replayed_session_is_rejected() {
             break;
         }
     }
-    let served = drain_and_join(replay, served);
-    assert!(
-        matches!(served, Err(NetError::Tls(TlsError::Tampered))),
-        "{served:?}"
-    );
-}
-
-fn drain_and_join(
-    mut stream: TcpStream,
-    served: JoinHandle<Result<Progress, NetError>>,
-) -> Result<Progress, NetError> {
-    let _ = stream.read_to_end(&mut Vec::new());
-    drop(stream);
-    served.join().unwrap()
+    let _ = replay.read_to_end(&mut Vec::new());
+    drop(replay);
+    let served = served.join().unwrap();
+    assert_matches!(served, Err(NetError::Tls(TlsError::Tampered)));
 }
 
 #[test]
 fn duplicated_record_fails_the_connection() {
-    let (mut from, to) = pair(1 << 20);
+    let (mut from, mut to) = pair(1 << 20);
     // Capture the record of one message, and inject it again on the raw socket.
     let spy = raw_socket(&to);
     from.queue(&TestMessage("pay 100")).unwrap();
@@ -460,7 +416,6 @@ fn duplicated_record_fails_the_connection() {
     };
     let mut raw = raw_socket(&from);
     raw.write_all(&seen[..count]).unwrap();
-    let mut to = to;
     let mut messages = Vec::new();
     let error = loop {
         to.wait(TIMEOUT).unwrap();
@@ -472,10 +427,7 @@ fn duplicated_record_fails_the_connection() {
             break error;
         }
     };
-    assert!(
-        matches!(error, NetError::Tls(TlsError::Tampered)),
-        "{error:?}"
-    );
+    assert_matches!(error, NetError::Tls(TlsError::Tampered));
     assert!(messages.len() <= 1, "{messages:?}");
 }
 
@@ -485,13 +437,11 @@ fn client_never_downgrades_to_plaintext() {
     let client = ca.machine("client");
     // A proxy that strips TLS would reply like a server without keys.
     let (address, served) = serve(Credentials::default());
-    let error = connect_as(&address, &client).unwrap_err();
-    let reason = Rejection::TlsUnavailable;
-    assert!(matches!(error, ConnectError::Rejected { reason: found, .. } if found == reason));
+    let result = connect_as(&address, &client);
+    assert_eq!(rejection(&result), Rejection::TlsUnavailable);
     assert!(matches!(served.join().unwrap(), Ok(Progress::Rejected(_))));
     // It could also send a plaintext server hello, to make the client continue without TLS.
-    let listener = TcpListener::bind((LOCALHOST, 0)).unwrap();
-    let address = Address::from(listener.local_addr().unwrap());
+    let (listener, address) = listen();
     let fake = std::thread::spawn(move || {
         let mut connection = connection(listener.accept().unwrap().0, HANDSHAKE_BYTES_MAX);
         let hello = ServerFrame::Hello {
@@ -524,17 +474,8 @@ fn secret_proof_cannot_be_relayed_to_another_connection() {
     let (address, proxy) = spawn_proxy(&address, move |client, server| {
         let mut client = connection(client, HANDSHAKE_BYTES_MAX);
         let mut server = connection(server, HANDSHAKE_BYTES_MAX);
-        server
-            .start_tls(Session::client(&attacker_keys, LOCALHOST).unwrap())
-            .unwrap();
-        server.flush().unwrap();
-        while client.peer_starts_tls().is_none() {
-            client.wait(TIMEOUT).unwrap();
-            client.receive().unwrap();
-        }
-        client
-            .start_tls(Session::server(&attacker_keys).unwrap())
-            .unwrap();
+        start_client(&mut server, &attacker_keys);
+        start_server(&mut client, &attacker_keys);
         let hello: ClientHello = next_message(&mut client, &mut server).unwrap();
         server.queue(&hello).unwrap();
         let answer: ServerFrame = next_message(&mut server, &mut client).unwrap();
@@ -545,17 +486,8 @@ fn secret_proof_cannot_be_relayed_to_another_connection() {
             "the client must detect the relay before it sends its proof"
         );
     });
-    let error = connect_as(&address, &with_secret("client")).unwrap_err();
-    assert!(
-        matches!(
-            error,
-            ConnectError::Rejected {
-                reason: Rejection::BadSecret,
-                ..
-            }
-        ),
-        "{error:?}"
-    );
+    let result = connect_as(&address, &with_secret("client"));
+    assert_eq!(rejection(&result), Rejection::BadSecret);
     proxy.join().unwrap();
     assert!(!matches!(served.join().unwrap(), Ok(Progress::Accepted)));
 }
@@ -589,5 +521,5 @@ fn truncated_connection_is_reported_as_closed() {
             break error;
         }
     };
-    assert!(matches!(error, NetError::Closed), "{error:?}");
+    assert_matches!(error, NetError::Closed);
 }
