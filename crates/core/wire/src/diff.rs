@@ -24,6 +24,7 @@
 use bytes::Bytes;
 
 use crate::Error;
+use crate::encoding::{self, page_of, u64_at};
 use crate::ids::{
     CACHE_LINE_BYTES, CACHE_LINES_PER_PAGE, CacheLineMask, PAGE_BYTES, PageBytes, PageNumber,
 };
@@ -39,14 +40,8 @@ pub struct Diffs(Bytes);
 impl Diffs {
     /// Validates `bytes` as encoded page diffs.
     pub fn parse(bytes: Bytes) -> Result<Self, Error> {
-        let mut offset = 0;
-        let mut previous = None;
-        while offset < bytes.len() {
-            let length = check_page(&bytes[offset..], previous)
-                .map_err(|reason| Error::Diffs { offset, reason })?;
-            previous = Some(page_of(&bytes[offset..]));
-            offset += length;
-        }
+        encoding::validate_pages(&bytes, PAGE_HEADER, check_page)
+            .map_err(|(offset, reason)| Error::Diffs { offset, reason })?;
         Ok(Self(bytes))
     }
 
@@ -63,34 +58,16 @@ impl Diffs {
     }
 
     /// Iterates over the per-page diffs in ascending page order.
-    pub fn pages(&self) -> PageDiffs<'_> {
-        PageDiffs { rest: &self.0 }
+    pub fn pages(&self) -> impl Iterator<Item = PageDiff<'_>> + Clone {
+        let mut rest = &self.0[..];
+        let pages = std::iter::from_fn(move || encoding::next_page(&mut rest, page_length));
+        pages.map(|encoded| PageDiff { encoded })
     }
 }
 
 impl std::fmt::Debug for Diffs {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_list().entries(self.pages()).finish()
-    }
-}
-
-/// Iterates over the pages of [`Diffs`].
-#[derive(Clone)]
-pub struct PageDiffs<'a> {
-    rest: &'a [u8],
-}
-
-impl<'a> Iterator for PageDiffs<'a> {
-    type Item = PageDiff<'a>;
-
-    fn next(&mut self) -> Option<PageDiff<'a>> {
-        if self.rest.is_empty() {
-            return None;
-        }
-        // The buffer was validated on construction, so the indices are in bounds.
-        let (encoded, rest) = self.rest.split_at(page_length(self.rest));
-        self.rest = rest;
-        Some(PageDiff { encoded })
     }
 }
 
@@ -121,40 +98,27 @@ impl<'a> PageDiff<'a> {
 
     /// Iterates over the diffs of the modified cache lines in ascending order.
     pub fn cache_line_diffs(&self) -> impl Iterator<Item = CacheLineDiff<'a>> + use<'a> {
-        let records = self.encoded[PAGE_HEADER..]
-            .as_chunks::<CACHE_LINE_RECORD>()
-            .0;
-        self.cache_lines()
-            .indices()
-            .zip(records)
-            .map(|(line, record)| {
-                let (_, bytes) = record
-                    .split_last_chunk()
-                    .expect("a record contains a full cache line");
-                CacheLineDiff {
-                    index: line,
-                    changed: u64_at(record, 0),
-                    bytes,
-                }
-            })
+        let (records, _) = self.encoded[PAGE_HEADER..].as_chunks::<CACHE_LINE_RECORD>();
+        let lines = self.cache_lines().indices().zip(records);
+        lines.map(|(index, record)| CacheLineDiff {
+            index,
+            changed: u64_at(record, 0),
+            bytes: record.last_chunk().expect("a record holds a cache line"),
+        })
     }
 
     /// Returns the number of changed bytes.
     #[must_use]
     pub fn changed_bytes(&self) -> usize {
-        let changed = self
-            .cache_line_diffs()
-            .map(|line| line.changed.count_ones());
-        changed.sum::<u32>() as usize
+        let lines = self.cache_line_diffs();
+        lines.map(|line| line.changed.count_ones() as usize).sum()
     }
 
     /// Writes the changed bytes to `page`.
     pub fn apply(&self, page: &mut PageBytes) {
+        let (lines, _) = page.as_chunks_mut();
         for diff in self.cache_line_diffs() {
-            let (line, _) = page[diff.index * CACHE_LINE_BYTES..]
-                .split_first_chunk_mut()
-                .expect("a page has 64 cache lines");
-            diff.apply(line);
+            diff.apply(&mut lines[diff.index]);
         }
     }
 }
@@ -162,10 +126,9 @@ impl<'a> PageDiff<'a> {
 impl std::fmt::Debug for PageDiff<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.page())?;
-        let lines = self.cache_line_diffs();
-        f.debug_list()
-            .entries(lines.map(|diff| (diff.index, diff.changed.count_ones())))
-            .finish()
+        let summary = |diff: CacheLineDiff<'_>| (diff.index, diff.changed.count_ones());
+        let lines = self.cache_line_diffs().map(summary);
+        f.debug_list().entries(lines).finish()
     }
 }
 
@@ -183,11 +146,8 @@ pub struct CacheLineDiff<'a> {
 impl CacheLineDiff<'_> {
     /// Writes the changed bytes to `line`.
     pub fn apply(&self, line: &mut [u8; CACHE_LINE_BYTES]) {
-        let mut rest = self.changed;
-        while rest != 0 {
-            let at = rest.trailing_zeros() as usize;
+        for at in crate::set_bits(self.changed) {
             line[at] = self.bytes[at];
-            rest &= rest - 1;
         }
     }
 }
@@ -220,10 +180,7 @@ impl DiffsBuilder {
         changed: u64,
         bytes: &[u8; CACHE_LINE_BYTES],
     ) {
-        assert!(
-            line < CACHE_LINES_PER_PAGE,
-            "cache line index {line} is out of range"
-        );
+        assert!(line < CACHE_LINES_PER_PAGE, "no cache line {line}");
         if changed == 0 {
             return;
         }
@@ -251,10 +208,8 @@ impl DiffsBuilder {
     }
 
     fn open_page(&mut self, page: PageNumber) {
-        assert!(
-            self.page.is_none_or(|(previous, ..)| previous < page),
-            "pages must ascend"
-        );
+        let ascends = self.page.is_none_or(|(previous, ..)| previous < page);
+        assert!(ascends, "pages must ascend");
         self.page = Some((page, self.encoded.len(), CacheLineMask(0)));
         self.encoded.extend_from_slice(&page.0.to_le_bytes());
         self.encoded.extend_from_slice(&[0; PAGE_HEADER - 4]);
@@ -262,14 +217,8 @@ impl DiffsBuilder {
 }
 
 /// Validates the page diff at the start of `bytes` and returns its length.
-fn check_page(bytes: &[u8], previous: Option<PageNumber>) -> Result<usize, &'static str> {
+fn check_page(bytes: &[u8]) -> Result<usize, &'static str> {
     const { assert!(CACHE_LINES_PER_PAGE == 64 && CACHE_LINE_BYTES == 64 && PAGE_BYTES == 4096) };
-    if bytes.len() < PAGE_HEADER {
-        return Err("truncated page header");
-    }
-    if previous.is_some_and(|previous| previous >= page_of(bytes)) {
-        return Err("pages are not in ascending order");
-    }
     if cache_lines_of(bytes).0 == 0 {
         return Err("page has no cache lines");
     }
@@ -284,21 +233,12 @@ fn check_page(bytes: &[u8], previous: Option<PageNumber>) -> Result<usize, &'sta
     Ok(length)
 }
 
-fn page_of(page: &[u8]) -> PageNumber {
-    PageNumber(u32::from_le_bytes([page[0], page[1], page[2], page[3]]))
-}
-
 fn cache_lines_of(page: &[u8]) -> CacheLineMask {
     CacheLineMask(u64_at(page, 4))
 }
 
 fn page_length(page: &[u8]) -> usize {
     PAGE_HEADER + CACHE_LINE_RECORD * cache_lines_of(page).count()
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    let (word, _) = bytes[at..].split_first_chunk().expect("checked by parse");
-    u64::from_le_bytes(*word)
 }
 
 #[cfg(test)]
@@ -337,10 +277,8 @@ mod tests {
 
     fn models() -> impl Strategy<Value = Model> {
         let bytes = prop::collection::vec(any::<u8>(), CACHE_LINE_BYTES);
-        let line = (
-            1..=u64::MAX,
-            bytes.prop_map(|bytes| bytes.try_into().unwrap()),
-        );
+        let bytes = bytes.prop_map(|bytes| bytes.try_into().unwrap());
+        let line = (1..=u64::MAX, bytes);
         prop::collection::btree_map((0..4_u32, 0..CACHE_LINES_PER_PAGE), line, 0..12)
     }
 
@@ -354,10 +292,8 @@ mod tests {
         expected[0] = 1;
         (expected[63 * 64 + 1], expected[4095]) = (2, 2);
         assert!(page == expected);
-        assert_eq!(
-            (first.changed_bytes(), first.cache_lines().0),
-            (3, 1 << 63 | 1)
-        );
+        assert_eq!(first.changed_bytes(), 3);
+        assert_eq!(first.cache_lines().0, 1 << 63 | 1);
     }
 
     #[test]
@@ -381,28 +317,22 @@ mod tests {
     fn parse_errors_name_the_violated_rule() {
         let good = sample().as_bytes().to_vec();
         let second = page_length(&good);
-        let parse_corrupted = |at: usize, bytes: &[u8]| {
-            let mut corrupted = good.clone();
-            corrupted[at..at + bytes.len()].copy_from_slice(bytes);
-            Diffs::parse(corrupted.into()).unwrap_err()
-        };
-        let error = |offset, reason| Error::Diffs { offset, reason };
-        assert_eq!(
-            parse_corrupted(second, &[3, 0, 0, 0]),
-            error(second, "pages are not in ascending order")
-        );
-        assert_eq!(
-            parse_corrupted(4, &[0; 8]),
-            error(0, "page has no cache lines")
-        );
-        assert_eq!(
-            parse_corrupted(12, &[0; 8]),
-            error(0, "cache line has no changed bytes")
-        );
-        assert_eq!(
-            parse_corrupted(4, &[0xff; 8]),
-            error(0, "truncated cache lines")
-        );
+        for (at, bytes, offset, reason) in [
+            (
+                second,
+                &[3, 0][..],
+                second,
+                "pages are not in ascending order",
+            ),
+            (4, &[0; 8], 0, "page has no cache lines"),
+            (12, &[0; 8], 0, "cache line has no changed bytes"),
+            (4, &[0xff; 8], 0, "truncated cache lines"),
+        ] {
+            let mut corrupt = good.clone();
+            corrupt[at..at + bytes.len()].copy_from_slice(bytes);
+            let error = Error::Diffs { offset, reason };
+            assert_eq!(Diffs::parse(corrupt.into()), Err(error));
+        }
     }
 
     #[test]

@@ -31,14 +31,11 @@ pub const HANDSHAKE_BYTES_MAX: usize = 8 << 10;
 
 /// A message that can be framed: a serde body, plus attachments (byte strings) that serde skips.
 pub trait Message: Serialize {
-    /// Calls `visit` with each attachment, in the order that [`attach`](Self::attach) expects.
-    fn attachments<'a>(&'a self, visit: impl FnMut(&'a [u8])) {
-        let _ = visit;
-    }
+    /// Calls `_visit` with each attachment, in the order that [`attach`](Self::attach) expects.
+    fn attachments<'a>(&'a self, _visit: impl FnMut(&'a [u8])) {}
 
-    /// Fills in the attachments of a deserialized message, calling `take` once for each.
-    fn attach(&mut self, take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
-        let _ = take;
+    /// Fills in the attachments of a deserialized message, calling `_take` once for each.
+    fn attach(&mut self, _take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
         Ok(())
     }
 }
@@ -88,10 +85,8 @@ pub fn encode_vectored<'a, M: Message>(
     let length = out.len() - start - HEADER_BYTES + borrowed_bytes;
     if length > FRAME_BYTES_MAX {
         out.truncate(start);
-        return Err(Error::FrameTooLong {
-            length,
-            limit: FRAME_BYTES_MAX,
-        });
+        let limit = FRAME_BYTES_MAX;
+        return Err(Error::FrameTooLong { length, limit });
     }
     out[start..start + HEADER_BYTES].copy_from_slice(&(length as u32).to_le_bytes());
     Ok(borrowed)
@@ -161,9 +156,8 @@ pub fn decode_shared<M: Message + DeserializeOwned>(frame: &Bytes) -> Result<M, 
 
 /// Deserializes the message without its attachments, and returns it with the remaining bytes.
 fn decode_body<M: DeserializeOwned>(frame: &[u8]) -> Result<(M, &[u8]), Error> {
-    let body = frame
-        .get(HEADER_BYTES..)
-        .ok_or(Error::Invalid("truncated frame header"))?;
+    let body = frame.get(HEADER_BYTES..);
+    let body = body.ok_or(Error::Invalid("truncated frame header"))?;
     postcard::take_from_bytes::<M>(body).map_err(Error::Message)
 }
 
@@ -180,9 +174,7 @@ fn take_attachment(rest: &mut Bytes) -> Result<Bytes, Error> {
     let (length, after) = postcard::take_from_bytes::<u32>(rest).map_err(Error::Message)?;
     let (prefix_len, length) = (rest.len() - after.len(), length as usize);
     if length > after.len() {
-        return Err(Error::Invalid(
-            "attachment extends past the end of the frame",
-        ));
+        return Err(Error::Invalid("attachment extends past the frame"));
     }
     rest.advance(prefix_len);
     Ok(rest.split_to(length))

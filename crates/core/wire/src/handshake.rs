@@ -178,10 +178,11 @@ pub fn transcript(
     cluster: ClusterId,
     channel: &[u8],
 ) -> Vec<u8> {
+    let version = VERSION.to_le_bytes();
     [
         &MAGIC[..],
         side,
-        &VERSION.to_le_bytes(),
+        &version,
         client,
         server,
         &cluster.0,
@@ -225,12 +226,7 @@ mod tests {
     fn other_version_is_detected_regardless_of_trailing_fields() {
         for version in [0, VERSION + 1, u32::MAX] {
             let other = Greeting::OtherVersion(version);
-            let longer = (
-                MAGIC,
-                version,
-                [9u8; 32],
-                "a field added in a later version",
-            );
+            let longer = (MAGIC, version, [9u8; 32], "a field from a later version");
             assert_eq!(Greeting::decode(&framed(&longer)), Ok(other.clone()));
             assert_eq!(Greeting::decode(&framed(&(MAGIC, version))), Ok(other));
         }
@@ -238,12 +234,8 @@ mod tests {
 
     #[test]
     fn non_hello_is_unknown_protocol() {
-        for frame in [
-            framed(&(*b"HTTP/1.1", VERSION)),
-            framed(&MAGIC),
-            framed(&()),
-            Vec::new(),
-        ] {
+        let http = framed(&(*b"HTTP/1.1", VERSION));
+        for frame in [http, framed(&MAGIC), framed(&()), Vec::new()] {
             assert_eq!(Greeting::decode(&frame), Ok(Greeting::UnknownProtocol));
         }
     }
@@ -253,11 +245,8 @@ mod tests {
     fn version_negotiation_encoding_is_stable() {
         let hello = framed(&HELLO);
         assert_eq!(hello[4..12], *b"PLURIX\r\n");
-        assert_eq!(
-            u32::from(hello[12]),
-            VERSION,
-            "a version below 128 is encoded as one byte"
-        );
+        // A version below 128 is encoded as one byte.
+        assert_eq!(u32::from(hello[12]), VERSION);
         let rejection = Rejection::Version {
             expected: 1,
             offered: 300,

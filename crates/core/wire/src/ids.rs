@@ -132,10 +132,8 @@ impl PageNumber {
     /// If `offset` is not below [`HEAP_BYTES_MAX`].
     #[must_use]
     pub fn containing(offset: u64) -> Self {
-        Self(
-            u32::try_from(offset / PAGE_BYTES as u64)
-                .expect("offset exceeds the maximum heap size"),
-        )
+        let page = u32::try_from(offset / PAGE_BYTES as u64);
+        Self(page.expect("offset exceeds the maximum heap size"))
     }
 
     /// Returns the heap offset of the page's first byte.
@@ -164,9 +162,8 @@ impl CacheLineNumber {
     /// size.
     #[must_use]
     pub fn page(self) -> Option<PageNumber> {
-        u32::try_from(self.0 / CACHE_LINES_PER_PAGE as u64)
-            .ok()
-            .map(PageNumber)
+        let page = u32::try_from(self.0 / CACHE_LINES_PER_PAGE as u64);
+        page.ok().map(PageNumber)
     }
 
     /// Returns the index of the cache line within its page, 0 to 63.
@@ -178,12 +175,8 @@ impl CacheLineNumber {
 
 impl fmt::Display for CacheLineNumber {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "p{}.{}",
-            self.0 / CACHE_LINES_PER_PAGE as u64,
-            self.index()
-        )
+        let page = self.0 / CACHE_LINES_PER_PAGE as u64;
+        write!(f, "p{page}.{}", self.index())
     }
 }
 
@@ -208,15 +201,7 @@ impl CacheLineMask {
 
     /// Iterates over the indices of the cache lines in ascending order.
     pub fn indices(self) -> impl Iterator<Item = usize> {
-        let mut rest = self.0;
-        std::iter::from_fn(move || {
-            if rest == 0 {
-                return None;
-            }
-            let line = rest.trailing_zeros() as usize;
-            rest &= rest - 1;
-            Some(line)
-        })
+        set_bits(self.0)
     }
 
     /// Returns the number of cache lines in the set.
@@ -224,6 +209,16 @@ impl CacheLineMask {
     pub fn count(self) -> usize {
         self.0.count_ones() as usize
     }
+}
+
+/// Iterates over the indices of the bits that are set in `word`, in ascending order.
+#[inline]
+pub fn set_bits(mut word: u64) -> impl Iterator<Item = usize> {
+    std::iter::from_fn(move || {
+        let bit = (word != 0).then(|| word.trailing_zeros() as usize)?;
+        word &= word - 1;
+        Some(bit)
+    })
 }
 
 /// Identifies a commit request for the lifetime of the cluster. A request that is sent twice with
@@ -286,11 +281,8 @@ mod tests {
             (0, PAGE_BYTES, u64::MAX),
             (PAGE_BYTES - 1, 1, 1 << 63),
         ] {
-            assert_eq!(
-                CacheLineMask::covering(offset, length).0,
-                expected,
-                "{offset}+{length}"
-            );
+            let mask = CacheLineMask::covering(offset, length);
+            assert_eq!(mask.0, expected, "{offset}+{length}");
         }
     }
 

@@ -97,9 +97,7 @@ impl LatencyHistogram {
     /// Returns the number of samples.
     #[must_use]
     pub fn count(&self) -> u64 {
-        self.counts
-            .iter()
-            .fold(0, |sum, count| sum.saturating_add(*count))
+        self.counts.iter().copied().fold(0, u64::saturating_add)
     }
 
     /// Returns the sum of all samples, in nanoseconds.
@@ -165,16 +163,12 @@ fn bucket(nanos: u64) -> usize {
 
 /// Returns the exclusive upper bound of bucket `at`, in nanoseconds.
 fn bucket_end(at: usize) -> u64 {
-    let steps = at as u64;
-    let (bits, sub_bucket) = (
-        steps >> SUB_BUCKET_BITS,
-        steps & ((1 << SUB_BUCKET_BITS) - 1),
-    );
     if at + 1 == BUCKETS {
         return u64::MAX;
     }
-    let begin = 1u64 << (u64::from(MIN_EXPONENT) + bits);
-    begin + sub_bucket * (begin >> SUB_BUCKET_BITS)
+    let (doublings, sub_bucket) = (at >> SUB_BUCKET_BITS, at % (1 << SUB_BUCKET_BITS));
+    let begin = 1u64 << (MIN_EXPONENT as usize + doublings);
+    begin + sub_bucket as u64 * (begin >> SUB_BUCKET_BITS)
 }
 
 impl Serialize for LatencyHistogram {
@@ -226,18 +220,13 @@ mod tests {
         let mut latencies = LatencyHistogram::default();
         (1..=1000).for_each(|us| latencies.record(us * 1000));
         let found = latencies.percentiles();
-        for (found, exact) in [
-            (found.p50_us, 500.0),
-            (found.p90_us, 900.0),
-            (found.p99_us, 990.0),
-        ] {
+        let estimates = [found.p50_us, found.p90_us, found.p99_us];
+        for (found, exact) in estimates.into_iter().zip([500.0, 900.0, 990.0]) {
             assert!((exact..exact * 1.25).contains(&found), "{found} {exact}");
         }
         assert_eq!((found.count, found.max_us), (1000, 1000.0));
-        assert_eq!(
-            LatencyHistogram::default().percentiles(),
-            Percentiles::default()
-        );
+        let empty = LatencyHistogram::default();
+        assert_eq!(empty.percentiles(), Percentiles::default());
     }
 
     #[test]

@@ -25,6 +25,7 @@
 pub mod byte_ranges;
 pub mod diff;
 pub mod digest;
+mod encoding;
 pub mod frame;
 pub mod handshake;
 pub mod ids;
@@ -40,7 +41,7 @@ pub mod wal_record;
 pub mod write_set;
 
 pub use byte_ranges::ByteRanges;
-pub use diff::{CacheLineDiff, Diffs, DiffsBuilder, PageDiff, PageDiffs};
+pub use diff::{CacheLineDiff, Diffs, DiffsBuilder, PageDiff};
 pub use digest::{Digest, DigestFn};
 pub use ids::*;
 pub use policy::{

@@ -8,24 +8,26 @@
 //! build with debug assertions can enable one mutant at a time per thread; `cargo xtask mutants`
 //! runs them all. The module is in the lowest crate so that all other crates can use it.
 
-/// Declares the mutants, each with a description, a name and a trigger rate.
+/// Declares the mutants by subsystem, each with a description, a name and a trigger rate.
 macro_rules! mutants {
-    ($($(#[$what:meta])+ $mutant:ident = $name:literal, one in $one_in:literal;)+) => {
+    ($($subsystem:ident {
+        $($(#[$what:meta])+ $mutant:ident = $name:literal, one in $one_in:literal;)+
+    })+) => {
         /// A deliberate bug that a test can enable.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub enum Mutant {
-            $($(#[$what])+ $mutant,)+
+            $($($(#[$what])+ $mutant,)+)+
         }
 
         impl Mutant {
             /// All mutants.
-            pub const ALL: &[Self] = &[$(Self::$mutant),+];
+            pub const ALL: &[Self] = &[$($(Self::$mutant,)+)+];
 
             /// Returns the name used on the command line.
             #[must_use]
             pub const fn name(self) -> &'static str {
                 match self {
-                    $(Self::$mutant => $name,)+
+                    $($(Self::$mutant => $name,)+)+
                 }
             }
 
@@ -34,242 +36,224 @@ macro_rules! mutants {
             #[must_use]
             pub const fn one_in(self) -> u64 {
                 match self {
-                    $(Self::$mutant => $one_in,)+
+                    $($(Self::$mutant => $one_in,)+)+
+                }
+            }
+
+            const fn subsystem(self) -> Subsystem {
+                match self {
+                    $($(Self::$mutant)|+ => Subsystem::$subsystem,)+
                 }
             }
         }
     };
 }
 
+/// The part of Plurix that a mutant breaks.
+enum Subsystem {
+    Transactions,
+    Replication,
+    InvalidateMode,
+    Teams,
+}
+
 mutants! {
-    /// The leader omits one cache line of the read set from validation.
-    SkipReadValidation = "skip-read-validation", one in 20;
-    /// A cache line that was opened for writing but not modified is omitted from the read set.
-    DropSilentStores = "drop-silent-stores", one in 3;
-    /// A station commits with the newest snapshot it has received instead of the one it read.
-    EarlySnapshot = "early-snapshot", one in 20;
-    /// A fetched page is installed with changes that are newer than the running transaction's
-    /// snapshot.
-    InstallPastSnapshot = "install-past-snapshot", one in 20;
-    /// A station applies a group of batches before the last batch has arrived.
-    ApplyUnfinished = "apply-unfinished", one in 20;
-    /// The version store serves a page that is newer than the reported snapshot.
-    ServeNewer = "serve-newer", one in 20;
-    /// In durable mode, a commit is treated as logged before it is on disk.
-    AckBeforeFsync = "ack-before-fsync", one in 20;
-    /// The leader reports the newest commit as durable before it is on disk.
-    EarlyDurable = "early-durable", one in 20;
-    /// A restart that lost acknowledged commits starts no new generation, so commit numbers are
-    /// reused.
-    ReuseNumber = "reuse-number", one in 3;
-    /// The leader serves a page without registering the station as a holder.
-    ForgetHolder = "forget-holder", one in 20;
-    /// The version store is never pruned.
-    NeverPruneVersions = "never-prune-versions", one in 1;
-    /// The leader serves a page at a snapshot that does not exist yet.
-    TrustSnapshot = "trust-snapshot", one in 1;
-    /// The leader declares a member failed but accepts its messages when it reconnects.
-    KeepFailedIncarnation = "keep-failed-incarnation", one in 3;
-    /// A transaction that began in a removed incarnation continues in the next one.
-    AcceptOldIncarnation = "accept-old-incarnation", one in 1;
-    /// A station that has seen rolled-back commits is admitted with its cached pages.
-    StaleGeneration = "stale-generation", one in 1;
-    /// A station keeps its cached pages in its next incarnation after a heap rollback.
-    RollbackForgetsCache = "rollback-forgets-cache", one in 1;
-    /// A station's own writes are not restored after remote changes have been merged.
-    LoseMerge = "lose-merge", one in 20;
-    /// Collapsing a backlog loses a cache line.
-    LoseCollapsedCacheLine = "lose-collapsed-cache-line", one in 20;
-    /// Collapsing a station's queue keeps changes that are older than a page served later.
-    KeepOldChanges = "keep-old-changes", one in 1;
-    /// The item that fills a batch is lost.
-    DropTail = "drop-tail", one in 20;
-    /// A batch is marked as the last one although more items are queued.
-    EarlyThrough = "early-through", one in 20;
-    /// A rejected commit is acknowledged as committed.
-    AcceptRejected = "accept-rejected", one in 20;
-    /// A pipelined request commits although its predecessor was rejected.
-    FollowRejected = "follow-rejected", one in 3;
-    /// A pipelined commit passes validation although another station wrote a cache line that it
-    /// read.
-    SkipPipelineValidation = "skip-pipeline-validation", one in 1;
-    /// A transaction begins on top of unacknowledged writes that conflict with a remote commit.
-    IgnorePipelineConflict = "ignore-pipeline-conflict", one in 1;
-    /// Remote changes overwrite a station's unacknowledged writes.
-    OverwritePending = "overwrite-pending", one in 1;
-    /// A retransmitted commit is acknowledged with the newest commit number instead of its own.
-    WrongNumber = "wrong-number", one in 1;
-    /// A commit's outcome is not restored from the WAL, so the same id can commit again.
-    CommitTwice = "commit-twice", one in 3;
-    /// The reply to an earlier request for the latest snapshot is matched to the newest request.
-    StaleLatest = "stale-latest", one in 2;
-    /// A station that starts to wait for a change ignores changes that are already queued.
-    LoseWakeUp = "lose-wake-up", one in 1;
-    /// Other stations' commits do not wait for the holder of the priority token.
-    SkipToken = "skip-token", one in 1;
-    /// A WAL record is accepted despite a checksum mismatch.
-    IgnoreChecksum = "ignore-checksum", one in 1;
-    /// An abort fails to restore a modified cache line.
-    ForgetUndo = "forget-undo", one in 20;
-    /// A task's results are committed although another station has taken over its claim.
-    RunTwice = "run-twice", one in 1;
-    /// An outbox entry is delivered before it is durable.
-    DeliverEarly = "deliver-early", one in 1;
-    /// The allocator does not mark a block as used, so the block is allocated twice.
-    DoubleAlloc = "double-alloc", one in 20;
-    /// Copy-on-write is skipped for a page that a checkpoint has not collected yet.
-    ForgetCopy = "forget-copy", one in 20;
-    /// A checkpoint is added to the manifest before its file is on disk.
-    ManifestBeforeFsync = "manifest-before-fsync", one in 3;
-    /// The WAL that follows the second-newest checkpoint is deleted.
-    DropLogEarly = "drop-log-early", one in 1;
-    /// The leader treats records that it has only written locally as replicated to a quorum.
-    EarlyQuorum = "early-quorum", one in 20;
-    /// A page server does not persist its vote across a restart.
-    ForgetVote = "forget-vote", one in 1;
-    /// The leader replies without a valid lease, although another leader may have been elected.
-    IgnoreLease = "ignore-lease", one in 1;
-    /// A checkpoint is published although its log position is not committed yet.
-    UncommittedCheckpoint = "uncommitted-checkpoint", one in 1;
-    /// A page read from a follower is accepted without checking its version.
-    TrustFollowerRead = "trust-follower-read", one in 1;
-    /// A station does not receive the invalidation of a cached page.
-    LoseInvalidation = "lose-invalidation", one in 5;
-    /// The leader serves its stale version of a page that is dirty at a station.
-    ServeStale = "serve-stale", one in 1;
-    /// A failed station's commits are undone although other stations have seen some of them.
-    UndoSeen = "undo-seen", one in 1;
-    /// A station does not retransmit unacknowledged write-backs after reconnecting.
-    ForgetWriteBack = "forget-write-back", one in 1;
-    /// A home acknowledges a diff without applying it.
-    LoseDiff = "lose-diff", one in 20;
-    /// A station omits the write notice for the last page that it wrote.
-    DropWriteNotice = "drop-write-notice", one in 10;
-    /// A lock is granted while it is still held.
-    GrantTwice = "grant-twice", one in 5;
-    /// A barrier is released before all stations have arrived.
-    ReleaseEarly = "release-early", one in 10;
-    /// Workers leave a barrier while diffs are still in flight.
-    OpenEarly = "open-early", one in 5;
-    /// A page becomes writable before its twin is created.
-    LateTwin = "late-twin", one in 20;
-    /// A station is not notified that a page's home has migrated.
-    StaleHome = "stale-home", one in 5;
-    /// A home omits a reader from a page's copyset.
-    ForgetReader = "forget-reader", one in 20;
-    /// A home serves a fetch for an interval that it has not entered yet.
-    ServeEarly = "serve-early", one in 2;
-    /// A home does not push an updated page to a subscriber.
-    SkipPush = "skip-push", one in 5;
-    /// A sequentially consistent page becomes writable while read copies may still exist.
-    StoreEarly = "store-early", one in 5;
-    /// A station acknowledges the invalidation of a sequentially consistent page but keeps its
-    /// copy.
-    KeepCopy = "keep-copy", one in 5;
-    /// Copy-on-write is skipped for a page that a team checkpoint has not collected yet.
-    SkipCheckpointCopy = "skip-checkpoint-copy", one in 5;
-    /// A team checkpoint includes diffs that were made after its barrier.
-    LateCheckpointBarrier = "late-checkpoint-barrier", one in 1;
-    /// A page that migrated to a station is not marked as modified since the last team checkpoint.
-    ForgetMigrated = "forget-migrated", one in 5;
-    /// A station arrives at a barrier while one of its flag updates is still in flight.
-    LateFlag = "late-flag", one in 1;
-    /// Shards from an old membership epoch form a team checkpoint after a new epoch has begun.
-    AcceptOldEpoch = "accept-old-epoch", one in 1;
-    /// The leader forgets that a team checkpoint was aborted, so stations wait for the missing
-    /// shard.
-    ForgetAbortedCheckpoint = "forget-aborted-checkpoint", one in 1;
-    /// A page of a team checkpoint is omitted from the WAL.
-    DropCheckpointPage = "drop-checkpoint-page", one in 5;
-    /// A shard upload that was interrupted by a disconnect continues on the next connection.
-    ResumeShard = "resume-shard", one in 1;
-    /// Outstanding loads from a team checkpoint are not requested again after reconnecting.
-    ForgetLoad = "forget-load", one in 1;
-    /// A station does not report that its interrupted shard upload was aborted.
-    ForgetShardAbort = "forget-shard-abort", one in 1;
-    /// A team checkpoint omits the pages of the preceding, aborted checkpoint.
-    IgnoreFailedCheckpoint = "ignore-failed-checkpoint", one in 1;
-    /// A snooped page is matched by page number only, although it may predate the team checkpoint.
-    TrustSnoopedPage = "trust-snooped-page", one in 1;
-    /// A worker's data race is not recorded in the message log.
-    UnloggedRace = "unlogged-race", one in 1;
-    /// A replaying worker acquires a lock as soon as it is free instead of in the logged order.
-    ReplayOutOfOrder = "replay-out-of-order", one in 1;
-    /// A lock is returned to the coordinator before the determinants of its acquisitions are sent.
-    LateDeterminant = "late-determinant", one in 1;
-    /// A station is granted a lock without the determinants of its earlier acquisitions.
-    GrantWithoutDeterminants = "grant-without-determinants", one in 1;
-    /// A worker's writes since its last synchronization are not logged when a station fails.
-    ForgetLastStores = "forget-last-stores", one in 1;
-    /// Borrowed bytes are logged although their page has not been fetched.
-    LogAbsentPage = "log-absent-page", one in 1;
-    /// Surviving workers resume before replay has restored their memory.
-    LiftReplayGuardEarly = "lift-replay-guard-early", one in 1;
-    /// A team ignores that the cluster has removed one of its stations.
-    IgnoreMembership = "ignore-membership", one in 1;
-    /// A silent link between two stations never leads to a verdict.
-    IgnoreLinkSilence = "ignore-link-silence", one in 1;
-    /// The checkpoint client's connection never times out.
-    NoCheckpointTimeout = "no-checkpoint-timeout", one in 1;
-    /// The leader serves checkpoint requests of a station that it has removed.
-    ServeRemoved = "serve-removed", one in 1;
+    Transactions {
+        /// The leader omits one cache line of the read set from validation.
+        SkipReadValidation = "skip-read-validation", one in 20;
+        /// A cache line that was opened for writing but not modified is omitted from the read set.
+        DropSilentStores = "drop-silent-stores", one in 3;
+        /// A station commits with the latest snapshot it has received instead of the one it read.
+        EarlySnapshot = "early-snapshot", one in 20;
+        /// A fetched page is installed with changes that are newer than the running transaction's
+        /// snapshot.
+        InstallPastSnapshot = "install-past-snapshot", one in 20;
+        /// A station applies a group of batches before the last batch has arrived.
+        ApplyUnfinished = "apply-unfinished", one in 20;
+        /// The version store serves a page that is newer than the reported snapshot.
+        ServeNewer = "serve-newer", one in 20;
+        /// In durable mode, a commit is treated as logged before it is on disk.
+        AckBeforeFsync = "ack-before-fsync", one in 20;
+        /// The leader reports the latest commit as durable before it is on disk.
+        EarlyDurable = "early-durable", one in 20;
+        /// A restart that lost acknowledged commits starts no new generation, so commit numbers are
+        /// reused.
+        ReuseNumber = "reuse-number", one in 3;
+        /// The leader serves a page without registering the station as a holder.
+        ForgetHolder = "forget-holder", one in 20;
+        /// The version store is never pruned.
+        NeverPruneVersions = "never-prune-versions", one in 1;
+        /// The leader serves a page at a snapshot that does not exist yet.
+        TrustSnapshot = "trust-snapshot", one in 1;
+        /// The leader declares a member failed but accepts its messages when it reconnects.
+        KeepFailedIncarnation = "keep-failed-incarnation", one in 3;
+        /// A transaction that began in a removed incarnation continues in the next one.
+        AcceptOldIncarnation = "accept-old-incarnation", one in 1;
+        /// A station that has seen rolled-back commits is admitted with its cached pages.
+        StaleGeneration = "stale-generation", one in 1;
+        /// A station keeps its cached pages in its next incarnation after a heap rollback.
+        RollbackForgetsCache = "rollback-forgets-cache", one in 1;
+        /// A station's own writes are not restored after remote changes have been merged.
+        LoseMerge = "lose-merge", one in 20;
+        /// Collapsing a backlog loses a cache line.
+        LoseCollapsedCacheLine = "lose-collapsed-cache-line", one in 20;
+        /// Collapsing a station's queue keeps changes that are older than a page served later.
+        KeepOldChanges = "keep-old-changes", one in 1;
+        /// The item that fills a batch is lost.
+        DropTail = "drop-tail", one in 20;
+        /// A batch is marked as the last one although more items are queued.
+        EarlyThrough = "early-through", one in 20;
+        /// A rejected commit is acknowledged as committed.
+        AcceptRejected = "accept-rejected", one in 20;
+        /// A pipelined request commits although its predecessor was rejected.
+        FollowRejected = "follow-rejected", one in 3;
+        /// A pipelined commit passes validation although another station wrote a cache line that it
+        /// read.
+        SkipPipelineValidation = "skip-pipeline-validation", one in 1;
+        /// A transaction begins on top of unacknowledged writes that conflict with a remote commit.
+        IgnorePipelineConflict = "ignore-pipeline-conflict", one in 1;
+        /// Remote changes overwrite a station's unacknowledged writes.
+        OverwritePending = "overwrite-pending", one in 1;
+        /// A retransmitted commit is acknowledged with the latest commit number instead of its own.
+        WrongNumber = "wrong-number", one in 1;
+        /// A commit's outcome is not restored from the WAL, so the same id can commit again.
+        CommitTwice = "commit-twice", one in 3;
+        /// A station accepts the reply to an earlier request for the latest snapshot as the reply
+        /// to its current request.
+        StaleLatest = "stale-latest", one in 2;
+        /// A station that starts to wait for a change ignores changes that are already queued.
+        LoseWakeUp = "lose-wake-up", one in 1;
+        /// Other stations' commits do not wait for the holder of the priority token.
+        SkipToken = "skip-token", one in 1;
+        /// A WAL record is accepted despite a checksum mismatch.
+        IgnoreChecksum = "ignore-checksum", one in 1;
+        /// An abort fails to restore a modified cache line.
+        ForgetUndo = "forget-undo", one in 20;
+        /// A task's results are committed although another station has taken over its claim.
+        RunTwice = "run-twice", one in 1;
+        /// An outbox entry is delivered before it is durable.
+        DeliverEarly = "deliver-early", one in 1;
+        /// The allocator does not mark a block as used, so the block is allocated twice.
+        DoubleAlloc = "double-alloc", one in 20;
+        /// Copy-on-write is skipped for a page that a checkpoint has not collected yet.
+        ForgetCopy = "forget-copy", one in 20;
+        /// A checkpoint is added to the manifest before its file is on disk.
+        ManifestBeforeFsync = "manifest-before-fsync", one in 3;
+        /// The WAL that follows the second-latest checkpoint is deleted.
+        DropLogEarly = "drop-log-early", one in 1;
+    }
+    Replication {
+        /// The leader treats records that it has only written locally as replicated to a quorum.
+        EarlyQuorum = "early-quorum", one in 20;
+        /// A page server does not persist its vote across a restart.
+        ForgetVote = "forget-vote", one in 1;
+        /// The leader replies without a valid lease, although another leader may have been elected.
+        IgnoreLease = "ignore-lease", one in 1;
+        /// A checkpoint is published although its log position is not committed yet.
+        UncommittedCheckpoint = "uncommitted-checkpoint", one in 1;
+        /// A page read from a follower is accepted without checking its version.
+        TrustFollowerRead = "trust-follower-read", one in 1;
+    }
+    InvalidateMode {
+        /// A station does not receive the invalidation of a cached page.
+        LoseInvalidation = "lose-invalidation", one in 5;
+        /// The leader serves its stale version of a page that is dirty at a station.
+        ServeStale = "serve-stale", one in 1;
+        /// A failed station's commits are undone although other stations have seen some of them.
+        UndoSeen = "undo-seen", one in 1;
+        /// A station does not retransmit unacknowledged write-backs after reconnecting.
+        ForgetWriteBack = "forget-write-back", one in 1;
+    }
+    Teams {
+        /// A home acknowledges a diff without applying it.
+        LoseDiff = "lose-diff", one in 20;
+        /// A station omits the write notice for the last page that it wrote.
+        DropWriteNotice = "drop-write-notice", one in 10;
+        /// A lock is granted while it is still held.
+        GrantTwice = "grant-twice", one in 5;
+        /// A barrier is released before all stations have arrived.
+        ReleaseEarly = "release-early", one in 10;
+        /// Workers leave a barrier while diffs are still in flight.
+        OpenEarly = "open-early", one in 5;
+        /// A page becomes writable before its twin is created.
+        LateTwin = "late-twin", one in 20;
+        /// A station is not notified that a page's home has migrated.
+        StaleHome = "stale-home", one in 5;
+        /// A home omits a reader from a page's copyset.
+        ForgetReader = "forget-reader", one in 20;
+        /// A home serves a fetch for an interval that it has not entered yet.
+        ServeEarly = "serve-early", one in 2;
+        /// A home does not push an updated page to a subscriber.
+        SkipPush = "skip-push", one in 5;
+        /// A sequentially consistent page becomes writable while read copies may still exist.
+        StoreEarly = "store-early", one in 5;
+        /// A station acknowledges the invalidation of a sequentially consistent page but keeps its
+        /// copy.
+        KeepCopy = "keep-copy", one in 5;
+        /// Copy-on-write is skipped for a page that a team checkpoint has not collected yet.
+        SkipCheckpointCopy = "skip-checkpoint-copy", one in 5;
+        /// A team checkpoint includes diffs that were made after its barrier.
+        LateCheckpointBarrier = "late-checkpoint-barrier", one in 1;
+        /// A page that migrated to a station is not marked as modified since the last team
+        /// checkpoint.
+        ForgetMigrated = "forget-migrated", one in 5;
+        /// A station arrives at a barrier while one of its flag updates is still in flight.
+        LateFlag = "late-flag", one in 1;
+        /// Shards from an old membership epoch form a team checkpoint after a new epoch has begun.
+        AcceptOldEpoch = "accept-old-epoch", one in 1;
+        /// The leader forgets that a team checkpoint was aborted, so stations wait for the missing
+        /// shard.
+        ForgetAbortedCheckpoint = "forget-aborted-checkpoint", one in 1;
+        /// A page of a team checkpoint is omitted from the WAL.
+        DropCheckpointPage = "drop-checkpoint-page", one in 5;
+        /// A shard upload that was interrupted by a disconnect continues on the next connection.
+        ResumeShard = "resume-shard", one in 1;
+        /// Outstanding loads from a team checkpoint are not requested again after reconnecting.
+        ForgetLoad = "forget-load", one in 1;
+        /// A station does not report that its interrupted shard upload was aborted.
+        ForgetShardAbort = "forget-shard-abort", one in 1;
+        /// A team checkpoint omits the pages of the preceding, aborted checkpoint.
+        IgnoreFailedCheckpoint = "ignore-failed-checkpoint", one in 1;
+        /// A snooped page is matched by page number only, although it may predate the team
+        /// checkpoint.
+        TrustSnoopedPage = "trust-snooped-page", one in 1;
+        /// A worker's data race is not recorded in the message log.
+        UnloggedRace = "unlogged-race", one in 1;
+        /// A replaying worker acquires a lock as soon as it is free instead of in the logged order.
+        ReplayOutOfOrder = "replay-out-of-order", one in 1;
+        /// A lock is returned to the coordinator before the determinants of its acquisitions are
+        /// sent.
+        LateDeterminant = "late-determinant", one in 1;
+        /// A station is granted a lock without the determinants of its earlier acquisitions.
+        GrantWithoutDeterminants = "grant-without-determinants", one in 1;
+        /// A worker's writes since its last synchronization are not logged when a station fails.
+        ForgetLastStores = "forget-last-stores", one in 1;
+        /// Borrowed bytes are logged although their page has not been fetched.
+        LogAbsentPage = "log-absent-page", one in 1;
+        /// Surviving workers resume before replay has restored their memory.
+        LiftReplayGuardEarly = "lift-replay-guard-early", one in 1;
+        /// A team ignores that the cluster has removed one of its stations.
+        IgnoreMembership = "ignore-membership", one in 1;
+        /// The failure detector never acts on a link between two stations that has gone silent.
+        IgnoreLinkSilence = "ignore-link-silence", one in 1;
+        /// The checkpoint client's connection never times out.
+        NoCheckpointTimeout = "no-checkpoint-timeout", one in 1;
+        /// The leader serves checkpoint requests of a station that it has removed.
+        ServeRemoved = "serve-removed", one in 1;
+    }
 }
 
 impl Mutant {
     /// Returns `true` if the mutant affects replication between page servers.
     #[must_use]
     pub const fn affects_replication(self) -> bool {
-        matches!(
-            self,
-            Self::EarlyQuorum
-                | Self::ForgetVote
-                | Self::IgnoreLease
-                | Self::UncommittedCheckpoint
-                | Self::TrustFollowerRead
-        )
+        matches!(self.subsystem(), Subsystem::Replication)
     }
 
     /// Returns `true` if the mutant affects the team protocols or team checkpoints.
     #[must_use]
     pub const fn affects_teams(self) -> bool {
-        matches!(
-            self,
-            Self::LoseDiff
-                | Self::DropWriteNotice
-                | Self::GrantTwice
-                | Self::ReleaseEarly
-                | Self::OpenEarly
-                | Self::LateTwin
-                | Self::StaleHome
-                | Self::ForgetReader
-                | Self::ServeEarly
-                | Self::SkipPush
-                | Self::StoreEarly
-                | Self::KeepCopy
-                | Self::SkipCheckpointCopy
-                | Self::LateCheckpointBarrier
-                | Self::ForgetMigrated
-                | Self::LateFlag
-                | Self::AcceptOldEpoch
-                | Self::ForgetAbortedCheckpoint
-                | Self::DropCheckpointPage
-                | Self::ResumeShard
-                | Self::ForgetLoad
-                | Self::ForgetShardAbort
-                | Self::IgnoreFailedCheckpoint
-                | Self::TrustSnoopedPage
-                | Self::UnloggedRace
-                | Self::ReplayOutOfOrder
-                | Self::LateDeterminant
-                | Self::GrantWithoutDeterminants
-                | Self::ForgetLastStores
-                | Self::LogAbsentPage
-                | Self::LiftReplayGuardEarly
-                | Self::IgnoreMembership
-                | Self::IgnoreLinkSilence
-                | Self::NoCheckpointTimeout
-                | Self::ServeRemoved
-        )
+        matches!(self.subsystem(), Subsystem::Teams)
     }
 
     /// Looks up a mutant by its [name](Self::name).
@@ -326,10 +310,8 @@ mod active {
     /// Returns `true` if `mutant` is enabled on this thread and triggers at this opportunity.
     #[must_use]
     pub fn triggers(mutant: Mutant) -> bool {
-        let Some((_, state)) = ACTIVE_MUTANT
-            .get()
-            .filter(|(enabled, _)| *enabled == mutant)
-        else {
+        let active = ACTIVE_MUTANT.get();
+        let Some((_, state)) = active.filter(|(enabled, _)| *enabled == mutant) else {
             return false;
         };
         let state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -368,9 +350,7 @@ mod tests {
         let first = hits();
         assert!((20..100).contains(&first.iter().filter(|hit| **hit).count()));
         assert_eq!(first, hits());
-        assert!(
-            (0..1000).all(|_| !triggers(Mutant::SkipReadValidation)),
-            "dropping the guard must disable the mutant"
-        );
+        // Dropping the guard has disabled the mutant.
+        assert!((0..1000).all(|_| !triggers(Mutant::SkipReadValidation)));
     }
 }

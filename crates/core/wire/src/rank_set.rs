@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::ids::Rank;
+use crate::ids::{Rank, set_bits};
 
 const WORD_BITS: usize = u64::BITS as usize;
 
@@ -82,11 +82,8 @@ impl RankSet {
     }
 
     fn bits(&self) -> impl Iterator<Item = usize> {
-        self.words().enumerate().flat_map(|(at, word)| {
-            let some = |rest: u64| (rest != 0).then_some(rest);
-            let rests = std::iter::successors(some(word), move |rest| some(rest & (rest - 1)));
-            rests.map(move |rest| at * WORD_BITS + rest.trailing_zeros() as usize)
-        })
+        let words = self.words().enumerate();
+        words.flat_map(|(at, word)| set_bits(word).map(move |bit| at * WORD_BITS + bit))
     }
 }
 

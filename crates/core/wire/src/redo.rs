@@ -13,6 +13,7 @@
 //! This is on-demand single-page redo with per-page log chains (Graefe, Guy and Sauer, "Instant
 //! recovery with write-ahead logging", 2014).
 
+use crate::encoding::{u16_at, u32_at};
 use crate::{PageBytes, Section};
 
 /// Maximum number of buffered writes per page, which bounds the latency of redo.
@@ -22,7 +23,7 @@ const HEADER_BYTES: usize = 8;
 /// The linked list of one page's pending writes in a [`RedoBuffer`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
 pub struct RedoChain {
-    /// Arena offset of the newest write plus one, or zero if the chain is empty.
+    /// Arena offset of the latest write plus one, or zero if the chain is empty.
     newest: u32,
     writes: u16,
 }
@@ -87,20 +88,14 @@ impl RedoBuffer {
         while next > 0 {
             let at = next as usize - 1;
             offsets.push(at);
-            next = u32::from_le_bytes(self.header(at));
+            next = u32_at(&self.arena, at);
         }
         for at in offsets.into_iter().rev() {
-            let offset = usize::from(u16::from_le_bytes(self.header(at + 4)));
-            let length = usize::from(u16::from_le_bytes(self.header(at + 6)));
+            let offset = usize::from(u16_at(&self.arena, at + 4));
+            let length = usize::from(u16_at(&self.arena, at + 6));
             let bytes = &self.arena[at + HEADER_BYTES..][..length];
             page[offset..offset + length].copy_from_slice(bytes);
         }
-    }
-
-    fn header<const N: usize>(&self, at: usize) -> [u8; N] {
-        self.arena[at..at + N]
-            .try_into()
-            .expect("the slice has N bytes")
     }
 
     /// Clears `chain` after its page has been brought up to date. Releasing the last chain frees

@@ -35,6 +35,7 @@ pub enum Role {
 const INVITED: usize = Role::ALL.len();
 
 impl Role {
+    /// All roles, in the order of their declaration. A role's index is its code in the encoding.
     const ALL: [Self; 4] = [Self::Learner, Self::Joining, Self::Voter, Self::Leaving];
 
     /// Returns the name used in output.
@@ -58,6 +59,15 @@ pub struct Server {
     pub role: Role,
     /// The address at which other servers connect to this server.
     pub address: String,
+}
+
+impl Server {
+    /// Creates a membership entry.
+    #[must_use]
+    pub fn new(id: ServerId, role: Role, address: &str) -> Self {
+        let address = address.to_owned();
+        Self { id, role, address }
+    }
 }
 
 /// A replica's Raft hard state, which is stored independently of its log. It must be persisted
@@ -101,28 +111,24 @@ impl Servers {
     /// Returns `true` if a membership change is in progress.
     #[must_use]
     pub fn is_changing(&self) -> bool {
-        let mut roles = self.all.iter().map(|server| server.role);
-        roles.any(|role| matches!(role, Role::Joining | Role::Leaving))
+        let mut changing = self.with_roles(&[Role::Joining, Role::Leaving]);
+        changing.next().is_some()
+    }
+
+    /// Iterates over the members that have one of `roles`.
+    pub fn with_roles(&self, roles: &[Role]) -> impl Iterator<Item = &Server> {
+        self.all.iter().filter(|it| roles.contains(&it.role))
     }
 
     /// Returns the membership that results from completing the current change.
     #[must_use]
     pub fn after_change(&self) -> Self {
-        let remaining = self
-            .all
-            .iter()
-            .filter(|server| server.role != Role::Leaving);
-        let settle = |server: &Server| Server {
-            role: match server.role {
-                Role::Joining => Role::Voter,
-                role => role,
-            },
-            ..server.clone()
-        };
-        Self {
-            all: remaining.map(settle).collect(),
-            invited: self.invited.clone(),
+        let mut after = self.clone();
+        after.all.retain(|server| server.role != Role::Leaving);
+        for server in after.all.iter_mut().filter(|it| it.role == Role::Joining) {
+            server.role = Role::Voter;
         }
+        after
     }
 
     pub(crate) fn encoded_bytes(&self) -> usize {
@@ -144,9 +150,7 @@ impl Servers {
             out.extend_from_slice(address.as_bytes());
         };
         for server in &self.all {
-            let role = Role::ALL.iter().position(|role| *role == server.role);
-            let role = role.expect("`Role::ALL` lists every role");
-            append(server.id, role, &server.address);
+            append(server.id, server.role as usize, &server.address);
         }
         for address in &self.invited {
             append(ServerId(0), INVITED, address);
@@ -179,11 +183,7 @@ impl Servers {
 
     #[cfg(test)]
     pub(crate) fn sample() -> Self {
-        let server = |id, role, address: &str| Server {
-            id: ServerId(id),
-            role,
-            address: address.to_owned(),
-        };
+        let server = |id, role, address| Server::new(ServerId(id), role, address);
         Self {
             all: vec![
                 server(7, Role::Voter, "one:7700"),
@@ -224,18 +224,10 @@ mod tests {
 
     #[test]
     fn completed_change_promotes_joining_and_removes_leaving() {
-        let servers = Servers::sample();
-        assert!(servers.is_changing() && !servers.after_change().is_changing());
-        let remaining: Vec<_> = servers
-            .after_change()
-            .all
-            .iter()
-            .map(|it| it.id.0)
-            .collect();
+        let (before, after) = (Servers::sample(), Servers::sample().after_change());
+        assert!(before.is_changing() && !after.is_changing());
+        let remaining: Vec<_> = after.all.iter().map(|it| it.id.0).collect();
         assert_eq!(remaining, [7, 9, 4]);
-        assert_eq!(
-            servers.after_change().get(ServerId(9)).unwrap().role,
-            Role::Voter
-        );
+        assert_eq!(after.get(ServerId(9)).unwrap().role, Role::Voter);
     }
 }

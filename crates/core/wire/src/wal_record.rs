@@ -25,6 +25,7 @@
 use bytes::Bytes;
 
 use crate::Error;
+use crate::encoding::{u32_at, u64_at};
 use crate::ids::{
     CommitId, CommitNumber, CommitSequence, Generation, Incarnation, StationId, TeamId, Term,
 };
@@ -40,8 +41,10 @@ pub const ALIGN: usize = 8;
 /// Maximum record size in bytes: the largest commit plus its header.
 pub const RECORD_BYTES_MAX: usize = crate::message::COMMIT_BYTES_MAX + 128;
 
+/// Size of a commit's payload before its write set, in bytes.
 const COMMIT_PREFIX: usize = 24;
-const TEAM_CHECKPOINT_PREFIX: usize = 12;
+/// Size of the payload of a team checkpoint record before its pages or state, in bytes.
+const TEAM_PREFIX: usize = 12;
 
 /// The generation, term and commit number at which a record was written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
@@ -141,6 +144,16 @@ pub enum Body {
 }
 
 impl Body {
+    /// Creates the body of a [`Commit`](Self::Commit) record.
+    #[must_use]
+    pub fn commit(id: CommitId, acknowledged: CommitSequence, writes: WriteSet) -> Self {
+        Self::Commit {
+            id,
+            acknowledged,
+            writes,
+        }
+    }
+
     fn kind(&self) -> u8 {
         match self {
             Self::Commit { .. } => 1,
@@ -156,19 +169,27 @@ impl Body {
         }
     }
 
-    fn payload_bytes(&self) -> usize {
+    /// Returns the write set or team state with which the payload ends, if it has one.
+    fn data(&self) -> &[u8] {
         match self {
-            Self::Commit { writes, .. } => COMMIT_PREFIX + writes.as_bytes().len(),
-            Self::RetainedCommit { .. } => COMMIT_PREFIX,
+            Self::Commit { writes, .. } | Self::TeamCheckpointChunk { writes, .. } => {
+                writes.as_bytes()
+            }
+            Self::TeamCheckpoint { state, .. } => state,
+            _ => &[],
+        }
+    }
+
+    fn payload_bytes(&self) -> usize {
+        let fields = match self {
+            Self::Commit { .. } | Self::RetainedCommit { .. } => COMMIT_PREFIX,
             Self::Joined(_) => 13,
             Self::Left(_) => 8,
-            Self::TeamCheckpointChunk { writes, .. } => {
-                TEAM_CHECKPOINT_PREFIX + writes.as_bytes().len()
-            }
-            Self::TeamCheckpoint { state, .. } => TEAM_CHECKPOINT_PREFIX + state.len(),
+            Self::TeamCheckpointChunk { .. } | Self::TeamCheckpoint { .. } => TEAM_PREFIX,
             Self::Servers(servers) => servers.encoded_bytes(),
             Self::Term | Self::Generation | Self::CleanShutdown => 0,
-        }
+        };
+        fields + self.data().len()
     }
 }
 
@@ -210,16 +231,9 @@ impl Record {
         out.extend_from_slice(&synced.0.to_le_bytes());
         match &self.body {
             Body::Commit {
-                id,
-                acknowledged,
-                writes,
-            } => {
-                out.extend_from_slice(&id.incarnation.0.to_le_bytes());
-                out.extend_from_slice(&id.sequence.0.to_le_bytes());
-                out.extend_from_slice(&acknowledged.0.to_le_bytes());
-                out.extend_from_slice(writes.as_bytes());
+                id, acknowledged, ..
             }
-            Body::RetainedCommit { id, acknowledged } => {
+            | Body::RetainedCommit { id, acknowledged } => {
                 out.extend_from_slice(&id.incarnation.0.to_le_bytes());
                 out.extend_from_slice(&id.sequence.0.to_le_bytes());
                 out.extend_from_slice(&acknowledged.0.to_le_bytes());
@@ -230,27 +244,17 @@ impl Record {
                 out.push(u8::from(member.observer));
             }
             Body::Left(incarnation) => out.extend_from_slice(&incarnation.0.to_le_bytes()),
-            Body::TeamCheckpointChunk {
-                team,
-                chunk,
-                writes,
+            Body::TeamCheckpointChunk { team, chunk: n, .. }
+            | Body::TeamCheckpoint {
+                team, chunks: n, ..
             } => {
                 out.extend_from_slice(&team.0.to_le_bytes());
-                out.extend_from_slice(&chunk.to_le_bytes());
-                out.extend_from_slice(writes.as_bytes());
-            }
-            Body::TeamCheckpoint {
-                team,
-                chunks,
-                state,
-            } => {
-                out.extend_from_slice(&team.0.to_le_bytes());
-                out.extend_from_slice(&chunks.to_le_bytes());
-                out.extend_from_slice(state);
+                out.extend_from_slice(&n.to_le_bytes());
             }
             Body::Servers(servers) => servers.encode(out),
             Body::Term | Body::Generation | Body::CleanShutdown => {}
         }
+        out.extend_from_slice(self.body.data());
         debug_assert_eq!(out.len() - start, length);
         let crc = checksum(segment, &out[start..]);
         out[start + 4..start + 8].copy_from_slice(&crc.to_le_bytes());
@@ -288,11 +292,8 @@ pub fn decode(segment: &Bytes, index: u64, at: usize) -> Result<Decoded, Error> 
     if !is_intact && !mutant::triggers(Mutant::IgnoreChecksum) {
         return Err(Error::Record("checksum mismatch"));
     }
-    let stamp = Stamp::new(
-        Generation(u32_at(rest, 12)),
-        Term(u64_at(rest, 16)),
-        CommitNumber(u64_at(rest, 24)),
-    );
+    let (generation, term) = (Generation(u32_at(rest, 12)), Term(u64_at(rest, 16)));
+    let stamp = Stamp::new(generation, term, CommitNumber(u64_at(rest, 24)));
     if !stamp.has_successor() {
         return Err(Error::Record(
             "term, generation or commit number out of range",
@@ -307,69 +308,45 @@ pub fn decode(segment: &Bytes, index: u64, at: usize) -> Result<Decoded, Error> 
 }
 
 fn decode_body(kind: u8, payload: &Bytes) -> Result<Body, Error> {
-    let expect = |bytes: usize| {
-        (payload.len() == bytes)
-            .then_some(())
-            .ok_or(Error::Record("wrong payload length"))
-    };
-    match kind {
-        1 if payload.len() >= COMMIT_PREFIX => Ok(Body::Commit {
-            id: id_at(payload),
-            acknowledged: CommitSequence(u64_at(payload, 16)),
-            writes: WriteSet::parse(payload.slice(COMMIT_PREFIX..))?,
-        }),
-        2 => {
-            expect(13)?;
-            Ok(Body::Joined(Member {
-                station: StationId(u32_at(payload, 0)),
-                incarnation: Incarnation(u64_at(payload, 4)),
-                observer: payload[12] != 0,
-            }))
+    let (word, length) = (|at| u64_at(payload, at), payload.len());
+    let id = || CommitId::new(Incarnation(word(0)), CommitSequence(word(8)));
+    Ok(match (kind, length) {
+        (1, COMMIT_PREFIX..) => {
+            let writes = WriteSet::parse(payload.slice(COMMIT_PREFIX..))?;
+            Body::commit(id(), CommitSequence(word(16)), writes)
         }
-        3 => {
-            expect(8)?;
-            Ok(Body::Left(Incarnation(u64_at(payload, 0))))
+        (2, 13) => {
+            let station = StationId(u32_at(payload, 0));
+            Body::Joined(Member::new(station, Incarnation(word(4)), payload[12] != 0))
         }
-        4 => expect(0).map(|()| Body::Term),
-        5 => expect(0).map(|()| Body::Generation),
-        6 => expect(0).map(|()| Body::CleanShutdown),
+        (3, 8) => Body::Left(Incarnation(word(0))),
+        (4, 0) => Body::Term,
+        (5, 0) => Body::Generation,
+        (6, 0) => Body::CleanShutdown,
         // A team checkpoint of format version 1, which did not log its pages. Treat it as an empty
         // commit.
-        7 => expect(8).map(|()| Body::Commit {
-            id: CommitId::default(),
-            acknowledged: CommitSequence(0),
-            writes: WriteSet::default(),
-        }),
-        8 if payload.len() >= TEAM_CHECKPOINT_PREFIX => Ok(Body::TeamCheckpointChunk {
-            team: TeamId(u64_at(payload, 0)),
+        (7, 8) => Body::commit(CommitId::default(), CommitSequence(0), WriteSet::EMPTY),
+        (8, TEAM_PREFIX..) => Body::TeamCheckpointChunk {
+            team: TeamId(word(0)),
             chunk: u32_at(payload, 8),
-            writes: WriteSet::parse(payload.slice(TEAM_CHECKPOINT_PREFIX..))?,
-        }),
-        9 if payload.len() >= TEAM_CHECKPOINT_PREFIX => Ok(Body::TeamCheckpoint {
-            team: TeamId(u64_at(payload, 0)),
+            writes: WriteSet::parse(payload.slice(TEAM_PREFIX..))?,
+        },
+        (9, TEAM_PREFIX..) => Body::TeamCheckpoint {
+            team: TeamId(word(0)),
             chunks: u32_at(payload, 8),
-            state: payload.slice(TEAM_CHECKPOINT_PREFIX..),
-        }),
-        10 => Servers::decode(payload)
-            .map(Body::Servers)
-            .ok_or(Error::Record("malformed list of page servers")),
-        11 => {
-            expect(COMMIT_PREFIX)?;
-            Ok(Body::RetainedCommit {
-                id: id_at(payload),
-                acknowledged: CommitSequence(u64_at(payload, 16)),
-            })
+            state: payload.slice(TEAM_PREFIX..),
+        },
+        (10, _) => {
+            let servers = Servers::decode(payload);
+            Body::Servers(servers.ok_or(Error::Record("malformed list of page servers"))?)
         }
-        _ => Err(Error::Record("unknown record kind")),
-    }
-}
-
-/// Reads the commit id at the start of a commit's payload.
-fn id_at(payload: &[u8]) -> CommitId {
-    CommitId::new(
-        Incarnation(u64_at(payload, 0)),
-        CommitSequence(u64_at(payload, 8)),
-    )
+        (11, COMMIT_PREFIX) => Body::RetainedCommit {
+            id: id(),
+            acknowledged: CommitSequence(word(16)),
+        },
+        (2..=7 | 11, _) => return Err(Error::Record("wrong payload length")),
+        _ => return Err(Error::Record("unknown record kind")),
+    })
 }
 
 /// Computes the checksum of an unpadded record in segment `index`, skipping the checksum field.
@@ -385,14 +362,6 @@ fn padded(bytes: usize) -> usize {
     bytes.next_multiple_of(ALIGN)
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> u32 {
-    u32::from_le_bytes(bytes[at..at + 4].try_into().expect("four bytes"))
-}
-
-fn u64_at(bytes: &[u8], at: usize) -> u64 {
-    u64::from_le_bytes(bytes[at..at + 8].try_into().expect("eight bytes"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -401,19 +370,11 @@ mod tests {
     fn samples() -> Vec<Record> {
         let writes = WriteSet::single(PageNumber(5), 17, b"hello");
         let id = CommitId::new(Incarnation(3 << 32), CommitSequence(8));
-        let member = Member {
-            station: StationId(2),
-            incarnation: Incarnation(9),
-            observer: true,
-        };
+        let acknowledged = CommitSequence(7);
         let bodies = [
             Body::Term,
-            Body::Joined(member),
-            Body::Commit {
-                id,
-                acknowledged: CommitSequence(7),
-                writes: writes.clone(),
-            },
+            Body::Joined(Member::new(StationId(2), Incarnation(9), true)),
+            Body::commit(id, acknowledged, writes.clone()),
             Body::Left(Incarnation(9)),
             Body::Generation,
             Body::TeamCheckpointChunk {
@@ -428,23 +389,17 @@ mod tests {
             },
             Body::CleanShutdown,
             Body::Servers(Servers::sample()),
-            Body::RetainedCommit {
-                id,
-                acknowledged: CommitSequence(7),
-            },
+            Body::RetainedCommit { id, acknowledged },
         ];
         let stamp = Stamp::new(Generation(1), Term(3), CommitNumber(77));
-        bodies
-            .into_iter()
-            .map(|body| Record { stamp, body })
-            .collect()
+        bodies.map(|body| Record { stamp, body }).to_vec()
     }
 
     fn segment(records: &[Record]) -> Vec<u8> {
         let mut out = Vec::new();
-        records
-            .iter()
-            .for_each(|record| record.encode(4, CommitNumber(70), &mut out));
+        for record in records {
+            record.encode(4, CommitNumber(70), &mut out);
+        }
         out
     }
 
@@ -456,16 +411,14 @@ mod tests {
         let encoded = Bytes::from(encoded);
         let mut at = 0;
         for expected in &records {
-            let Decoded::Record {
+            let next = at + expected.encoded_bytes();
+            let (record, synced) = (expected.clone(), CommitNumber(70));
+            let expected = Decoded::Record {
                 record,
                 synced,
                 next,
-            } = decode(&encoded, 4, at).unwrap()
-            else {
-                panic!("unexpected end of log");
             };
-            assert_eq!((&record, synced), (expected, CommitNumber(70)));
-            assert_eq!(next - at, expected.encoded_bytes());
+            assert_eq!(decode(&encoded, 4, at), Ok(expected));
             at = next;
         }
         assert_eq!(decode(&encoded, 4, at).unwrap(), Decoded::End);
@@ -509,9 +462,9 @@ mod tests {
         let clean = segment(std::slice::from_ref(record));
         let length = HEADER_BYTES + record.body.payload_bytes();
         for bit in 0..length * 8 {
-            let mut damaged = clean.clone();
-            damaged[bit / 8] ^= 1 << (bit % 8);
-            assert!(decode(&Bytes::from(damaged), 4, 0).is_err(), "bit {bit}");
+            let mut corrupt = clean.clone();
+            corrupt[bit / 8] ^= 1 << (bit % 8);
+            assert!(decode(&Bytes::from(corrupt), 4, 0).is_err(), "bit {bit}");
         }
         assert!(decode(&Bytes::from(clean), 5, 0).is_err());
     }

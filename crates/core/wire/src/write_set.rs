@@ -17,6 +17,7 @@
 use bytes::Bytes;
 
 use crate::Error;
+use crate::encoding::{self, page_of, u16_at};
 use crate::ids::{CacheLineMask, PAGE_BYTES, PageBytes, PageNumber};
 
 const SECTION_HEADER: usize = 8;
@@ -46,14 +47,8 @@ impl WriteSet {
 
     /// Validates `bytes` as an encoded write set.
     pub fn parse(bytes: Bytes) -> Result<Self, Error> {
-        let mut offset = 0;
-        let mut previous = None;
-        while offset < bytes.len() {
-            let length = check_section(&bytes[offset..], previous)
-                .map_err(|reason| Error::WriteSet { offset, reason })?;
-            previous = Some(page_of(&bytes[offset..]));
-            offset += length;
-        }
+        encoding::validate_pages(&bytes, SECTION_HEADER, check_section)
+            .map_err(|(offset, reason)| Error::WriteSet { offset, reason })?;
         Ok(Self(bytes))
     }
 
@@ -72,6 +67,11 @@ impl WriteSet {
     /// Iterates over the per-page sections in ascending page order.
     pub fn sections(&self) -> Sections<'_> {
         Sections { rest: &self.0 }
+    }
+
+    /// Iterates over the modified pages in ascending order.
+    pub fn pages(&self) -> impl Iterator<Item = PageNumber> {
+        self.sections().map(|section| section.page())
     }
 
     /// Returns the writes to the pages for which `keep` returns `true`. The result shares the
@@ -119,13 +119,7 @@ impl<'a> Iterator for Sections<'a> {
     type Item = Section<'a>;
 
     fn next(&mut self) -> Option<Section<'a>> {
-        if self.rest.is_empty() {
-            return None;
-        }
-        // The write set was validated on construction, so the indices are in bounds.
-        let (encoded, rest) = self.rest.split_at(section_length(self.rest));
-        self.rest = rest;
-        Some(Section { encoded })
+        encoding::next_page(&mut self.rest, section_length).map(|encoded| Section { encoded })
     }
 }
 
@@ -196,12 +190,8 @@ impl<'a> Section<'a> {
 impl std::fmt::Debug for Section<'_> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}", self.page())?;
-        f.debug_list()
-            .entries(
-                self.extents()
-                    .map(|extent| (extent.offset, extent.bytes.len())),
-            )
-            .finish()
+        let extents = self.extents().map(|it| (it.offset, it.bytes.len()));
+        f.debug_list().entries(extents).finish()
     }
 }
 
@@ -240,31 +230,25 @@ impl WriteSetBuilder {
     /// page.
     pub fn push(&mut self, page: PageNumber, offset: usize, bytes: &[u8]) {
         if self.page != Some(page) {
-            assert!(
-                self.page.is_none_or(|previous| previous < page),
-                "pages must ascend"
-            );
+            assert!(self.page < Some(page), "pages must ascend");
             self.close_page();
             self.page = Some(page);
             self.extent_end = 0;
         }
+        let is_ordered = !bytes.is_empty() && offset >= self.extent_end;
         assert!(
-            !bytes.is_empty() && offset >= self.extent_end,
+            is_ordered,
             "extents must be non-empty, ascending and disjoint"
         );
-        assert!(
-            offset + bytes.len() <= PAGE_BYTES,
-            "extent crosses the end of its page"
-        );
-        self.extent_end = offset + bytes.len();
-        if let Some(last) = self.adjacent_extent(offset) {
-            let length = u16_at(&self.extents, last + 2) + bytes.len() as u16;
-            self.extents[last + 2..].copy_from_slice(&length.to_le_bytes());
+        let end = offset + bytes.len();
+        assert!(end <= PAGE_BYTES, "extent crosses the end of its page");
+        let is_adjacent = offset == std::mem::replace(&mut self.extent_end, end);
+        let (offset, length) = (offset as u16, bytes.len() as u16);
+        if is_adjacent && let Some(last_length) = self.extents.last_chunk_mut() {
+            *last_length = (u16::from_le_bytes(*last_length) + length).to_le_bytes();
         } else {
-            self.extents
-                .extend_from_slice(&(offset as u16).to_le_bytes());
-            self.extents
-                .extend_from_slice(&(bytes.len() as u16).to_le_bytes());
+            self.extents.extend_from_slice(&offset.to_le_bytes());
+            self.extents.extend_from_slice(&length.to_le_bytes());
         }
         self.payload.extend_from_slice(bytes);
     }
@@ -282,35 +266,20 @@ impl WriteSetBuilder {
         WriteSet(exact)
     }
 
-    /// Returns the position of the last header in `extents` if that extent ends exactly at
-    /// `offset`.
-    fn adjacent_extent(&self, offset: usize) -> Option<usize> {
-        let last = self.extents.len().checked_sub(EXTENT_HEADER)?;
-        let end =
-            usize::from(u16_at(&self.extents, last)) + usize::from(u16_at(&self.extents, last + 2));
-        (end == offset).then_some(last)
-    }
-
     fn close_page(&mut self) {
         let Some(page) = self.page.take() else { return };
         let extents = (self.extents.len() / EXTENT_HEADER) as u16;
+        let payload = self.payload.len() as u16;
         self.encoded.extend_from_slice(&page.0.to_le_bytes());
         self.encoded.extend_from_slice(&extents.to_le_bytes());
-        self.encoded
-            .extend_from_slice(&(self.payload.len() as u16).to_le_bytes());
+        self.encoded.extend_from_slice(&payload.to_le_bytes());
         self.encoded.append(&mut self.extents);
         self.encoded.append(&mut self.payload);
     }
 }
 
 /// Validates the section at the start of `bytes` and returns its length.
-fn check_section(bytes: &[u8], previous: Option<PageNumber>) -> Result<usize, &'static str> {
-    if bytes.len() < SECTION_HEADER {
-        return Err("truncated section header");
-    }
-    if previous.is_some_and(|previous| previous >= page_of(bytes)) {
-        return Err("pages are not in ascending order");
-    }
+fn check_section(bytes: &[u8]) -> Result<usize, &'static str> {
     let count = extent_count(bytes);
     if count == 0 {
         return Err("section has no extents");
@@ -320,13 +289,8 @@ fn check_section(bytes: &[u8], previous: Option<PageNumber>) -> Result<usize, &'
         return Err("truncated section");
     }
     let (mut end, mut payload) = (0, 0);
-    for header in
-        bytes[SECTION_HEADER..SECTION_HEADER + EXTENT_HEADER * count].chunks_exact(EXTENT_HEADER)
-    {
-        let (offset, extent) = (
-            usize::from(u16_at(header, 0)),
-            usize::from(u16_at(header, 2)),
-        );
+    for header in bytes[SECTION_HEADER..][..EXTENT_HEADER * count].chunks_exact(EXTENT_HEADER) {
+        let [offset, extent] = [0, 2].map(|at| usize::from(u16_at(header, at)));
         if extent == 0 {
             return Err("empty extent");
         }
@@ -345,12 +309,6 @@ fn check_section(bytes: &[u8], previous: Option<PageNumber>) -> Result<usize, &'
     Ok(length)
 }
 
-fn page_of(section: &[u8]) -> PageNumber {
-    PageNumber(u32::from_le_bytes([
-        section[0], section[1], section[2], section[3],
-    ]))
-}
-
 fn extent_count(section: &[u8]) -> usize {
     usize::from(u16_at(section, 4))
 }
@@ -361,10 +319,6 @@ fn payload_length(section: &[u8]) -> usize {
 
 fn section_length(section: &[u8]) -> usize {
     SECTION_HEADER + EXTENT_HEADER * extent_count(section) + payload_length(section)
-}
-
-fn u16_at(bytes: &[u8], at: usize) -> u16 {
-    u16::from_le_bytes([bytes[at], bytes[at + 1]])
 }
 
 #[cfg(test)]
@@ -384,31 +338,20 @@ mod tests {
     #[test]
     fn round_trip_merges_adjacent_extents() {
         let set = WriteSet::parse(sample().as_bytes().clone()).unwrap();
-        let extents: Vec<_> = set
-            .sections()
-            .flat_map(|s| {
-                s.extents()
-                    .map(move |r| (s.page().0, r.offset, r.bytes.to_vec()))
-            })
-            .collect();
-        assert_eq!(
-            extents,
-            [
-                (3, 0, b"abcd".to_vec()),
-                (3, 100, b"x".to_vec()),
-                (9, 4095, b"z".to_vec())
-            ]
-        );
-        assert_eq!(
-            set.sections().next().unwrap().cache_lines(),
-            CacheLineMask(0b11)
-        );
+        let extents = set.sections().flat_map(|section| {
+            let page = section.page().0;
+            section.extents().map(move |it| (page, it.offset, it.bytes))
+        });
+        let expected = [(3, 0, &b"abcd"[..]), (3, 100, b"x"), (9, 4095, b"z")];
+        assert_eq!(extents.collect::<Vec<_>>(), expected);
+        let first = set.sections().next().unwrap();
+        assert_eq!(first.cache_lines(), CacheLineMask(0b11));
     }
 
     #[test]
     fn truncation_is_rejected_except_at_section_boundary() {
         let whole = sample().as_bytes().clone();
-        let first = set_length(&whole);
+        let first = section_length(&whole);
         for length in 1..whole.len() {
             let parsed = WriteSet::parse(whole.slice(..length));
             assert_eq!(parsed.is_ok(), length == first, "{length}");
@@ -422,18 +365,11 @@ mod tests {
         let whole = builder.finish();
         for mask in 0u32..64 {
             let filtered = whole.filter_pages(|page| mask >> page.0 & 1 == 1);
-            let pages: Vec<u32> = filtered
-                .sections()
-                .map(|section| section.page().0)
-                .collect();
+            let pages: Vec<u32> = filtered.pages().map(|page| page.0).collect();
             let expected: Vec<u32> = (0..6).filter(|page| mask >> page & 1 == 1).collect();
             assert_eq!(pages, expected);
             assert!(WriteSet::parse(filtered.as_bytes().clone()).is_ok());
         }
-    }
-
-    fn set_length(bytes: &[u8]) -> usize {
-        section_length(bytes)
     }
 
     proptest! {

@@ -4,10 +4,13 @@
 use bytes::Bytes;
 
 use super::team_checkpoint::{TeamCheckpointRequest, TeamCheckpointResponse};
-use super::{PageContent, Request, StreamItem, ToLeader, ToStation};
+use super::{FollowerPage, PageContent, Request, StreamItem, ToLeader, ToStation};
 use crate::Error;
 use crate::frame::Message;
 use crate::write_set::WriteSet;
+
+/// The next attachment of a frame, or the reason why it cannot be read.
+type Attachment = Result<Bytes, Error>;
 
 impl Message for ToLeader {
     fn attachments<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
@@ -45,9 +48,7 @@ impl Message for ToLeader {
     fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
         match self {
             Self::Request(_, Request::Commit(commit)) => attach(&mut commit.writes, take),
-            Self::Request(_, Request::WriteBack(write_back)) => {
-                attach(&mut write_back.writes, take)
-            }
+            Self::Request(_, Request::WriteBack(back)) => attach(&mut back.writes, take),
             Self::TeamCheckpoint(_, TeamCheckpointRequest::Pages(pages)) => pages.attach(take()?),
             _ => Ok(()),
         }
@@ -56,28 +57,25 @@ impl Message for ToLeader {
 
 impl Message for ToStation {
     fn attachments<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
-        let batch = match self {
-            Self::Batch(batch) => batch,
+        let items = match self {
+            Self::Batch(batch) => &batch.items,
             Self::TeamCheckpoint(TeamCheckpointResponse::Pages(pages)) => {
                 return visit(&pages.bytes);
             }
             Self::FollowerPages(reply) => {
-                let contents = reply.pages.iter().map(|page| &page.content);
-                return contents
-                    .filter_map(PageContent::bytes)
-                    .for_each(|bytes| visit(bytes));
+                let contents = reply.pages.iter().filter_map(|page| page.content.bytes());
+                return contents.for_each(|bytes| visit(bytes));
             }
             _ => return,
         };
-        for item in &batch.items {
+        for item in items {
             match item {
                 StreamItem::Delta(delta) => visit(delta.writes.as_bytes()),
                 StreamItem::CacheLines(lines) => visit(lines.writes.as_bytes()),
                 StreamItem::Page(page) => {
-                    page.content
-                        .bytes()
-                        .into_iter()
-                        .for_each(|bytes| visit(bytes));
+                    if let Some(bytes) = page.content.bytes() {
+                        visit(bytes);
+                    }
                     for delta in &page.deltas {
                         visit(delta.writes.as_bytes());
                     }
@@ -102,12 +100,8 @@ impl Message for ToStation {
                 return pages.attach(take()?);
             }
             Self::FollowerPages(reply) => {
-                for page in &mut reply.pages {
-                    if let PageContent::Bytes(bytes) = &mut page.content {
-                        *bytes = take()?;
-                    }
-                }
-                return Ok(());
+                let fill = |page: &mut FollowerPage| attach_page(&mut page.content, &mut take);
+                return reply.pages.iter_mut().try_for_each(fill);
             }
             _ => return Ok(()),
         };
@@ -116,9 +110,7 @@ impl Message for ToStation {
                 StreamItem::Delta(delta) => attach(&mut delta.writes, &mut take)?,
                 StreamItem::CacheLines(lines) => attach(&mut lines.writes, &mut take)?,
                 StreamItem::Page(page) => {
-                    if let PageContent::Bytes(bytes) = &mut page.content {
-                        *bytes = take()?;
-                    }
+                    attach_page(&mut page.content, &mut take)?;
                     for delta in &mut page.deltas {
                         attach(&mut delta.writes, &mut take)?;
                     }
@@ -130,10 +122,14 @@ impl Message for ToStation {
     }
 }
 
-fn attach(
-    writes: &mut WriteSet,
-    mut take: impl FnMut() -> Result<Bytes, Error>,
-) -> Result<(), Error> {
+fn attach_page(page: &mut PageContent, take: impl FnOnce() -> Attachment) -> Result<(), Error> {
+    if let PageContent::Bytes(bytes) = page {
+        *bytes = take()?;
+    }
+    Ok(())
+}
+
+fn attach(writes: &mut WriteSet, take: impl FnOnce() -> Attachment) -> Result<(), Error> {
     *writes = WriteSet::parse(take()?)?;
     Ok(())
 }

@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 
 use crate::ids::{CacheLineMask, CommitNumber, CommitSequence, PageNumber};
-use crate::write_set::WriteSet;
+use crate::write_set::{Section, WriteSet};
 
 /// A transaction submitted to the leader for validation and ordering.
-#[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct Commit {
     /// Sequence number within the station's incarnation. A retransmitted request commits only once.
     pub sequence: CommitSequence,
@@ -30,11 +30,22 @@ pub struct Commit {
 }
 
 impl Commit {
+    /// Creates a request that has an empty read set, is not pipelined, and acknowledges no
+    /// outcomes.
+    #[must_use]
+    pub fn new(sequence: CommitSequence, snapshot: CommitNumber, writes: WriteSet) -> Self {
+        Self {
+            sequence,
+            snapshot,
+            writes,
+            ..Self::default()
+        }
+    }
+
     /// Iterates over the modified cache lines in ascending page order.
     pub fn written_cache_lines(&self) -> impl Iterator<Item = PageCacheLines> {
-        let sections = self.sent_writes().sections();
-        let written =
-            sections.map(|section| PageCacheLines::new(section.page(), section.cache_lines()));
+        let lines = |it: Section<'_>| PageCacheLines::new(it.page(), it.cache_lines());
+        let written = self.sent_writes().sections().map(lines);
         written.chain(self.dirty.iter().copied())
     }
 

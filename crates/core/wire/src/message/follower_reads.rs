@@ -15,9 +15,9 @@ use crate::ids::{CommitNumber, Generation, PageNumber, Term};
 use crate::mutant::{self, Mutant};
 
 /// A page server's reply to a follower read.
-#[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct FollowerPages {
-    /// The latest term whose leader's log is known to have this server's log as a prefix.
+    /// The latest term in which this server's whole log was known to match the leader's log.
     pub term: Term,
     /// The generation of the server's heap.
     pub generation: Generation,
@@ -60,47 +60,27 @@ mod tests {
 
     #[test]
     fn follower_page_is_valid_if_commit_ranges_overlap() {
-        let now = (Term(2), Generation(1));
-        let reply = |through| FollowerPages {
-            term: Term(2),
-            generation: Generation(1),
-            through: CommitNumber(through),
-            pages: Vec::new(),
-        };
-        let is_valid = |reply: &FollowerPages, follower_since, since, base| {
+        let is_valid = |term, generation, (since, through), unchanged_since| {
+            let reply = FollowerPages {
+                term: Term(term),
+                generation: Generation(generation),
+                through: CommitNumber(through),
+                pages: Vec::new(),
+            };
             let copy = FollowerPage {
                 page: PageNumber(0),
-                since: CommitNumber(follower_since),
+                since: CommitNumber(since),
                 content: PageContent::Zero,
             };
-            reply.is_valid(&copy, now, (CommitNumber(since), CommitNumber(base)))
+            let unchanged = (CommitNumber(unchanged_since), CommitNumber(45));
+            reply.is_valid(&copy, (Term(2), Generation(1)), unchanged)
         };
-        assert!(is_valid(&reply(52), 38, 40, 45));
-        assert!(is_valid(&reply(52), 40, 38, 45));
-        assert!(
-            is_valid(&reply(40), 38, 40, 45),
-            "the follower lacks only later commits"
-        );
-        assert!(
-            !is_valid(&reply(39), 38, 40, 45),
-            "the follower lacks commit 40"
-        );
-        assert!(
-            !is_valid(&reply(52), 46, 40, 45),
-            "the page changed after the base"
-        );
-        let older = FollowerPages {
-            term: Term(1),
-            ..reply(52)
-        };
-        assert!(
-            !is_valid(&older, 38, 40, 45),
-            "an older term's log may diverge"
-        );
-        let other = FollowerPages {
-            generation: Generation(0),
-            ..reply(52)
-        };
-        assert!(!is_valid(&other, 38, 40, 45));
+        assert!(is_valid(2, 1, (38, 52), 40));
+        assert!(is_valid(2, 1, (40, 52), 38));
+        assert!(is_valid(2, 1, (38, 40), 40), "lacks only later commits");
+        assert!(!is_valid(2, 1, (38, 39), 40), "lacks commit 40");
+        assert!(!is_valid(2, 1, (46, 52), 40), "changed after the base");
+        assert!(!is_valid(1, 1, (38, 52), 40), "an older log may diverge");
+        assert!(!is_valid(2, 0, (38, 52), 40), "another generation");
     }
 }

@@ -102,7 +102,8 @@ pub struct CacheLineConflicts {
     pub cache_line: u8,
     /// Upper bound on the number of transactions rejected because of this cache line.
     pub count: u64,
-    /// Maximum overestimate of `count`, inherited from the entries that this cache line evicted.
+    /// Maximum amount by which `count` is too high. An entry that replaces another one in the
+    /// full table of tracked cache lines inherits that entry's count.
     pub error: u64,
     /// The stations involved, at most [`CONFLICT_STATIONS_MAX`].
     pub stations: Vec<StationConflicts>,

@@ -122,7 +122,7 @@ pub struct Join {
 }
 
 /// A request to resume a session after the connection was lost.
-#[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct Resume {
     /// The station's incarnation.
     pub incarnation: Incarnation,
@@ -167,9 +167,8 @@ impl PageRange {
     /// Returns `true` if the range contains `page`.
     #[must_use]
     pub fn contains(self, page: PageNumber) -> bool {
-        page.0
-            .checked_sub(self.first.0)
-            .is_some_and(|at| at < self.count)
+        let index = page.0.checked_sub(self.first.0);
+        index.is_some_and(|index| index < self.count)
     }
 
     /// Iterates over the pages of the range, stopping at the maximum heap size.
@@ -205,10 +204,7 @@ impl PageRange {
                 Some(range) if range.first.0.checked_add(range.count) == Some(page.0) => {
                     range.count += 1
                 }
-                _ => ranges.push(Self {
-                    first: page,
-                    count: 1,
-                }),
+                _ => ranges.push(page.into()),
             }
         }
         ranges
@@ -293,7 +289,7 @@ pub enum ToStation {
 }
 
 /// The leader's reply to a successful join or resume.
-#[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct Welcome {
     /// The station's id.
     pub station: StationId,
@@ -335,11 +331,23 @@ pub struct Member {
     pub observer: bool,
 }
 
+impl Member {
+    /// Creates the entry for `incarnation` of `station`.
+    #[must_use]
+    pub const fn new(station: StationId, incarnation: Incarnation, observer: bool) -> Self {
+        Self {
+            station,
+            incarnation,
+            observer,
+        }
+    }
+}
+
 /// Consecutive items of the leader's update stream to a station.
 ///
 /// The station may advance its snapshot to `through` once it has applied all batches up to and
 /// including one with `last` set.
-#[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Hash, Default, Serialize, Deserialize)]
 pub struct Batch {
     /// The leader's term.
     pub term: Term,
@@ -435,6 +443,20 @@ pub struct FetchedPage {
     pub deltas: Vec<Delta>,
 }
 
+impl FetchedPage {
+    /// Creates a page that has not changed after commit `base`, and therefore has no deltas.
+    #[must_use]
+    pub fn new(page: PageNumber, base: CommitNumber, content: PageContent) -> Self {
+        Self {
+            page,
+            base,
+            held_from: base,
+            content,
+            deltas: Vec::new(),
+        }
+    }
+}
+
 /// The contents of a fetched page.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum PageContent {
@@ -480,6 +502,14 @@ pub struct CacheLineUpdate {
     /// The new contents, as extents that are aligned to cache lines.
     #[serde(skip)]
     pub writes: WriteSet,
+}
+
+impl CacheLineUpdate {
+    /// Creates an update with the contents of cache lines as of commit `number`.
+    #[must_use]
+    pub fn new(number: CommitNumber, writes: WriteSet) -> Self {
+        Self { number, writes }
+    }
 }
 
 #[cfg(test)]

@@ -24,6 +24,14 @@ pub struct LogId {
     pub index: u64,
 }
 
+impl LogId {
+    /// Creates the id of the record at `index`, which was written in `term`.
+    #[must_use]
+    pub const fn new(term: Term, index: u64) -> Self {
+        Self { term, index }
+    }
+}
+
 /// A message from one page server to another.
 #[derive(Debug, Clone, PartialEq, Hash, Serialize, Deserialize)]
 pub enum ToServer {
@@ -38,7 +46,7 @@ pub enum ToServer {
     },
     /// Keeps an idle connection alive.
     Heartbeat,
-    /// The sender's newest checkpoint.
+    /// The sender's latest checkpoint.
     Checkpointed(Box<CheckpointStatus>),
     /// The sender is alive, but blocked on its disk or still receiving a long message.
     Stalled,
@@ -137,8 +145,8 @@ pub struct Append {
     pub round: u32,
     /// The leader's clock at the time of sending, which the reply echoes.
     pub clock: u64,
-    /// The leader's election timeout in nanoseconds. Its lease relies on followers waiting this
-    /// long.
+    /// The leader's election timeout in nanoseconds. The leader's lease is safe only if followers
+    /// wait at least this long before they vote for another server.
     pub election_timeout_ns: u64,
     /// The concatenated records, each encoded as if in WAL segment 0.
     #[serde(skip)]

@@ -35,7 +35,7 @@ pub struct Status {
     /// Lower bound on the number of commits lost in the last rollback: the most that any station is
     /// known to have seen beyond the rollback point.
     pub lost_commits: u64,
-    /// The newest checkpoint on disk, if there is one.
+    /// The latest checkpoint on disk, if there is one.
     pub checkpoint: Option<CheckpointStatus>,
     /// Number of pages in the page server's memory.
     pub cached_pages: u64,

@@ -1,13 +1,10 @@
 //! Codec tests: messages round-trip, and malformed input is rejected.
 
 use super::*;
-use crate::write_set::WriteSetBuilder;
 use crate::{Error, frame};
 
 fn writes(page: u32) -> WriteSet {
-    let mut builder = WriteSetBuilder::new();
-    builder.push(PageNumber(page), page as usize, &[page as u8; 30]);
-    builder.finish()
+    WriteSet::single(PageNumber(page), page as usize, &[page as u8; 30])
 }
 
 fn delta(page: u32) -> Delta {
@@ -39,47 +36,30 @@ fn batch(items: Vec<StreamItem>) -> ToStation {
 /// If attachments were reordered, a page would receive the contents of another page.
 #[test]
 fn attachments_round_trip_to_their_fields() {
+    let filled = |value| PageContent::Bytes(vec![value; 4096].into());
+    let lines = CacheLineUpdate::new(CommitNumber(7), writes(7));
     let batch = batch(vec![
         StreamItem::Delta(delta(1)),
         page(2, PageContent::Zero, vec![delta(3)]),
         StreamItem::Latest,
         StreamItem::Recall(vec![PageRange::new(PageNumber(3), 2)]),
         StreamItem::Token,
-        page(
-            4,
-            PageContent::Bytes(vec![4; 4096].into()),
-            vec![delta(5), delta(6)],
-        ),
-        StreamItem::CacheLines(Box::new(CacheLineUpdate {
-            number: CommitNumber(7),
-            writes: writes(7),
-        })),
+        page(4, filled(4), vec![delta(5), delta(6)]),
+        StreamItem::CacheLines(Box::new(lines)),
         StreamItem::Delta(Delta::new(CommitNumber(8), WriteSet::default())),
-        page(9, PageContent::Bytes(vec![9; 4096].into()), Vec::new()),
+        page(9, filled(9), Vec::new()),
     ]);
-    let commit = ToLeader::Request(
-        IncarnationTag::new(Incarnation(1), Generation(2)),
-        Request::Commit(Commit {
-            sequence: CommitSequence(3),
-            acknowledged: CommitSequence(2),
-            snapshot: CommitNumber(4),
-            follows: None,
-            dirty: Vec::new(),
-            reads: Vec::new(),
-            writes: writes(5),
-        }),
-    );
-    let write_back = ToLeader::Request(
-        IncarnationTag::default(),
-        Request::WriteBack(WriteBack {
-            through: CommitNumber(9),
-            writes: writes(6),
-        }),
-    );
+    let commit = Request::Commit(Commit::new(CommitSequence(3), CommitNumber(4), writes(5)));
+    let write_back = Request::WriteBack(WriteBack {
+        through: CommitNumber(9),
+        writes: writes(6),
+    });
     let mut down = Vec::new();
     frame::encode(&batch, &mut down).unwrap();
     assert_eq!(frame::decode::<ToStation>(&down).unwrap(), batch);
-    for message in [commit, write_back] {
+    for request in [commit, write_back] {
+        let tag = IncarnationTag::new(Incarnation(1), Generation(2));
+        let message = ToLeader::Request(tag, request);
         let mut up = Vec::new();
         frame::encode(&message, &mut up).unwrap();
         assert_eq!(frame::decode::<ToLeader>(&up).unwrap(), message);
@@ -93,9 +73,6 @@ fn malformed_write_set_is_rejected() {
     // Offset of the extent count of the only section.
     let at = frame.len() - 30 - 4 - 4;
     frame[at] = 0;
-    let decoded = frame::decode::<ToStation>(&frame);
-    assert!(
-        matches!(decoded, Err(Error::WriteSet { .. })),
-        "{decoded:?}"
-    );
+    let error = frame::decode::<ToStation>(&frame).unwrap_err();
+    assert!(matches!(error, Error::WriteSet { .. }), "{error}");
 }

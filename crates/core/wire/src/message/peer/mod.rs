@@ -163,12 +163,11 @@ pub struct Pages {
 
 impl Pages {
     pub(super) fn attach(&mut self, bytes: Bytes) -> Result<(), Error> {
-        let expected_len = self.range.count as usize * PAGE_BYTES;
-        if self.range.count > SERVED_PAGES_MAX || !(bytes.is_empty() || bytes.len() == expected_len)
-        {
-            return Err(Error::Invalid(
-                "too many pages, or attachment size does not match the page count",
-            ));
+        if self.range.count > SERVED_PAGES_MAX {
+            return Err(Error::Invalid("too many pages in one message"));
+        }
+        if !bytes.is_empty() && bytes.len() != self.range.count as usize * PAGE_BYTES {
+            return Err(Error::Invalid("page count does not match the attachment"));
         }
         self.bytes = bytes;
         Ok(())
@@ -208,23 +207,18 @@ impl Pages {
 
 impl Message for ToPeer {
     fn attachments<'a>(&'a self, mut visit: impl FnMut(&'a [u8])) {
-        match self {
-            Self::Weak(WeakMessage::Diffs(batch)) => visit(batch.diffs.as_bytes()),
-            _ => self
-                .pages()
-                .into_iter()
-                .for_each(|pages| visit(&pages.bytes)),
+        if let Self::Weak(WeakMessage::Diffs(batch)) = self {
+            visit(batch.diffs.as_bytes());
+        } else if let Some(pages) = self.pages() {
+            visit(&pages.bytes);
         }
     }
 
     fn attach(&mut self, mut take: impl FnMut() -> Result<Bytes, Error>) -> Result<(), Error> {
-        match self {
-            Self::Weak(WeakMessage::Diffs(batch)) => batch.diffs = Diffs::parse(take()?)?,
-            _ => {
-                if let Some(pages) = self.pages_mut() {
-                    pages.attach(take()?)?;
-                }
-            }
+        if let Self::Weak(WeakMessage::Diffs(batch)) = self {
+            batch.diffs = Diffs::parse(take()?)?;
+        } else if let Some(pages) = self.pages_mut() {
+            pages.attach(take()?)?;
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ pub enum ToCoordinator {
     /// transfer.
     ReturnLocks {
         /// The lock that another station requested, followed by locks that no station requested.
-        /// The requester receives those as well, because it may need them next.
+        /// The requester is granted the unrequested locks too, because it may need them next.
         locks: Vec<SyncId>,
         /// The pages written, in ascending order.
         write_notices: Vec<PageRange>,
