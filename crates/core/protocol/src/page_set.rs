@@ -2,7 +2,7 @@
 
 use std::hash::{Hash, Hasher};
 
-use plurix_wire::PageNumber;
+use plurix_wire::{PageNumber, set_bits};
 
 const CHUNK_PAGES: usize = 512;
 const WORDS: usize = CHUNK_PAGES / 64;
@@ -54,11 +54,15 @@ impl PageSet {
         was_present
     }
 
+    pub(crate) fn insert_all(&mut self, pages: impl IntoIterator<Item = PageNumber>) {
+        for page in pages {
+            self.insert(page);
+        }
+    }
+
     /// Adds all pages of `other`.
     pub(crate) fn extend(&mut self, other: &Self) {
-        other.iter().for_each(|page| {
-            self.insert(page);
-        });
+        self.insert_all(other.iter());
     }
 
     /// Iterates over the pages in ascending order.
@@ -79,7 +83,7 @@ impl PageSet {
             .skip_while(move |(at, _)| *at < skipped)
             .flat_map(move |(at, word)| {
                 let before = if at == skipped { bit - 1 } else { 0 };
-                Bits(word & !before).map(move |index| PageNumber((at * 64 + index) as u32))
+                set_bits(word & !before).map(move |index| PageNumber((at * 64 + index) as u32))
             })
     }
 }
@@ -94,23 +98,8 @@ impl Hash for PageSet {
 impl FromIterator<PageNumber> for PageSet {
     fn from_iter<I: IntoIterator<Item = PageNumber>>(pages: I) -> Self {
         let mut set = Self::default();
-        pages.into_iter().for_each(|page| {
-            set.insert(page);
-        });
+        set.insert_all(pages);
         set
-    }
-}
-
-/// Iterator over the indices of the set bits of a word, in ascending order.
-struct Bits(u64);
-
-impl Iterator for Bits {
-    type Item = usize;
-
-    fn next(&mut self) -> Option<usize> {
-        let bit = (self.0 != 0).then(|| self.0.trailing_zeros() as usize)?;
-        self.0 &= self.0 - 1;
-        Some(bit)
     }
 }
 

@@ -115,20 +115,14 @@ fn discard_removes_the_team_checkpoint() {
         })
     };
     send(&mut server, begin_shard(1));
-    send(
-        &mut server,
-        TeamCheckpointRequest::EndShard { state: vec![1] },
-    );
+    let end_shard = TeamCheckpointRequest::EndShard { state: vec![1] };
+    send(&mut server, end_shard);
     assert!(server.leader.encode_state().len() > empty.len());
     let snapshot = server.leader.last_commit();
     assert_eq!(discard(&mut server, snapshot), DONE);
     assert_eq!(server.leader.encode_state().len(), empty.len());
     assert_eq!(server.recovered().encode_state().len(), empty.len());
     let late = send(&mut server, begin_shard(2));
-    assert_eq!(
-        late,
-        Some(TeamCheckpointResponse::Rejected(
-            TeamCheckpointError::Aborted
-        ))
-    );
+    let aborted = TeamCheckpointResponse::Rejected(TeamCheckpointError::Aborted);
+    assert_eq!(late, Some(aborted));
 }

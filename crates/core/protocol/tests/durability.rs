@@ -1,8 +1,8 @@
 //! Durability notifications: a station that requests one receives it as soon as the commit is on
 //! disk, and never earlier.
-use plurix_protocol::Time;
 use plurix_protocol::leader::Event;
-use plurix_protocol::station::{self, Outcome, Settings, Station};
+use plurix_protocol::station::{Outcome, Settings, State, Station};
+use plurix_protocol::{ConnectionId, Time};
 use plurix_wire::message::{
     Batch, IncarnationTag, Request, SessionRejection, ToLeader, ToStation, Violation, Welcome,
 };
@@ -16,6 +16,12 @@ fn durable_positions(cluster: &Cluster) -> Vec<u64> {
     stations.map(|station| station.durable().0).collect()
 }
 
+fn with_one_commit(stations: usize) -> Cluster {
+    let mut cluster = Cluster::new(stations, |_| {});
+    cluster.write(0, 3, 1);
+    cluster
+}
+
 fn request_durable(cluster: &mut Cluster, index: usize, number: u64) -> bool {
     let accepted = cluster.stations[index].request_durable(CommitNumber(number));
     cluster.run();
@@ -24,13 +30,10 @@ fn request_durable(cluster: &mut Cluster, index: usize, number: u64) -> bool {
 
 #[test]
 fn requester_is_notified_immediately_and_others_by_next_batch() {
-    let mut cluster = Cluster::new(2, |_| {});
-    cluster.write(0, 3, 1);
+    let mut cluster = with_one_commit(2);
     assert!(request_durable(&mut cluster, 0, 1));
-    assert_eq!(
-        (cluster.server.syncs, durable_positions(&cluster)),
-        ((1, CommitNumber(1)), vec![0, 0])
-    );
+    assert_eq!(cluster.server.syncs, (1, CommitNumber(1)));
+    assert_eq!(durable_positions(&cluster), [0, 0]);
     cluster.mark_durable(1);
     assert_eq!(durable_positions(&cluster), [1, 0]);
     assert!(!cluster.stations[0].has_durable_request());
@@ -50,18 +53,12 @@ fn requests_during_a_sync_share_the_next_sync() {
         cluster.write(index, 3, index as u8);
         assert!(request_durable(&mut cluster, index, index as u64 + 1));
     }
-    assert_eq!(
-        cluster.server.syncs,
-        (1, CommitNumber(1)),
-        "the first sync is in progress"
-    );
+    // The first sync is in progress.
+    assert_eq!(cluster.server.syncs, (1, CommitNumber(1)));
     cluster.mark_durable(1);
     assert_eq!(durable_positions(&cluster), [1, 0, 0]);
-    assert_eq!(
-        cluster.server.syncs,
-        (2, CommitNumber(3)),
-        "the other requests share a second sync"
-    );
+    // The other two requests share a second sync.
+    assert_eq!(cluster.server.syncs, (2, CommitNumber(3)));
     cluster.mark_durable(3);
     assert_eq!(durable_positions(&cluster), [1, 3, 3]);
     assert_eq!(cluster.server.syncs.0, 2, "no further sync is needed");
@@ -69,38 +66,28 @@ fn requests_during_a_sync_share_the_next_sync() {
 
 #[test]
 fn request_for_durable_commit_needs_no_sync() {
-    let mut cluster = Cluster::new(2, |_| {});
-    cluster.write(0, 3, 1);
+    let mut cluster = with_one_commit(2);
     cluster.mark_durable(1);
     assert_eq!(durable_positions(&cluster), [0, 0]);
     request_durable(&mut cluster, 0, 1);
-    assert_eq!(
-        (cluster.server.syncs.0, durable_positions(&cluster)),
-        (0, vec![1, 0])
-    );
+    assert_eq!(cluster.server.syncs.0, 0);
+    assert_eq!(durable_positions(&cluster), [1, 0]);
 }
 
 #[test]
 fn durable_position_never_decreases() {
-    let mut cluster = Cluster::new(1, |_| {});
-    cluster.write(0, 3, 1);
+    let mut cluster = with_one_commit(1);
     cluster.write(0, 3, 2);
     cluster.mark_durable(2);
     cluster.mark_durable(1);
     request_durable(&mut cluster, 0, 2);
-    assert_eq!(
-        (
-            cluster.server.leader.durable().0,
-            durable_positions(&cluster)
-        ),
-        (2, vec![2])
-    );
+    assert_eq!(cluster.server.leader.durable().0, 2);
+    assert_eq!(durable_positions(&cluster), [2]);
 }
 
 #[test]
 fn request_survives_reconnect() {
-    let mut cluster = Cluster::new(1, |_| {});
-    cluster.write(0, 3, 1);
+    let mut cluster = with_one_commit(1);
     request_durable(&mut cluster, 0, 1);
     cluster.reconnect(0);
     assert!(cluster.stations[0].has_durable_request());
@@ -110,8 +97,7 @@ fn request_survives_reconnect() {
 
 #[test]
 fn request_survives_new_incarnation() {
-    let mut cluster = Cluster::new(1, |_| {});
-    cluster.write(0, 3, 1);
+    let mut cluster = with_one_commit(1);
     let incarnation = cluster.stations[0].incarnation();
     request_durable(&mut cluster, 0, 1);
     cluster.expire_session(0);
@@ -127,20 +113,12 @@ fn request_survives_new_incarnation() {
 fn confirmed_commit_is_durable_in_durable_mode() {
     let mut cluster = Cluster::new(1, |settings| settings.durability = Durability::Durable);
     cluster.begin(0);
-    cluster.stations[0].commit(Vec::new(), write_byte(3, 1));
-    cluster.run();
-    cluster
-        .server
-        .leader
-        .handle(cluster.server.now, Event::Logged(CommitNumber(1)));
-    cluster.run();
-    let number = CommitNumber(1);
-    let outcome = cluster.stations[0].finish_commit(&mut cluster.memories[0]);
-    assert_eq!(outcome, Outcome::Committed(number));
-    assert_eq!(
-        (durable_positions(&cluster), cluster.server.syncs.0),
-        (vec![1], 0)
-    );
+    cluster.submit(0, Vec::new(), write_byte(3, 1));
+    cluster.mark_logged(1);
+    let outcome = cluster.finish_commit(0);
+    assert_eq!(outcome, Outcome::Committed(CommitNumber(1)));
+    assert_eq!(cluster.server.syncs.0, 0);
+    assert_eq!(durable_positions(&cluster), [1]);
 }
 
 #[test]
@@ -149,27 +127,14 @@ fn request_for_unknown_commit_is_rejected() {
     assert!(!request_durable(&mut cluster, 0, 1));
     assert_eq!(cluster.server.syncs.0, 0);
     // Sending the request anyway is a protocol violation.
-    let station = &cluster.stations[0];
-    let message = ToLeader::Request(
-        IncarnationTag::new(
-            station.incarnation().expect("the station has joined"),
-            station.generation().expect("the station has joined"),
-        ),
-        Request::Durable {
-            through: CommitNumber(1),
-        },
-    );
-    let connection = plurix_protocol::ConnectionId(0);
-    cluster
-        .server
-        .leader
-        .handle(cluster.server.now, Event::Message(connection, message));
+    let incarnation = cluster.stations[0].incarnation().unwrap();
+    let tag = IncarnationTag::new(incarnation, Generation(0));
+    let through = CommitNumber(1);
+    let message = ToLeader::Request(tag, Request::Durable { through });
+    cluster.handle_event(Event::Message(ConnectionId(0), message));
     cluster.run();
     let rejection = SessionRejection::Violation(Violation::SnapshotFromTheFuture);
-    assert_eq!(
-        cluster.stations[0].state(),
-        station::State::Rejected(rejection)
-    );
+    assert_eq!(cluster.stations[0].state(), State::Rejected(rejection));
 }
 
 /// An operator restores a checkpoint that is not older than the station's snapshot. The durable

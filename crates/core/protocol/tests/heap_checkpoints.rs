@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 
 use plurix_protocol::leader::{CheckpointSettings, Event};
 use plurix_protocol::{Span, Time};
-use plurix_wire::message::{PageRange, Request};
-use plurix_wire::{CheckpointStrategy, PAGE_BYTES, PageNumber};
+use plurix_wire::message::Request;
+use plurix_wire::{CheckpointStrategy, PAGE_BYTES};
 use proptest::prelude::*;
 use proptest::strategy::Strategy as Draw;
 
@@ -13,30 +13,18 @@ use crate::harness::server::*;
 
 #[derive(Debug, Clone)]
 enum Op {
-    Commit {
-        session: usize,
-        page: u32,
-        offset: usize,
-        length: usize,
-        value: u8,
-    },
-    Fetch {
-        page: u32,
-    },
-    Collect {
-        max_pages: usize,
-    },
+    /// A session, and the page, offset and bytes that it writes.
+    Commit(usize, u32, usize, Vec<u8>),
+    Fetch(u32),
+    /// Collects at most this number of pages for the running checkpoint.
+    Collect(usize),
     Finish {
         succeeds: bool,
     },
     RequestCheckpoint,
-    AdvanceTime {
-        us: u64,
-    },
+    AdvanceTime(Span),
     Join,
-    Leave {
-        session: usize,
-    },
+    Leave(usize),
     Restart {
         rolls_back: bool,
     },
@@ -47,15 +35,17 @@ fn any_op() -> impl Draw<Value = Op> {
     let page = prop_oneof![3 => 0..30u32, 1 => 0..PAGES];
     let commit = (0..4usize, page, 0..PAGE_BYTES - 64, 1..64usize, any::<u8>());
     prop_oneof![
-        40 => commit.prop_map(|(session, page, offset, length, value)| Op::Commit { session, page, offset, length, value }),
-        8 => (0..PAGES).prop_map(|page| Op::Fetch { page }),
-        25 => (1..12usize).prop_map(|max_pages| Op::Collect { max_pages }),
+        40 => commit.prop_map(|(session, page, offset, length, value)| {
+            Op::Commit(session, page, offset, vec![value; length])
+        }),
+        8 => (0..PAGES).prop_map(Op::Fetch),
+        25 => (1..12usize).prop_map(Op::Collect),
         8 => any::<bool>().prop_map(|succeeds| Op::Finish { succeeds }),
         4 => Just(Op::Finish { succeeds: true }),
         3 => Just(Op::RequestCheckpoint),
-        10 => (1..30_000u64).prop_map(|us| Op::AdvanceTime { us }),
+        10 => (1..30_000u64).prop_map(|us| Op::AdvanceTime(Span::from_micros(us))),
         1 => Just(Op::Join),
-        1 => (0..4usize).prop_map(|session| Op::Leave { session }),
+        1 => (0..4usize).prop_map(Op::Leave),
         2 => (0..6u8).prop_map(|draw| Op::Restart { rolls_back: draw == 0 }),
     ]
 }
@@ -63,64 +53,40 @@ fn any_op() -> impl Draw<Value = Op> {
 fn apply(server: &mut Server, op: &Op) {
     let count = server.sessions.len();
     match *op {
-        Op::Commit {
-            session,
-            page,
-            offset,
-            length,
-            value,
-        } => {
-            server.commit(session % count, page, offset, &vec![value; length]);
+        Op::Commit(session, page, offset, ref bytes) => {
+            server.commit(session % count, page, offset, bytes);
             server.check_page(page);
         }
-        Op::Fetch { page } => {
-            let snapshot = server.leader.last_commit();
-            let range = PageRange::new(PageNumber(page), 1);
-            server.request(
-                0,
-                Request::Fetch {
-                    range,
-                    snapshot,
-                    allow_follower_read: false,
-                },
-            );
+        Op::Fetch(page) => {
+            server.fetch(0, page);
             server.check_page(page);
         }
-        Op::Collect { max_pages } => server.collect(max_pages),
+        Op::Collect(max_pages) => server.collect(max_pages),
         Op::Finish { succeeds } => drop(server.finish_checkpoint(succeeds)),
         Op::RequestCheckpoint => server.handle(checkpoint_request()),
-        Op::AdvanceTime { us } => {
-            server.now = server.now + Span::from_micros(us);
-            server.handle(Event::Tick);
-            for session in 0..count {
-                server.request(session, Request::Heartbeat);
-            }
-        }
+        Op::AdvanceTime(span) => server.advance(span),
         Op::Join if count < 4 => server.join(),
-        Op::Leave { session } if count > 1 => {
+        Op::Leave(session) if count > 1 => {
             server.request(session % count, Request::Leave);
             server.sessions.remove(session % count);
         }
         Op::Restart { rolls_back } => server.restart(rolls_back),
-        Op::Join | Op::Leave { .. } => {}
+        Op::Join | Op::Leave(_) => {}
     }
     server.batches();
 }
 
-/// Completes the running checkpoint and takes another one.
+/// Completes the running checkpoint and takes further ones, so that all pages are clean.
 fn finish_checkpoints(server: &mut Server) {
-    for _ in 0..2 {
+    for round in 0..3 {
+        if round > 0 {
+            server.handle(checkpoint_request());
+        }
         while server.leader.is_checkpointing() {
             server.leader.expedite_checkpoint();
             server.collect(64);
             server.finish_checkpoint(true);
         }
-        server.handle(checkpoint_request());
-    }
-    server.leader.expedite_checkpoint();
-    while server.leader.is_checkpointing() {
-        server.collect(64);
-        server.finish_checkpoint(true);
     }
 }
 
@@ -133,11 +99,8 @@ fn run(strategy: CheckpointStrategy, ops: &[Op]) {
     (0..PAGES).for_each(|page| server.check_page(page));
     // All pages are clean, so each tick may evict pages until the resident limit is met.
     (0..8).for_each(|_| server.handle(Event::Tick));
-    let resident = server.leader.status(server.now).cached_pages;
-    assert!(
-        resident <= RESIDENT_MAX as u64,
-        "{resident} pages in memory"
-    );
+    let resident = server.status().cached_pages;
+    assert!(resident <= RESIDENT_MAX as u64, "{resident} pages");
     (0..PAGES).for_each(|page| server.check_page(page));
     server.restart(false);
     (0..PAGES).for_each(|page| server.check_page(page));
@@ -234,11 +197,7 @@ fn size_triggered_checkpoint_is_paced_by_write_rate() {
         server.collect(1000);
         100 - server.running.as_ref().unwrap().collected.len()
     };
-    assert_eq!(
-        remaining(&mut server),
-        100,
-        "the checkpoint has just started"
-    );
+    assert_eq!(remaining(&mut server), 100, "collected too early");
     server.now = started + Span::from_millis(25);
     let half = remaining(&mut server);
     assert!((40..=60).contains(&half), "{half} pages are left");

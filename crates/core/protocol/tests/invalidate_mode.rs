@@ -2,6 +2,7 @@
 //! stations must roll back.
 
 use plurix_protocol::leader::{CheckpointSettings, Command, Event, Settings};
+use plurix_protocol::station::{Miss, Outcome};
 use plurix_protocol::{Span, station};
 use plurix_wire::message::{SessionRejection, ToStation};
 use plurix_wire::{
@@ -51,14 +52,8 @@ fn write_two_pages(value: u8) -> WriteSet {
 }
 
 fn commit(cluster: &mut Cluster, index: usize, writes: WriteSet) {
-    cluster.begin(index);
-    cluster.stations[index].commit(Vec::new(), writes);
-    cluster.run();
-    let outcome = cluster.stations[index].finish_commit(&mut cluster.memories[index]);
-    assert!(
-        matches!(outcome, station::Outcome::Committed(_)),
-        "{outcome:?}"
-    );
+    let outcome = cluster.commit(index, writes);
+    assert!(matches!(outcome, Outcome::Committed(_)), "{outcome:?}");
 }
 
 /// Returns the first lost commit, if the failure required no cluster-wide rollback.
@@ -75,12 +70,8 @@ fn read_latest(cluster: &mut Cluster, index: usize, pages: &[u32]) -> Vec<u8> {
     cluster.run();
     cluster.begin(index);
     pages.iter().for_each(|page| cluster.fetch(index, *page));
-    let seen = pages
-        .iter()
-        .map(|page| cluster.memories[index].byte(*page, 0));
-    let seen = seen
-        .map(|byte| byte.expect("the page was fetched"))
-        .collect();
+    let read = |page: &u32| cluster.byte(index, *page).expect("the page was fetched");
+    let seen = pages.iter().map(read).collect();
     cluster.abort(index);
     seen
 }
@@ -122,13 +113,12 @@ fn pending_fetch_gets_old_version_when_owner_fails() {
     cluster.stations[1].request_latest();
     cluster.run();
     cluster.begin(1);
-    let miss = cluster.stations[1].miss(PageNumber(1), &cluster.memories[1]);
-    assert_eq!(miss, station::Miss::Pending);
+    assert_eq!(cluster.miss(1, 1), Miss::Pending);
     cluster.run();
     cluster.close(0, true);
     cluster.run();
     cluster.fetch(1, 1);
-    assert_eq!(cluster.memories[1].byte(1, 0), Some(0));
+    assert_eq!(cluster.byte(1, 1), Some(0));
 }
 
 #[test]
@@ -175,12 +165,8 @@ fn lost_commit_rolls_back_all_stations_of_the_process() {
     cluster.slow[1] = true;
     cluster.close(0, true);
     cluster.run();
-    let last_message = std::iter::from_fn(|| cluster.pop_queued(1)).last();
-    assert!(
-        matches!(
-            last_message,
-            Some(ToStation::Rejected(SessionRejection::RolledBack { .. }))
-        ),
-        "{last_message:?}"
-    );
+    match std::iter::from_fn(|| cluster.pop_queued(1)).last() {
+        Some(ToStation::Rejected(SessionRejection::RolledBack { .. })) => {}
+        other => panic!("the last message is {other:?}"),
+    }
 }

@@ -10,19 +10,21 @@ use plurix_wire::message::{
 use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
     CACHE_LINE_BYTES, CommitId, CommitNumber, CommitSequence, Durability, Generation, Incarnation,
-    PAGE_BYTES, PageNumber, StationId, Term, WriteSetBuilder,
+    PAGE_BYTES, PageNumber, StationId, Term, WriteSet,
 };
 
 use crate::harness::cluster::{self, Cluster, HEAP_BYTES, read_first_cache_line, write_byte};
 
 /// Fetches a page for the running transaction.
 fn fetch(cluster: &mut Cluster, index: usize, page: u32) {
-    let page = PageNumber(page);
-    let first = cluster.stations[index].miss(page, &cluster.memories[index]);
-    assert_eq!(first, Miss::Pending);
+    assert_eq!(cluster.miss(index, page), Miss::Pending);
     cluster.run();
-    let second = cluster.stations[index].miss(page, &cluster.memories[index]);
-    assert_eq!(second, Miss::Installed);
+    assert_eq!(cluster.miss(index, page), Miss::Installed);
+}
+
+/// Returns a leader with an empty heap that has not started its term.
+fn new_leader() -> Leader {
+    Leader::new(Settings::new(HEAP_BYTES, Durability::Memory))
 }
 
 #[test]
@@ -36,7 +38,7 @@ fn holder_receives_every_remote_commit() {
         assert_eq!(cluster.write(0, 3, value), Outcome::Committed(number));
         cluster.flush_delayed();
         assert_eq!(cluster.begin(1), number);
-        assert_eq!(cluster.memories[1].byte(3, 0), Some(value));
+        assert_eq!(cluster.byte(1, 3), Some(value));
         cluster.abort(1);
     }
 }
@@ -47,18 +49,12 @@ fn commit_with_stale_read_is_rejected() {
     cluster.begin(1);
     fetch(&mut cluster, 1, 3);
     cluster.write(0, 3, 1);
-    cluster.stations[1].commit(read_first_cache_line(3), write_byte(4, 1));
-    cluster.run();
-    let outcome = cluster.stations[1].finish_commit(&mut cluster.memories[1]);
-    assert!(matches!(
-        outcome,
-        Outcome::Rejected(CommitRejection::Conflict(_))
-    ));
-    assert_eq!(
-        cluster.memories[1].byte(3, 0),
-        Some(1),
-        "the conflicting write is visible"
-    );
+    cluster.submit(1, read_first_cache_line(3), write_byte(4, 1));
+    match cluster.finish_commit(1) {
+        Outcome::Rejected(CommitRejection::Conflict(_)) => {}
+        other => panic!("{other:?}"),
+    }
+    assert_eq!(cluster.byte(1, 3), Some(1), "the conflicting write");
 }
 
 #[test]
@@ -100,49 +96,33 @@ fn with_incomplete_group(page_is_too_new: bool) -> Cluster {
 #[test]
 fn page_of_incomplete_group_is_reinstalled_at_later_snapshot() {
     let mut cluster = with_incomplete_group(false);
-    let page = PageNumber(3);
-    let found = cluster.stations[1].miss(page, &cluster.memories[1]);
-    assert_eq!(
-        (found, cluster.memories[1].byte(3, 0)),
-        (Miss::Installed, Some(0))
-    );
+    assert_eq!(cluster.miss(1, 3), Miss::Installed);
+    assert_eq!(cluster.byte(1, 3), Some(0));
     cluster.abort(1);
     assert_eq!(cluster.begin(1), CommitNumber(2));
-    assert_eq!(
-        cluster.memories[1].byte(3, 0),
-        None,
-        "the copy as of commit 0 was evicted"
-    );
-    let found = cluster.stations[1].miss(page, &cluster.memories[1]);
-    assert_eq!(
-        (found, cluster.memories[1].byte(3, 0)),
-        (Miss::Installed, Some(7))
-    );
+    assert_eq!(cluster.byte(1, 3), None, "the old copy must be evicted");
+    assert_eq!(cluster.miss(1, 3), Miss::Installed);
+    assert_eq!(cluster.byte(1, 3), Some(7));
     cluster.abort(1);
     cluster.deliver_queued(1, 1);
     cluster.begin(1);
-    assert_eq!(cluster.memories[1].byte(3, 0), Some(7));
+    assert_eq!(cluster.byte(1, 3), Some(7));
     assert_eq!(cluster.stations[1].pages_held(), 2);
 }
 
 #[test]
 fn too_new_page_stays_pending_until_a_retry_can_succeed() {
     let mut cluster = with_incomplete_group(true);
-    let page = PageNumber(3);
     let snapshot = cluster.stations[1].snapshot();
-    let early = cluster.stations[1].miss(page, &cluster.memories[1]);
-    if early == Miss::Pending {
-        assert!(!cluster.stations[1].has_arrived(page));
+    if cluster.miss(1, 3) == Miss::Pending {
+        assert!(!cluster.stations[1].has_arrived(PageNumber(3)));
         cluster.deliver_queued(1, 1);
     }
-    let late = cluster.stations[1].miss(page, &cluster.memories[1]);
-    assert_eq!(late, Miss::SnapshotTooOld);
+    assert_eq!(cluster.miss(1, 3), Miss::SnapshotTooOld);
     cluster.abort(1);
-    assert!(
-        cluster.begin(1) > snapshot,
-        "a retry at the same snapshot would fail again"
-    );
-    assert_eq!(cluster.memories[1].byte(3, 0), Some(7));
+    // A retry at the same snapshot would fail again.
+    assert!(cluster.begin(1) > snapshot);
+    assert_eq!(cluster.byte(1, 3), Some(7));
 }
 
 #[test]
@@ -152,29 +132,20 @@ fn queued_bytes_excludes_applied_and_discarded_entries() {
     cluster.abort(1);
     cluster.begin(1);
     let incomplete = cluster.stations[1].queued_bytes();
-    assert!(
-        0 < incomplete && incomplete < total,
-        "{incomplete} of {total}"
-    );
+    assert!((1..total).contains(&incomplete), "{incomplete} of {total}");
     cluster.abort(1);
     cluster.stations[1].disconnected();
     cluster.stations[1].connected(Time(1));
-    assert_eq!(
-        cluster.stations[1].queued_bytes(),
-        0,
-        "the incomplete group was discarded"
-    );
+    // The incomplete group was discarded.
+    assert_eq!(cluster.stations[1].queued_bytes(), 0);
 }
 
 /// Returns a non-final batch that updates one cache line in each of two pages.
 fn hot_cache_lines(sequence: u64, value: u8) -> ToStation {
     let lines = |page| {
-        let mut writes = WriteSetBuilder::new();
-        writes.push(PageNumber(page), 0, &[value; CACHE_LINE_BYTES]);
-        StreamItem::CacheLines(Box::new(CacheLineUpdate {
-            number: CommitNumber(sequence),
-            writes: writes.finish(),
-        }))
+        let writes = WriteSet::single(PageNumber(page), 0, &[value; CACHE_LINE_BYTES]);
+        let update = CacheLineUpdate::new(CommitNumber(sequence), writes);
+        StreamItem::CacheLines(Box::new(update))
     };
     ToStation::Batch(Batch {
         last: false,
@@ -182,38 +153,37 @@ fn hot_cache_lines(sequence: u64, value: u8) -> ToStation {
     })
 }
 
-fn welcome(failure_timeout_ms: u32) -> ToStation {
-    ToStation::Welcome(Welcome {
+/// Returns a station that has joined a cluster with this failure timeout.
+fn joined(failure_timeout_ms: u32) -> Station {
+    let welcome = ToStation::Welcome(Welcome {
         failure_timeout_ms,
         ..cluster::welcome(0)
-    })
+    });
+    let mut station = Station::new(station::Settings::default());
+    station.connected(Time(0));
+    station.handle(Time(0), welcome).expect("a valid welcome");
+    station
 }
 
 #[test]
 fn heartbeat_interval_follows_failure_timeout() {
     for (failure_timeout_ms, interval_ms) in [(60_000, 100), (80, 20), (0, 1)] {
-        let mut station = Station::new(station::Settings::default());
-        station.connected(Time(0));
-        station
-            .handle(Time(0), welcome(failure_timeout_ms))
-            .unwrap();
+        let mut station = joined(failure_timeout_ms);
         let due = Time(0) + Span::from_millis(interval_ms);
         assert_eq!(station.next_timeout(), due, "{failure_timeout_ms} ms");
         while station.poll().is_some() {}
         assert!(!station.tick(due));
-        let is_heartbeat = |message: &ToLeader| {
-            let request = Request::Heartbeat;
-            matches!(message, ToLeader::Request(_, sent) if *sent == request)
-        };
-        assert!(station.poll().is_some_and(is_heartbeat));
+        let sent = station.poll();
+        assert!(matches!(
+            sent,
+            Some(ToLeader::Request(_, Request::Heartbeat))
+        ));
     }
 }
 
 #[test]
 fn repeated_cache_line_updates_are_merged() {
-    let mut station = Station::new(station::Settings::default());
-    station.connected(Time(0));
-    station.handle(Time(0), welcome(1000)).unwrap();
+    let mut station = joined(1000);
     station.handle(Time(0), hot_cache_lines(1, 1)).unwrap();
     let once = station.queued_bytes();
     for sequence in 2..100 {
@@ -234,27 +204,17 @@ fn stale_reply_does_not_satisfy_latest_request() {
     cluster.slow[1] = true;
     cluster.stations[1].request_latest();
     cluster.run();
-    assert!(
-        !cluster.stations[1].has_latest(),
-        "the reply is still in transit"
-    );
+    assert!(!cluster.stations[1].has_latest(), "still in transit");
     let count = cluster.queued_messages(1);
     cluster.deliver_queued(1, count);
     assert!(cluster.stations[1].has_latest());
     assert_eq!(cluster.begin(1), CommitNumber(1));
-    assert!(
-        !cluster.stations[1].has_latest(),
-        "the reply has been applied"
-    );
+    assert!(!cluster.stations[1].has_latest(), "already applied");
 }
 
 #[test]
 fn prefetch_respects_outstanding_page_limit() {
-    let settings = Settings {
-        heap_bytes: 1 << 30,
-        ..Settings::new(1 << 30, Durability::Memory)
-    };
-    let mut cluster = Cluster::new(1, |old| *old = settings);
+    let mut cluster = Cluster::new(1, |settings| settings.heap_bytes = 1 << 30);
     cluster.begin(0);
     cluster.stations[0].prefetch(PageNumber(0), 1 << 18);
     cluster.run();
@@ -270,38 +230,29 @@ fn cache_is_trimmed_to_its_capacity() {
         ..Default::default()
     });
     cluster.join(station::Settings::default());
-    let held_by_leader =
-        |cluster: &Cluster| cluster.server.leader.status(cluster.server.now).stations[0].pages;
     for first in [0, 10, 20] {
         cluster.begin(0);
         (first..first + 7).for_each(|page| fetch(&mut cluster, 0, page));
         let cached = cluster.stations[0].pages_held() + cluster.stations[0].pages_queued();
-        assert!(
-            cached >= 7,
-            "pages read by the running transaction stay cached: {cached}"
-        );
+        // The pages that the running transaction has read stay cached.
+        assert!(cached >= 7, "{cached}");
         cluster.abort(0);
         cluster.begin(0);
-        assert!(cluster.stations[0].pages_held() <= 4);
-        assert_eq!(
-            cluster.memories[0].pages(),
-            cluster.stations[0].pages_held()
-        );
+        let held = cluster.stations[0].pages_held();
+        assert!(held <= 4);
+        assert_eq!(cluster.memories[0].pages(), held);
         cluster.abort(0);
         cluster.run();
+        // The leader knows of the evictions.
         let held = cluster.stations[0].pages_held() as u64;
-        assert_eq!(
-            held_by_leader(&cluster),
-            held,
-            "the leader knows of the evictions"
-        );
+        assert_eq!(cluster.server.status().stations[0].pages, held);
     }
     // An evicted page has its current contents when it is fetched again.
     cluster.write(1, 0, 9);
     cluster.flush_delayed();
     cluster.begin(0);
     fetch(&mut cluster, 0, 0);
-    assert_eq!(cluster.memories[0].byte(0, 0), Some(9));
+    assert_eq!(cluster.byte(0, 0), Some(9));
 }
 
 #[test]
@@ -310,13 +261,11 @@ fn sequential_reads_trigger_read_ahead() {
     cluster.begin(0);
     let mut waits = 0;
     for page in 0..64 {
-        let page = PageNumber(page);
-        if cluster.memories[0].byte(page.0, 0).is_none() {
-            if cluster.stations[0].miss(page, &cluster.memories[0]) == Miss::Pending {
+        if cluster.byte(0, page).is_none() {
+            if cluster.miss(0, page) == Miss::Pending {
                 waits += 1;
                 cluster.run();
-                let second = cluster.stations[0].miss(page, &cluster.memories[0]);
-                assert_eq!(second, Miss::Installed);
+                assert_eq!(cluster.miss(0, page), Miss::Installed);
             }
             cluster.run();
         }
@@ -375,18 +324,12 @@ fn previous_id_is_reused_when_free() {
     assert_eq!(cluster.stations[1].station(), Some(StationId(2)));
 }
 
-#[test]
-fn leader_starts_in_the_requested_generation() {
-    let mut leader = Leader::new(Settings::new(HEAP_BYTES, Durability::Memory));
-    leader.start(Time(0), Term(4), Some(Generation(3)));
-    assert_eq!(leader.generation(), Generation(3));
-}
-
 /// Returns how a leader rejects `message` after a rollback to the empty heap has started generation
 /// 3.
 fn rejection_after_rollback(message: ToLeader) -> Option<SessionRejection> {
-    let mut leader = Leader::new(Settings::new(HEAP_BYTES, Durability::Memory));
+    let mut leader = new_leader();
     leader.start(Time(0), Term(4), Some(Generation(3)));
+    assert_eq!(leader.generation(), Generation(3));
     rejection_of(&mut leader, message)
 }
 
@@ -409,11 +352,10 @@ const ROLLED_BACK: Option<SessionRejection> = Some(SessionRejection::RolledBack 
 fn resume_past_rollback_point_is_rejected_as_rolled_back() {
     let resumes = |through| {
         rejection_after_rollback(ToLeader::Resume(Resume {
-            process: 0,
             incarnation: Incarnation(7),
             generation: Generation(2),
             through: CommitNumber(through),
-            pages: Vec::new(),
+            ..Resume::default()
         }))
     };
     assert_eq!(resumes(0), Some(SessionRejection::UnknownIncarnation));
@@ -426,7 +368,7 @@ fn resume_past_rollback_point_is_rejected_as_rolled_back() {
 #[test]
 fn join_from_earlier_generation_is_rejected_if_it_saw_any_commit() {
     let joins = |generation, seen| {
-        let mut leader = Leader::new(Settings::new(HEAP_BYTES, Durability::Memory));
+        let mut leader = new_leader();
         for (generation, number, body) in [
             (0, 1, commit_body(1)),
             (1, 1, Body::Generation),
@@ -466,11 +408,8 @@ fn join_from_earlier_generation_is_rejected_if_it_saw_any_commit() {
 }
 
 fn commit_body(sequence: u64) -> Body {
-    Body::Commit {
-        id: CommitId::new(Incarnation(7), CommitSequence(sequence)),
-        acknowledged: CommitSequence(0),
-        writes: write_byte(3, 1),
-    }
+    let id = CommitId::new(Incarnation(7), CommitSequence(sequence));
+    Body::commit(id, CommitSequence(0), write_byte(3, 1))
 }
 
 /// The station was removed before the rollback, so it has no incarnation to resume.
@@ -501,35 +440,27 @@ fn prefetch_stops_at_end_of_heap() {
 #[test]
 fn failed_station_stays_a_member_until_its_commit_is_logged() {
     let mut cluster = Cluster::new(1, |settings| settings.durability = Durability::Durable);
-    let incarnation = cluster.stations[0]
-        .incarnation()
-        .expect("the station has joined");
+    let incarnation = cluster.stations[0].incarnation().unwrap();
     cluster.begin(0);
-    cluster.stations[0].commit(Vec::new(), write_byte(3, 1));
-    cluster.run();
+    cluster.submit(0, Vec::new(), write_byte(3, 1));
     cluster.close(0, true);
     cluster.join(station::Settings::default());
     assert_eq!(cluster.begin(1), CommitNumber(0));
     assert!(cluster.stations[1].is_alive(incarnation));
     cluster.abort(1);
-    cluster
-        .server
-        .leader
-        .handle(cluster.server.now, Event::Logged(CommitNumber(1)));
-    cluster.run();
+    cluster.mark_logged(1);
     assert_eq!(cluster.begin(1), CommitNumber(1));
     assert!(!cluster.stations[1].is_alive(incarnation));
 }
 
 #[test]
 fn rejected_resume_also_closes_the_old_connection() {
-    let mut leader = Leader::new(Settings::new(HEAP_BYTES, Durability::Memory));
+    let mut leader = new_leader();
     leader.start(Time(0), Term(1), None);
     let mut send = |connection, message| {
         let connection = ConnectionId(connection);
         leader.handle(Time(0), Event::Message(connection, message));
-        let commands = std::iter::from_fn(|| leader.poll()).collect::<Vec<_>>();
-        let closed = commands.iter().filter_map(|command| match command {
+        let closed = std::iter::from_fn(|| leader.poll()).filter_map(|command| match command {
             Command::Close { connection } => Some(connection.0),
             _ => None,
         });
@@ -538,11 +469,9 @@ fn rejected_resume_also_closes_the_old_connection() {
     assert_eq!(send(1, ToLeader::Join(Join::default())), []);
     let beyond = PageRange::new(PageNumber(1 << 20), 1);
     let resume = ToLeader::Resume(Resume {
-        process: 0,
         incarnation: Incarnation::of(Term(1), 1),
-        generation: Generation(0),
-        through: CommitNumber(0),
         pages: vec![beyond],
+        ..Resume::default()
     });
     assert_eq!(send(2, resume), [1, 2]);
 }

@@ -54,15 +54,6 @@ fn restarted(pages: u32) -> Server {
     server
 }
 
-fn fetch(server: &mut Server, session: usize, page: u32) {
-    let request = Request::Fetch {
-        range: PageRange::from(PageNumber(page)),
-        snapshot: server.leader.last_commit(),
-        allow_follower_read: false,
-    };
-    server.request(session, request);
-}
-
 /// Completes all pending disk reads and returns the replies.
 fn load_all(server: &mut Server) -> Vec<(usize, Reply)> {
     let mut received = replies(server);
@@ -77,7 +68,7 @@ fn load_all(server: &mut Server) -> Vec<(usize, Reply)> {
 #[test]
 fn disk_read_blocks_only_the_requesting_station() {
     let mut server = restarted(3);
-    fetch(&mut server, 0, 1);
+    server.fetch(0, 1);
     server.request(0, Request::Latest);
     assert_eq!(replies(&mut server), []);
     server.commit(1, 100, 0, &[7]);
@@ -92,18 +83,11 @@ fn parked_commit_is_dropped_on_disconnect_and_retried_once() {
     let mut server = restarted(3);
     let last_commit = server.leader.last_commit();
     server.write(0, 1, 0, &[9]);
-    let connection = server.sessions[0].connection;
-    server.handle(Event::Closed {
-        connection,
-        process_exited: false,
-    });
+    server.close(0, false);
     load_all(&mut server);
     assert_eq!(server.leader.last_commit(), last_commit);
     server.resume(0, last_commit, Vec::new());
-    let (commit, _) = server.sessions[0]
-        .last_commit
-        .clone()
-        .expect("a commit was sent");
+    let (commit, _) = server.sessions[0].last_commit.clone().unwrap();
     for _ in 0..2 {
         server.request(0, Request::Commit(commit.clone()));
         let reply = Reply::Commit(commit.sequence.0);
@@ -116,14 +100,10 @@ fn parked_commit_is_dropped_on_disconnect_and_retried_once() {
 #[test]
 fn leave_takes_effect_despite_pending_disk_read() {
     let mut server = restarted(3);
-    fetch(&mut server, 0, 1);
+    server.fetch(0, 1);
     server.request(0, Request::Leave);
-    let connection = server.sessions[0].connection;
-    server.handle(Event::Closed {
-        connection,
-        process_exited: false,
-    });
-    assert_eq!(server.leader.status(server.now).stations.len(), 1);
+    server.close(0, false);
+    assert_eq!(server.status().stations.len(), 1);
 }
 
 #[test]
@@ -131,21 +111,12 @@ fn announced_disconnect_keeps_membership() {
     for has_pending_fetch in [false, true] {
         let mut server = restarted(3);
         if has_pending_fetch {
-            fetch(&mut server, 0, 1);
+            server.fetch(0, 1);
         }
         server.request(0, Request::Disconnect);
-        let connection = server.sessions[0].connection;
-        // Without the disconnect message, this would prove that a local station has failed.
-        let process_exited = true;
-        server.handle(Event::Closed {
-            connection,
-            process_exited,
-        });
-        assert_eq!(
-            server.leader.status(server.now).stations.len(),
-            2,
-            "{has_pending_fetch}"
-        );
+        // Without the disconnect message, the exit of the process would end the membership.
+        server.close(0, true);
+        assert_eq!(server.status().stations.len(), 2, "{has_pending_fetch}");
     }
 }
 
@@ -157,18 +128,11 @@ fn cache_line_updates_are_sent_once_pages_are_loaded() {
     loop {
         for (_, item) in server.batches() {
             if let StreamItem::CacheLines(lines) = item {
-                let section = lines
-                    .writes
-                    .sections()
-                    .next()
-                    .expect("the update is not empty");
+                let section = lines.writes.sections().next().unwrap();
                 updates.push((section.page().0, section.payload()[0]));
             }
         }
-        assert!(
-            server.loads.len() <= 64,
-            "concurrent disk reads are bounded"
-        );
+        assert!(server.loads.len() <= 64, "too many concurrent disk reads");
         if server.loads.is_empty() {
             break;
         }
@@ -184,22 +148,20 @@ fn commit_deferred_by_token_reloads_its_evicted_page() {
     let mut server = restarted(60);
     let attempt_us = 400_000;
     server.request(1, Request::Token { attempt_us });
-    fetch(&mut server, 0, 1);
+    server.fetch(0, 1);
     load_all(&mut server);
     server.write(0, 1, 0, &[9]);
     assert_eq!(server.leader.deferred_commits().0, 1);
     // Load enough other pages to evict page 1.
     for page in 2..60 {
-        fetch(&mut server, 1, page);
+        server.fetch(1, page);
         load_all(&mut server);
     }
     (0..3).for_each(|_| server.handle(Event::Tick));
     let last_commit = server.leader.last_commit();
     server.request(1, Request::ReturnToken);
-    assert_eq!(
-        (server.leader.last_commit(), server.loads.len()),
-        (last_commit, 1)
-    );
+    assert_eq!(server.leader.last_commit(), last_commit);
+    assert_eq!(server.loads.len(), 1);
     let sequence = server.sessions[0].sequence.0;
     assert_eq!(load_all(&mut server), [(0, Reply::Commit(sequence))]);
     server.check_page(1);
@@ -207,81 +169,62 @@ fn commit_deferred_by_token_reloads_its_evicted_page() {
 
 #[derive(Debug, Clone)]
 enum Op {
-    Write {
-        station: usize,
-        page: u32,
-        value: u8,
-    },
-    Fetch {
-        station: usize,
-        page: u32,
-    },
-    Latest {
-        station: usize,
-    },
-    Load {
-        index: usize,
-    },
-    Collect {
-        max_pages: usize,
-    },
+    /// A station, the page that it writes, and the value.
+    Write(usize, u32, u8),
+    /// A station and the page that it fetches.
+    Fetch(usize, u32),
+    Latest(usize),
+    /// Completes the pending disk read with this index.
+    Load(usize),
+    /// Collects at most this number of pages for the running checkpoint.
+    Collect(usize),
     Finish {
         succeeds: bool,
     },
     RequestCheckpoint,
-    AdvanceTime {
-        us: u64,
-    },
+    AdvanceTime(Span),
 }
 
 fn any_op() -> impl Strategy<Value = Op> {
-    let page = || 0..80u32;
+    let (station, page) = (|| 0..2usize, || 0..80u32);
     prop_oneof![
-        20 => (0..2usize, page(), any::<u8>()).prop_map(|(station, page, value)| Op::Write { station, page, value }),
-        10 => (0..2usize, page()).prop_map(|(station, page)| Op::Fetch { station, page }),
-        2 => (0..2usize).prop_map(|station| Op::Latest { station }),
-        30 => (0..100usize).prop_map(|index| Op::Load { index }),
-        15 => (1..12usize).prop_map(|max_pages| Op::Collect { max_pages }),
+        20 => (station(), page(), any::<u8>())
+            .prop_map(|(station, page, value)| Op::Write(station, page, value)),
+        10 => (station(), page()).prop_map(|(station, page)| Op::Fetch(station, page)),
+        2 => station().prop_map(Op::Latest),
+        30 => (0..100usize).prop_map(Op::Load),
+        15 => (1..12usize).prop_map(Op::Collect),
         8 => any::<bool>().prop_map(|succeeds| Op::Finish { succeeds }),
         3 => Just(Op::RequestCheckpoint),
-        5 => (1..30_000u64).prop_map(|us| Op::AdvanceTime { us }),
+        5 => (1..30_000u64).prop_map(|us| Op::AdvanceTime(Span::from_micros(us))),
     ]
 }
 
 /// Applies `op` and returns the reply that it should cause, if any.
 fn apply(server: &mut Server, op: &Op) -> Option<(usize, Reply)> {
     match *op {
-        Op::Write {
-            station,
-            page,
-            value,
-        } => {
+        Op::Write(station, page, value) => {
             let offset = usize::from(value) * 8 % PAGE_BYTES;
             server.write(station, page, offset, &[value; 8]);
             return Some((station, Reply::Commit(server.sessions[station].sequence.0)));
         }
-        Op::Fetch { station, page } => {
-            fetch(server, station, page);
+        Op::Fetch(station, page) => {
+            server.fetch(station, page);
             return Some((station, Reply::Page(page)));
         }
-        Op::Latest { station } => {
+        Op::Latest(station) => {
             server.request(station, Request::Latest);
             return Some((station, Reply::Latest));
         }
-        Op::Load { index } => {
-            if !server.loads.is_empty() {
-                server.load(index % server.loads.len());
-                server.run_commands();
-            }
+        Op::Load(_) if server.loads.is_empty() => {}
+        Op::Load(index) => {
+            server.load(index % server.loads.len());
+            server.run_commands();
         }
-        Op::Collect { max_pages } => server.collect(max_pages),
+        Op::Collect(max_pages) => server.collect(max_pages),
         Op::Finish { succeeds } => drop(server.finish_checkpoint(succeeds)),
         Op::RequestCheckpoint => server.handle(checkpoint_request()),
-        Op::AdvanceTime { us } => {
-            server.now = server.now + Span::from_micros(us);
-            server.handle(Event::Tick);
-            (0..2).for_each(|station| server.request(station, Request::Heartbeat));
-        }
+        Op::AdvanceTime(span) => server.advance(span),
     }
     None
 }

@@ -1,6 +1,7 @@
 //! The priority token favors a station whose commits are rejected repeatedly. It is granted to one
 //! station at a time in request order, and delays other stations by at most its lease.
 use plurix_protocol::Span;
+use plurix_protocol::leader::Settings;
 use plurix_protocol::station::Outcome;
 use plurix_wire::CommitNumber;
 
@@ -24,8 +25,7 @@ fn holders(cluster: &Cluster) -> Vec<bool> {
 /// result.
 fn submit(cluster: &mut Cluster, index: usize, value: u8) {
     read(cluster, index);
-    cluster.stations[index].commit(read_first_cache_line(PAGE), write_byte(PAGE, value));
-    cluster.run();
+    cluster.submit(index, read_first_cache_line(PAGE), write_byte(PAGE, value));
 }
 
 fn read(cluster: &mut Cluster, index: usize) {
@@ -33,10 +33,18 @@ fn read(cluster: &mut Cluster, index: usize) {
     cluster.fetch(index, PAGE);
 }
 
-fn try_finish_commit(cluster: &mut Cluster, index: usize) -> Option<Outcome> {
-    cluster.stations[index]
-        .has_commit_result()
-        .then(|| cluster.stations[index].finish_commit(&mut cluster.memories[index]))
+/// Finishes the station's commit and returns its outcome, if the result has arrived.
+fn outcome(cluster: &mut Cluster, index: usize) -> Option<Outcome> {
+    let has_result = cluster.stations[index].has_commit_result();
+    has_result.then(|| cluster.finish_commit(index))
+}
+
+/// Returns a cluster in which station 1 has requested a commit while station 0 holds the token.
+fn with_deferred_commit(adjust: impl FnOnce(&mut Settings)) -> Cluster {
+    let mut cluster = Cluster::new(2, adjust);
+    request_token(&mut cluster, 0);
+    submit(&mut cluster, 1, 7);
+    cluster
 }
 
 fn committed(number: u64) -> Option<Outcome> {
@@ -55,57 +63,39 @@ fn others_wait_until_the_holder_has_committed() {
     read(&mut cluster, 0);
     submit(&mut cluster, 1, 7);
     submit(&mut cluster, 2, 8);
-    assert_eq!(try_finish_commit(&mut cluster, 1), None);
-    cluster.stations[0].commit(read_first_cache_line(PAGE), write_byte(PAGE, 9));
-    cluster.run();
-    assert_eq!(try_finish_commit(&mut cluster, 0), committed(1));
-    assert!(
-        !cluster.stations[0].has_token(),
-        "the commit consumes the token"
-    );
+    assert_eq!(outcome(&mut cluster, 1), None);
+    cluster.submit(0, read_first_cache_line(PAGE), write_byte(PAGE, 9));
+    assert_eq!(outcome(&mut cluster, 0), committed(1));
+    assert!(!cluster.stations[0].has_token(), "a commit ends the lease");
     // The deferred commits read the same cache line, so they are rejected in arrival order.
-    assert!(matches!(
-        try_finish_commit(&mut cluster, 1),
-        Some(Outcome::Rejected(_))
-    ));
-    assert!(matches!(
-        try_finish_commit(&mut cluster, 2),
-        Some(Outcome::Rejected(_))
-    ));
+    for index in [1, 2] {
+        let outcome = outcome(&mut cluster, index);
+        assert!(matches!(outcome, Some(Outcome::Rejected(_))));
+    }
     assert_eq!(cluster.server.leader.deferred_commits(), (0, 0));
 }
 
 #[test]
 fn idle_holder_delays_others_only_until_lease_expires() {
-    let mut cluster = Cluster::new(2, |_| {});
-    request_token(&mut cluster, 0);
+    let mut cluster = with_deferred_commit(|_| {});
     let granted = cluster.server.now;
-    submit(&mut cluster, 1, 7);
-    assert_eq!(try_finish_commit(&mut cluster, 1), None);
+    assert_eq!(outcome(&mut cluster, 1), None);
     advance(&mut cluster, Span(LEASE.0 - 1));
-    assert_eq!(try_finish_commit(&mut cluster, 1), None);
+    assert_eq!(outcome(&mut cluster, 1), None);
     assert!(cluster.server.leader.next_timeout() <= granted + LEASE);
     advance(&mut cluster, Span(1));
-    assert_eq!(try_finish_commit(&mut cluster, 1), committed(1));
-    read(&mut cluster, 0);
-    cluster.stations[0].commit(read_first_cache_line(PAGE), write_byte(PAGE, 9));
-    cluster.run();
-    assert_eq!(
-        try_finish_commit(&mut cluster, 0),
-        committed(2),
-        "the former holder commits normally"
-    );
+    assert_eq!(outcome(&mut cluster, 1), committed(1));
+    // The former holder commits normally.
+    submit(&mut cluster, 0, 9);
+    assert_eq!(outcome(&mut cluster, 0), committed(2));
 }
 
 #[test]
 fn lease_is_capped_by_the_setting() {
-    let mut cluster = Cluster::new(2, |settings| {
-        settings.token_lease_max = Span::from_millis(10)
-    });
-    request_token(&mut cluster, 0);
-    submit(&mut cluster, 1, 7);
-    advance(&mut cluster, Span::from_millis(10));
-    assert_eq!(try_finish_commit(&mut cluster, 1), committed(1));
+    let lease = Span::from_millis(10);
+    let mut cluster = with_deferred_commit(|settings| settings.token_lease_max = lease);
+    advance(&mut cluster, lease);
+    assert_eq!(outcome(&mut cluster, 1), committed(1));
 }
 
 #[test]
@@ -121,15 +111,10 @@ fn token_is_fifo_and_deferred_commits_run_between_holders() {
         assert_eq!(holders(&cluster).iter().filter(|held| **held).count(), 1);
         if position == 1 {
             // The deferred commit was decided before the second holder's commit.
-            assert_eq!(try_finish_commit(&mut cluster, 3).map(|_| ()), Some(()));
+            assert!(outcome(&mut cluster, 3).is_some());
         }
-        cluster.begin(index);
-        cluster.stations[index].commit(Vec::new(), write_byte(PAGE + 1, 1));
-        cluster.run();
-        assert!(matches!(
-            try_finish_commit(&mut cluster, index),
-            Some(Outcome::Committed(_))
-        ));
+        let outcome = cluster.write(index, PAGE + 1, 1);
+        assert!(matches!(outcome, Outcome::Committed(_)));
     }
     assert_eq!(holders(&cluster), [false; 4]);
 }
@@ -149,31 +134,19 @@ fn token_is_released_on_return_leave_failure_or_disconnect() {
         submit(&mut cluster, 1, 7);
         end(&mut cluster);
         cluster.run();
-        assert_eq!(
-            try_finish_commit(&mut cluster, 1),
-            committed(1),
-            "case {case}"
-        );
-        assert!(
-            cluster.stations[2].has_token(),
-            "the next requester holds the token, case {case}"
-        );
+        assert_eq!(outcome(&mut cluster, 1), committed(1), "case {case}");
+        assert!(cluster.stations[2].has_token(), "case {case}");
     }
 }
 
 #[test]
 fn deferred_commit_applies_once_after_reconnect() {
-    let mut cluster = Cluster::new(2, |_| {});
-    request_token(&mut cluster, 0);
-    submit(&mut cluster, 1, 7);
+    let mut cluster = with_deferred_commit(|_| {});
     cluster.reconnect(1);
-    assert_eq!(
-        cluster.server.leader.deferred_commits().0,
-        1,
-        "the commit was resent"
-    );
+    // The commit was resent and is deferred again.
+    assert_eq!(cluster.server.leader.deferred_commits().0, 1);
     advance(&mut cluster, LEASE);
-    assert_eq!(try_finish_commit(&mut cluster, 1), committed(1));
+    assert_eq!(outcome(&mut cluster, 1), committed(1));
     assert_eq!(cluster.server.leader.last_commit(), CommitNumber(1));
 }
 
@@ -186,27 +159,20 @@ fn reads_proceed_while_commits_are_deferred() {
     cluster.run();
     assert!(cluster.stations[1].has_latest());
     read(&mut cluster, 1);
-    assert_eq!(cluster.memories[1].byte(PAGE, 0), Some(5));
+    assert_eq!(cluster.byte(1, PAGE), Some(5));
 }
 
 #[test]
 fn deferred_commit_bytes_are_bounded() {
-    let mut cluster = Cluster::new(2, |settings| settings.token_bytes_max = 1);
-    request_token(&mut cluster, 0);
-    submit(&mut cluster, 1, 7);
-    assert_eq!(
-        try_finish_commit(&mut cluster, 1),
-        committed(1),
-        "exceeding the limit ends the lease"
-    );
+    let mut cluster = with_deferred_commit(|settings| settings.token_bytes_max = 1);
+    // Exceeding the limit ends the lease.
+    assert_eq!(outcome(&mut cluster, 1), committed(1));
 }
 
 #[test]
 fn repeated_request_does_not_extend_the_lease() {
-    let mut cluster = Cluster::new(2, |_| {});
+    let mut cluster = with_deferred_commit(|_| {});
     request_token(&mut cluster, 0);
-    submit(&mut cluster, 1, 7);
-    request_token(&mut cluster, 0);
-    assert_eq!(try_finish_commit(&mut cluster, 1), committed(1));
+    assert_eq!(outcome(&mut cluster, 1), committed(1));
     assert!(cluster.stations[0].has_token());
 }

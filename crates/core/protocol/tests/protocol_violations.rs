@@ -2,13 +2,13 @@
 //! unchanged. The leader rejects a misbehaving station. The targets in `fuzz/` cover combinations
 //! of these cases.
 use plurix_protocol::Time;
-use plurix_protocol::leader::{self};
+use plurix_protocol::leader;
 use plurix_protocol::station::{Miss, Settings, Station, StreamError};
 use plurix_wire::message::{
     Commit, FetchedPage, PageContent, Request, Resume, SessionRejection, StreamItem, ToLeader,
     ToStation, Violation, Welcome,
 };
-use plurix_wire::{CommitNumber, CommitSequence, Durability, Generation, PageNumber};
+use plurix_wire::{CommitNumber, CommitSequence, Durability, PageNumber};
 
 use crate::harness::cluster::{self, HEAP_BYTES, Memory, write_byte};
 use crate::harness::server::Server;
@@ -28,13 +28,8 @@ fn batch(sequence: u64, through: u64, items: Vec<StreamItem>) -> ToStation {
 }
 
 fn zero_page() -> StreamItem {
-    StreamItem::Page(Box::new(FetchedPage {
-        page: PAGE,
-        base: CommitNumber(5),
-        held_from: CommitNumber(5),
-        content: PageContent::Zero,
-        deltas: Vec::new(),
-    }))
+    let page = FetchedPage::new(PAGE, CommitNumber(5), PageContent::Zero);
+    StreamItem::Page(Box::new(page))
 }
 
 /// Returns a station that has joined at commit 5.
@@ -50,11 +45,8 @@ fn assert_accepts(station: &mut Station, message: ToStation) {
 }
 
 fn assert_rejects(station: &mut Station, message: ToStation) {
-    let result = station.handle(Time(0), message);
-    assert!(
-        matches!(result, Err(StreamError::Violation(_))),
-        "{result:?}"
-    );
+    let error = station.handle(Time(0), message).expect_err("invalid");
+    assert!(matches!(error, StreamError::Violation(_)), "{error}");
 }
 
 #[test]
@@ -90,10 +82,8 @@ fn batch_outside_a_session_is_rejected() {
     station.connected(Time(0));
     assert_rejects(&mut station, batch(1, 6, Vec::new()));
     assert_accepts(&mut station, welcome(HEAP_BYTES));
-    assert_accepts(
-        &mut station,
-        ToStation::Rejected(SessionRejection::ShuttingDown),
-    );
+    let shutdown = ToStation::Rejected(SessionRejection::ShuttingDown);
+    assert_accepts(&mut station, shutdown);
     assert_rejects(&mut station, batch(1, 6, Vec::new()));
 }
 
@@ -126,16 +116,8 @@ fn violation_in(responses: &[ToStation]) -> Option<Violation> {
 
 #[test]
 fn station_that_never_reads_replies_is_removed() {
-    let commit = Request::Commit(Commit {
-        sequence: CommitSequence(1),
-        acknowledged: CommitSequence(0),
-        snapshot: CommitNumber(0),
-        follows: None,
-        dirty: Vec::new(),
-        reads: Vec::new(),
-        writes: write_byte(3, 1),
-    });
-    for request in [Request::Latest, commit] {
+    let commit = Commit::new(CommitSequence(1), CommitNumber(0), write_byte(3, 1));
+    for request in [Request::Latest, Request::Commit(commit)] {
         let mut server = leader_with_member();
         let (connection, tag) = (server.sessions[0].connection, server.sessions[0].tag);
         let mut flood = || {
@@ -153,11 +135,8 @@ fn connection_cannot_carry_two_sessions() {
     let mut server = leader_with_member();
     server.join();
     let resume = ToLeader::Resume(Resume {
-        process: 0,
         incarnation: server.sessions[1].tag.incarnation,
-        generation: Generation(0),
-        through: CommitNumber(0),
-        pages: Vec::new(),
+        ..Resume::default()
     });
     let responses = server.exchange(server.sessions[0].connection, resume);
     assert_eq!(violation_in(&responses), Some(Violation::OutOfOrder));

@@ -1,8 +1,8 @@
 //! A watch fires immediately when a watched cache line changes, and does not fire for other
 //! changes.
-use plurix_protocol::station::{Miss, Settings};
+use plurix_protocol::station::Settings;
 use plurix_wire::message::PageCacheLines;
-use plurix_wire::{CacheLineMask, PageNumber, WriteSet, WriteSetBuilder};
+use plurix_wire::{CacheLineMask, PageNumber, WriteSet};
 
 use crate::harness::cluster::{Cluster, read_first_cache_line, write_byte};
 
@@ -23,31 +23,28 @@ fn has_fired(cluster: &Cluster) -> bool {
     cluster.stations[0].has_watch_fired()
 }
 
-/// Returns a write of eight bytes to the page's second cache line.
-fn second_cache_line() -> WriteSet {
-    let mut builder = WriteSetBuilder::new();
-    builder.push(PageNumber(PAGE), 64, &[1; 8]);
-    builder.finish()
+/// Commits a write of station 1 to the page's second cache line.
+fn write_second_cache_line(cluster: &mut Cluster) {
+    cluster.commit(1, WriteSet::single(PageNumber(PAGE), 64, &[1; 8]));
 }
 
-fn write_second_cache_line(cluster: &mut Cluster) {
-    cluster.begin(1);
-    cluster.stations[1].commit(Vec::new(), second_cache_line());
-    cluster.run();
-    cluster.stations[1].finish_commit(&mut cluster.memories[1]);
+/// Returns a cluster of two stations in which station 0 watches the page's first cache line.
+fn watching() -> Cluster {
+    let mut cluster = Cluster::new(2, |_| {});
+    read(&mut cluster);
+    watch(&mut cluster);
+    cluster
 }
 
 #[test]
 fn watch_fires_without_batching_delay() {
-    let mut cluster = Cluster::new(2, |_| {});
-    read(&mut cluster);
-    watch(&mut cluster);
+    let mut cluster = watching();
     assert!(!has_fired(&cluster));
     // The clock does not advance, so the leader would delay an unwatched update for batching.
     cluster.write(1, PAGE, 7);
     assert!(has_fired(&cluster));
     cluster.begin(0);
-    assert_eq!(cluster.memories[0].byte(PAGE, 0), Some(7));
+    assert_eq!(cluster.byte(0, PAGE), Some(7));
 }
 
 #[test]
@@ -62,7 +59,7 @@ fn change_between_snapshot_and_watch_fires() {
         watch(&mut cluster);
         assert!(has_fired(&cluster), "arrived: {has_arrived}");
         cluster.begin(0);
-        assert_eq!(cluster.memories[0].byte(PAGE, 0), Some(7));
+        assert_eq!(cluster.byte(0, PAGE), Some(7));
     }
 }
 
@@ -72,19 +69,15 @@ fn delta_attached_to_fetched_page_fires() {
     cluster.begin(0);
     cluster.write(1, PAGE, 7);
     // The page is served as of the snapshot, together with the later deltas.
-    while cluster.stations[0].miss(PageNumber(PAGE), &cluster.memories[0]) == Miss::Pending {
-        cluster.run();
-    }
-    assert_eq!(cluster.memories[0].byte(PAGE, 0), Some(0));
+    cluster.fetch(0, PAGE);
+    assert_eq!(cluster.byte(0, PAGE), Some(0));
     watch(&mut cluster);
     assert!(has_fired(&cluster));
 }
 
 #[test]
 fn changes_to_other_cache_lines_never_fire() {
-    let mut cluster = Cluster::new(2, |_| {});
-    read(&mut cluster);
-    watch(&mut cluster);
+    let mut cluster = watching();
     for other in 0..20 {
         write_second_cache_line(&mut cluster);
         cluster.write(1, PAGE + 1 + other, 1);
@@ -128,13 +121,9 @@ fn watch_fires_only_for_complete_batch_group() {
     assert!(batches > 1, "each update has its own batch");
     for _ in 1..batches {
         cluster.deliver_queued(0, 1);
-        let before = has_fired(&cluster);
         let snapshot = cluster.stations[0].snapshot();
-        if before {
-            assert!(
-                cluster.begin(0) > snapshot,
-                "the watch fired without a newer snapshot"
-            );
+        if has_fired(&cluster) {
+            assert!(cluster.begin(0) > snapshot, "fired too early");
             return;
         }
     }
@@ -203,7 +192,7 @@ fn only_cache_lines_in_read_set_are_watched() {
     cluster.begin(1);
     cluster.stations[1].commit(Vec::new(), write_byte(PAGE, 7));
     cluster.flush_delayed();
-    cluster.stations[1].finish_commit(&mut cluster.memories[1]);
+    cluster.finish_commit(1);
     assert!(!has_fired(&cluster));
     write_second_cache_line(&mut cluster);
     assert!(has_fired(&cluster));

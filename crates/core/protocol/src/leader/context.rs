@@ -13,8 +13,8 @@ use super::{Command, Settings};
 use crate::ConnectionId;
 use crate::state_hash::Unhashed;
 
-/// The heap, its log position and the command queue. The leader passes the context to each call of
-/// a component. It holds no state that belongs to a single component.
+/// The heap, its log position and the command queue. The leader passes the context to every
+/// component that it calls. State that only one component uses belongs to that component instead.
 #[derive(Debug, Clone, Hash)]
 pub(super) struct Context {
     pub(super) settings: Unhashed<Settings>,
@@ -69,7 +69,7 @@ impl Context {
     /// Returns whether commits are waiting for the initial checkpoint of invalidate mode. An
     /// earlier attempt may have failed.
     pub(super) fn lacks_first_checkpoint(&self) -> bool {
-        self.is_invalidate_mode() && self.log.checkpoint() == Stamp::default()
+        self.is_invalidate_mode() && self.log.checkpoint == Stamp::default()
     }
 
     /// Returns the latest commit that will survive a power failure.
@@ -78,9 +78,9 @@ impl Context {
     /// on disk.
     pub(super) fn durable(&self) -> CommitNumber {
         match self.settings.durability {
-            _ if self.is_invalidate_mode() => self.log.checkpoint().number,
+            _ if self.is_invalidate_mode() => self.log.checkpoint.number,
             Durability::Durable => self.log.logged(),
-            Durability::Memory => self.log.synced(),
+            Durability::Memory => self.log.synced,
         }
     }
 }

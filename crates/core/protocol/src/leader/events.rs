@@ -79,7 +79,7 @@ pub enum Command {
     /// handle other events in the meantime.
     ///
     /// If the read fails, the driver must end this term. No station has seen the corrupt data, and
-    /// the next leader starts from a checkpoint that does not use the damaged file.
+    /// the next leader starts from a checkpoint that does not use the corrupt file.
     Load {
         /// The page to read.
         page: PageNumber,

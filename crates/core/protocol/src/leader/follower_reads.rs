@@ -30,15 +30,13 @@ pub(super) fn redirect(
     backlog: usize,
     cx: &Context,
 ) -> Option<FetchedPage> {
-    let servers = cx.log.servers().all.len() as u32;
+    let servers = cx.log.servers.all.len() as u32;
     let is_own_stripe = servers > 1 && (page.0 / STRIPE_PAGES).is_multiple_of(servers);
     let helps = backlog > REDIRECT_BACKLOG_BYTES && !is_own_stripe || cx.pages.is_on_disk(page);
+    let content = PageContent::OnFollower(cx.pages.version(page));
     (helps && is_unchanged_since(page, snapshot, cx)).then(|| FetchedPage {
-        page,
-        base: snapshot,
         held_from: cx.log.last_commit(),
-        content: PageContent::OnFollower(cx.pages.version(page)),
-        deltas: Vec::new(),
+        ..FetchedPage::new(page, snapshot, content)
     })
 }
 

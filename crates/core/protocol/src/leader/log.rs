@@ -17,23 +17,23 @@ pub(super) struct Log {
     /// The latest commit that may be revealed to stations.
     logged: CommitNumber,
     /// The latest commit that the driver has reported as on disk.
-    synced: CommitNumber,
+    pub(super) synced: CommitNumber,
     /// The latest commit covered by the sync in progress.
     syncing: Option<CommitNumber>,
     /// Position of the latest checkpoint on disk.
-    checkpoint: Stamp,
+    pub(super) checkpoint: Stamp,
     /// The latest commit when this server started to lead. `None` while it only replays records.
-    term_start: Option<CommitNumber>,
+    pub(super) term_start: Option<CommitNumber>,
     /// Size in bytes of the largest record that is guaranteed to fit in the log.
     space: u64,
     /// The commit at which each generation after the first began.
     rollback_points: Vec<(Generation, CommitNumber)>,
     /// Largest number of rolled-back commits that any one station had seen.
-    lost_commits: Unhashed<u64>,
+    pub(super) lost_commits: Unhashed<u64>,
     /// Number of records since the cluster was created.
-    records: Unhashed<u64>,
+    pub(super) records: Unhashed<u64>,
     /// The page servers of the cluster. Empty if it is not replicated.
-    servers: Unhashed<Servers>,
+    pub(super) servers: Unhashed<Servers>,
 }
 
 /// The part of [`Log`] that a checkpoint stores.
@@ -58,32 +58,8 @@ impl Log {
         self.logged
     }
 
-    pub(super) fn synced(&self) -> CommitNumber {
-        self.synced
-    }
-
-    pub(super) fn checkpoint(&self) -> Stamp {
-        self.checkpoint
-    }
-
-    pub(super) fn term_start(&self) -> Option<CommitNumber> {
-        self.term_start
-    }
-
     pub(super) fn space(&self) -> u64 {
         self.space
-    }
-
-    pub(super) fn lost_commits(&self) -> u64 {
-        *self.lost_commits
-    }
-
-    pub(super) fn records(&self) -> u64 {
-        *self.records
-    }
-
-    pub(super) fn servers(&self) -> &Servers {
-        &self.servers
     }
 
     /// Returns the commit at which the current generation began.
@@ -94,14 +70,6 @@ impl Log {
 
     pub(super) fn set_space(&mut self, bytes: u64) {
         self.space = bytes;
-    }
-
-    pub(super) fn set_checkpoint(&mut self, position: Stamp) {
-        self.checkpoint = position;
-    }
-
-    pub(super) fn set_servers(&mut self, servers: Servers) {
-        *self.servers = servers;
     }
 
     /// Reserves space for records of `bytes` bytes. Returns `false` if they do not fit.
@@ -135,10 +103,7 @@ impl Log {
     }
 
     pub(super) fn on_logged(&mut self, through: CommitNumber) {
-        assert!(
-            through <= self.stamp.number,
-            "Event::Logged names a commit that does not exist"
-        );
+        assert!(through <= self.stamp.number, "{through} does not exist");
         self.logged = self.logged.max(through);
     }
 
@@ -151,10 +116,7 @@ impl Log {
 
     /// Records that all commits up to `through` are on disk.
     pub(super) fn on_synced(&mut self, through: CommitNumber) {
-        assert!(
-            through <= self.stamp.number,
-            "Event::Durable names a commit that does not exist"
-        );
+        assert!(through <= self.stamp.number, "{through} does not exist");
         self.synced = self.synced.max(through);
         self.syncing.take_if(|covered| *covered <= self.synced);
     }
@@ -210,7 +172,7 @@ impl Log {
         SavedLog {
             rollback_points: self.rollback_points.clone(),
             records: *self.records,
-            servers: self.servers().clone(),
+            servers: self.servers.0.clone(),
         }
     }
 

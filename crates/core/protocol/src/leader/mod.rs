@@ -49,7 +49,7 @@ mod version_store;
 
 use std::sync::Arc;
 
-use plurix_wire::message::{FollowerPage, Status, ToStation};
+use plurix_wire::message::{FollowerPage, SessionRejection, Status, ToStation};
 use plurix_wire::server_membership::Servers;
 use plurix_wire::wal_record::Body;
 use plurix_wire::{CommitNumber, Durability, Generation, Incarnation, PageBytes, PageNumber, Term};
@@ -70,6 +70,9 @@ use slots::Slot;
 pub use team_checkpoints::SnoopedPage;
 use team_checkpoints::TeamCheckpoints;
 use update_streams::UpdateStreams;
+
+/// The result of a step in opening a session.
+type SessionResult<T = ()> = Result<T, SessionRejection>;
 
 /// The leader's state machine for one term.
 #[derive(Debug, Clone, Hash)]
@@ -94,10 +97,8 @@ impl Leader {
     /// [`replay`](Self::replay) the log, then call [`start`](Self::start).
     #[must_use]
     pub fn new(settings: Settings) -> Self {
-        assert!(
-            settings.stations_max <= u32::from(Slot::MAX),
-            "stations_max exceeds the number of member slots"
-        );
+        let has_slots = settings.stations_max <= u32::from(Slot::MAX);
+        assert!(has_slots, "stations_max exceeds the number of member slots");
         Self {
             cx: Context::new(settings),
             sessions: Sessions::default(),
@@ -131,7 +132,7 @@ impl Leader {
     /// [`flushable`](Self::flushable).
     #[must_use]
     pub fn next_timeout(&self) -> Time {
-        let token = self.sequencer.token().due();
+        let token = self.sequencer.token.due();
         let due = [self.streams.due(), token, self.teams.due()];
         let earliest = self.next_checkpoint().min(*self.next_tick);
         due.into_iter().flatten().fold(earliest, Time::min)
@@ -190,24 +191,24 @@ impl Leader {
     /// heap has a checkpoint from a version that did not count records.
     #[must_use]
     pub fn records(&self) -> u64 {
-        self.cx.log.records()
+        *self.cx.log.records
     }
 
     /// Returns the page servers of the cluster. The list is empty if the cluster was never
     /// replicated.
     #[must_use]
     pub fn servers(&self) -> &Servers {
-        self.cx.log.servers()
+        &self.cx.log.servers
     }
 
     /// Adopts a new list of page servers and appends it to the log.
     pub fn log_servers(&mut self, servers: Servers) {
-        self.cx.log.set_servers(servers.clone());
+        *self.cx.log.servers = servers.clone();
         self.cx.append(Body::Servers(servers));
     }
 
-    /// Appends the final record after a [`Command::Shutdown`]. The record shows recovery that the
-    /// log is complete.
+    /// Appends the final record after a [`Command::Shutdown`]. When recovery finds this record, it
+    /// knows that the log is complete.
     pub fn log_shutdown(&mut self) {
         self.cx.append(Body::CleanShutdown);
     }
@@ -228,7 +229,7 @@ impl Leader {
     /// stations that have reconnected since the rollback are counted.
     #[must_use]
     pub fn lost_commits(&self) -> u64 {
-        self.cx.log.lost_commits()
+        *self.cx.log.lost_commits
     }
 
     /// Returns the commit at which the current generation began.
@@ -282,7 +283,7 @@ impl Leader {
     /// Starts an unpaced checkpoint before shutdown, if periodic checkpoints are enabled and the
     /// heap has changed since the latest one. Returns whether a checkpoint was started.
     pub fn start_final_checkpoint(&mut self, now: Time) -> bool {
-        let has_changed = self.last_commit() > self.cx.log.checkpoint().number;
+        let has_changed = self.last_commit() > self.cx.log.checkpoint.number;
         let settings = self.cx.settings.checkpoint;
         let Some(settings) = settings.filter(|_| has_changed && !self.is_checkpointing()) else {
             return false;
@@ -321,7 +322,7 @@ impl Leader {
     }
 
     /// Pauses or resumes new team checkpoints, which wait as if the log were full. A partly written
-    /// one continues, because it blocks heap checkpoints until it completes.
+    /// team checkpoint continues, because heap checkpoints are blocked until it completes.
     pub fn pause_team_checkpoints(&mut self, paused: bool) {
         self.teams.set_paused(paused);
     }
@@ -457,6 +458,6 @@ impl Leader {
     /// Returns the number and total size in bytes of the deferred commits. Used by test oracles.
     #[must_use]
     pub fn deferred_commits(&self) -> (usize, usize) {
-        self.sequencer.token().deferred()
+        self.sequencer.token.deferred()
     }
 }

@@ -97,14 +97,14 @@ impl Leader {
                 acknowledged,
                 writes,
             } => {
-                let mut pages = writes.sections().map(|section| section.page());
-                if !pages.all(|page| self.cx.pages.contains(page)) {
+                if !writes.pages().all(|page| self.cx.pages.contains(page)) {
                     return Err(ReplayError::BeyondHeap { found }.into());
                 }
                 self.cx.log.next_commit(false);
                 self.cx.pages.replay(found, writes, read)?;
                 if let Some(slot) = self.sessions.find_by_incarnation(id.incarnation) {
-                    self.sequencer.replay(slot, *id, *acknowledged, found);
+                    let outcomes = self.sequencer.outcomes_mut(slot);
+                    outcomes.replay(id.sequence, *acknowledged, found);
                 }
             }
             Body::RetainedCommit { .. } => return Err(ReplayError::DataNotLogged { found }.into()),
@@ -136,7 +136,7 @@ impl Leader {
             }
             Body::Generation => self.cx.log.start_generation(stamp.generation),
             Body::Term => self.teams.on_new_term(),
-            Body::Servers(servers) => self.cx.log.set_servers(servers.clone()),
+            Body::Servers(servers) => *self.cx.log.servers = servers.clone(),
             Body::CleanShutdown => {}
         }
         Ok(())
@@ -196,19 +196,14 @@ impl Leader {
     /// # Panics
     /// Panics if the term or the generation is not newer than that of the log.
     pub fn start(&mut self, now: Time, term: Term, new_generation: Option<Generation>) {
-        assert!(
-            term > self.term(),
-            "the new term must be greater than the last term in the log"
-        );
-        assert!(
-            new_generation.is_none_or(|generation| generation > self.generation()),
-            "the new generation must be greater than the last generation in the log"
-        );
+        assert!(term > self.term(), "the term must be newer than the log");
+        let is_newer = new_generation.is_none_or(|generation| generation > self.generation());
+        assert!(is_newer, "the generation must be newer than the log");
         (*self.started, *self.next_tick) = (now, now);
         self.cx.log.start_term(term);
         let bytes_max = self.cx.settings.version_store_bytes_max;
         self.cx.versions = VersionStore::new(self.last_commit().next(), bytes_max);
-        self.sequencer.reset_conflicts(now);
+        self.sequencer.conflict_counts.reset(now);
         self.checkpoints.restart_interval(now);
         self.teams.on_new_term();
         self.cx.append(Body::Term);
@@ -234,10 +229,8 @@ impl Leader {
     /// leader is removed as quickly as any other.
     pub fn restart_timeouts(&mut self, now: Time) {
         let settings = &self.cx.settings;
-        let election = settings.election_timeout.0;
-        let since = now
-            .0
-            .saturating_sub(election.min(settings.resume_timeout.0 / 2));
-        self.sessions.reset_timeouts(Time(since));
+        let (election, resume) = (settings.election_timeout.0, settings.resume_timeout.0);
+        let since = Time(now.0.saturating_sub(election.min(resume / 2)));
+        self.sessions.reset_timeouts(since);
     }
 }

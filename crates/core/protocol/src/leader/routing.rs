@@ -20,7 +20,7 @@ use super::sequencer::Outcomes;
 use super::sessions::ParkedMessages;
 use super::slots::Slot;
 use super::team_checkpoints::reply;
-use super::{Command, Event, Leader, introspection};
+use super::{Command, Event, Leader, SessionResult, introspection};
 use crate::{ConnectionId, Span, Time};
 
 const OUT_OF_ORDER: SessionRejection = SessionRejection::Violation(Violation::OutOfOrder);
@@ -28,7 +28,7 @@ const OUT_OF_ORDER: SessionRejection = SessionRejection::Violation(Violation::Ou
 impl Leader {
     /// Handles one event.
     pub fn handle(&mut self, now: Time, event: Event) {
-        if self.sequencer.token_mut().expire(now) {
+        if self.sequencer.token.expire(now) {
             // Commits that waited for the token arrived before this event, so they go first.
             self.decide_deferred_commits(now);
         }
@@ -122,7 +122,7 @@ impl Leader {
                     }
                 }
                 Waiter::Stream(slot) => self.streams.on_loaded(slot, bytes),
-                Waiter::Token => self.sequencer.token_mut().on_loaded(bytes),
+                Waiter::Token => self.sequencer.token.on_loaded(bytes),
                 Waiter::Prefetch | Waiter::Checkpoint => {}
             }
         }
@@ -200,9 +200,9 @@ impl Leader {
                 // Each repeated request queues another grant, so the backlog limit applies.
                 streams.check_reply_backlog(slot, cx)?;
                 let attempt = Span::from_micros(attempt_us.into());
-                self.sequencer.token_mut().request(slot, attempt);
+                self.sequencer.token.request(slot, attempt);
             }
-            Request::ReturnToken => self.sequencer.token_mut().release(slot),
+            Request::ReturnToken => self.sequencer.token.release(slot),
             Request::Fetch {
                 range,
                 snapshot,
@@ -280,9 +280,10 @@ impl Leader {
     fn query(&mut self, now: Time, query: &Query) -> QueryResponse {
         match query {
             Query::Conflicts { limit, reset } => {
-                let conflicts = self.sequencer.conflicts(now, *limit);
+                let counts = &mut self.sequencer.conflict_counts;
+                let conflicts = counts.report(now, *limit as usize);
                 if *reset {
-                    self.sequencer.reset_conflicts(now);
+                    counts.reset(now);
                 }
                 QueryResponse::Conflicts(conflicts)
             }
@@ -293,7 +294,7 @@ impl Leader {
     fn decide_deferred_commits(&mut self, now: Time) {
         while !self.invalidate.pauses_commits() {
             let (streams, cx) = (&mut self.streams, &mut self.cx);
-            let Some((slot, commit)) = self.sequencer.token_mut().advance(now, streams, cx) else {
+            let Some((slot, commit)) = self.sequencer.token.advance(now, streams, cx) else {
                 return;
             };
             let result = self.sequencer.decide(slot, commit, streams, cx);
@@ -316,12 +317,7 @@ impl Leader {
         }
     }
 
-    fn join(
-        &mut self,
-        now: Time,
-        connection: ConnectionId,
-        join: &Join,
-    ) -> Result<(), SessionRejection> {
+    fn join(&mut self, now: Time, connection: ConnectionId, join: &Join) -> SessionResult {
         if self.sessions.find_by_connection(connection).is_some() {
             return Err(OUT_OF_ORDER);
         }
@@ -342,12 +338,7 @@ impl Leader {
         Ok(())
     }
 
-    fn resume(
-        &mut self,
-        now: Time,
-        connection: ConnectionId,
-        resume: &Resume,
-    ) -> Result<(), SessionRejection> {
+    fn resume(&mut self, now: Time, connection: ConnectionId, resume: &Resume) -> SessionResult {
         if self.close_if_deposed(connection, resume.generation, resume.through) {
             return Ok(());
         }
@@ -374,7 +365,7 @@ impl Leader {
             self.close(old);
         }
         result?;
-        self.sequencer.token_mut().remove_member(slot);
+        self.sequencer.token.remove_member(slot);
         self.sessions.connect(now, slot, connection, resume.process);
         self.welcome(slot, connection, resume.through);
         self.cx.pages.resend_recalls(slot);
@@ -389,7 +380,8 @@ impl Leader {
     }
 
     /// Closes the connection of a station that has seen a newer state than this replicated leader
-    /// has, and returns whether it did. Another server already leads, and the station will find it.
+    /// has, and returns whether it did. Such a station proves that another server has been elected
+    /// leader, and it will find that server when it reconnects.
     fn close_if_deposed(
         &mut self,
         connection: ConnectionId,
@@ -404,17 +396,13 @@ impl Leader {
     }
 
     /// Fails if commits were lost since a station saw the heap at `generation` and `seen`.
-    fn check_rollback(
-        &mut self,
-        generation: Generation,
-        seen: CommitNumber,
-    ) -> Result<(), SessionRejection> {
+    fn check_rollback(&mut self, generation: Generation, seen: CommitNumber) -> SessionResult {
         if generation == self.generation() && seen > self.last_commit() {
             // Acknowledged commits are missing, and their numbers will be reused. Close all
             // connections, so that every station that has seen a commit learns of the rollback.
             self.cx.log.start_generation(Generation(generation.0 + 1));
             self.cx.append(Body::Generation);
-            self.sequencer.token_mut().clear();
+            self.sequencer.token.clear();
             for connection in self.sessions.connections() {
                 self.close(connection);
             }
@@ -440,7 +428,7 @@ impl Leader {
     /// Ends an incarnation, logs its departure, and notifies the other members in log order.
     fn remove_member(&mut self, slot: Slot) {
         let (member, cx) = (self.sessions.member(slot), &mut self.cx);
-        self.sequencer.token_mut().remove_member(slot);
+        self.sequencer.token.remove_member(slot);
         self.invalidate.on_owner_failure(slot, &self.sessions, cx);
         self.streams.release_pages(slot, &mut cx.pages);
         self.teams.on_member_removed(member.incarnation, cx);
@@ -484,7 +472,7 @@ impl Leader {
     }
 
     fn disconnect(&mut self, now: Time, slot: Slot) {
-        self.sequencer.token_mut().remove_member(slot);
+        self.sequencer.token.remove_member(slot);
         self.sessions.disconnect(now, slot);
     }
 
@@ -505,7 +493,7 @@ impl Leader {
             return;
         }
         self.is_stopping = true;
-        self.sequencer.token_mut().clear();
+        self.sequencer.token.clear();
         for client in [self.sessions.connections(), self.checkpoints.take_waiters()].concat() {
             self.refuse(client, SessionRejection::ShuttingDown);
         }
@@ -534,7 +522,7 @@ impl Leader {
     pub(super) fn relieve_memory_pressure(&mut self, now: Time) {
         let pages = &mut self.cx.pages;
         if pages.is_over_limit() {
-            pages.evict(self.cx.log.checkpoint().number);
+            pages.evict(self.cx.log.checkpoint.number);
             let helps = pages.is_over_limit() && pages.checkpoint.dirty_count() > 0;
             if helps && self.checkpoints.can_relieve_pressure(now) {
                 self.request_checkpoint(now);
@@ -564,21 +552,16 @@ impl Leader {
         }
     }
 
-    pub(super) fn begin_checkpoint(
-        &mut self,
-        now: Time,
-        strategy: CheckpointStrategy,
-        pacing: Span,
-    ) {
+    pub(super) fn begin_checkpoint(&mut self, now: Time, strategy: CheckpointStrategy, pace: Span) {
         // A blocking checkpoint handles no messages, so owned pages must be recalled first.
         let (reason, cx) = (RecallReason::BlockingCheckpoint, &mut self.cx);
         let is_blocking = strategy == CheckpointStrategy::Blocking;
         if is_blocking && !self.invalidate.start_full_recall(reason, cx) {
             return self.checkpoints.restart_interval(now);
         }
-        let changed = self.checkpoints.begin(now, strategy, pacing, cx);
+        let changed = self.checkpoints.begin(now, strategy, pace, cx);
         let snooped_percent = match cx.is_invalidate_mode() {
-            true => self.invalidate.take_unrecalled_percent(changed, &cx.pages),
+            true => self.invalidate.take_snooped_percent(changed, &cx.pages),
             false => self.teams.take_snooped_percent(),
         };
         cx.pages.recall_all();

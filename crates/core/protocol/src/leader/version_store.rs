@@ -124,18 +124,12 @@ impl VersionStore {
     /// Adds commit `number` with its `undo` data, and evicts old commits to stay within the size
     /// limit. The latest commit is always retained.
     pub(crate) fn push(&mut self, number: CommitNumber, writes: &WriteSet, undo: &[u8]) {
-        assert_eq!(
-            number.0,
-            self.first.0 + self.commits.len() as u64,
-            "commit numbers must be consecutive"
-        );
+        let next = self.first.0 + self.commits.len() as u64;
+        assert_eq!(number.0, next, "commit numbers must be consecutive");
         let writes = writes.as_bytes();
         let needed = writes.len() + undo.len();
-        if self
-            .chunks
-            .back()
-            .is_none_or(|chunk| chunk.capacity() - chunk.len() < needed)
-        {
+        let has_room = |chunk: &Vec<u8>| chunk.capacity() - chunk.len() >= needed;
+        if !self.chunks.back().is_some_and(has_room) {
             let mut chunk = std::mem::take(&mut self.spare);
             let min_capacity = needed.max(CHUNK_BYTES.min(self.bytes_max));
             if chunk.capacity() < min_capacity {
@@ -165,10 +159,7 @@ impl VersionStore {
     }
 
     fn evict_oldest(&mut self) {
-        let oldest = self
-            .commits
-            .pop_front()
-            .expect("the version store is not empty");
+        let oldest = self.commits.pop_front().expect("the store is not empty");
         self.bytes -= oldest.bytes();
         self.first = self.first.next();
         let needed = self.commits.front().map_or(u64::MAX, |entry| entry.chunk);
@@ -210,21 +201,16 @@ impl VersionStore {
     ) -> FetchedPage {
         let mut at = pages.version(page);
         let Some(current) = pages.contents(page) else {
-            let base = snapshot.min(now);
             return FetchedPage {
-                page,
-                base,
                 held_from: now,
-                content: PageContent::Zero,
-                deltas: Vec::new(),
+                ..FetchedPage::new(page, snapshot.min(now), PageContent::Zero)
             };
         };
         let mut bytes: Option<Box<[u8; PAGE_BYTES]>> = None;
         let mut since = Vec::new();
         while at > snapshot {
             // A team checkpoint replaces a whole page and stores no before-image.
-            let found = self.get(at);
-            let Some((section, previous, before)) = found.and_then(|entry| entry.section(page))
+            let Some((section, previous, before)) = self.get(at).and_then(|it| it.section(page))
             else {
                 break;
             };
@@ -232,11 +218,8 @@ impl VersionStore {
                 let bytes = bytes.get_or_insert_with(|| Box::new(*current));
                 revert(bytes, &section, before);
             }
-            since.push(Delta::new(
-                at,
-                WriteSet::parse(Bytes::copy_from_slice(section.encoded()))
-                    .expect("a section of a write set is a write set"),
-            ));
+            let writes = WriteSet::parse(Bytes::copy_from_slice(section.encoded()));
+            since.push(Delta::new(at, writes.expect("a section is a write set")));
             at = previous;
         }
         since.reverse();
@@ -268,9 +251,9 @@ impl AsRef<[u8]> for SharedPage {
 }
 
 fn revert(bytes: &mut [u8; PAGE_BYTES], section: &Section<'_>, mut before: &[u8]) {
-    for run in section.extents() {
-        let (old, rest) = before.split_at(run.bytes.len());
-        let at = usize::from(run.offset);
+    for extent in section.extents() {
+        let (old, rest) = before.split_at(extent.bytes.len());
+        let at = usize::from(extent.offset);
         bytes[at..at + old.len()].copy_from_slice(old);
         before = rest;
     }
@@ -279,23 +262,17 @@ fn revert(bytes: &mut [u8; PAGE_BYTES], section: &Section<'_>, mut before: &[u8]
 #[cfg(test)]
 mod tests {
     use super::*;
-    use plurix_wire::WriteSetBuilder;
     use proptest::prelude::*;
 
     const PAGE: PageNumber = PageNumber(3);
 
     fn bytes_of(page: &FetchedPage, through: CommitNumber) -> Vec<u8> {
-        let mut bytes = page.content.to_page().to_vec();
-        for delta in page.deltas.iter().filter(|delta| delta.number <= through) {
-            for run in delta
-                .writes
-                .sections()
-                .flat_map(|section| section.extents())
-            {
-                bytes[run.offset as usize..][..run.bytes.len()].copy_from_slice(run.bytes);
-            }
+        let mut bytes = page.content.to_page();
+        let deltas = page.deltas.iter().filter(|delta| delta.number <= through);
+        for section in deltas.flat_map(|delta| delta.writes.sections()) {
+            section.apply(&mut bytes);
         }
-        bytes
+        bytes.to_vec()
     }
 
     proptest! {
@@ -310,9 +287,8 @@ mod tests {
             let mut versions = VersionStore::new(CommitNumber(1), bytes_max);
             let mut states = vec![vec![0u8; PAGE_BYTES]];
             for (n, (page, offset, value, length)) in writes.iter().enumerate() {
-                let mut builder = WriteSetBuilder::new();
-                builder.push(PageNumber(PAGE.0 + page), *offset, &vec![*value; *length]);
-                let set = builder.finish();
+                let bytes = vec![*value; *length];
+                let set = WriteSet::single(PageNumber(PAGE.0 + page), *offset, &bytes);
                 let number = CommitNumber(n as u64 + 1);
                 let mut undo = Vec::new();
                 pages.apply(number, &set, &mut undo);

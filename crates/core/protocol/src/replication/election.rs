@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 use noraft::Message;
 use plurix_wire::message::replication::{LogId, ToServer, Vote};
-use plurix_wire::server_membership::Role;
+use plurix_wire::server_membership::{Role, Server};
 use plurix_wire::{Generation, ServerId, Term};
 
 use super::{Replica, node_id, raft_term, to_raft_position};
@@ -22,7 +22,7 @@ use crate::{Span, Time};
 const ELECTION_STAGGER: Span = Span::from_millis(20);
 
 /// The state of one election attempt, from the pre-vote onward.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Campaign {
     /// The term that this server wants to lead.
     term: Term,
@@ -47,10 +47,8 @@ impl Campaign {
     /// Returns the candidate's next deadline.
     pub(super) fn next_timeout(&self) -> Option<Time> {
         let retry_at = self.retry_at.filter(|_| !self.unanswered.is_empty());
-        retry_at
-            .into_iter()
-            .chain(self.recovering_votes_due())
-            .min()
+        let counts_at = self.recovering_votes_due();
+        retry_at.into_iter().chain(counts_at).min()
     }
 
     /// Returns when the votes of recovering servers start to count, if there are any.
@@ -71,13 +69,16 @@ impl Replica {
         }
         if process_exited && self.leader == Some(server) && !self.has_leader_exited {
             self.has_leader_exited = true;
-            let recovery_delay =
-                u64::from(self.hard_state.is_recovering) * self.settings.election_timeout.0;
+            let timeout = self.settings.election_timeout.0;
+            let recovery_delay = u64::from(self.hard_state.is_recovering) * timeout;
             let stagger = self.election_rank(Some(server)) * ELECTION_STAGGER.0;
-            self.election_deadline = self
-                .election_deadline
-                .min(now + Span(stagger + recovery_delay));
+            self.campaign_by(now + Span(stagger + recovery_delay));
         }
+    }
+
+    /// Starts the next election no later than `deadline`.
+    fn campaign_by(&mut self, deadline: Time) {
+        self.election_deadline = self.election_deadline.min(deadline);
     }
 
     /// Returns whether `servers` form a quorum, in both configurations during joint consensus.
@@ -99,17 +100,9 @@ impl Replica {
         is_enough: fn(usize, usize) -> bool,
     ) -> bool {
         let are_enough = |roles: [Role; 2]| {
-            let voters = self
-                .servers
-                .all
-                .iter()
-                .filter(|it| roles.contains(&it.role));
-            let (mut all, mut found) = (0, 0);
-            voters.for_each(|it| {
-                all += 1;
-                found += usize::from(servers.contains(&it.id));
-            });
-            is_enough(found, all)
+            let voters = || self.servers.with_roles(&roles);
+            let found = voters().filter(|it| servers.contains(&it.id));
+            is_enough(found.count(), voters().count())
         };
         are_enough([Role::Voter, Role::Leaving])
             && (!self.servers.is_changing() || are_enough([Role::Voter, Role::Joining]))
@@ -130,12 +123,8 @@ impl Replica {
         let campaign = Campaign {
             term: self.term().next(),
             pre_votes: BTreeSet::from([self.id()]),
-            votes: BTreeSet::new(),
-            recovering_votes: Vec::new(),
-            grace_deadline: None,
-            unanswered: BTreeSet::new(),
-            retry_at: None,
             generation: self.generation,
+            ..Campaign::default()
         };
         let request = ToServer::PreVote {
             term: campaign.term,
@@ -154,7 +143,7 @@ impl Replica {
             false => self.retry_interval(),
         };
         let slots = self.election_rank(None) + 1;
-        self.election_deadline = self.election_deadline.min(now + Span(slots * stagger.0));
+        self.campaign_by(now + Span(slots * stagger.0));
     }
 
     /// Returns whether this server has passed the pre-vote and requested votes.
@@ -196,26 +185,19 @@ impl Replica {
         Span(self.settings.heartbeat_interval.0 / 2)
     }
 
-    pub(super) fn handle_pre_vote_request(
-        &mut self,
-        now: Time,
-        from: ServerId,
-        term: Term,
-        last: LogId,
-    ) {
+    pub(super) fn on_pre_vote(&mut self, now: Time, from: ServerId, term: Term, last: LogId) {
         if self.may_have_live_leader(now) || self.truncate_witness_log(from, last) {
             return;
         }
         if term <= self.term() {
             // The sender's term is outdated. Send it the current term, because it may have the only
             // log that can win an election.
-            let vote = self.vote(false);
-            self.send(from, ToServer::Vote(vote));
+            self.send_vote(from, false);
         } else if last >= self.log.last_position() {
             self.send(from, ToServer::PreVoteGranted { term });
         } else if !self.hard_state.is_recovering && !self.is_candidate() {
             // The sender's log is behind this server's, so campaign immediately.
-            self.election_deadline = self.election_deadline.min(now);
+            self.campaign_by(now);
         }
     }
 
@@ -229,18 +211,10 @@ impl Replica {
             return false;
         }
         self.candidate_positions.insert(from, last);
-        let mut voters = self.servers.all.iter().filter(|server| {
-            let is_voter = server.role != Role::Learner;
-            is_voter && server.id != self.id()
-        });
-        let have_all_reported =
-            voters.all(|server| self.candidate_positions.contains_key(&server.id));
-        let longest = self
-            .candidate_positions
-            .values()
-            .max()
-            .copied()
-            .unwrap_or_default();
+        let positions = &self.candidate_positions;
+        let has_reported = |it: &Server| it.id == self.id() || positions.contains_key(&it.id);
+        let have_all_reported = self.voters().all(has_reported);
+        let longest = positions.values().max().copied().unwrap_or_default();
         if !have_all_reported || longest >= self.log.last_position() {
             return false;
         }
@@ -252,7 +226,7 @@ impl Replica {
         true
     }
 
-    pub(super) fn handle_pre_vote_grant(&mut self, now: Time, from: ServerId, term: Term) {
+    pub(super) fn on_pre_vote_grant(&mut self, now: Time, from: ServerId, term: Term) {
         let Some(campaign) = self.campaign.as_mut().filter(|it| it.term == term) else {
             return;
         };
@@ -283,13 +257,7 @@ impl Replica {
         self.broadcast(&ToServer::RequestVote { term, last });
     }
 
-    pub(super) fn handle_vote_request(
-        &mut self,
-        now: Time,
-        from: ServerId,
-        term: Term,
-        last: LogId,
-    ) {
+    pub(super) fn on_vote_request(&mut self, now: Time, from: ServerId, term: Term, last: LogId) {
         if self.may_have_live_leader(now) {
             return;
         }
@@ -298,11 +266,7 @@ impl Replica {
             term: raft_term(term),
             last_position: to_raft_position(last),
         };
-        let handled = self.node.handle_message(&call);
-        debug_assert!(
-            handled.is_ok(),
-            "a vote request cannot cause a log conflict"
-        );
+        self.notify_node(&call);
         let answer = self.node.actions_mut().send_messages.remove(&node_id(from));
         let Some(Message::RequestVoteReply { vote_granted, .. }) = answer else {
             return;
@@ -310,20 +274,20 @@ impl Replica {
         if vote_granted {
             self.reset_election_timer(now);
         }
-        let vote = self.vote(vote_granted);
-        self.send(from, ToServer::Vote(vote));
+        self.send_vote(from, vote_granted);
     }
 
-    fn vote(&self, is_granted: bool) -> Vote {
-        Vote {
+    fn send_vote(&mut self, to: ServerId, is_granted: bool) {
+        let vote = Vote {
             term: self.term(),
             is_granted,
             is_recovering: self.hard_state.is_recovering,
             generation: self.generation,
-        }
+        };
+        self.send(to, ToServer::Vote(vote));
     }
 
-    pub(super) fn handle_vote(&mut self, from: ServerId, vote: Vote) {
+    pub(super) fn on_vote(&mut self, from: ServerId, vote: Vote) {
         if vote.term > self.term() {
             return self.count_vote(from, vote.term, false);
         }
@@ -343,23 +307,19 @@ impl Replica {
     }
 
     fn count_vote(&mut self, from: ServerId, term: Term, vote_granted: bool) {
-        let reply = Message::RequestVoteReply {
+        self.notify_node(&Message::RequestVoteReply {
             from: node_id(from),
             term: raft_term(term),
             vote_granted,
-        };
-        let handled = self.node.handle_message(&reply);
-        debug_assert!(handled.is_ok(), "a vote cannot cause a log conflict");
+        });
     }
 
     /// Counts the votes of recovering servers once the grace period has passed without a quorum.
     fn count_recovering_votes(&mut self, now: Time) {
-        let Some(campaign) = &mut self.campaign else {
-            return;
-        };
-        if campaign
-            .recovering_votes_due()
-            .is_some_and(|due| due <= now)
+        if let Some(campaign) = &mut self.campaign
+            && campaign
+                .recovering_votes_due()
+                .is_some_and(|due| due <= now)
         {
             let term = campaign.term;
             for from in std::mem::take(&mut campaign.recovering_votes) {

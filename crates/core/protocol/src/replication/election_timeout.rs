@@ -5,7 +5,6 @@
 //! so do recovering servers.
 
 use plurix_wire::ServerId;
-use plurix_wire::server_membership::Role;
 
 use super::Replica;
 use crate::{Span, Time};
@@ -62,10 +61,8 @@ impl Replica {
 
     /// Returns the number of voters, other than `without`, that have a lower id than this server.
     pub(super) fn election_rank(&self, without: Option<ServerId>) -> u64 {
-        let ahead = self.servers.all.iter().filter(|server| {
-            server.role != Role::Learner && Some(server.id) != without && server.id < self.id()
-        });
-        ahead.count() as u64
+        let is_ahead = |id: &ServerId| Some(*id) != without && *id < self.id();
+        self.voters().map(|it| it.id).filter(is_ahead).count() as u64
     }
 
     /// Returns whether a leader may still hold a lease, in which case this server must not vote.

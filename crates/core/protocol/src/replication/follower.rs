@@ -2,8 +2,8 @@
 //! log where the two diverge.
 
 use noraft::{LogEntries, Message};
-use plurix_wire::message::replication::{Append, AppendResponse, ToServer};
-use plurix_wire::wal_record::Body;
+use plurix_wire::message::replication::{Append, AppendResponse, LogId, ToServer};
+use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{ServerId, Term};
 
 use super::{
@@ -12,8 +12,8 @@ use super::{
 use crate::{Span, Time};
 
 impl Replica {
-    pub(super) fn handle_append(&mut self, now: Time, from: ServerId, append: Append) {
-        let Ok(mut records) = log::decode(&append.records) else {
+    pub(super) fn on_append(&mut self, now: Time, from: ServerId, append: Append) {
+        let Ok(records) = log::decode(&append.records) else {
             return; // The transport detects corruption, so the sender is not a valid page server.
         };
         let is_match = append.term >= self.term() && self.log.contains(append.previous);
@@ -26,83 +26,39 @@ impl Replica {
             false => LogEntries::new(self.node.log().snapshot_position()),
         };
         let end = from_raft_position(entries.last_position());
-        let committed = if is_match { append.committed } else { 0 };
         let call = Message::AppendEntriesCall {
             from: node_id(from),
             term: raft_term(append.term),
-            commit_index: noraft::LogIndex::new(committed),
+            commit_index: noraft::LogIndex::new(if is_match { append.committed } else { 0 }),
             entries,
         };
         if self.node.handle_message(&call).is_err() {
             // This server's checkpoint conflicts with the leader's log.
-            self.commands.push_back(Command::RequestSnapshot(from));
-            self.is_stopped = true;
-            return;
+            return self.request_snapshot(from);
         }
         if self.leadership.is_some() {
             return; // This server was deposed. `process_node_actions` restarts it.
         }
         let is_current = append.term == self.term();
         if is_current {
-            if self.leader != Some(from) {
-                self.base_sent_in_round = None;
-            }
-            (self.leader, self.has_leader_exited) = (Some(from), false);
-            self.election_timeout = self
-                .settings
-                .election_timeout
-                .max(Span(append.election_timeout_ns));
-            self.wait_for_leader(now);
+            self.follow(now, from, Span(append.election_timeout_ns));
         }
-        if let Some(new_entries) = self.node.actions_mut().append_log_entries.take() {
-            let prev_index = new_entries.prev_position().index.get();
-            if prev_index < self.checkpoint {
-                // The logs diverge before the checkpoint: a quorum lost committed records in a
-                // power failure.
-                self.commands.push_back(Command::RequestSnapshot(from));
-                self.is_stopped = true;
-                return;
-            }
-            if prev_index < self.log.last_position().index {
-                self.hard_state.truncate_to = Some(prev_index);
-                self.save_hard_state();
-                return self.restart();
-            }
-            let duplicates = (prev_index - append.previous.index) as usize;
-            records.drain(..duplicates);
-            for record in &records {
-                self.log.push(record.clone());
-                self.generation = self.generation.max(record.stamp.generation);
-                if let Body::Servers(servers) = &record.body {
-                    (self.servers, self.servers_index) =
-                        (servers.clone(), self.log.last_position().index);
-                }
-            }
-            self.commands.push_back(Command::Append(records));
+        self.append_new_records(from, append.previous, records);
+        if self.is_stopped {
+            return;
         }
-        let last = match is_match {
-            true => end,
-            false => match self.log.find_common_position(append.previous) {
-                Some(common) => common,
-                None if is_current
-                    && self
-                        .base_sent_in_round
-                        .is_some_and(|sent_round| sent_round < append.round) =>
-                {
-                    // The leader's log does not contain this server's oldest position either.
-                    self.commands.push_back(Command::RequestSnapshot(from));
-                    self.is_stopped = true;
-                    return;
-                }
-                None => {
-                    self.base_sent_in_round = Some(append.round);
-                    self.log.base()
-                }
-            },
-        };
-        if is_match {
+        let last = if is_match {
             self.base_sent_in_round = None;
-        }
+            end
+        } else if let Some(common) = self.log.find_common_position(append.previous) {
+            common
+        } else if is_current && self.base_sent_in_round.is_some_and(|it| it < append.round) {
+            // The leader's log does not contain this server's oldest position either.
+            return self.request_snapshot(from);
+        } else {
+            self.base_sent_in_round = Some(append.round);
+            self.log.base()
+        };
         let reply = AppendResponse {
             term: self.term(),
             last,
@@ -117,6 +73,45 @@ impl Replica {
             }
             self.update_recovery(append.end);
         }
+    }
+
+    /// Recognizes `leader`, whose election timeout is `timeout`, as the leader of the current term.
+    fn follow(&mut self, now: Time, leader: ServerId, timeout: Span) {
+        if self.leader.replace(leader) != Some(leader) {
+            self.base_sent_in_round = None;
+        }
+        self.has_leader_exited = false;
+        self.election_timeout = self.settings.election_timeout.max(timeout);
+        self.wait_for_leader(now);
+    }
+
+    /// Appends those of `records`, which follow position `previous`, that the Raft node has
+    /// accepted as new. Stops the replica if its log diverges from that of `leader`.
+    fn append_new_records(&mut self, leader: ServerId, previous: LogId, mut records: Vec<Record>) {
+        let Some(new_entries) = self.node.actions_mut().append_log_entries.take() else {
+            return;
+        };
+        let common = new_entries.prev_position().index.get();
+        if common < self.checkpoint {
+            // The logs diverge before the checkpoint: a quorum lost committed records in a power
+            // failure.
+            return self.request_snapshot(leader);
+        }
+        if common < self.log.last_position().index {
+            self.hard_state.truncate_to = Some(common);
+            self.save_hard_state();
+            return self.restart();
+        }
+        records.drain(..(common - previous.index) as usize);
+        for record in &records {
+            self.log.push(record.clone());
+            self.generation = self.generation.max(record.stamp.generation);
+            if let Body::Servers(servers) = &record.body {
+                self.servers = servers.clone();
+                self.servers_index = self.log.last_position().index;
+            }
+        }
+        self.commands.push_back(Command::Append(records));
     }
 
     /// On a follower, returns the latest term in which its log was a prefix of the leader's log.

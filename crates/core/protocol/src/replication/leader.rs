@@ -19,7 +19,7 @@ use bytes::Bytes;
 use noraft::Message;
 use plurix_wire::message::replication::{Append, AppendResponse, LogId, ToServer};
 use plurix_wire::mutant::{self, Mutant};
-use plurix_wire::server_membership::Role;
+use plurix_wire::server_membership::{Role, Server};
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{ServerId, Term};
 
@@ -29,8 +29,8 @@ use crate::{Span, Time};
 
 /// Maximum number of unacknowledged append messages per follower.
 const IN_FLIGHT_MAX: usize = 64;
-/// Maximum bytes of unacknowledged records per follower. Heartbeats queue up behind these bytes, so
-/// a larger window would cost the lease on a slow link.
+/// Maximum bytes of unacknowledged records per follower. Heartbeats are queued after these records,
+/// so on a slow link a larger window would delay them until the leader's lease expires.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 /// Number of unanswered heartbeats after which a follower is probed again.
 const MISSED_HEARTBEATS_MAX: u32 = 5;
@@ -77,7 +77,7 @@ impl Progress {
 }
 
 /// State that exists only while this server is the leader.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct LeaderState {
     started: Time,
     /// The commit index at which this leader may start to serve stations.
@@ -93,15 +93,18 @@ pub(super) struct LeaderState {
 }
 
 impl LeaderState {
+    /// Returns the send time of the latest message that `follower` has acknowledged, or zero.
+    fn last_ack(&self, follower: ServerId) -> Time {
+        self.acked_at.get(&follower).copied().unwrap_or_default()
+    }
+
     fn next_heartbeat(&self, heartbeat: Span) -> Time {
-        self.last_heartbeat
-            .map_or(Time(0), |last_heartbeat| last_heartbeat + heartbeat)
+        self.last_heartbeat.map_or(Time(0), |last| last + heartbeat)
     }
 
     pub(super) fn next_timeout(&self, heartbeat: Span) -> Time {
         let next = self.next_heartbeat(heartbeat);
-        self.deferred_until
-            .map_or(next, |deferred_until| deferred_until.min(next))
+        self.deferred_until.map_or(next, |due| due.min(next))
     }
 }
 
@@ -112,15 +115,12 @@ impl Replica {
         self.leadership = Some(LeaderState {
             started: now,
             ready_index,
-            last_heartbeat: None,
-            acked_at: BTreeMap::new(),
-            deferred_until: None,
-            last_stall: None,
+            ..LeaderState::default()
         });
         self.leader = None;
-        self.peers.values_mut().for_each(|peer| {
+        for peer in self.peers.values_mut() {
             peer.progress = Progress::default();
-        });
+        }
         let term = self.term();
         self.commands
             .push_back(Command::BecomeLeader { term, generation });
@@ -131,10 +131,7 @@ impl Replica {
     /// # Panics
     /// Panics if this server is not the leader.
     pub fn on_local_append(&mut self, record: Record) {
-        assert!(
-            self.leadership.is_some(),
-            "only the leader can append its own records"
-        );
+        assert!(self.leadership.is_some(), "this server is not the leader");
         let at = self.log.last_position().index + 1;
         if self.node.log().last_position().index.get() < at {
             // `noraft` appends term and membership entries itself, so only other records are
@@ -160,25 +157,19 @@ impl Replica {
     }
 
     pub(super) fn tick_leader(&mut self, now: Time) {
-        let heartbeat = self.settings.heartbeat_interval;
-        let next = self
-            .leadership
-            .as_ref()
-            .map(|it| it.next_heartbeat(heartbeat));
-        if next.is_some_and(|next| now < next) {
+        let (leadership, interval) = (self.leadership.as_ref(), self.settings.heartbeat_interval);
+        if leadership.is_some_and(|it| now < it.next_heartbeat(interval)) {
             return self.replicate(now, false);
         }
-        let has_lost_quorum = self.has_lost_quorum(now, self.last_quorum_contact(now, true));
+        let started = self.leadership.as_ref().map_or(Time(0), |it| it.started);
+        let has_lost_quorum = self.has_lost_quorum(now, self.last_quorum_contact(now).max(started));
         if has_lost_quorum && !mutant::triggers(Mutant::IgnoreLease) {
             // Either another leader was elected or no quorum exists, so step down.
             return self.restart();
         }
         self.advance_membership();
-        let is_changing = self.is_changing();
-        if let Some(request) = self
-            .membership_requests
-            .front_mut()
-            .filter(|_| !is_changing)
+        if !self.is_changing()
+            && let Some(request) = self.membership_requests.front_mut()
         {
             request.probed.get_or_insert(now);
         }
@@ -201,8 +192,7 @@ impl Replica {
                 continue;
             }
             let mut needs_heartbeat = is_heartbeat;
-            let is_witness = self.peers.get(&server).is_some_and(|it| it.is_witness);
-            let end = match is_witness {
+            let end = match self.is_witness(server) {
                 true => self.end_for_witness(now, newest),
                 false => newest,
             };
@@ -221,10 +211,7 @@ impl Replica {
                 let after = progress.sent.unwrap_or(end);
                 let has_records = after < end && progress.can_send();
                 if has_records && can_defer && progress.sent.is_some() {
-                    let leadership = self
-                        .leadership
-                        .as_mut()
-                        .expect("only the leader replicates");
+                    let leadership = self.leadership.as_mut().expect("only a leader replicates");
                     leadership.deferred_until.get_or_insert(now + THRIFTY_DELAY);
                     break;
                 }
@@ -270,11 +257,8 @@ impl Replica {
         let Some(leadership) = &mut self.leadership else {
             return false;
         };
-        let is_due = leadership
-            .deferred_until
-            .is_some_and(|deferred_until| deferred_until <= now);
+        let is_due = leadership.deferred_until.take_if(|it| *it <= now).is_some();
         if is_due {
-            leadership.deferred_until = None;
             for peer in self.peers.values_mut() {
                 peer.progress.is_slow = !peer.progress.in_flight.is_empty();
             }
@@ -306,63 +290,41 @@ impl Replica {
         let Some(leadership) = &self.leadership else {
             return newest;
         };
-        let others = self.servers.all.iter().filter(|server| {
+        let others = self.servers.with_roles(&[Role::Voter, Role::Leaving]);
+        let others = others.filter(|server| {
             let peer = self.peers.get(&server.id);
             let is_reachable = peer.is_some_and(|peer| peer.is_connected && !peer.is_witness);
-            let acked_at = leadership.acked_at.get(&server.id).copied();
-            let acked_at = acked_at.unwrap_or_default().max(leadership.started);
-            let is_responsive = now.since(acked_at) <= self.settings.election_timeout;
-            is_reachable && is_responsive && matches!(server.role, Role::Voter | Role::Leaving)
+            let acked_at = leadership.last_ack(server.id).max(leadership.started);
+            is_reachable && now.since(acked_at) <= self.settings.election_timeout
         });
-        let matched =
-            others.filter_map(|server| self.node.follower_match_index(node_id(server.id)));
-        let matched = matched.map(|index| index.get());
-        let first = matched
-            .filter(|matched| matched + LAG_MAX >= newest.index)
-            .min();
-        first
-            .and_then(|matched| self.log.position_at(matched))
-            .unwrap_or(newest)
+        let matched = others.filter_map(|server| self.match_index(server.id));
+        let slowest = matched.filter(|it| it + LAG_MAX >= newest.index).min();
+        let position = slowest.and_then(|matched| self.log.position_at(matched));
+        position.unwrap_or(newest)
     }
 
     /// Handles a follower's reply to an append.
-    pub(super) fn handle_append_response(
-        &mut self,
-        now: Time,
-        from: ServerId,
-        response: AppendResponse,
-    ) {
-        let AppendResponse {
-            term,
-            last,
-            success,
-            round,
-            clock,
-        } = response;
+    pub(super) fn on_append_reply(&mut self, now: Time, from: ServerId, reply: AppendResponse) {
+        let (term, last, sent_at) = (reply.term, reply.last, Time(reply.clock));
         let is_newer = term > self.term();
         if !is_newer && (term < self.term() || self.leadership.is_none()) {
             return;
         }
         if is_newer || self.log.contains(last) {
-            let reply = Message::AppendEntriesReply {
+            self.notify_node(&Message::AppendEntriesReply {
                 from: node_id(from),
                 term: raft_term(term),
                 last_position: to_raft_position(last),
-            };
-            let handled = self.node.handle_message(&reply);
-            debug_assert!(
-                handled.is_ok(),
-                "an append reply cannot cause a log conflict"
-            );
+            });
         }
         if is_newer {
             return;
         }
         if let Some(leadership) = &mut self.leadership {
             let acked_at = leadership.acked_at.entry(from).or_default();
-            *acked_at = (*acked_at).max(Time(clock));
+            *acked_at = sent_at.max(*acked_at);
             // A late reply does not extend the lease, but shows that the link is only congested.
-            if now.since(Time(clock)) > self.settings.election_timeout {
+            if now.since(sent_at) > self.settings.election_timeout {
                 leadership.last_stall = Some(now);
             }
         }
@@ -371,13 +333,13 @@ impl Replica {
         };
         let progress = &mut peer.progress;
         progress.missed_heartbeats = 0;
-        if progress.round != round {
+        if progress.round != reply.round {
             return;
         }
         progress.is_probed = true;
         progress.in_flight.pop_front();
-        if !success {
-            progress.round = round + 1;
+        if !reply.success {
+            progress.round += 1;
             progress.in_flight.clear();
             progress.sent = self.log.find_common_position(last);
             progress.needs_snapshot = progress.sent.is_none();
@@ -391,42 +353,25 @@ impl Replica {
         }
     }
 
-    /// Returns the latest time at which a quorum is known to have recognized this leader. With
-    /// `include_term_start`, the result is no earlier than the start of the term.
-    fn last_quorum_contact(&self, now: Time, include_term_start: bool) -> Time {
+    /// Returns the latest time at which a quorum is known to have recognized this leader.
+    fn last_quorum_contact(&self, now: Time) -> Time {
         let Some(leadership) = &self.leadership else {
             return Time(0);
         };
-        let earliest = if include_term_start {
-            leadership.started
-        } else {
-            Time(0)
+        let contact = |server: &Server| match server.id == self.id() {
+            true => now,
+            false => leadership.last_ack(server.id),
         };
         let quorum_time = |roles: [Role; 2]| {
-            let voters = self
-                .servers
-                .all
-                .iter()
-                .filter(|it| roles.contains(&it.role));
-            let mut times: Vec<Time> = voters
-                .map(|server| match server.id == self.id() {
-                    true => now,
-                    false => leadership
-                        .acked_at
-                        .get(&server.id)
-                        .copied()
-                        .unwrap_or_default(),
-                })
-                .collect();
+            let mut times: Vec<Time> = self.servers.with_roles(&roles).map(contact).collect();
             times.sort_unstable_by(|a, b| b.cmp(a));
             times.get(times.len() / 2).copied().unwrap_or(now)
         };
         let before = quorum_time([Role::Voter, Role::Leaving]);
-        let after = match self.servers.is_changing() {
-            true => quorum_time([Role::Voter, Role::Joining]),
+        match self.servers.is_changing() {
+            true => before.min(quorum_time([Role::Voter, Role::Joining])),
             false => before,
-        };
-        before.min(after).max(earliest)
+        }
     }
 
     /// Returns whether this server is the leader and has committed the initial records of its term.
@@ -441,17 +386,19 @@ impl Replica {
     #[must_use]
     pub fn has_lease(&self, now: Time) -> bool {
         let lease = Span(self.settings.election_timeout.0 / 2);
-        let is_lease_valid = now.since(self.last_quorum_contact(now, false)) < lease;
+        let is_lease_valid = now.since(self.last_quorum_contact(now)) < lease;
         self.is_ready() && (is_lease_valid || mutant::triggers(Mutant::IgnoreLease))
     }
 
     /// On the leader, returns the number of records that each follower is known to have.
     pub fn match_indexes(&self) -> impl Iterator<Item = (ServerId, u64)> {
         let others = self.servers.all.iter().map(|server| server.id);
-        others.filter_map(|server| {
-            let found = self.node.follower_match_index(node_id(server))?;
-            Some((server, found.get()))
-        })
+        others.filter_map(|server| Some((server, self.match_index(server)?)))
+    }
+
+    /// On the leader, returns the number of records that `follower` is known to have.
+    pub(super) fn match_index(&self, follower: ServerId) -> Option<u64> {
+        Some(self.node.follower_match_index(node_id(follower))?.get())
     }
 
     /// Returns the current term if this server is the leader.

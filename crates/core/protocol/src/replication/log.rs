@@ -37,10 +37,8 @@ impl Log {
 
     pub(super) fn last_position(&self) -> LogId {
         let last = self.records.back();
-        LogId {
-            term: last.map_or(self.base.term, |record| record.stamp.term),
-            index: self.base.index + self.records.len() as u64,
-        }
+        let term = last.map_or(self.base.term, |record| record.stamp.term);
+        LogId::new(term, self.base.index + self.records.len() as u64)
     }
 
     pub(super) fn push(&mut self, record: Record) {
@@ -55,11 +53,7 @@ impl Log {
             return Some(self.base);
         }
         let record = self.records.get(index as usize - 1)?;
-        let term = record.stamp.term;
-        Some(LogId {
-            term,
-            index: records,
-        })
+        Some(LogId::new(record.stamp.term, records))
     }
 
     pub(super) fn contains(&self, position: LogId) -> bool {
@@ -79,10 +73,8 @@ impl Log {
 
     /// Returns the latest heap commit at index `records`, which must be retained.
     pub(super) fn commit_at(&self, records: u64) -> CommitNumber {
-        let index = records.saturating_sub(self.base.index);
-        let last = index
-            .checked_sub(1)
-            .and_then(|last| self.records.get(last as usize));
+        let index = records.checked_sub(self.base.index + 1);
+        let last = index.and_then(|index| self.records.get(index as usize));
         last.map_or(self.base_commit, |record| record.stamp.number)
     }
 
@@ -106,10 +98,7 @@ impl Log {
                 break;
             }
             record.encode(WIRE_SEGMENT, CommitNumber(0), &mut encoded);
-            end = LogId {
-                term: record.stamp.term,
-                index: end.index + 1,
-            };
+            end = LogId::new(record.stamp.term, end.index + 1);
         }
         Some((encoded.into(), end))
     }
@@ -123,10 +112,7 @@ impl Log {
             };
             self.bytes -= record.encoded_bytes() as u64;
             self.base_commit = record.stamp.number;
-            self.base = LogId {
-                term: record.stamp.term,
-                index: self.base.index + 1,
-            };
+            self.base = LogId::new(record.stamp.term, self.base.index + 1);
         }
     }
 }
@@ -165,11 +151,7 @@ mod tests {
     }
 
     fn position(term: u64, records: u64) -> LogId {
-        let term = Term(term);
-        LogId {
-            term,
-            index: records,
-        }
+        LogId::new(Term(term), records)
     }
 
     #[test]
@@ -190,18 +172,15 @@ mod tests {
     #[test]
     fn records_round_trip_and_compaction_drops_oldest() {
         let mut log = log(&[1, 1, 2, 4, 4]);
-        let (bytes, end) = log.encode(position(1, 1), log.last_position(), 1).unwrap();
+        let (first, last) = (position(1, 1), log.last_position());
+        let (bytes, end) = log.encode(first, last, 1).unwrap();
         assert_eq!((decode(&bytes).unwrap().len(), end), (1, position(1, 2)));
-        let (bytes, end) = log
-            .encode(position(1, 1), log.last_position(), 1 << 20)
-            .unwrap();
+        let (bytes, end) = log.encode(first, last, 1 << 20).unwrap();
         assert_eq!((decode(&bytes).unwrap().len(), end), (4, position(4, 5)));
         assert!(decode(&bytes.slice(..bytes.len() - 8)).is_err());
         log.compact(3, 0);
-        assert_eq!(
-            (log.base(), log.last_position()),
-            (position(2, 3), position(4, 5))
-        );
+        assert_eq!(log.base(), position(2, 3));
+        assert_eq!(log.last_position(), position(4, 5));
         assert_eq!(log.commit_at(3), CommitNumber(3));
         assert!(log.encode(position(1, 2), log.last_position(), 1).is_none());
         assert_eq!(log.find_common_position(position(1, 5)), None);

@@ -15,10 +15,8 @@ impl Replica {
     pub fn request_membership_change(&mut self, address: String, joins: bool) {
         self.refused_removals.remove(&address);
         // Clients repeat their request until it has been decided.
-        let latest = self
-            .membership_requests
-            .iter()
-            .rfind(|request| request.address == address);
+        let mut requests = self.membership_requests.iter();
+        let latest = requests.rfind(|request| request.address == address);
         if latest.is_none_or(|request| request.joins != joins) {
             self.membership_requests.push_back(MembershipRequest {
                 address,
@@ -43,12 +41,13 @@ impl Replica {
     /// Returns whether this server is the only voter.
     #[must_use]
     pub fn is_sole_voter(&self) -> bool {
-        let voters = self
-            .servers
-            .all
-            .iter()
-            .filter(|it| it.role != Role::Learner);
-        voters.map(|server| server.id).eq([self.id()])
+        self.voters().map(|server| server.id).eq([self.id()])
+    }
+
+    /// Iterates over the members that vote in the old or the new configuration.
+    pub(super) fn voters(&self) -> impl Iterator<Item = &Server> {
+        self.servers
+            .with_roles(&[Role::Joining, Role::Voter, Role::Leaving])
     }
 
     /// Proposes the next membership change, if one is needed and none is in progress.
@@ -73,24 +72,18 @@ impl Replica {
     /// Returns a membership that promotes an up-to-date learner to a voter, replacing any voter at
     /// the same address.
     fn plan_promotion(&self) -> Option<Servers> {
-        // Promoting a learner that has failed since it caught up could cost the quorum.
+        // Promote only a learner that has responded recently. If it has failed since it caught up,
+        // making it a voter could leave the cluster without a quorum.
         let last_heartbeat = self.leadership.as_ref()?.last_heartbeat.unwrap_or_default();
-        let recently = Time(
-            last_heartbeat
-                .0
-                .saturating_sub(self.settings.election_timeout.0),
-        );
-        let is_up_to_date =
-            |server: &&Server| server.role == Role::Learner && self.is_available(server, recently);
-        let (id, address) = {
-            let learner = self.servers.all.iter().find(is_up_to_date)?;
-            (learner.id, learner.address.clone())
-        };
+        let timeout = self.settings.election_timeout;
+        let recently = Time(last_heartbeat.0.saturating_sub(timeout.0));
+        let mut learners = self.servers.with_roles(&[Role::Learner]);
+        let learner = learners.find(|server| self.is_available(server, recently))?;
         let mut servers = self.servers.clone();
         for server in &mut servers.all {
-            if server.id == id {
+            if server.id == learner.id {
                 server.role = Role::Joining;
-            } else if server.address == address && server.role == Role::Voter {
+            } else if server.address == learner.address && server.role == Role::Voter {
                 server.role = Role::Leaving;
             }
         }
@@ -106,11 +99,8 @@ impl Replica {
         let mut servers = self.servers.clone();
         let is_replaced = |it: &Server| it.role == Role::Learner && it.address == peer.address;
         servers.all.retain(|server| !is_replaced(server));
-        servers.all.push(Server {
-            id: *id,
-            role: Role::Learner,
-            address: peer.address.clone(),
-        });
+        let learner = Server::new(*id, Role::Learner, &peer.address);
+        servers.all.push(learner);
         (servers.all.len() <= SERVERS_MAX).then_some(servers)
     }
 
@@ -126,9 +116,8 @@ impl Replica {
             Some((server.clone(), address.clone()))
         })?;
         let mut servers = self.servers.clone();
-        servers
-            .invited
-            .retain(|it| *it != moved.address && *it != address);
+        let is_replaced = |it: &String| *it == moved.address || *it == address;
+        servers.invited.retain(|it| !is_replaced(it));
         servers.invited.push(address.clone());
         let matching = servers.all.iter_mut().filter(|it| it.id == moved.id);
         matching.for_each(|server| server.address.clone_from(&address));
@@ -139,10 +128,9 @@ impl Replica {
     /// removes the server and revokes its invitation so that it cannot rejoin automatically.
     fn plan_requested_change(&mut self) -> Option<Servers> {
         let request = self.membership_requests.front()?;
-        let verdict = if request.joins {
-            Ok(())
-        } else {
-            self.check_removal(request)?
+        let verdict = match request.joins {
+            true => Ok(()),
+            false => self.check_removal(request)?,
         };
         let MembershipRequest { address, joins, .. } = self.membership_requests.pop_front()?;
         if let Err(reason) = verdict {

@@ -214,54 +214,31 @@ impl Replica {
     /// Creates a replica. It starts as a follower, and campaigns if no leader contacts it.
     #[must_use]
     pub fn new(now: Time, start: InitialState, settings: Settings) -> Self {
-        let InitialState {
-            hard_state,
-            address,
-            invited,
-            generation,
-            base,
-            number,
-            mut servers,
-            checkpoint,
-            records,
-            is_witness,
-        } = start;
+        let (hard_state, base, records) = (start.hard_state, start.base, start.records);
+        let mut servers = start.servers;
         let is_standalone_marker =
             |record: &Record| matches!(&record.body, Body::Servers(it) if it.all.is_empty());
         // An empty membership means that the heap ran standalone, which voids all earlier
         // memberships.
-        let since = records
-            .iter()
-            .rposition(is_standalone_marker)
-            .map_or(0, |at| at + 1);
+        let marker = records.iter().rposition(is_standalone_marker);
+        let since = marker.map_or(0, |at| at + 1);
         if since > 0 {
             servers = Servers::default();
         }
         if servers.all.is_empty() && hard_state.is_founder {
-            servers.all.push(Server {
-                id: hard_state.id,
-                role: Role::Voter,
-                address: address.clone(),
-            });
-            servers.invited = invited;
+            let founder = Server::new(hard_state.id, Role::Voter, &start.address);
+            servers.all.push(founder);
+            servers.invited = start.invited;
         }
-        let entries = records
-            .iter()
-            .enumerate()
-            .map(|(at, record)| match &record.body {
-                Body::Servers(_) if at < since => LogEntry::Command,
-                _ => raft_entry(record),
-            });
+        let entries = (0..).zip(&records).map(|(at, record)| match &record.body {
+            Body::Servers(_) if at < since => LogEntry::Command,
+            _ => raft_entry(record),
+        });
         let entries = LogEntries::from_iter(to_raft_position(base), entries);
         let raft = noraft::Log::new(raft_config(&servers), entries);
-        let voted_for = hard_state.voted_for.map(node_id);
-        let node = Node::restart(
-            node_id(hard_state.id),
-            raft_term(hard_state.term),
-            voted_for,
-            raft,
-        );
-        let mut log = Log::new(base, number);
+        let (id, term) = (node_id(hard_state.id), raft_term(hard_state.term));
+        let node = Node::restart(id, term, hard_state.voted_for.map(node_id), raft);
+        let mut log = Log::new(base, start.number);
         let mut servers_index = base.index;
         for (at, record) in records.into_iter().enumerate() {
             log.push(record.clone());
@@ -275,10 +252,10 @@ impl Replica {
             election_timeout: settings.election_timeout,
             settings,
             hard_state,
-            address,
+            address: start.address,
             node,
-            committed: log.base().index,
-            checkpoint,
+            committed: base.index,
+            checkpoint: start.checkpoint,
             log,
             committed_servers: servers.clone(),
             servers,
@@ -286,7 +263,7 @@ impl Replica {
             membership_requests: VecDeque::new(),
             refused_removals: BTreeMap::new(),
             peers: BTreeMap::new(),
-            generation,
+            generation: start.generation,
             leader: None,
             last_leader_contact: now,
             has_leader_exited: false,
@@ -296,7 +273,7 @@ impl Replica {
             campaign: None,
             leadership: None,
             election_deadline: now,
-            is_witness,
+            is_witness: start.is_witness,
             candidate_positions: BTreeMap::new(),
             commands: VecDeque::new(),
             is_stopped: false,
@@ -329,27 +306,26 @@ impl Replica {
                 server,
                 process_exited,
             } => self.on_disconnected(now, server, process_exited),
-            Event::Message(from, message) => self.handle_message(now, from, message),
+            Event::Message(from, message) => self.on_message(now, from, message),
             Event::Tick if self.leadership.is_some() => self.tick_leader(now),
             Event::Tick => self.tick_election(now),
         }
         self.process_node_actions(now);
     }
 
-    fn handle_message(&mut self, now: Time, from: ServerId, message: ToServer) {
+    fn on_message(&mut self, now: Time, from: ServerId, message: ToServer) {
         match message {
-            ToServer::PreVote { term, last } => self.handle_pre_vote_request(now, from, term, last),
-            ToServer::PreVoteGranted { term } => self.handle_pre_vote_grant(now, from, term),
-            ToServer::RequestVote { term, last } => self.handle_vote_request(now, from, term, last),
-            ToServer::Stalled => self.handle_stall(now, from),
-            ToServer::Vote(vote) => self.handle_vote(from, vote),
-            ToServer::Append(append) => self.handle_append(now, from, append),
-            ToServer::AppendResponse(appended) => self.handle_append_response(now, from, appended),
+            ToServer::PreVote { term, last } => self.on_pre_vote(now, from, term, last),
+            ToServer::PreVoteGranted { term } => self.on_pre_vote_grant(now, from, term),
+            ToServer::RequestVote { term, last } => self.on_vote_request(now, from, term, last),
+            ToServer::Stalled => self.on_stall(now, from),
+            ToServer::Vote(vote) => self.on_vote(from, vote),
+            ToServer::Append(append) => self.on_append(now, from, append),
+            ToServer::AppendResponse(reply) => self.on_append_reply(now, from, reply),
             ToServer::SnapshotRequired { last }
                 if self.leader == Some(from) && self.log.contains(last) =>
             {
-                self.commands.push_back(Command::RequestSnapshot(from));
-                self.is_stopped = true;
+                self.request_snapshot(from);
             }
             // The driver handles all other messages.
             _ => {}
@@ -364,15 +340,11 @@ impl Replica {
     /// Returns when the driver must next deliver [`Event::Tick`].
     #[must_use]
     pub fn next_timeout(&self) -> Time {
-        match &self.leadership {
-            Some(leadership) => leadership.next_timeout(self.settings.heartbeat_interval),
-            None => {
-                let campaign = self.campaign.as_ref().and_then(Campaign::next_timeout);
-                campaign.map_or(self.election_deadline, |due| {
-                    due.min(self.election_deadline)
-                })
-            }
+        if let Some(leadership) = &self.leadership {
+            return leadership.next_timeout(self.settings.heartbeat_interval);
         }
+        let campaign = self.campaign.as_ref().and_then(Campaign::next_timeout);
+        campaign.into_iter().fold(self.election_deadline, Time::min)
     }
 
     /// Returns the current leader, if one is known.
@@ -463,13 +435,13 @@ impl Replica {
 
     /// Turns the Raft node's state changes into commands. The hard state is saved first.
     fn process_node_actions(&mut self, now: Time) {
-        let term = Term(self.node.current_term().get());
-        let voted_for = self.node.voted_for().map(server_id);
+        let term = self.term();
+        let voted_for = self.node.voted_for().map(|node| ServerId(node.get()));
         let actions = self.node.actions_mut();
         let is_new = actions.save_current_term || actions.save_voted_for;
         (actions.save_current_term, actions.save_voted_for) = (false, false);
         (actions.set_election_timeout, actions.append_log_entries) = (false, None);
-        // This module sends its own messages: see `replicate` and `handle_append`.
+        // This module sends its own messages: see `replicate` and `on_append`.
         actions.broadcast_message = None;
         actions.send_messages.clear();
         actions.install_snapshots.clear();
@@ -522,6 +494,18 @@ impl Replica {
         self.is_stopped = true;
     }
 
+    /// Stops this replica and makes the driver restart it with a snapshot from `leader`.
+    fn request_snapshot(&mut self, leader: ServerId) {
+        self.commands.push_back(Command::RequestSnapshot(leader));
+        self.is_stopped = true;
+    }
+
+    /// Passes a message that carries no log entries, and so cannot cause a conflict, to `noraft`.
+    fn notify_node(&mut self, message: &noraft::Message) {
+        let handled = self.node.handle_message(message);
+        debug_assert!(handled.is_ok(), "unexpected log conflict");
+    }
+
     fn send(&mut self, to: ServerId, message: ToServer) {
         if self.peers.get(&to).is_some_and(|peer| peer.is_connected) {
             self.commands.push_back(Command::Send(to, message));
@@ -552,10 +536,6 @@ fn node_id(server: ServerId) -> NodeId {
     NodeId::new(server.0)
 }
 
-fn server_id(node: NodeId) -> ServerId {
-    ServerId(node.get())
-}
-
 fn raft_term(term: Term) -> noraft::Term {
     noraft::Term::new(term.0)
 }
@@ -565,10 +545,7 @@ fn to_raft_position(position: LogId) -> LogPosition {
 }
 
 fn from_raft_position(position: LogPosition) -> LogId {
-    LogId {
-        term: Term(position.term.get()),
-        index: position.index.get(),
-    }
+    LogId::new(Term(position.term.get()), position.index.get())
 }
 
 /// Converts a record to the payload-free log entry that `noraft` tracks.
@@ -584,10 +561,7 @@ fn raft_entry(record: &Record) -> LogEntry {
 
 /// Converts a membership list to a `noraft` cluster configuration.
 fn raft_config(servers: &Servers) -> ClusterConfig {
-    let with = |roles: &[Role]| {
-        let found = servers.all.iter().filter(|it| roles.contains(&it.role));
-        found.map(|server| node_id(server.id)).collect()
-    };
+    let with = |roles: &[Role]| servers.with_roles(roles).map(|it| node_id(it.id)).collect();
     let mut config = ClusterConfig::new();
     config.voters = with(&[Role::Voter, Role::Leaving]);
     if servers.is_changing() {

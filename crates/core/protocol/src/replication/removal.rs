@@ -5,8 +5,8 @@
 
 use plurix_wire::server_membership::{Role, Server};
 
+use super::Replica;
 use super::membership::LAG_MAX;
-use super::{Replica, node_id};
 use crate::{Span, Time};
 
 /// A queued request to add or remove a member.
@@ -47,12 +47,13 @@ impl Replica {
         self.refused_removals.get(address)
     }
 
-    /// Returns `None` while the leader is still waiting for acknowledgments.
+    /// Decides whether `request` may remove its server. Returns `None` while the leader is still
+    /// waiting for the remaining voters to acknowledge a heartbeat.
     pub(super) fn check_removal(
         &self,
         request: &MembershipRequest,
     ) -> Option<Result<(), RemovalRefused>> {
-        let voters = self.servers.all.iter().filter(|it| it.role == Role::Voter);
+        let voters = self.servers.with_roles(&[Role::Voter]);
         let (leaving, remaining): (Vec<_>, Vec<_>) =
             voters.partition(|server| server.address == request.address);
         if leaving.is_empty() {
@@ -85,10 +86,10 @@ impl Replica {
         }
         let leadership = self.leadership.as_ref();
         let acked_at = leadership.and_then(|it| it.acked_at.get(&server.id));
-        let matched = self.node.follower_match_index(node_id(server.id));
+        let matched = self.match_index(server.id);
         let end = self.log.last_position().index;
         self.is_connected_to(server.id)
             && acked_at.is_some_and(|acked_at| *acked_at >= since)
-            && matched.is_some_and(|it| it.get() > 0 && it.get() + LAG_MAX >= end)
+            && matched.is_some_and(|matched| matched > 0 && matched + LAG_MAX >= end)
     }
 }

@@ -16,7 +16,7 @@ pub const STALL_MAX: Span = Span::from_millis(20_000);
 
 impl Replica {
     /// Handles a stall of `server`, which may be this server.
-    pub(super) fn handle_stall(&mut self, now: Time, server: ServerId) {
+    pub(super) fn on_stall(&mut self, now: Time, server: ServerId) {
         if let Some(leadership) = &mut self.leadership {
             leadership.last_stall = Some(now);
             // Sending the unanswered records again would only add to the backlog.
@@ -29,7 +29,8 @@ impl Replica {
         if is_leader {
             self.last_leader_contact = now;
         }
-        // An election takes several writes, by the candidate and by each voter.
+        // An election can be slow because the candidate and each voter write their hard state to
+        // disk, so a stall of either one must not restart the election.
         let is_electing = self.is_candidate() || self.hard_state.voted_for == Some(server);
         if is_leader || is_electing || server == self.id() {
             self.reset_election_timer(now);

@@ -20,9 +20,9 @@ use plurix_wire::{
     Coherence, CommitNumber, CommitSequence, PAGE_BYTES, PageNumber, StationCheckpoints, WriteSet,
 };
 
+use super::Station;
 use super::overlay::Overlay;
 use super::send_queue::PendingCommit;
-use super::{Station, Transaction};
 use crate::page_set::PageSet;
 
 /// Maximum number of pages per write-back message. The limit is high enough that the dirty pages
@@ -87,7 +87,7 @@ impl Station {
                 let pages: Vec<_> = ranges.iter().copied().flat_map(PageRange::pages).collect();
                 self.handle_recall(&pages);
                 if self.has_commits_in_flight() {
-                    self.dirty.recalled.extend(&pages.into_iter().collect());
+                    self.dirty.recalled.insert_all(pages);
                 }
             }
             StreamItem::WriteBackAck => drop(self.dirty.unacknowledged.pop_front()),
@@ -100,21 +100,16 @@ impl Station {
             return;
         }
         let has_sequence = |submitted: &&PendingCommit| submitted.commit().sequence == sequence;
-        let current = match &self.transaction {
-            Transaction::Committing(submitted) => Some(submitted),
-            _ => None,
-        };
+        let current = self.transaction.committing().filter(has_sequence);
         let found = current
-            .filter(has_sequence)
             .or_else(|| self.pipeline.get(sequence))
             .or_else(|| self.dirty.abandoned.iter().find(has_sequence));
         let writes = found.map(|submitted| submitted.commit().writes.clone());
         let writes = writes.unwrap_or_default();
         self.dirty.add(number, &writes);
-        let changed = writes.sections().map(|section| section.page());
         self.remove_abandoned(sequence);
-        let recalled = changed.filter(|page| self.dirty.recalled.remove(*page));
-        let recalled: Vec<_> = recalled.collect();
+        let was_recalled = |page: &PageNumber| self.dirty.recalled.remove(*page);
+        let recalled: Vec<_> = writes.pages().filter(was_recalled).collect();
         if !recalled.is_empty() {
             self.handle_recall(&recalled);
         }
@@ -125,7 +120,7 @@ impl Station {
 
     /// Returns whether the result of any commit request is outstanding.
     fn has_commits_in_flight(&self) -> bool {
-        let is_committing = matches!(self.transaction, Transaction::Committing(_));
+        let is_committing = self.transaction.committing().is_some();
         is_committing || !self.pipeline.is_empty() || !self.dirty.abandoned.is_empty()
     }
 

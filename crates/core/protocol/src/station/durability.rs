@@ -29,11 +29,7 @@ impl Station {
         if through > self.cache.through() {
             return false;
         }
-        if through > self.durable
-            && self
-                .durable_request
-                .is_none_or(|requested| requested < through)
-        {
+        if through > self.durable && self.durable_request < Some(through) {
             self.durable_request = Some(through);
             self.request(Request::Durable { through });
         }
@@ -52,9 +48,7 @@ impl Station {
     /// Records the durable position reported in `batch`.
     pub(super) fn update_durable(&mut self, batch: &Batch) {
         self.durable = self.durable.max(batch.durable);
-        self.durable_request = self
-            .durable_request
-            .filter(|requested| *requested > self.durable);
+        self.durable_request.take_if(|it| *it <= self.durable);
     }
 
     /// Resends the outstanding durability request when a session starts or resumes, because the

@@ -8,7 +8,7 @@
 use plurix_wire::PageNumber;
 use plurix_wire::message::{PageRange, Request};
 
-use super::{PageMemory, State, Station, Transaction};
+use super::{PageMemory, State, Station};
 
 /// Each trim evicts an extra `1 / TRIM_DIVISOR` of the cache capacity.
 const TRIM_DIVISOR: usize = 16;
@@ -23,14 +23,9 @@ impl Station {
         pages: impl IntoIterator<Item = PageNumber>,
         memory: &mut impl PageMemory,
     ) {
-        assert!(
-            matches!(self.transaction, Transaction::None),
-            "cannot evict pages during a transaction"
-        );
-        let mut evicted: Vec<PageNumber> = pages
-            .into_iter()
-            .filter(|page| !self.pipeline.accesses(*page) && self.cache.release(*page))
-            .collect();
+        assert!(self.is_between_transactions(), "a transaction is running");
+        let release = |page: &_| !self.pipeline.accesses(*page) && self.cache.release(*page);
+        let mut evicted: Vec<PageNumber> = pages.into_iter().filter(release).collect();
         if evicted.is_empty() {
             return;
         }

@@ -13,10 +13,10 @@
 
 use std::collections::VecDeque;
 
+use plurix_wire::PageNumber;
 use plurix_wire::message::{
     Batch, FollowerPage, FollowerPages, PageContent, PageRange, Request, StreamItem, ToLeader,
 };
-use plurix_wire::{PageNumber, Term};
 use rustc_hash::FxHashMap;
 
 use super::session::StreamError;
@@ -92,13 +92,7 @@ impl Station {
         held_back.has_follower = false;
         let mut requested: Vec<PageRange> = held_back.requested.drain(..).flatten().collect();
         requested.extend(held_back.unrequested.drain(..).map(PageRange::from));
-        let empty = FollowerPages {
-            term: Term(0),
-            generation: Default::default(),
-            through: Default::default(),
-            pages: Vec::new(),
-        };
-        self.fill_deferred(&requested, empty)
+        self.fill_deferred(&requested, FollowerPages::default())
     }
 
     /// Inserts the `requested` pages into the deferred batches. Pages that are missing or invalid
@@ -123,27 +117,20 @@ impl Station {
                 let StreamItem::Page(page) = item else {
                     return true;
                 };
-                let PageContent::OnFollower(since) = page.content else {
-                    return true;
-                };
-                if !requested.contains(&page.page) {
-                    return true;
-                }
-                let candidate = found.remove(&page.page).filter(|candidate| {
-                    let has_content = !matches!(candidate.content, PageContent::OnFollower(_));
-                    has_content
-                        && response.is_valid(candidate, term_and_generation, (since, page.base))
-                });
-                match candidate {
-                    Some(candidate) => {
-                        page.content = candidate.content;
-                        true
-                    }
-                    None => {
+                if let PageContent::OnFollower(since) = page.content
+                    && requested.contains(&page.page)
+                {
+                    let is_usable = |copy: &FollowerPage| {
+                        !matches!(copy.content, PageContent::OnFollower(_))
+                            && response.is_valid(copy, term_and_generation, (since, page.base))
+                    };
+                    let Some(copy) = found.remove(&page.page).filter(is_usable) else {
                         refetch.push(page.page);
-                        false
-                    }
+                        return false;
+                    };
+                    page.content = copy.content;
                 }
+                true
             });
         }
         refetch.sort_unstable();
@@ -159,33 +146,24 @@ impl Station {
 
     /// Processes `batch`, or defers it if it or an earlier batch is waiting for a follower read.
     pub(super) fn handle_batch(&mut self, batch: Batch) -> Result<(), StreamError> {
-        let pages = batch.items.iter().filter_map(|item| match item {
-            StreamItem::Page(page) => Some(page),
-            _ => None,
-        });
-        let on_follower = pages.filter(|page| matches!(page.content, PageContent::OnFollower(_)));
-        let before = self.follower_reads.unrequested.len();
-        let held_back = &mut self.follower_reads;
-        held_back
-            .unrequested
-            .extend(on_follower.map(|page| page.page));
-        let must_defer = held_back.unrequested.len() > before || !held_back.deferred.is_empty();
-        if !must_defer {
+        let reads = &mut self.follower_reads;
+        let before = reads.unrequested.len();
+        let redirected = batch.items.iter().filter_map(redirected_page);
+        reads.unrequested.extend(redirected);
+        let has_redirects = reads.unrequested.len() > before;
+        if !has_redirects && reads.deferred.is_empty() {
             return self.process_batch(batch);
         }
-        if !held_back.has_follower && held_back.unrequested.len() > before {
-            return Err(StreamError::Violation(
-                "page redirected to a follower while follower reads are disabled",
-            ));
+        if has_redirects && !reads.has_follower {
+            return Err(StreamError::Violation("unsolicited redirect to a follower"));
         }
-        held_back.deferred.push_back(batch);
+        reads.deferred.push_back(batch);
         Ok(())
     }
 
     fn process_deferred(&mut self) -> Result<(), StreamError> {
-        let is_on_follower = |item: &StreamItem| matches!(item, StreamItem::Page(page) if matches!(page.content, PageContent::OnFollower(_)));
         while let Some(batch) = self.follower_reads.deferred.pop_front() {
-            if batch.items.iter().any(is_on_follower) {
+            if batch.items.iter().any(|it| redirected_page(it).is_some()) {
                 self.follower_reads.deferred.push_front(batch);
                 break;
             }
@@ -200,5 +178,13 @@ impl Station {
     pub(super) fn discard_deferred(&mut self) {
         self.follower_reads.deferred.clear();
         self.follower_reads.unrequested.clear();
+    }
+}
+
+/// Returns the page that `item` redirects to a follower, if it is such a redirect.
+fn redirected_page(item: &StreamItem) -> Option<PageNumber> {
+    match item {
+        StreamItem::Page(it) if matches!(it.content, PageContent::OnFollower(_)) => Some(it.page),
+        _ => None,
     }
 }

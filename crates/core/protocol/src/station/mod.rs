@@ -216,8 +216,9 @@ struct Session {
 }
 
 /// The state of the station's current transaction.
-#[derive(Debug, Clone, Hash)]
+#[derive(Debug, Clone, Default, Hash)]
 enum Transaction {
+    #[default]
     None,
     Running,
     /// The incarnation ended while the transaction was running.
@@ -226,6 +227,16 @@ enum Transaction {
     /// The incarnation ended while the commit was in flight. Holds the outcome, as far as it is
     /// known.
     Decided(Outcome),
+}
+
+impl Transaction {
+    /// Returns the transaction's commit request, if it is in flight.
+    fn committing(&self) -> Option<&PendingCommit> {
+        match self {
+            Self::Committing(submitted) => Some(submitted),
+            _ => None,
+        }
+    }
 }
 
 impl Station {
@@ -321,9 +332,8 @@ impl Station {
     /// joined.
     #[must_use]
     pub fn next_commit_id(&self) -> Option<CommitId> {
-        self.session
-            .as_ref()
-            .map(|session| CommitId::new(session.incarnation, session.sequence.next()))
+        let session = self.session.as_ref()?;
+        Some(CommitId::new(session.incarnation, session.sequence.next()))
     }
 
     /// Returns the members of the cluster as of the snapshot.
@@ -361,10 +371,7 @@ impl Station {
     /// # Panics
     /// If a transaction is already running.
     pub fn begin(&mut self, memory: &mut impl PageMemory) -> Option<CommitNumber> {
-        assert!(
-            matches!(self.transaction, Transaction::None),
-            "a transaction is already running"
-        );
+        assert!(self.is_between_transactions(), "a transaction is running");
         self.session.as_ref()?;
         self.cache.unwatch();
         self.apply_updates(memory);
@@ -380,38 +387,46 @@ impl Station {
     /// Requests the commit of the running transaction. No pipelined commit may be in flight.
     pub fn commit(&mut self, reads: Vec<PageCacheLines>, writes: WriteSet) {
         match self.transaction {
-            Transaction::Doomed => {}
-            Transaction::Running => {
-                self.token.on_commit();
-                let mut snapshot = self.cache.snapshot();
-                if mutant::triggers(Mutant::EarlySnapshot) {
-                    snapshot = self.cache.through();
-                }
-                let session = self
-                    .session
-                    .as_mut()
-                    .expect("a running transaction has a session");
-                assert!(
-                    self.pipeline.is_empty(),
-                    "use `submit` while pipelined commits are in flight"
-                );
-                session.sequence = session.sequence.next();
-                let (sequence, acknowledged) = (session.sequence, session.acknowledged);
-                let commit = Commit {
-                    sequence,
-                    acknowledged,
-                    snapshot,
-                    follows: None,
-                    dirty: Vec::new(),
-                    reads,
-                    writes,
-                };
-                let submitted = PendingCommit::new(session.tag(), commit, self.dirty.coherence);
-                self.transaction = Transaction::Committing(submitted);
-                self.send_commit(sequence);
-            }
+            Transaction::Running => {}
+            Transaction::Doomed => return,
             _ => panic!("no transaction is running"),
         }
+        assert!(
+            self.pipeline.is_empty(),
+            "commits are in flight; use `submit`"
+        );
+        self.token.on_commit();
+        let snapshot = match mutant::triggers(Mutant::EarlySnapshot) {
+            true => self.cache.through(),
+            false => self.cache.snapshot(),
+        };
+        let submitted = self.new_commit(snapshot, None, reads, writes);
+        self.transaction = Transaction::Committing(submitted);
+    }
+
+    /// Builds the next commit request and queues it for sending. The caller must store the result.
+    fn new_commit(
+        &mut self,
+        snapshot: CommitNumber,
+        follows: Option<CommitSequence>,
+        reads: Vec<PageCacheLines>,
+        writes: WriteSet,
+    ) -> PendingCommit {
+        let session = self.session.as_mut().expect("a transaction has a session");
+        session.sequence = session.sequence.next();
+        let (tag, sequence) = (session.tag(), session.sequence);
+        let commit = Commit {
+            acknowledged: session.acknowledged,
+            follows,
+            reads,
+            ..Commit::new(sequence, snapshot, writes)
+        };
+        self.send_commit(sequence);
+        PendingCommit::new(tag, commit, self.dirty.coherence)
+    }
+
+    fn is_between_transactions(&self) -> bool {
+        matches!(self.transaction, Transaction::None)
     }
 
     /// Returns whether the outcome of the commit is known, so that
@@ -419,10 +434,7 @@ impl Station {
     #[must_use]
     pub fn has_commit_result(&self) -> bool {
         match &self.transaction {
-            Transaction::Committing(submitted) => self
-                .cache
-                .commit_result(submitted.commit().sequence)
-                .is_some(),
+            Transaction::Committing(it) => self.cache.commit_result(it.commit().sequence).is_some(),
             Transaction::Doomed | Transaction::Decided(_) => true,
             Transaction::None | Transaction::Running => false,
         }
@@ -434,7 +446,7 @@ impl Station {
     /// # Panics
     /// If the commit result has not arrived.
     pub fn finish_commit(&mut self, memory: &mut impl PageMemory) -> Outcome {
-        let outcome = match std::mem::replace(&mut self.transaction, Transaction::None) {
+        let outcome = match std::mem::take(&mut self.transaction) {
             Transaction::Doomed => {
                 memory.rollback();
                 Outcome::SessionLost
@@ -443,54 +455,37 @@ impl Station {
                 memory.rollback();
                 outcome
             }
-            Transaction::Committing(submitted) => {
-                self.apply_commit_result(submitted.commit(), memory).into()
-            }
+            Transaction::Committing(pending) => self.apply_result(pending.commit(), memory).into(),
             Transaction::None | Transaction::Running => panic!("no commit was requested"),
         };
         self.trim(memory);
         outcome
     }
 
-    fn apply_commit_result(
-        &mut self,
-        commit: &Commit,
-        memory: &mut impl PageMemory,
-    ) -> CommitResult {
-        let session = self
-            .session
-            .as_mut()
-            .expect("a committing transaction has a session");
+    fn apply_result(&mut self, commit: &Commit, memory: &mut impl PageMemory) -> CommitResult {
+        let session = self.session.as_mut().expect("a transaction has a session");
         session.acknowledged = commit.sequence;
-        match self.cache.take_sole_result() {
-            Some(result) => {
-                match result {
-                    Ok(_) => memory.finish(),
-                    Err(_) => memory.rollback(),
-                }
-                result
+        if let Some(result) = self.cache.take_sole_result() {
+            match result {
+                Ok(_) => memory.finish(),
+                Err(_) => memory.rollback(),
             }
-            None => {
-                if mutant::triggers(Mutant::LoseMerge) {
-                    memory.rollback();
-                    let writes = WriteSet::default();
-                    let empty = Commit {
-                        writes,
-                        ..commit.clone()
-                    };
-                    let result = self.cache.apply(memory, Some(&empty));
-                    return result.expect("finish_commit called before the result arrived");
-                }
-                // Updates ordered before this commit may overwrite its writes, so `apply` reapplies
-                // the writes at their position in the commit order.
-                match self.cache.commit_result(commit.sequence) {
-                    Some(Ok(_)) => memory.finish(),
-                    _ => memory.rollback(),
-                }
-                let result = self.cache.apply(memory, Some(commit));
-                result.expect("finish_commit called before the result arrived")
-            }
+            return result;
         }
+        let result = if mutant::triggers(Mutant::LoseMerge) {
+            memory.rollback();
+            let empty = Commit::new(commit.sequence, commit.snapshot, WriteSet::EMPTY);
+            self.cache.apply(memory, Some(&empty))
+        } else {
+            // Updates ordered before this commit may overwrite its writes, so `apply` reapplies the
+            // writes at their position in the commit order.
+            match self.cache.commit_result(commit.sequence) {
+                Some(Ok(_)) => memory.finish(),
+                _ => memory.rollback(),
+            }
+            self.cache.apply(memory, Some(commit))
+        };
+        result.expect("finish_commit called before the result arrived")
     }
 
     /// Rolls back the running transaction. Read-only transactions also end this way.
@@ -501,10 +496,8 @@ impl Station {
 
     /// Like [`abort`](Self::abort), but evicts no pages.
     fn abort_without_trim(&mut self, memory: &mut impl PageMemory) {
-        debug_assert!(matches!(
-            self.transaction,
-            Transaction::Running | Transaction::Doomed
-        ));
+        let is_running = matches!(self.transaction, Transaction::Running | Transaction::Doomed);
+        debug_assert!(is_running);
         memory.rollback();
         self.transaction = Transaction::None;
         self.missed_page = None;
@@ -514,7 +507,7 @@ impl Station {
     /// the station must not begin another transaction.
     pub fn abandon_transaction(&mut self, memory: &mut impl PageMemory) {
         memory.rollback();
-        let abandoned = std::mem::replace(&mut self.transaction, Transaction::None);
+        let abandoned = std::mem::take(&mut self.transaction);
         if let Transaction::Committing(submitted) = abandoned {
             self.dirty.abandon(submitted);
         }
@@ -524,10 +517,8 @@ impl Station {
     /// needed are resent when the session resumes.
     fn request(&mut self, request: Request) {
         if let (State::Active, Some(session)) = (self.state, &self.session) {
-            self.send_queue.push(ToLeader::Request(
-                IncarnationTag::new(session.incarnation, session.generation),
-                request,
-            ));
+            let message = ToLeader::Request(session.tag(), request);
+            self.send_queue.push(message);
         }
     }
 

@@ -27,9 +27,9 @@ impl Overlay {
                     changed: [0; PAGE_BYTES / WORD_BITS],
                 })
             });
+            section.apply(&mut overlay.bytes);
             for extent in section.extents() {
                 let offset = usize::from(extent.offset);
-                overlay.bytes[offset..offset + extent.bytes.len()].copy_from_slice(extent.bytes);
                 for byte in offset..offset + extent.bytes.len() {
                     overlay.changed[byte / WORD_BITS] |= 1 << (byte % WORD_BITS);
                 }
@@ -56,9 +56,9 @@ impl Overlay {
     ) -> WriteSet {
         let mut builder = WriteSetBuilder::new();
         let overlays = pages.filter_map(|page| Some((page, self.0.remove(&page)?)));
-        overlays
-            .take(max_pages)
-            .for_each(|(page, overlay)| overlay.write(page, &mut builder));
+        for (page, overlay) in overlays.take(max_pages) {
+            overlay.write(page, &mut builder);
+        }
         builder.finish()
     }
 
@@ -111,29 +111,21 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn apply(page: &mut [u8], writes: &WriteSet) {
-        for extent in writes.sections().flat_map(|section| section.extents()) {
-            page[usize::from(extent.offset)..][..extent.bytes.len()].copy_from_slice(extent.bytes);
-        }
-    }
-
     proptest! {
         #[test]
         fn merged_writes_equal_sequential_writes(
             writes in prop::collection::vec((0usize..PAGE_BYTES, 1usize..300, 1u8..255), 0..20),
         ) {
             let mut overlay = Overlay::default();
-            let (mut one_by_one, mut merged) = (vec![0; PAGE_BYTES], vec![0; PAGE_BYTES]);
+            let (mut one_by_one, mut merged) = ([0; PAGE_BYTES], [0; PAGE_BYTES]);
             for (offset, length, value) in writes {
                 let length = length.min(PAGE_BYTES - offset);
-                let mut builder = WriteSetBuilder::new();
-                builder.push(PageNumber(4), offset, &vec![value; length]);
-                let set = builder.finish();
-                apply(&mut one_by_one, &set);
+                let set = WriteSet::single(PageNumber(4), offset, &vec![value; length]);
+                set.sections().for_each(|section| section.apply(&mut one_by_one));
                 overlay.add(&set);
             }
             let set = overlay.finish();
-            apply(&mut merged, &set);
+            set.sections().for_each(|section| section.apply(&mut merged));
             prop_assert_eq!(&one_by_one, &merged);
             let changed: usize = set.sections().map(|section| section.payload().len()).sum();
             prop_assert_eq!(changed, merged.iter().filter(|byte| **byte != 0).count());

@@ -11,9 +11,7 @@ pub trait InstallPages {
     fn install_zero(&self, page: PageNumber);
     /// Hints that these pages have been requested, so that memory for them can be allocated in
     /// advance.
-    fn prepare(&self, range: PageRange) {
-        let _ = range;
-    }
+    fn prepare(&self, _range: PageRange) {}
 }
 
 /// Operations on page memory between transactions.

@@ -137,8 +137,8 @@ impl Pipeline {
     /// Handles cache lines that were refreshed to commit `number`.
     pub(super) fn on_cache_lines(&mut self, writes: &WriteSet, number: CommitNumber) {
         self.on_update(writes);
-        let pages = writes.sections().map(|section| (section.page(), number));
-        self.refreshed.extend(pages);
+        self.refreshed
+            .extend(writes.pages().map(|page| (page, number)));
     }
 
     /// Handles the invalidation of `page` by another station's write.
@@ -184,15 +184,15 @@ impl Pipeline {
         self.outcomes.push_back((sequence, result.into()));
     }
 
-    /// Reports an outcome for the in-flight commits after the incarnation has ended. `find_result`
+    /// Reports an outcome for the in-flight commits after the incarnation has ended. `find`
     /// looks up results that were received. Other outcomes are `Unknown`.
     pub(super) fn end_incarnation(
         &mut self,
-        find_result: impl Fn(CommitSequence) -> Option<CommitResult>,
+        find: impl Fn(CommitSequence) -> Option<CommitResult>,
     ) {
         for submitted in &self.in_flight {
             let sequence = submitted.commit().sequence;
-            let outcome = find_result(sequence).map_or(Outcome::Unknown, Outcome::from);
+            let outcome = find(sequence).map_or(Outcome::Unknown, Outcome::from);
             self.outcomes.push_back((sequence, outcome));
             if matches!(outcome, Outcome::Rejected(_)) {
                 break; // All later commits are implicitly rejected.
@@ -235,8 +235,9 @@ impl Station {
     /// only the leader can tell whether it saw a consistent state. Returns the request's sequence
     /// number, or `None` if the incarnation has ended and the transaction was rolled back.
     ///
-    /// Check [`can_submit`](Self::can_submit) before the transaction begins. A limit announced on a
-    /// new connection after that applies from the next transaction on.
+    /// Call [`can_submit`](Self::can_submit) before the transaction begins. If the station then
+    /// reconnects and the leader announces a lower limit on commits in flight, the new limit
+    /// applies only from the next transaction on.
     ///
     /// # Panics
     /// If no transaction is running.
@@ -246,7 +247,7 @@ impl Station {
         writes: WriteSet,
         memory: &mut impl PageMemory,
     ) -> Option<CommitSequence> {
-        match std::mem::replace(&mut self.transaction, Transaction::None) {
+        match std::mem::take(&mut self.transaction) {
             Transaction::Running => {}
             Transaction::Doomed => {
                 memory.rollback();
@@ -254,31 +255,18 @@ impl Station {
             }
             _ => panic!("no transaction is running"),
         }
-        let snapshot = self.cache.snapshot();
-        let session = self.session.as_mut();
-        let session = session.expect("a running transaction has a session");
-        session.sequence = session.sequence.next();
-        let newest = self.pipeline.in_flight.back();
-        let commit = Commit {
-            sequence: session.sequence,
-            acknowledged: session.acknowledged,
-            snapshot,
-            follows: Some(newest.map_or(CommitSequence(0), |newest| newest.commit().sequence)),
-            dirty: Vec::new(),
-            reads,
-            writes,
-        };
-        let sequence = commit.sequence;
-        memory.finish_pending(sequence, &commit.writes);
-        let submitted = PendingCommit::new(session.tag(), commit, self.dirty.coherence);
+        let latest = self.pipeline.in_flight.back();
+        let follows = latest.map_or(CommitSequence(0), |latest| latest.commit().sequence);
+        let submitted = self.new_commit(self.cache.snapshot(), Some(follows), reads, writes);
+        let sequence = submitted.commit().sequence;
+        memory.finish_pending(sequence, &submitted.commit().writes);
         self.pipeline.push(submitted);
-        self.send_commit(sequence);
         Some(sequence)
     }
 
     /// Applies the received updates to memory. Must be called between transactions.
     pub fn apply_updates(&mut self, memory: &mut impl PageMemory) {
-        debug_assert!(matches!(self.transaction, Transaction::None));
+        debug_assert!(self.is_between_transactions());
         if self.cache.is_idle() {
             return;
         }
@@ -286,7 +274,7 @@ impl Station {
             self.cache.apply(memory, None);
             return;
         }
-        self.cache.apply_under_pipeline(memory, &mut self.pipeline);
+        self.cache.apply_pipelined(memory, &mut self.pipeline);
         if let Some(session) = &mut self.session {
             let oldest = self.pipeline.in_flight.front();
             session.acknowledged = oldest.map_or(session.sequence, |oldest| {
@@ -321,10 +309,7 @@ impl Station {
 
 /// Returns the cache lines that `commit` has read or written, by page. A page may appear twice.
 fn accessed_cache_lines(commit: &Commit) -> impl Iterator<Item = (PageNumber, CacheLineMask)> {
-    let reads = commit
-        .reads
-        .iter()
-        .map(|read| (read.page, read.cache_lines));
+    let reads = commit.reads.iter().map(|it| (it.page, it.cache_lines));
     let sections = commit.writes.sections();
     reads.chain(sections.map(|section| (section.page(), section.cache_lines())))
 }

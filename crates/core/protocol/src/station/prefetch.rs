@@ -34,8 +34,9 @@ impl ReadAheadWindow {
         (self.first..self.end).contains(&page.0.into())
     }
 
-    fn next_size(&self) -> u64 {
-        2 * (self.end - self.first)
+    /// Returns the size of the next window in pages: twice this window's, but at most `pages_max`.
+    fn next_size(&self, pages_max: u32) -> u64 {
+        (2 * (self.end - self.first)).min(pages_max.into())
     }
 }
 
@@ -56,16 +57,14 @@ impl Station {
             return Miss::SessionLost;
         }
         debug_assert!(matches!(self.transaction, Transaction::Running));
-        let arrival = self
-            .cache
-            .install_with_neighbors(page, memory, &mut self.pages_installed);
-        match arrival {
+        let installed = &mut self.pages_installed;
+        let is_installed = match self.cache.install_with_neighbors(page, memory, installed) {
             InstallResult::SnapshotTooOld => return Miss::SnapshotTooOld,
             // A retry before the batch group is complete would use the same snapshot.
             InstallResult::AwaitingGroup => return Miss::Pending,
-            InstallResult::Installed | InstallResult::NotArrived => {}
-        }
-        let is_installed = arrival == InstallResult::Installed;
+            InstallResult::Installed => true,
+            InstallResult::NotArrived => false,
+        };
         if !is_installed && !self.pending_fetches.contains(page) {
             self.fetch_on_miss(page);
         }
@@ -92,16 +91,12 @@ impl Station {
     fn fetch_on_miss(&mut self, page: PageNumber) {
         let first = u64::from(page.0);
         let is_sequential = self.read_ahead_window.end == first && first > 0;
-        let window_size = if is_sequential {
-            self.read_ahead_window.next_size()
-        } else {
-            1
+        let size = match is_sequential {
+            true => self.read_ahead_window.next_size(self.settings.read_ahead),
+            false => 1,
         };
-        let window_size = window_size.min(self.settings.read_ahead.into());
-        let max_pages = window_size
-            .min(self.prefetch_budget().saturating_add(1))
-            .max(1) as u32;
-        self.fetch_window(page, max_pages);
+        let max_pages = size.min(self.prefetch_budget().saturating_add(1)).max(1);
+        self.fetch_window(page, max_pages as u32);
     }
 
     /// Requests the next read-ahead window once the transaction has reached the current one.
@@ -110,8 +105,7 @@ impl Station {
         if end - first < ASYNC_READ_AHEAD_PAGES_MIN || end >= self.heap_pages() {
             return;
         }
-        let window_size = self.read_ahead_window.next_size();
-        let window_size = window_size.min(self.settings.read_ahead.into());
+        let window_size = self.read_ahead_window.next_size(self.settings.read_ahead);
         let max_pages = window_size.min(self.prefetch_budget()) as u32;
         let next = PageNumber(end as u32);
         if max_pages > 0 && self.is_absent(next) {
@@ -173,9 +167,8 @@ impl Station {
             _ => *self.pages_installed,
         };
         let max_pages = self.settings.cache_pages_max.saturating_add(installed);
-        max_pages
-            .saturating_add(allowance)
-            .saturating_sub(self.cached_and_pending_pages()) as u64
+        let max_pages = max_pages.saturating_add(allowance);
+        max_pages.saturating_sub(self.cached_and_pending_pages()) as u64
     }
 
     /// Returns the number of pages that are held, queued or requested.
@@ -201,19 +194,15 @@ impl Station {
 
     /// Returns the contiguous range of at most `max_pages` absent pages that starts at `first`.
     fn absent_range(&self, first: PageNumber, max_pages: u32) -> PageRange {
-        let fits = self
-            .heap_pages()
-            .saturating_sub(u64::from(first.0))
-            .min(u64::from(max_pages)) as u32;
+        let pages_left = self.heap_pages().saturating_sub(first.0.into());
+        let fits = pages_left.min(max_pages.into()) as u32;
         let absent = (1..fits).take_while(|offset| self.is_absent(PageNumber(first.0 + offset)));
         PageRange::new(first, 1 + absent.count() as u32)
     }
 
     fn fetch(&mut self, range: PageRange) {
         if matches!(self.state, State::Active) {
-            for page in range.pages() {
-                self.pending_fetches.insert(page);
-            }
+            self.pending_fetches.insert_all(range.pages());
             self.follower_reads.pages_fetched += u64::from(range.count);
             self.request(Request::Fetch {
                 range,

@@ -22,10 +22,8 @@ impl PriorityToken {
     /// Checks `batch` for a grant. The token counts as held once the batch group is complete,
     /// because a transaction that begins then sees all commits that precede the grant.
     pub(super) fn on_batch(&mut self, batch: &Batch) {
-        self.granted |= batch
-            .items
-            .iter()
-            .any(|item| matches!(item, StreamItem::Token));
+        let is_grant = |item: &StreamItem| matches!(item, StreamItem::Token);
+        self.granted |= batch.items.iter().any(is_grant);
         self.held |= self.requested && self.granted && batch.last;
     }
 

@@ -75,11 +75,7 @@ impl PendingCommit {
     }
 
     pub(super) fn commit(&self) -> &Commit {
-        let (_, commit) = self
-            .message
-            .commit()
-            .expect("the message is a commit request");
-        commit
+        self.message.commit().expect("a commit request").1
     }
 
     /// Updates the request's generation after the session has resumed.

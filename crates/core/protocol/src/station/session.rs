@@ -3,7 +3,7 @@
 
 use plurix_wire::message::introspection::StationStats;
 use plurix_wire::message::{
-    Batch, Delta, IncarnationTag, Join, PageContent, PageRange, Request, Resume, SessionRejection,
+    Batch, FetchedPage, Join, PageContent, PageRange, Request, Resume, SessionRejection,
     StreamItem, ToLeader, ToStation, Welcome,
 };
 use plurix_wire::mutant::{self, Mutant};
@@ -45,8 +45,9 @@ pub enum StreamError {
 impl Station {
     /// Handles a new connection to a page server by queuing a join or resume request.
     pub fn connected(&mut self, now: Time) {
-        assert!(
-            !matches!(self.state, State::Active),
+        assert_ne!(
+            self.state,
+            State::Active,
             "the station is already connected"
         );
         self.state = State::Opening;
@@ -196,9 +197,8 @@ impl Station {
     /// failed. The driver then closes the connection.
     pub fn send_disconnect(&mut self) {
         if let Some(session) = &self.session {
-            let tag = IncarnationTag::new(session.incarnation, session.generation);
-            self.send_queue
-                .push(ToLeader::Request(tag, Request::Disconnect));
+            let message = ToLeader::Request(session.tag(), Request::Disconnect);
+            self.send_queue.push(message);
         }
     }
 
@@ -207,10 +207,7 @@ impl Station {
             return Err(StreamError::Violation("duplicate welcome message"));
         }
         // The page memory was sized according to the first welcome message.
-        if self
-            .heap_bytes
-            .is_some_and(|known| known != welcome.heap_bytes)
-        {
+        if self.heap_bytes.is_some_and(|it| it != welcome.heap_bytes) {
             return Err(StreamError::Violation("heap size changed between sessions"));
         }
         if let Some(session) = &self.session
@@ -304,8 +301,7 @@ impl Station {
                 self.pending_fetches = PageSet::default();
                 self.pipeline
                     .end_incarnation(|sequence| self.cache.commit_result(sequence));
-                self.transaction = match std::mem::replace(&mut self.transaction, Transaction::None)
-                {
+                self.transaction = match std::mem::take(&mut self.transaction) {
                     Transaction::Running if !mutant::triggers(Mutant::AcceptOldIncarnation) => {
                         Transaction::Doomed
                     }
@@ -328,9 +324,7 @@ impl Station {
     /// Validates and processes the next batch of the update stream.
     pub(super) fn process_batch(&mut self, batch: Batch) -> Result<(), StreamError> {
         let (State::Active, Some(session)) = (self.state, &mut self.session) else {
-            return Err(StreamError::Violation(
-                "batch received without an active session",
-            ));
+            return Err(StreamError::Violation("batch outside an active session"));
         };
         if batch.term != session.term || batch.generation != session.generation {
             return Ok(()); // Ignore batches from an earlier term or generation.
@@ -342,9 +336,7 @@ impl Station {
             });
         }
         if batch.through < session.through {
-            return Err(StreamError::Violation(
-                "commit number of the update stream decreased",
-            ));
+            return Err(StreamError::Violation("the update stream moved backward"));
         }
         if !is_valid_batch(&batch, |page| self.pending_fetches.contains(page)) {
             return Err(StreamError::Violation(
@@ -356,9 +348,7 @@ impl Station {
         self.token.on_batch(&batch);
         for item in &batch.items {
             match item {
-                StreamItem::Page(page) => {
-                    self.pending_fetches.remove(page.page);
-                }
+                StreamItem::Page(page) => _ = self.pending_fetches.remove(page.page),
                 item => self.handle_dirty_item(item),
             }
         }
@@ -380,27 +370,25 @@ impl Station {
 /// Performs the checks that decoding cannot: each page in `batch` was requested, is complete,
 /// appears once, and has deltas only for itself.
 fn is_valid_batch(batch: &Batch, is_requested: impl Fn(PageNumber) -> bool) -> bool {
-    let pages = batch.items.iter().filter_map(|item| match item {
-        StreamItem::Page(page) => Some(page.page),
-        _ => None,
-    });
-    let mut pages: Vec<PageNumber> = pages.collect();
-    pages.sort_unstable();
-    if pages.windows(2).any(|pair| pair[0] == pair[1]) {
-        return false;
-    }
-    batch.items.iter().all(|item| match item {
-        StreamItem::Page(page) => {
-            let is_complete = match &page.content {
-                PageContent::Zero => true,
-                PageContent::Bytes(bytes) => bytes.len() == PAGE_BYTES,
-                PageContent::OnFollower(_) => false,
-            };
-            let is_for_page =
-                |delta: &Delta| delta.writes.sections().all(|s| s.page() == page.page);
-            let ordered = page.base <= page.held_from;
-            is_requested(page.page) && is_complete && ordered && page.deltas.iter().all(is_for_page)
+    let mut seen = Vec::new();
+    for item in &batch.items {
+        if let StreamItem::Page(fetched) = item {
+            if !is_requested(fetched.page) || !is_well_formed(fetched) {
+                return false;
+            }
+            seen.push(fetched.page);
         }
-        _ => true,
-    })
+    }
+    seen.sort_unstable();
+    seen.is_sorted_by(|a, b| a < b)
+}
+
+fn is_well_formed(fetched: &FetchedPage) -> bool {
+    let is_complete = match &fetched.content {
+        PageContent::Zero => true,
+        PageContent::Bytes(bytes) => bytes.len() == PAGE_BYTES,
+        PageContent::OnFollower(_) => false,
+    };
+    let mut written = fetched.deltas.iter().flat_map(|delta| delta.writes.pages());
+    is_complete && fetched.base <= fetched.held_from && written.all(|page| page == fetched.page)
 }

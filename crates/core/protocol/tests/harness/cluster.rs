@@ -11,9 +11,8 @@ use plurix_protocol::{ConnectionId, Span, Time, station};
 use plurix_wire::message::{Batch, PageCacheLines, StreamItem, ToLeader, ToStation, Welcome};
 use plurix_wire::wal_record::Record;
 use plurix_wire::{
-    CacheLineMask, Coherence, CommitNumber, Durability, Generation, Incarnation, PAGE_BYTES,
-    PageBytes, PageNumber, Section, Snooping, StationCheckpoints, StationId, StreamSequence, Term,
-    WriteSet,
+    CacheLineMask, CommitNumber, Durability, Generation, Incarnation, PAGE_BYTES, PageBytes,
+    PageNumber, Section, StationId, StreamSequence, Term, WriteSet,
 };
 
 use super::server::{LOG_SPACE, Server};
@@ -248,12 +247,8 @@ impl Cluster {
         let end = self.server.now + resume_max + Span(1);
         while self.server.now <= end {
             self.advance_to(self.server.now);
-            self.advance_to(
-                self.server
-                    .leader
-                    .next_timeout()
-                    .max(self.server.now + Span(1)),
-            );
+            let next = self.server.leader.next_timeout();
+            self.advance_to(next.max(self.server.now + Span(1)));
         }
     }
 
@@ -303,10 +298,9 @@ impl Cluster {
 
     /// Delivers the first `count` messages queued for a slow station.
     pub(crate) fn deliver_queued(&mut self, index: usize, count: usize) {
-        assert!(
-            (0..count).all(|_| self.deliver_to_station(index)),
-            "too few messages are queued"
-        );
+        for _ in 0..count {
+            assert!(self.deliver_to_station(index), "no message is queued");
+        }
     }
 
     pub(crate) fn begin(&mut self, index: usize) -> CommitNumber {
@@ -324,18 +318,48 @@ impl Cluster {
         self.run();
     }
 
+    /// Notifies the leader that all commits up to and including `number` may be revealed.
+    pub(crate) fn mark_logged(&mut self, number: u64) {
+        self.handle_event(Event::Logged(CommitNumber(number)));
+        self.run();
+    }
+
+    /// Requests the commit of the running transaction and delivers all messages.
+    pub(crate) fn submit(&mut self, index: usize, reads: Vec<PageCacheLines>, writes: WriteSet) {
+        self.stations[index].commit(reads, writes);
+        self.run();
+    }
+
+    pub(crate) fn finish_commit(&mut self, index: usize) -> Outcome {
+        self.stations[index].finish_commit(&mut self.memories[index])
+    }
+
+    /// Runs a complete transaction that performs the blind `writes`.
+    pub(crate) fn commit(&mut self, index: usize, writes: WriteSet) -> Outcome {
+        self.begin(index);
+        self.submit(index, Vec::new(), writes);
+        self.finish_commit(index)
+    }
+
     /// Runs a complete transaction that performs a blind write of one byte.
     pub(crate) fn write(&mut self, index: usize, page: u32, value: u8) -> Outcome {
-        self.begin(index);
-        self.stations[index].commit(Vec::new(), write_byte(page, value));
-        self.run();
-        self.stations[index].finish_commit(&mut self.memories[index])
+        self.commit(index, write_byte(page, value))
+    }
+
+    pub(crate) fn miss(&mut self, index: usize, page: u32) -> Miss {
+        self.stations[index].miss(PageNumber(page), &self.memories[index])
+    }
+
+    /// Returns the first byte of `page`, if the page is in the station's memory.
+    pub(crate) fn byte(&self, index: usize, page: u32) -> Option<u8> {
+        let pages = self.memories[index].0.borrow();
+        pages.get(&PageNumber(page)).map(|bytes| bytes[0])
     }
 
     /// Fetches `page` for the running transaction, unless it is already in memory.
     pub(crate) fn fetch(&mut self, index: usize, page: u32) {
-        while self.memories[index].byte(page, 0).is_none() {
-            let miss = self.stations[index].miss(PageNumber(page), &self.memories[index]);
+        while self.byte(index, page).is_none() {
+            let miss = self.miss(index, page);
             assert!(matches!(miss, Miss::Pending | Miss::Installed), "{miss:?}");
             self.run();
         }
@@ -347,11 +371,6 @@ impl Cluster {
 pub(crate) struct Memory(RefCell<BTreeMap<PageNumber, Box<PageBytes>>>);
 
 impl Memory {
-    pub(crate) fn byte(&self, page: u32, offset: usize) -> Option<u8> {
-        let pages = self.0.borrow();
-        pages.get(&PageNumber(page)).map(|bytes| bytes[offset])
-    }
-
     pub(crate) fn pages(&self) -> usize {
         self.0.borrow().len()
     }
@@ -405,16 +424,11 @@ pub(crate) fn welcome(through: u64) -> Welcome {
         station: StationId(1),
         incarnation: Incarnation(1),
         term: Term(1),
-        generation: Generation(0),
         through: CommitNumber(through),
         heap_bytes: HEAP_BYTES,
         failure_timeout_ms: 1000,
         in_flight_max: 64,
-        coherence: Coherence::Update,
-        station_checkpoints: StationCheckpoints::default(),
-        snooping: Snooping::Off,
-        written_back_through: CommitNumber(0),
-        members: Vec::new(),
+        ..Welcome::default()
     }
 }
 
@@ -422,11 +436,10 @@ pub(crate) fn welcome(through: u64) -> Welcome {
 pub(crate) fn batch(sequence: u64, through: u64, items: Vec<StreamItem>) -> Batch {
     Batch {
         term: Term(1),
-        generation: Generation(0),
         sequence: StreamSequence(sequence),
         through: CommitNumber(through),
-        durable: CommitNumber(0),
         last: true,
         items,
+        ..Batch::default()
     }
 }

@@ -7,13 +7,14 @@ use std::sync::Arc;
 use plurix_protocol::leader::{CheckpointSettings, Command, Event, Leader, ReplayError, Settings};
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::{
-    Commit, IncarnationTag, Join, PageRange, Request, Resume, StreamItem, ToLeader, ToStation,
+    Commit, IncarnationTag, Join, PageRange, Request, Resume, Status, StreamItem, ToLeader,
+    ToStation,
 };
 use plurix_wire::team_checkpoint_pages::StagedTeamCheckpoint;
 use plurix_wire::wal_record::{Body, Record, Stamp};
 use plurix_wire::{
     CheckpointStrategy, CommitNumber, CommitSequence, Durability, Generation, PAGE_BYTES,
-    PageBytes, PageNumber, Term, WriteSetBuilder,
+    PageBytes, PageNumber, Term, WriteSet,
 };
 
 pub(crate) const ZERO: PageBytes = [0; PAGE_BYTES];
@@ -154,12 +155,8 @@ impl Server {
                     ..
                 } => {
                     assert!(self.running.is_none(), "a checkpoint is already running");
-                    let newest = self.log.last().map(|record| record.stamp);
-                    assert_eq!(
-                        newest,
-                        Some(position),
-                        "the checkpoint position is the end of the log"
-                    );
+                    let end_of_log = self.log.last().map(|record| record.stamp);
+                    assert_eq!(Some(position), end_of_log);
                     self.running = Some(RunningCheckpoint {
                         position,
                         state,
@@ -221,21 +218,47 @@ impl Server {
         self.leader.handle(self.now, Event::Loaded { page, bytes });
     }
 
-    /// Delivers `message` to the leader, and returns the immediate replies on `connection`.
-    pub(crate) fn exchange(
-        &mut self,
-        connection: ConnectionId,
-        message: ToLeader,
-    ) -> Vec<ToStation> {
-        self.handle(Event::Message(connection, message));
-        self.take_sent_on(connection)
+    /// Delivers `message` to the leader, and returns the immediate replies on `from`.
+    pub(crate) fn exchange(&mut self, from: ConnectionId, message: ToLeader) -> Vec<ToStation> {
+        self.handle(Event::Message(from, message));
+        self.take_sent_on(from)
     }
 
     pub(crate) fn request(&mut self, session: usize, request: Request) {
-        let Session {
-            connection, tag, ..
-        } = self.sessions[session];
-        self.exchange(connection, ToLeader::Request(tag, request));
+        let session = &self.sessions[session];
+        self.exchange(session.connection, ToLeader::Request(session.tag, request));
+    }
+
+    /// Requests the latest version of `page`.
+    pub(crate) fn fetch(&mut self, session: usize, page: u32) {
+        let request = Request::Fetch {
+            range: PageNumber(page).into(),
+            snapshot: self.leader.last_commit(),
+            allow_follower_read: false,
+        };
+        self.request(session, request);
+    }
+
+    /// Reports to the leader that the connection of a session was closed.
+    pub(crate) fn close(&mut self, session: usize, process_exited: bool) {
+        let connection = self.sessions[session].connection;
+        self.handle(Event::Closed {
+            connection,
+            process_exited,
+        });
+    }
+
+    /// Advances the clock, and keeps all sessions alive.
+    pub(crate) fn advance(&mut self, span: Span) {
+        self.now = self.now + span;
+        self.handle(Event::Tick);
+        for session in 0..self.sessions.len() {
+            self.request(session, Request::Heartbeat);
+        }
+    }
+
+    pub(crate) fn status(&self) -> Status {
+        self.leader.status(self.now)
     }
 
     /// Sends the next batch that is due. Returns whether there may be more.
@@ -297,8 +320,7 @@ impl Server {
     /// Sends a commit request, which may have to wait for a disk read.
     pub(crate) fn write(&mut self, session: usize, page: u32, offset: usize, bytes: &[u8]) {
         self.handle(Event::LogSpace(LOG_SPACE));
-        let mut builder = WriteSetBuilder::new();
-        builder.push(PageNumber(page), offset, bytes);
+        let writes = WriteSet::single(PageNumber(page), offset, bytes);
         let number = self.leader.last_commit();
         let station = &mut self.sessions[session];
         station.sequence.0 += 1;
@@ -306,13 +328,8 @@ impl Server {
             station.acknowledged.0 = station.sequence.0 - 3;
         }
         let commit = Commit {
-            sequence: station.sequence,
             acknowledged: station.acknowledged,
-            snapshot: number,
-            follows: None,
-            dirty: Vec::new(),
-            reads: Vec::new(),
-            writes: builder.finish(),
+            ..Commit::new(station.sequence, number, writes)
         };
         station.last_commit = Some((commit.clone(), number.next()));
         self.request(session, Request::Commit(commit));
@@ -324,14 +341,10 @@ impl Server {
             return;
         };
         let (connection, sequence) = (self.sessions[session].connection, commit.sequence);
-        let newest = self.leader.last_commit();
+        let latest = self.leader.last_commit();
         self.batches();
         self.request(session, Request::Commit(commit));
-        assert_eq!(
-            self.leader.last_commit(),
-            newest,
-            "a resent commit must not be applied again"
-        );
+        assert_eq!(self.leader.last_commit(), latest, "committed twice");
         let expected = (connection, StreamItem::Committed { sequence, number });
         assert!(self.batches().contains(&expected), "{expected:?}");
     }
@@ -345,12 +358,7 @@ impl Server {
         assert!(pages.len() <= max_pages);
         let running = self.running.as_mut().expect("a checkpoint is running");
         for (page, bytes) in pages {
-            let expected = running.heap.get(&page.0);
-            assert!(
-                expected == Some(&*bytes),
-                "page {} has the wrong contents",
-                page.0
-            );
+            assert!(running.heap.get(&page.0) == Some(&*bytes), "{page} differs");
             let duplicate = running.collected.insert(page.0, *bytes);
             assert!(duplicate.is_none(), "page {} was collected twice", page.0);
         }
@@ -366,10 +374,8 @@ impl Server {
         let stored = &self.stored;
         let running = self.running.as_mut().expect("a checkpoint is running");
         if !running.strategy.collects_pages() {
-            assert!(
-                running.collected.is_empty(),
-                "this strategy builds pages from the log"
-            );
+            // This strategy builds its pages from the log.
+            assert!(running.collected.is_empty());
             let pages = running.heap.iter();
             let changed = pages.filter(|(page, bytes)| stored.get(page) != Some(bytes));
             running.collected = changed.map(|(page, bytes)| (*page, *bytes)).collect();
@@ -383,14 +389,7 @@ impl Server {
     /// Ends the running checkpoint with success or failure. Returns `false` if none is running, or
     /// if it cannot succeed yet.
     pub(crate) fn finish_checkpoint(&mut self, succeeds: bool) -> bool {
-        let is_complete = self
-            .running
-            .as_ref()
-            .is_some_and(|running| running.is_complete);
-        if succeeds && !is_complete {
-            return false;
-        }
-        let Some(running) = self.running.take() else {
+        let Some(running) = self.running.take_if(|it| it.is_complete || !succeeds) else {
             return false;
         };
         if succeeds {
@@ -398,9 +397,8 @@ impl Server {
             self.durable = Some((running.position, running.state, running.records));
             self.handle(Event::Checkpointed);
         } else {
-            self.handle(Event::CheckpointFailed {
-                reason: "injected failure".to_owned(),
-            });
+            let reason = "injected failure".to_owned();
+            self.handle(Event::CheckpointFailed { reason });
         }
         true
     }
@@ -411,9 +409,8 @@ impl Server {
         let mut from = 0;
         if let Some((position, state, records)) = &self.durable {
             let pages = self.stored.keys().map(|page| PageNumber(*page));
-            leader
-                .start_from(*position, state, pages)
-                .expect("valid checkpoint");
+            let started = leader.start_from(*position, state, pages);
+            started.expect("valid checkpoint");
             from = *records;
         }
         for record in &self.log[from..] {
@@ -435,11 +432,8 @@ impl Server {
         let mut recovered = self.recovered();
         let states = [&mut replayed, &mut recovered].map(|leader| {
             leader.start(self.now, term, next);
-            (
-                leader.generation(),
-                leader.last_commit(),
-                leader.encode_state(),
-            )
+            let state = leader.encode_state();
+            (leader.generation(), leader.last_commit(), state)
         });
         assert_eq!(states[0], states[1], "members, outcomes and generations");
         self.leader = self.recovered();

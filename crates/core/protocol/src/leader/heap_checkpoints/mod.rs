@@ -126,7 +126,7 @@ impl HeapCheckpoints {
     /// Handles a client's request for a checkpoint of all commits so far. Returns whether a new
     /// checkpoint is needed, because neither the latest one nor the one in progress covers them.
     pub(super) fn add_waiter(&mut self, connection: ConnectionId, cx: &mut Context) -> bool {
-        let (latest, last_commit) = (cx.log.checkpoint(), cx.log.last_commit());
+        let (latest, last_commit) = (cx.log.checkpoint, cx.log.last_commit());
         let is_covered = match self.stage {
             Stage::Idle if latest != Stamp::default() && latest.number == last_commit => {
                 cx.emit(Command::SendCheckpoint { connection });
@@ -193,7 +193,7 @@ impl HeapCheckpoints {
             let by_volume = changed / (1 + *self.rotation_index) >= settings.changed_bytes;
             has_changes(cx) && (by_time || by_volume)
         });
-        let is_leader = cx.log.term_start().is_some();
+        let is_leader = cx.log.term_start.is_some();
         let strategy = match scheduled.map(|it| it.strategy).unwrap_or_default() {
             strategy if is_leader || !strategy.collects_pages() => strategy,
             _ => CheckpointStrategy::Log,
@@ -220,10 +220,7 @@ impl HeapCheckpoints {
     ) -> u64 {
         let pages = cx.pages.checkpoint.freeze(strategy.collects_pages());
         (*self.last_attempt, *self.dirty_baseline) = (now, 0);
-        debug_assert!(
-            self.current_waiters.is_empty(),
-            "a checkpoint is already in progress"
-        );
+        debug_assert!(self.current_waiters.is_empty(), "checkpoint in progress");
         self.current_waiters = std::mem::take(&mut self.next_waiters);
         self.stage = Stage::Collecting(Collection {
             position: cx.log.stamp(),
@@ -268,7 +265,7 @@ impl HeapCheckpoints {
         let Stage::Writing { position } = std::mem::take(&mut self.stage) else {
             unreachable!("checkpoint reported complete before its last page was collected");
         };
-        cx.log.set_checkpoint(position);
+        cx.log.checkpoint = position;
         cx.pages.on_checkpoint_stored(position.number);
         for connection in self.current_waiters.drain(..) {
             cx.emit(Command::SendCheckpoint { connection });
@@ -323,7 +320,7 @@ impl HeapCheckpoints {
 /// Returns whether there are commits after the latest checkpoint, or the initial checkpoint of
 /// invalidate mode is missing.
 fn has_changes(cx: &Context) -> bool {
-    cx.log.last_commit() > cx.log.checkpoint().number || cx.lacks_first_checkpoint()
+    cx.log.last_commit() > cx.log.checkpoint.number || cx.lacks_first_checkpoint()
 }
 
 fn rotates(cx: &Context) -> bool {

@@ -6,7 +6,7 @@
 //!          | members u32 | member × members
 //!          | teams u32 | (team u64, number u64, len u32, bytes) × teams    since version 2
 //!          | records u64 | len u32 | page servers, as in the log           since version 3
-//!  member: station u32 | incarnation u64 | observer u32 | newest u64 | acknowledged u64
+//!  member: station u32 | incarnation u64 | observer u32 | latest u64 | acknowledged u64
 //!          | outcomes u32 | (sequence u64, number u64) × outcomes
 //! ```
 //!
@@ -154,31 +154,22 @@ struct Reader<'a>(&'a [u8]);
 
 impl<'a> Reader<'a> {
     fn u32(&mut self) -> Option<u32> {
-        let (bytes, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(u32::from_le_bytes(*bytes))
+        Some(u32::from_le_bytes(*self.0.split_off(..4)?.first_chunk()?))
     }
 
     /// Reads a length and that many bytes.
     fn bytes(&mut self) -> Option<&'a [u8]> {
         let count = self.u32()? as usize;
-        let (bytes, rest) = self.0.split_at_checked(count)?;
-        self.0 = rest;
-        Some(bytes)
+        self.0.split_off(..count)
     }
 
     fn u64(&mut self) -> Option<u64> {
-        let (bytes, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(u64::from_le_bytes(*bytes))
+        Some(u64::from_le_bytes(*self.0.split_off(..8)?.first_chunk()?))
     }
 
     fn member(&mut self) -> Option<(Member, Outcomes)> {
-        let member = Member {
-            station: StationId(self.u32()?),
-            incarnation: Incarnation(self.u64()?),
-            observer: self.u32()? != 0,
-        };
+        let (station, incarnation) = (StationId(self.u32()?), Incarnation(self.u64()?));
+        let member = Member::new(station, incarnation, self.u32()? != 0);
         let mut committed = SavedOutcomes {
             newest: CommitSequence(self.u64()?),
             acknowledged: CommitSequence(self.u64()?),
@@ -207,11 +198,7 @@ mod tests {
 
     fn sample() -> Vec<u8> {
         let members = [1, 2, 3].map(|id| {
-            let member = Member {
-                station: StationId(id),
-                incarnation: Incarnation(u64::from(id) << 32),
-                observer: id == 2,
-            };
+            let member = Member::new(StationId(id), Incarnation(u64::from(id) << 32), id == 2);
             let mut outcomes = Outcomes::default();
             for n in 1..=u64::from(id) {
                 let (sequence, number) = (CommitSequence(n), CommitNumber(n * 10));
@@ -228,11 +215,7 @@ mod tests {
             rollback_points: vec![(Generation(2), CommitNumber(40))],
             records: 77,
             servers: Servers {
-                all: vec![Server {
-                    id: ServerId(5),
-                    role: Role::Voter,
-                    address: "one:7700".to_owned(),
-                }],
+                all: vec![Server::new(ServerId(5), Role::Voter, "one:7700")],
                 invited: vec!["one:7700".to_owned()],
             },
         };

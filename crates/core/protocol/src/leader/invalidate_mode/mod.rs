@@ -55,7 +55,8 @@ pub(super) struct InvalidateMode {
     full_recall: Option<RecallReason>,
     /// Number of pages recalled in preparation for the next checkpoint.
     recalled_pages: Unhashed<u64>,
-    /// For each process, the latest of its commits that other stations may have seen in part.
+    /// For each process, the latest of its commits that has been at least partly written back, so
+    /// that other stations may have seen it.
     revealed: BTreeMap<ProcessKey, CommitNumber>,
     /// The first lost commit of each incarnation whose last commits were undone.
     first_lost_commit: BTreeMap<Incarnation, CommitNumber>,
@@ -100,7 +101,7 @@ impl InvalidateMode {
         streams: &mut UpdateStreams,
         cx: &Context,
     ) -> Result<(), Violation> {
-        let pages = || changes.writes.sections().map(|section| section.page());
+        let pages = || changes.writes.pages();
         if !pages().all(|page| cx.pages.contains(page)) {
             return Err(Violation::PageBeyondHeap);
         }
@@ -178,15 +179,11 @@ impl InvalidateMode {
     /// Returns the error for a station whose incarnation was removed. It reports a rollback if the
     /// incarnation's last commits were undone, or if that is unknown because the incarnation is
     /// from an earlier term.
-    pub(super) fn removal_reason(
-        &self,
-        incarnation: Incarnation,
-        cx: &Context,
-    ) -> SessionRejection {
-        let first_lost = self.first_lost_commit.get(&incarnation);
+    pub(super) fn removal_reason(&self, removed: Incarnation, cx: &Context) -> SessionRejection {
+        let first_lost = self.first_lost_commit.get(&removed);
         let rollback_point = first_lost.map(|first| CommitNumber(first.0 - 1));
-        let is_unknown = cx.is_invalidate_mode() && incarnation.term() < cx.log.stamp().term;
-        match rollback_point.or(cx.log.term_start().filter(|_| is_unknown)) {
+        let is_unknown = cx.is_invalidate_mode() && removed.term() < cx.log.stamp().term;
+        match rollback_point.or(cx.log.term_start.filter(|_| is_unknown)) {
             None => SessionRejection::UnknownIncarnation,
             Some(rollback_point) => SessionRejection::RolledBack {
                 generation: cx.log.stamp().generation,
@@ -222,11 +219,7 @@ impl InvalidateMode {
 
     /// Returns the percentage of a checkpoint's `changed` pages that did not have to be recalled,
     /// and resets the count.
-    pub(super) fn take_unrecalled_percent(
-        &mut self,
-        changed: u64,
-        pages: &PageTable,
-    ) -> Option<u8> {
+    pub(super) fn take_snooped_percent(&mut self, changed: u64, pages: &PageTable) -> Option<u8> {
         let recalled = std::mem::take(&mut *self.recalled_pages) + pages.owned_count() as u64;
         (changed > 0).then(|| (100 * changed.saturating_sub(recalled) / changed) as u8)
     }

@@ -52,10 +52,8 @@ impl CacheLineWriters {
             let writers = &mut self.slots[slot];
             if !std::mem::take(&mut writers.touched) {
                 writers.touched = true;
-                return (
-                    slot as u32,
-                    Some(std::mem::replace(&mut writers.page, page)),
-                );
+                let evicted = std::mem::replace(&mut writers.page, page);
+                return (slot as u32, Some(evicted));
             }
         }
     }

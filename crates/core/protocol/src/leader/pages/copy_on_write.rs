@@ -15,7 +15,7 @@ use crate::page_set::PageSet;
 #[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct CheckpointPages {
     /// Pages modified since the last checkpoint started.
-    dirty: PageSet,
+    pub(super) dirty: PageSet,
     /// All pages of the checkpoint in progress.
     frozen: PageSet,
     /// Frozen pages that are neither collected nor saved yet.
@@ -37,16 +37,6 @@ impl CheckpointPages {
         self.frozen.len() + self.dirty.len()
     }
 
-    /// Marks `page` as dirty. Returns `true` if it was clean.
-    pub(super) fn mark_dirty(&mut self, page: PageNumber) -> bool {
-        self.dirty.insert(page)
-    }
-
-    /// Returns whether the checkpoint in progress has neither collected nor saved `page` yet.
-    fn is_uncollected(&self, page: PageNumber) -> bool {
-        self.uncollected.contains(page)
-    }
-
     /// Saves `bytes` as the checkpoint's version of `page`, if the checkpoint still needs it.
     pub(super) fn save(&mut self, page: PageNumber, bytes: &Arc<PageBytes>) {
         if self.uncollected.remove(page) {
@@ -62,10 +52,7 @@ impl CheckpointPages {
     /// Starts a checkpoint by freezing the dirty set. Returns the number of pages to collect, which
     /// is zero unless `collects` is set.
     pub(crate) fn freeze(&mut self, collects: bool) -> u64 {
-        assert!(
-            self.frozen.is_empty(),
-            "a checkpoint is already in progress"
-        );
+        assert!(self.frozen.is_empty(), "checkpoint in progress");
         self.frozen = std::mem::take(&mut self.dirty);
         if collects {
             self.uncollected = self.frozen.clone();
@@ -84,30 +71,16 @@ impl CheckpointPages {
         self.saved.len()
     }
 
-    fn take_saved(&mut self, limit: usize) -> Vec<(PageNumber, Arc<PageBytes>)> {
-        let limit = limit.min(self.saved.len());
-        self.saved.drain(..limit).collect()
-    }
-
     /// Returns up to `limit` pages to collect next.
     fn next_uncollected(&mut self, limit: usize) -> Vec<PageNumber> {
-        let pages: Vec<_> = self
-            .uncollected
-            .iter_from(self.cursor)
-            .take(limit)
-            .collect();
+        let pages = self.uncollected.iter_from(self.cursor);
+        let pages: Vec<_> = pages.take(limit).collect();
         self.cursor = pages.first().copied().unwrap_or(self.cursor);
         pages
     }
 
     fn is_collected(&self) -> bool {
         self.uncollected.is_empty() && self.saved.is_empty()
-    }
-
-    /// Ends a successful checkpoint and returns its pages.
-    fn finish(&mut self) -> PageSet {
-        debug_assert!(self.is_collected());
-        std::mem::take(&mut self.frozen)
     }
 
     /// Ends a failed checkpoint and marks its pages as dirty again.
@@ -123,9 +96,9 @@ impl PageTable {
     /// Marks `page` as dirty, and preserves its contents if the checkpoint in progress still needs
     /// them. Call this before modifying the page.
     pub(super) fn preserve_for_checkpoint(&mut self, page: PageNumber) {
-        let is_uncollected =
-            self.checkpoint.mark_dirty(page) && self.checkpoint.is_uncollected(page);
-        if !is_uncollected || mutant::triggers(Mutant::ForgetCopy) {
+        let needs_copy =
+            self.checkpoint.dirty.insert(page) && self.checkpoint.uncollected.contains(page);
+        if !needs_copy || mutant::triggers(Mutant::ForgetCopy) {
             return;
         }
         if self.is_on_disk(page) {
@@ -139,10 +112,11 @@ impl PageTable {
     /// collection is complete. Pages that are not in memory are requested, and returned by a later
     /// call.
     pub(crate) fn collect(&mut self, limit: usize) -> (Vec<(PageNumber, Arc<PageBytes>)>, bool) {
-        let mut pages = self.checkpoint.take_saved(limit);
+        let saved = &mut self.checkpoint.saved;
+        let mut pages: Vec<_> = saved.drain(..limit.min(saved.len())).collect();
         for page in self.checkpoint.next_uncollected(limit - pages.len()) {
             if self.owners.contains(page) {
-                self.load(std::iter::once(page), Waiter::Checkpoint);
+                self.load([page], Waiter::Checkpoint);
                 continue;
             }
             // The old version must also be loaded if a team checkpoint has replaced the page since
@@ -161,23 +135,15 @@ impl PageTable {
 
     /// Records that the checkpoint at commit `position` is on disk.
     pub(crate) fn on_checkpoint_stored(&mut self, position: CommitNumber) {
-        debug_assert!(
-            position >= self.base,
-            "checkpoint positions must not decrease"
-        );
-        let frozen = self.checkpoint.finish();
+        debug_assert!(position >= self.base && self.checkpoint.is_collected());
+        let frozen = std::mem::take(&mut self.checkpoint.frozen);
         for page in frozen.iter() {
-            if self.loading.contains(page) {
-                continue;
+            // The checkpoint file now contains the page's deferred writes, but they are kept if a
+            // pending load needs them or if replay is still adding to them. Reapplying writes that
+            // the checkpoint already contains is harmless.
+            if !self.loading.contains(page) && !self.checkpoint.is_dirty(page) {
+                self.release_redo(page);
             }
-            if self.checkpoint.is_dirty(page) {
-                // Replay is still writing this page, so keep its redo data. Reapplying writes that
-                // the checkpoint already contains is harmless.
-                continue;
-            }
-            // The checkpoint file now contains the page's deferred writes.
-            let mut redo = std::mem::take(&mut self.entry(page).frame.redo);
-            self.disk.redo.release(&mut redo);
         }
         self.disk.stored.extend(&frozen);
     }

@@ -23,10 +23,8 @@ impl FramePool {
             *frame = *bytes;
             return spare;
         }
-        let bytes: Arc<[u8]> = Arc::from(&bytes[..]);
-        bytes
-            .try_into()
-            .expect("the slice is exactly one page long")
+        let frame = Arc::<[u8]>::from(&bytes[..]).try_into();
+        frame.expect("the slice is exactly one page long")
     }
 
     /// Returns a frame to the pool, unless it is still shared, for example with a heap checkpoint.
@@ -48,14 +46,10 @@ mod tests {
         assert_eq!(*unshared, [0; PAGE_BYTES]);
         pool.recycle(Arc::clone(&shared));
         pool.recycle(unshared);
-        let next: Vec<_> = (2..5)
-            .map(|value| pool.allocate(Some(&[value; PAGE_BYTES])))
-            .collect();
+        let next = [2, 3, 4].map(|value| pool.allocate(Some(&[value; PAGE_BYTES])));
         assert_eq!(*shared, [1; PAGE_BYTES]);
-        assert!(
-            (2..)
-                .zip(next)
-                .all(|(value, frame)| *frame == [value; PAGE_BYTES])
-        );
+        for (value, frame) in (2..).zip(next) {
+            assert_eq!(*frame, [value; PAGE_BYTES]);
+        }
     }
 }

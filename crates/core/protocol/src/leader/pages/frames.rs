@@ -82,13 +82,10 @@ impl PageTable {
         page: PageNumber,
         read: impl FnOnce(PageNumber) -> Arc<PageBytes>,
     ) -> Option<Arc<PageBytes>> {
-        match self.get(page).and_then(|entry| entry.frame.bytes.as_ref()) {
-            Some(bytes) => Some(Arc::clone(bytes)),
-            None => {
-                let stored = self.disk.stored.contains(page).then(|| read(page));
-                self.apply_redo(page, stored)
-            }
+        if let Some(bytes) = self.get(page).and_then(|entry| entry.frame.bytes.as_ref()) {
+            return Some(Arc::clone(bytes));
         }
+        self.apply_redo(page, self.disk.stored.contains(page).then(|| read(page)))
     }
 
     /// Applies the deferred writes of `page` to `stored`, its contents in the checkpoint.
@@ -97,12 +94,10 @@ impl PageTable {
         page: PageNumber,
         stored: Option<Arc<PageBytes>>,
     ) -> Option<Arc<PageBytes>> {
-        let redo = self
-            .get(page)
-            .map_or(RedoChain::default(), |it| it.frame.redo);
-        if redo.is_empty() {
+        let redo = self.get(page).map(|entry| entry.frame.redo);
+        let Some(redo) = redo.filter(|redo| !redo.is_empty()) else {
             return stored;
-        }
+        };
         let mut bytes = stored.unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
         self.disk.redo.apply(redo, Arc::make_mut(&mut bytes));
         Some(bytes)
@@ -140,8 +135,13 @@ impl PageTable {
     pub(super) fn install(&mut self, page: PageNumber, bytes: Arc<PageBytes>) {
         let frame = &mut self.entry(page).frame;
         (frame.bytes, *frame.is_referenced) = (Some(bytes), true);
-        let mut redo = std::mem::take(&mut frame.redo);
-        self.disk.redo.release(&mut redo);
+        self.release_redo(page);
         self.resident_set.count += 1;
+    }
+
+    /// Drops the deferred writes of `page`.
+    pub(super) fn release_redo(&mut self, page: PageNumber) {
+        let mut redo = std::mem::take(&mut self.entry(page).frame.redo);
+        self.disk.redo.release(&mut redo);
     }
 }

@@ -77,7 +77,7 @@ impl PageTable {
     /// Requests those of `pages` that are on disk or at their owner, and returns their number.
     pub(crate) fn load(
         &mut self,
-        pages: impl Iterator<Item = PageNumber>,
+        pages: impl IntoIterator<Item = PageNumber>,
         waiter: Waiter,
     ) -> usize {
         let mut count = 0;
@@ -101,10 +101,7 @@ impl PageTable {
         if !self.loading.is_empty() {
             return Some(first);
         }
-        let free_frames = self
-            .resident_set
-            .limit
-            .saturating_sub(self.resident_set.count);
+        let free_frames = self.resident_set.limit.saturating_sub(self.resident());
         let pages = self.disk.stored.iter_from(first);
         let next = pages.filter(|page| self.is_on_disk(*page));
         let next: Vec<_> = next.take(free_frames.min(limit)).collect();
@@ -136,9 +133,7 @@ impl PageTable {
         }
         if is_replaced {
             // A team checkpoint replaced the page during the load.
-            let frame = &mut self.entry(page).frame;
-            let mut redo = std::mem::take(&mut frame.redo);
-            self.disk.redo.release(&mut redo);
+            self.release_redo(page);
         } else if waiters.iter().any(|waiter| *waiter != Waiter::Checkpoint) {
             self.install(page, bytes);
         }

@@ -9,7 +9,7 @@
 //! | `loading` | tracks pending page loads and their waiters |
 //! | `owners` | tracks pages whose current data is at a station (invalidate mode) |
 //! | `eviction` | evicts pages from memory |
-//! | `discarding` | resets pages to zeros and frees their memory |
+//! | `discarded` | resets pages to zeros and frees their memory |
 //! | `copy_on_write` | preserves the pages that the checkpoint in progress still needs |
 //!
 //! A page from the checkpoint that the leader started from counts as written at that checkpoint's
@@ -118,10 +118,7 @@ impl PageTable {
         base: CommitNumber,
         pages: impl IntoIterator<Item = PageNumber>,
     ) -> bool {
-        assert!(
-            self.chunks.is_empty(),
-            "the page table must be empty when it starts from a checkpoint"
-        );
+        assert!(self.chunks.is_empty(), "the page table is already in use");
         let stored = &mut self.disk.stored;
         *stored = pages.into_iter().collect();
         (self.base, self.written) = (base, stored.len());
@@ -181,30 +178,39 @@ impl PageTable {
     pub(crate) fn apply(&mut self, number: CommitNumber, writes: &WriteSet, undo: &mut Vec<u8>) {
         for section in writes.sections() {
             let page = section.page();
-            let (lines, is_fresh) = self.track_cache_lines(page);
-            if self.entry(page).frame.bytes.is_none() {
-                self.touch(page);
-            }
-            self.preserve_for_checkpoint(page);
-            let Entry {
-                frame, last_write, ..
-            } = self.entry(page);
-            let previous = std::mem::replace(&mut last_write.number, number);
-            assert!(previous < number, "commits must be applied in order");
+            let (previous, bytes) = self.begin_write(number, page, section.cache_lines());
             undo.extend_from_slice(&previous.0.to_le_bytes());
-            let is_new = frame.bytes.is_none();
-            let bytes = Arc::make_mut(frame.bytes.get_or_insert_with(zeros));
-            for run in section.extents() {
-                let at = usize::from(run.offset);
-                let bytes = &mut bytes[at..at + run.bytes.len()];
+            let bytes = Arc::make_mut(bytes);
+            for extent in section.extents() {
+                let bytes = &mut bytes[usize::from(extent.offset)..][..extent.bytes.len()];
                 undo.extend_from_slice(bytes);
-                bytes.copy_from_slice(run.bytes);
+                bytes.copy_from_slice(extent.bytes);
             }
-            self.count_new_page(is_new);
-            let baseline = is_fresh.then_some(previous);
-            self.cache_line_writers
-                .record(lines, baseline, section.cache_lines(), number);
         }
+    }
+
+    /// Records that commit `number` writes `lines` of `page`, which must not require a disk read.
+    /// Returns the page's previous version and its frame.
+    fn begin_write(
+        &mut self,
+        number: CommitNumber,
+        page: PageNumber,
+        lines: CacheLineMask,
+    ) -> (CommitNumber, &mut Arc<PageBytes>) {
+        let (slot, is_fresh) = self.track_cache_lines(page);
+        if self.entry(page).frame.bytes.is_none() {
+            self.touch(page);
+        }
+        self.preserve_for_checkpoint(page);
+        let entry = self.entry(page);
+        let previous = std::mem::replace(&mut entry.last_write.number, number);
+        assert!(previous < number, "commits must be applied in order");
+        let is_new = entry.frame.bytes.is_none();
+        self.count_new_page(is_new);
+        let writers = &mut self.cache_line_writers;
+        writers.record(slot, is_fresh.then_some(previous), lines, number);
+        let frame = &mut self.entry(page).frame;
+        (previous, frame.bytes.get_or_insert_with(zeros))
     }
 
     /// Like [`apply`](Self::apply), but for log replay. Records no undo data and tracks versions
@@ -221,7 +227,7 @@ impl PageTable {
         for section in writes.sections() {
             let page = section.page();
             // No checkpoint collects pages during replay, so copy-on-write is not needed.
-            self.checkpoint.mark_dirty(page);
+            self.checkpoint.dirty.insert(page);
             let entry = self.entry(page);
             entry.last_write.number = number;
             let mut redo = entry.frame.redo;
@@ -249,21 +255,16 @@ impl PageTable {
         bytes: Arc<PageBytes>,
     ) -> Option<Arc<PageBytes>> {
         self.preserve_for_checkpoint(page);
-        self.clear_owner(page);
-        let is_loading = self.loading.contains(page);
-        let Entry {
-            frame, last_write, ..
-        } = self.entry(page);
-        last_write.number = number;
-        let lines = last_write.tracking_slot;
+        self.owners.pages.remove(&page);
+        let entry = self.entry(page);
+        entry.last_write.number = number;
+        let (lines, frame) = (entry.last_write.tracking_slot, &mut entry.frame);
         *frame.is_referenced = true;
-        let mut redo = frame.redo;
         let replaced = frame.bytes.replace(bytes);
         let was_absent = replaced.is_none();
-        let was_written = !was_absent || !redo.is_empty() || self.disk.stored.contains(page);
-        if !is_loading {
-            self.disk.redo.release(&mut redo);
-            self.entry(page).frame.redo = redo;
+        let was_written = !was_absent || !frame.redo.is_empty() || self.disk.stored.contains(page);
+        if !self.loading.contains(page) {
+            self.release_redo(page);
         }
         self.resident_set.count += usize::from(was_absent);
         self.written += u64::from(!was_written);

@@ -19,11 +19,11 @@ use std::sync::Arc;
 use plurix_wire::message::PageCacheLines;
 use plurix_wire::{CommitNumber, PageNumber, Section};
 
-use super::{PageTable, Slot, Waiter, zeros};
+use super::{PageTable, Slot, Waiter};
 
 /// The station that has a page's dirty data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
-struct Owner {
+pub(super) struct Owner {
     slot: Slot,
     /// The first commit whose data has not been written back.
     since: CommitNumber,
@@ -32,7 +32,7 @@ struct Owner {
 /// All pages that have an owner.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Owners {
-    pages: BTreeMap<PageNumber, Owner>,
+    pub(super) pages: BTreeMap<PageNumber, Owner>,
     /// Recalls that have not been sent yet.
     pending_recalls: VecDeque<(Slot, PageNumber)>,
 }
@@ -65,9 +65,7 @@ impl PageTable {
     /// Returns the pages that the member at `slot` owns.
     pub(crate) fn owned_by(&self, slot: Slot) -> impl Iterator<Item = PageNumber> {
         let pages = self.owners.pages.iter();
-        pages
-            .filter(move |(_, owner)| owner.slot == slot)
-            .map(|(page, _)| *page)
+        pages.filter_map(move |(page, owner)| (owner.slot == slot).then_some(*page))
     }
 
     /// Returns the earliest commit of the member at `slot` that is not fully written back.
@@ -94,38 +92,15 @@ impl PageTable {
     /// Records that commit `number` modified these cache lines, and makes the member at `slot` the
     /// page's owner.
     pub(crate) fn set_owner(&mut self, slot: Slot, number: CommitNumber, changed: PageCacheLines) {
-        let page = changed.page;
-        let (lines, is_fresh) = self.track_cache_lines(page);
-        if self.entry(page).frame.bytes.is_none() {
-            self.touch(page);
-        }
-        self.preserve_for_checkpoint(page);
-        let entry = self.entry(page);
-        let previous = std::mem::replace(&mut entry.last_write.number, number);
-        assert!(previous < number, "commits must be applied in order");
-        let is_new = entry.frame.bytes.is_none();
-        entry.frame.bytes.get_or_insert_with(zeros);
-        self.count_new_page(is_new);
-        let baseline = is_fresh.then_some(previous);
-        self.cache_line_writers
-            .record(lines, baseline, changed.cache_lines, number);
-        let owner = Owner {
-            slot,
-            since: number,
-        };
-        let known = self.owners.pages.entry(page).or_insert(owner);
+        self.begin_write(number, changed.page, changed.cache_lines);
+        let (owners, since) = (&mut self.owners.pages, number);
+        let known = owners.entry(changed.page).or_insert(Owner { slot, since });
         assert_eq!(known.slot, slot, "the page is owned by another station");
-    }
-
-    /// Clears the owner of `page` after a commit has replaced the whole page.
-    pub(super) fn clear_owner(&mut self, page: PageNumber) {
-        self.owners.pages.remove(&page);
     }
 
     /// Queues a recall for every owned page.
     pub(crate) fn recall_all(&mut self) {
-        let pages: Vec<_> = self.owners.pages.keys().copied().collect();
-        self.load(pages.into_iter(), Waiter::Prefetch);
+        self.load(self.owned_pages().collect::<Vec<_>>(), Waiter::Prefetch);
     }
 
     /// Queues a recall of `page` from its owner.
@@ -137,13 +112,9 @@ impl PageTable {
 
     /// Queues the outstanding recalls of the member at `slot` again after it has reconnected.
     pub(crate) fn resend_recalls(&mut self, slot: Slot) {
-        let pages: Vec<_> = self.owned_by(slot).collect();
-        let recalled = pages
-            .into_iter()
-            .filter(|page| self.loading.contains(*page));
-        self.owners
-            .pending_recalls
-            .extend(recalled.map(|page| (slot, page)));
+        let mut recalled: Vec<_> = self.owned_by(slot).collect();
+        recalled.retain(|page| self.loading.contains(*page));
+        recalled.into_iter().for_each(|page| self.recall(page));
     }
 
     /// Returns the next recall to send.

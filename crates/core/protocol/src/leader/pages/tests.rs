@@ -17,24 +17,24 @@ fn write(page: u32, offset: usize, bytes: &[u8]) -> WriteSet {
     WriteSet::single(PageNumber(page), offset, bytes)
 }
 
+/// Applies commit `number`, which writes one byte at `offset` of `page`.
+fn commit(pages: &mut PageTable, number: u64, page: u32, offset: usize) {
+    let writes = write(page, offset, b"a");
+    pages.apply(CommitNumber(number), &writes, &mut Vec::new());
+}
+
 /// Returns those of the cache lines `lines` that a commit after `snapshot` may have written.
-fn conflict(
-    pages: &PageTable,
-    page: u32,
-    lines: u64,
-    snapshot: u64,
-    own_commits: &OwnCommits,
-) -> u64 {
+fn conflict(pages: &PageTable, page: u32, lines: u64, snapshot: u64, own: &OwnCommits) -> u64 {
     let reads = [PageCacheLines::new(PageNumber(page), CacheLineMask(lines))];
-    let found = pages.conflict(&reads, CommitNumber(snapshot), own_commits);
+    let found = pages.conflict(&reads, CommitNumber(snapshot), own);
     found.map_or(0, |found| found.cache_lines.0)
 }
 
 #[test]
 fn only_cache_lines_written_after_snapshot_conflict() {
     let mut pages = table(4);
-    pages.apply(CommitNumber(1), &write(1, 0, b"a"), &mut Vec::new());
-    pages.apply(CommitNumber(2), &write(1, 64, b"b"), &mut Vec::new());
+    commit(&mut pages, 1, 1, 0);
+    commit(&mut pages, 2, 1, 64);
     for (page, lines, snapshot, expected) in [
         (1, 0b01, 1, 0),
         (1, 0b11, 1, 0b10),
@@ -49,14 +49,14 @@ fn only_cache_lines_written_after_snapshot_conflict() {
 #[test]
 fn untracked_page_conflicts_conservatively() {
     let mut pages = table(1);
-    pages.apply(CommitNumber(1), &write(1, 0, b"a"), &mut Vec::new());
-    pages.apply(CommitNumber(2), &write(2, 0, b"b"), &mut Vec::new());
+    commit(&mut pages, 1, 1, 0);
+    commit(&mut pages, 2, 2, 0);
     let conflicts = |pages: &PageTable, lines, snapshot| {
         conflict(pages, 1, lines, snapshot, &OwnCommits::default()) != 0
     };
     assert!(conflicts(&pages, 0b10, 0));
     assert!(!conflicts(&pages, 0b10, 1));
-    pages.apply(CommitNumber(3), &write(1, 64, b"c"), &mut Vec::new());
+    commit(&mut pages, 3, 1, 64);
     assert!(conflicts(&pages, 0b01, 0));
     assert!(!conflicts(&pages, 0b01, 2));
 }
@@ -66,13 +66,13 @@ fn own_commit_does_not_hide_possible_foreign_write() {
     let mut pages = table(1);
     let mut own_commits = OwnCommits::default();
     own_commits.push(CommitNumber(2), 8);
-    pages.apply(CommitNumber(1), &write(1, 0, b"a"), &mut Vec::new());
-    pages.apply(CommitNumber(2), &write(1, 64, b"b"), &mut Vec::new());
+    commit(&mut pages, 1, 1, 0);
+    commit(&mut pages, 2, 1, 64);
     assert_eq!(conflict(&pages, 1, 0b10, 0, &own_commits), 0);
     assert_ne!(conflict(&pages, 1, 0b11, 0, &own_commits), 0);
     // Page 1 is evicted from tracking, so its cache lines can no longer be attributed to commit 2.
-    pages.apply(CommitNumber(3), &write(2, 0, b"c"), &mut Vec::new());
-    pages.apply(CommitNumber(4), &write(1, 128, b"d"), &mut Vec::new());
+    commit(&mut pages, 3, 2, 0);
+    commit(&mut pages, 4, 1, 128);
     assert_ne!(conflict(&pages, 1, 0b10, 0, &own_commits), 0);
 }
 
@@ -117,10 +117,17 @@ fn load(pages: &mut PageTable) {
     }
 }
 
+/// Completes the pending loads, and returns the only page that the checkpoint then collects.
+fn load_and_collect(pages: &mut PageTable) -> Arc<PageBytes> {
+    load(pages);
+    let (mut collected, is_last) = pages.collect(10);
+    assert!(is_last);
+    collected.remove(0).1
+}
+
 fn bytes(pages: &PageTable) -> Vec<Option<Arc<PageBytes>>> {
-    (0..PAGES)
-        .map(|page| pages.contents_with(PageNumber(page), numbered_page))
-        .collect()
+    let contents = |page| pages.contents_with(PageNumber(page), numbered_page);
+    (0..PAGES).map(contents).collect()
 }
 
 /// A write to a page, or an access that loads it.
@@ -153,7 +160,7 @@ proptest! {
             for pages in [&mut lazy, &mut eager] {
                 match &op {
                     Op::Touch(page) => {
-                        pages.load([PageNumber(*page)].into_iter(), Waiter::Prefetch);
+                        pages.load([PageNumber(*page)], Waiter::Prefetch);
                         load(pages);
                         pages.touch(PageNumber(*page));
                     }
@@ -162,7 +169,7 @@ proptest! {
                         if at < replays {
                             replay(pages, number.0, &writes);
                         } else {
-                            pages.load([PageNumber(*page)].into_iter(), Waiter::Prefetch);
+                            pages.load([PageNumber(*page)], Waiter::Prefetch);
                             load(pages);
                             pages.apply(number, &writes, &mut Vec::new());
                         }
@@ -194,11 +201,8 @@ fn checkpoint_clears_deferred_writes() {
     replay(&mut pages, 1, &write(1, 0, b"one"));
     assert_eq!(pages.checkpoint.freeze(true), 1);
     assert_eq!(pages.collect(10), (Vec::new(), false));
-    load(&mut pages);
+    assert_eq!(&load_and_collect(&mut pages)[..4], b"one\x01");
     assert_eq!(pages.resident(), 0);
-    let (collected, is_last) = pages.collect(10);
-    assert!(is_last);
-    assert_eq!(&collected[0].1[..4], b"one\x01");
     pages.on_checkpoint_stored(CommitNumber(1));
     assert!(pages.entry(PageNumber(1)).frame.is_untouched());
 }
@@ -210,14 +214,11 @@ fn page_replaced_during_load_is_collected_with_old_contents() {
         replay(&mut pages, 1, &write(1, 0, b"one"));
         assert_eq!(pages.checkpoint.freeze(true), 1);
         if is_load_pending {
-            pages.load([PageNumber(1)].into_iter(), Waiter::Token);
+            pages.load([PageNumber(1)], Waiter::Token);
         }
         pages.replace(CommitNumber(2), PageNumber(1), Arc::new([2; PAGE_BYTES]));
         assert_eq!(pages.collect(10), (Vec::new(), false));
-        load(&mut pages);
-        let (collected, is_last) = pages.collect(10);
-        assert!(is_last);
-        assert_eq!(&collected[0].1[..4], b"one\x01");
+        assert_eq!(&load_and_collect(&mut pages)[..4], b"one\x01");
         assert_eq!(pages.contents(PageNumber(1)).unwrap()[0], 2);
     }
 }
@@ -225,20 +226,17 @@ fn page_replaced_during_load_is_collected_with_old_contents() {
 #[test]
 fn page_replaced_before_checkpoint_is_collected_with_new_contents() {
     let mut pages = table_from_checkpoint(1 << 20);
-    pages.load([PageNumber(1)].into_iter(), Waiter::Token);
+    pages.load([PageNumber(1)], Waiter::Token);
     pages.replace(CommitNumber(2), PageNumber(1), Arc::new([2; PAGE_BYTES]));
     assert_eq!(pages.checkpoint.freeze(true), 1);
-    load(&mut pages);
-    let (collected, is_last) = pages.collect(10);
-    assert!(is_last);
-    assert_eq!(collected[0].1[0], 2);
+    assert_eq!(load_and_collect(&mut pages)[0], 2);
 }
 
 #[test]
 fn deferred_writes_are_retained_while_load_is_pending() {
     let mut pages = table_from_checkpoint(1 << 20);
     replay(&mut pages, 1, &write(1, 0, b"one"));
-    pages.load([PageNumber(1)].into_iter(), Waiter::Token);
+    pages.load([PageNumber(1)], Waiter::Token);
     // The store builds this checkpoint from the log while the earlier read is still pending.
     pages.checkpoint.freeze(false);
     pages.on_checkpoint_stored(CommitNumber(1));

@@ -68,12 +68,9 @@ impl PageTable {
 
     /// Returns the cache lines of `page` that may have been written after `snapshot`.
     pub(crate) fn written_since(&self, page: PageNumber, snapshot: CommitNumber) -> CacheLineMask {
-        let LastWrite {
-            number,
-            tracking_slot,
-        } = self.last_write(page);
-        match tracking_slot {
-            _ if number <= snapshot => CacheLineMask(0),
+        let last_write = self.last_write(page);
+        match last_write.tracking_slot {
+            _ if last_write.number <= snapshot => CacheLineMask(0),
             None => CacheLineMask::ALL,
             Some(slot) => self.cache_line_writers.written_since(slot, snapshot),
         }

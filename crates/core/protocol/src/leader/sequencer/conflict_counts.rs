@@ -30,10 +30,10 @@ const WRITER_RING_LEN: usize = 1024;
 
 /// Conflict counts since the last reset.
 #[derive(Debug, Clone)]
-pub(super) struct ConflictCounts {
+pub(crate) struct ConflictCounts {
     lines: Vec<CacheLineConflicts>,
     index: FxHashMap<CacheLineNumber, usize>,
-    refused: u64,
+    rejected: u64,
     since: Time,
     writers: Box<[(CommitNumber, StationId); WRITER_RING_LEN]>,
 }
@@ -43,7 +43,7 @@ impl Default for ConflictCounts {
         Self {
             lines: Vec::new(),
             index: FxHashMap::default(),
-            refused: 0,
+            rejected: 0,
             since: Time(0),
             writers: Box::new([(CommitNumber(0), StationId(0)); WRITER_RING_LEN]),
         }
@@ -66,69 +66,54 @@ impl ConflictCounts {
     /// replaced.
     fn count(&mut self, page: PageNumber, line: usize) -> &mut CacheLineConflicts {
         let number = CacheLineNumber::new(page, line as u32);
-        let at = match self.index.get(&number) {
-            Some(at) => *at,
-            None => {
-                let fresh = CacheLineConflicts {
-                    page,
-                    cache_line: line as u8,
-                    ..CacheLineConflicts::default()
-                };
-                let at = self.insert_or_replace(fresh);
-                self.index.insert(number, at);
-                at
-            }
-        };
+        let at = self.index.get(&number).copied();
+        let at = at.unwrap_or_else(|| self.allocate());
+        self.index.insert(number, at);
         let counted = &mut self.lines[at];
+        (counted.page, counted.cache_line) = (page, line as u8);
         counted.count += 1;
         counted
     }
 
-    fn insert_or_replace(&mut self, fresh: CacheLineConflicts) -> usize {
+    /// Returns the index of an entry for a new cache line. An entry that is reused keeps its count.
+    fn allocate(&mut self) -> usize {
         if self.lines.len() < TRACKED_LINES_MAX {
-            self.lines.push(fresh);
+            self.lines.push(CacheLineConflicts::default());
             return self.lines.len() - 1;
         }
         let least = (0..TRACKED_LINES_MAX).min_by_key(|&at| self.lines[at].count);
         let at = least.expect("the table is full, so it is not empty");
-        let count = self.lines[at].count;
-        let evicted = std::mem::replace(
-            &mut self.lines[at],
-            CacheLineConflicts {
-                count,
-                error: count,
-                ..fresh
-            },
-        );
+        let evicted = std::mem::take(&mut self.lines[at]);
+        (self.lines[at].count, self.lines[at].error) = (evicted.count, evicted.count);
         let number = CacheLineNumber::new(evicted.page, evicted.cache_line.into());
         self.index.remove(&number);
         at
     }
 
     /// Returns up to `limit` of the most contended cache lines.
-    pub(super) fn report(&self, now: Time, limit: usize) -> Conflicts {
+    pub(crate) fn report(&self, now: Time, limit: usize) -> Conflicts {
         let mut lines = self.lines.clone();
         lines.sort_unstable_by_key(|line| (u64::MAX - line.count, line.page, line.cache_line));
         lines.truncate(limit);
         Conflicts {
-            rejected: self.refused,
+            rejected: self.rejected,
             since_ms: now.since(self.since).as_millis(),
             cache_lines: lines,
         }
     }
 
-    pub(super) fn reset(&mut self, now: Time) {
+    pub(crate) fn reset(&mut self, now: Time) {
         self.lines.clear();
         self.index.clear();
-        self.refused = 0;
+        self.rejected = 0;
         self.since = now;
     }
 
-    /// Records that a transaction of station `refused` with the write set `attempted` was rejected
+    /// Records that a transaction of station `rejected` with the write set `attempted` was rejected
     /// because of a conflict on `lines`.
     pub(super) fn record_conflict(
         &mut self,
-        refused: StationId,
+        rejected: StationId,
         lines: PageCacheLines,
         attempted: &WriteSet,
         cx: &Context,
@@ -136,17 +121,15 @@ impl ConflictCounts {
         let (page, lines) = (lines.page, lines.cache_lines);
         let mut sections = attempted.sections();
         let attempted = sections.find(|section| section.page() == page);
-        self.refused += 1;
+        self.rejected += 1;
         for line in lines.indices().take(LINES_PER_CONFLICT_MAX) {
             let last = cx.pages.last_writer(page, line);
             let written = cx.versions.section(last, page);
             let written = written.map_or(0, |section| bytes_in(&section, line));
             let writer = self.writer(last);
             let counted = self.count(page, line);
-            let attempted = attempted
-                .as_ref()
-                .map_or(0, |section| bytes_in(section, line));
-            if let Some(loser) = record_access(counted, refused, attempted) {
+            let attempted = attempted.map_or(0, |section| bytes_in(&section, line));
+            if let Some(loser) = record_access(counted, rejected, attempted) {
                 loser.rejected += 1;
             }
             if let Some(writer) = writer.and_then(|it| record_access(counted, it, written)) {
@@ -180,9 +163,9 @@ fn record_access(
 /// Returns a mask of the bytes that `section` modifies in a cache line, with bit `i` for byte `i`.
 fn bytes_in(section: &Section<'_>, line: usize) -> u64 {
     let (begin, end) = (line * CACHE_LINE_BYTES, (line + 1) * CACHE_LINE_BYTES);
-    section.extents().fold(0, |mask, run| {
-        let first = usize::from(run.offset).max(begin);
-        let last = (usize::from(run.offset) + run.bytes.len()).min(end);
+    section.extents().fold(0, |mask, extent| {
+        let first = usize::from(extent.offset).max(begin);
+        let last = (usize::from(extent.offset) + extent.bytes.len()).min(end);
         if first >= last {
             return mask;
         }
@@ -204,20 +187,13 @@ mod tests {
         }
         assert_eq!(counts.lines.len(), TRACKED_LINES_MAX);
         assert_eq!(counts.index.len(), TRACKED_LINES_MAX);
-        let report = counts.report(Time(0), 2);
-        assert_eq!(
-            (report.cache_lines[0].page, report.cache_lines[0].cache_line),
-            (PageNumber(7), 3)
-        );
-        assert_eq!(
-            (report.cache_lines[0].count, report.cache_lines[0].error),
-            (4000, 0)
-        );
-        assert!(
-            report.cache_lines[1].count - report.cache_lines[1].error < 64,
-            "{report:?}"
-        );
-        assert_eq!(report.cache_lines.len(), 2);
+        let report = counts.report(Time(0), 2).cache_lines;
+        let [hottest, rare] = &report[..] else {
+            panic!("expected two cache lines: {report:?}");
+        };
+        assert_eq!((hottest.page, hottest.cache_line), (PageNumber(7), 3));
+        assert_eq!((hottest.count, hottest.error), (4000, 0));
+        assert!(rare.count - rare.error < 64, "{rare:?}");
         counts.reset(Time(5));
         assert_eq!(counts.report(Time(5), 9), Conflicts::default());
     }
@@ -242,10 +218,8 @@ mod tests {
             assert_eq!(counts.is_some(), station < CONFLICT_STATIONS_MAX as u32);
             record_access(&mut line, StationId(0), 2).unwrap().caused += 1;
         }
-        assert_eq!(
-            (line.stations.len(), line.has_more_stations),
-            (CONFLICT_STATIONS_MAX, true)
-        );
+        assert_eq!(line.stations.len(), CONFLICT_STATIONS_MAX);
+        assert!(line.has_more_stations);
         let first = line.stations[0];
         assert_eq!((first.caused, first.bytes), (20, 3));
     }

@@ -22,20 +22,18 @@ mod outcomes;
 mod pipeline;
 mod priority_token;
 
-use plurix_wire::message::introspection::Conflicts;
+use plurix_wire::CommitId;
 use plurix_wire::message::{
     COMMIT_BYTES_MAX, Commit, CommitRejection, Member, PageCacheLines, StationStatus, StreamItem,
     Violation,
 };
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::wal_record::{Body, Record};
-use plurix_wire::{CommitId, CommitNumber, CommitSequence};
 
 use super::context::Context;
 use super::pages::{PageTable, Waiter};
 use super::slots::{Slot, Slots};
 use super::update_streams::UpdateStreams;
-use crate::Time;
 use crate::state_hash::Unhashed;
 use conflict_counts::ConflictCounts;
 use outcomes::{Admission, Outcome};
@@ -47,10 +45,10 @@ pub(super) use priority_token::{PriorityToken, commit_size};
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Sequencer {
     writers: Slots<Writer>,
-    token: PriorityToken,
+    pub(super) token: PriorityToken,
     /// Reusable buffer for the before-image of the commit being applied.
     undo: Unhashed<Vec<u8>>,
-    conflict_counts: Unhashed<ConflictCounts>,
+    pub(super) conflict_counts: Unhashed<ConflictCounts>,
 }
 
 /// The recent commit requests of one member.
@@ -83,12 +81,8 @@ impl Sequencer {
         &self.writers[slot].outcomes
     }
 
-    pub(super) fn token(&self) -> &PriorityToken {
-        &self.token
-    }
-
-    pub(super) fn token_mut(&mut self) -> &mut PriorityToken {
-        &mut self.token
+    pub(super) fn outcomes_mut(&mut self, slot: Slot) -> &mut Outcomes {
+        &mut self.writers[slot].outcomes
     }
 
     /// Handles a member's commit request. A new request is deferred while another member holds the
@@ -139,11 +133,11 @@ impl Sequencer {
         };
         let item = match outcome {
             Outcome::Committed(number) => StreamItem::Committed { sequence, number },
-            Outcome::Refused(_) if mutant::triggers(Mutant::AcceptRejected) => {
+            Outcome::Rejected(_) if mutant::triggers(Mutant::AcceptRejected) => {
                 let number = cx.log.last_commit();
                 StreamItem::Committed { sequence, number }
             }
-            Outcome::Refused(reason) => StreamItem::Rejected { sequence, reason },
+            Outcome::Rejected(reason) => StreamItem::Rejected { sequence, reason },
         };
         streams.reply(slot, item, cx);
         Ok(())
@@ -161,14 +155,14 @@ impl Sequencer {
         let writer = &mut self.writers[slot];
         let (own, station) = (&mut writer.own_commits, writer.member.station);
         if !own.check_predecessor(&commit, &writer.outcomes) {
-            return Outcome::Refused(CommitRejection::PredecessorRejected);
+            return Outcome::Rejected(CommitRejection::PredecessorRejected);
         }
         if let Some(lines) = cx.pages.conflict(&commit.reads, commit.snapshot, own) {
             cx.counters.conflicts += 1;
             *writer.conflicts += 1;
             self.conflict_counts
                 .record_conflict(station, lines, &commit.writes, cx);
-            return Outcome::Refused(CommitRejection::Conflict(lines));
+            return Outcome::Rejected(CommitRejection::Conflict(lines));
         }
         if commit.is_read_only() {
             return Outcome::Committed(cx.log.last_commit());
@@ -177,7 +171,7 @@ impl Sequencer {
         let writes = commit.sent_writes().clone();
         if !cx.log.reserve(Record::commit_bytes(&writes) as u64) {
             cx.counters.log_full += 1;
-            return Outcome::Refused(CommitRejection::LogFull);
+            return Outcome::Rejected(CommitRejection::LogFull);
         }
         let reveals = cx.settings.reveals_on_append() || mutant::triggers(Mutant::AckBeforeFsync);
         let number = cx.log.next_commit(reveals);
@@ -200,35 +194,10 @@ impl Sequencer {
         let id = CommitId::new(writer.member.incarnation, commit.sequence);
         let acknowledged = commit.acknowledged;
         cx.append(match commit.dirty.is_empty() {
-            true => Body::Commit {
-                id,
-                acknowledged,
-                writes,
-            },
+            true => Body::commit(id, acknowledged, writes),
             false => Body::RetainedCommit { id, acknowledged },
         });
         Outcome::Committed(number)
-    }
-
-    /// Restores the outcome of a member's commit `number` during log replay.
-    pub(super) fn replay(
-        &mut self,
-        slot: Slot,
-        id: CommitId,
-        acknowledged: CommitSequence,
-        number: CommitNumber,
-    ) {
-        let outcomes = &mut self.writers[slot].outcomes;
-        outcomes.replay(id.sequence, acknowledged, number);
-    }
-
-    /// Returns up to `limit` of the most contended cache lines.
-    pub(super) fn conflicts(&self, now: Time, limit: u32) -> Conflicts {
-        self.conflict_counts.report(now, limit as usize)
-    }
-
-    pub(super) fn reset_conflicts(&mut self, now: Time) {
-        self.conflict_counts.reset(now);
     }
 
     /// Adds a member's numbers of commits and conflicts to its `status`.
@@ -248,7 +217,7 @@ pub(super) fn load_dirty_pages(
 ) -> usize {
     let mut needed: Vec<_> = dirty.map(|changed| changed.page).collect();
     needed.retain(|page| !pages.is_exclusive_to(*page, writer));
-    pages.load(needed.into_iter(), waiter)
+    pages.load(needed, waiter)
 }
 
 fn check_well_formed(commit: &Commit, cx: &Context) -> Result<(), Violation> {
@@ -258,23 +227,19 @@ fn check_well_formed(commit: &Commit, cx: &Context) -> Result<(), Violation> {
     if commit.sent_writes().as_bytes().len() > COMMIT_BYTES_MAX {
         return Err(Violation::CommitTooLarge);
     }
-    let ascend =
-        |lines: &[PageCacheLines]| lines.windows(2).all(|pair| pair[0].page < pair[1].page);
-    let ascend = ascend(&commit.reads) && ascend(&commit.dirty);
-    let empty = |lines: &[PageCacheLines]| lines.iter().any(|entry| entry.cache_lines.0 == 0);
-    let empty = empty(&commit.reads) || empty(&commit.dirty);
+    let is_valid_list = |lines: &[PageCacheLines]| {
+        lines.is_sorted_by(|a, b| a.page < b.page) && lines.iter().all(|it| it.cache_lines.0 != 0)
+    };
+    let has_valid_lists = is_valid_list(&commit.reads) && is_valid_list(&commit.dirty);
     let is_noop = commit.is_read_only() && commit.follows.is_none();
-    let follows_later_request = commit
-        .follows
-        .is_some_and(|predecessor| predecessor >= commit.sequence);
+    let follows_later_request = commit.follows >= Some(commit.sequence);
     let is_wrong_mode = !commit.dirty.is_empty() && !cx.is_invalidate_mode();
-    if !ascend || empty || is_noop || follows_later_request || is_wrong_mode {
+    if !has_valid_lists || is_noop || follows_later_request || is_wrong_mode {
         return Err(Violation::MalformedList);
     }
-    let is_out_of_bounds = |lines: PageCacheLines| !cx.pages.contains(lines.page);
     let last_read = commit.reads.last().copied();
-    if last_read.is_some_and(is_out_of_bounds) || commit.written_cache_lines().any(is_out_of_bounds)
-    {
+    let mut accessed = commit.written_cache_lines().chain(last_read);
+    if !accessed.all(|lines| cx.pages.contains(lines.page)) {
         return Err(Violation::PageBeyondHeap);
     }
     Ok(())

@@ -12,7 +12,7 @@ use plurix_wire::{CommitNumber, CommitSequence};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(crate) enum Outcome {
     Committed(CommitNumber),
-    Refused(CommitRejection),
+    Rejected(CommitRejection),
 }
 
 /// Classification of an incoming commit request.
@@ -50,28 +50,23 @@ impl Outcomes {
     /// Classifies a request and drops the outcomes that it acknowledges. More than `limit`
     /// unacknowledged outcomes are a protocol violation.
     pub(crate) fn admit(&mut self, commit: &Commit, limit: usize) -> Result<Admission, Violation> {
-        let Commit {
-            sequence,
-            acknowledged,
-            ..
-        } = *commit;
-        self.check(sequence, acknowledged)?;
-        self.acknowledge(acknowledged);
+        let sequence = commit.sequence;
+        self.check(commit)?;
+        self.acknowledge(commit.acknowledged);
         if sequence > self.newest {
-            return if self.window.len() < limit {
-                Ok(Admission::New)
-            } else {
-                Err(Violation::TooManyInFlight)
+            return match self.window.len() < limit {
+                true => Ok(Admission::New),
+                false => Err(Violation::TooManyInFlight),
             };
         }
-        // Only commits survive a leader restart, so an unacknowledged write request without a
-        // stored outcome was rejected. Read-only requests are not logged either. But a later
-        // request has committed, and a station that had received a rejection would have
-        // acknowledged it in that request.
+        // Only commits survive a leader restart, so a write request without a stored outcome was
+        // rejected. A read-only request without a stored outcome succeeded: a later request has
+        // committed, and if the station had received a rejection, that later request would have
+        // acknowledged it.
         Ok(match self.outcome(sequence) {
             Some(outcome) => Admission::Duplicate(outcome),
             None if commit.is_read_only() => Admission::DuplicateReadOnly,
-            None => Admission::Duplicate(forgotten_refusal()),
+            None => Admission::Duplicate(forgotten_rejection()),
         })
     }
 
@@ -88,12 +83,8 @@ impl Outcomes {
     }
 
     /// Checks that a request's sequence numbers are within the window.
-    pub(crate) fn check(
-        &self,
-        sequence: CommitSequence,
-        acknowledged: CommitSequence,
-    ) -> Result<(), Violation> {
-        if acknowledged >= sequence || sequence <= self.acknowledged {
+    pub(crate) fn check(&self, commit: &Commit) -> Result<(), Violation> {
+        if commit.sequence <= commit.acknowledged.max(self.acknowledged) {
             return Err(Violation::SequenceOutOfWindow);
         }
         Ok(())
@@ -141,61 +132,50 @@ impl Outcomes {
     /// Returns the outcomes to store in a checkpoint. Rejections are omitted, as they are from the
     /// log.
     pub(crate) fn committed(&self) -> SavedOutcomes {
-        let committed = self
-            .window
-            .iter()
-            .filter_map(|(sequence, outcome)| match outcome {
-                Outcome::Committed(number) => Some((*sequence, *number)),
-                Outcome::Refused(_) => None,
-            });
+        let committed = |&(sequence, outcome): &(CommitSequence, Outcome)| match outcome {
+            Outcome::Committed(number) => Some((sequence, number)),
+            Outcome::Rejected(_) => None,
+        };
         SavedOutcomes {
             newest: self.newest_committed,
             acknowledged: self.acknowledged,
-            window: committed.collect(),
+            window: self.window.iter().filter_map(committed).collect(),
         }
     }
 
     /// Restores the outcomes from a checkpoint. Returns `None` if they are inconsistent.
-    pub(crate) fn restore(committed: SavedOutcomes) -> Option<Self> {
-        let SavedOutcomes {
-            newest,
-            acknowledged,
-            window,
-        } = committed;
-        let ascends = window.windows(2).all(|pair| pair[0].0 < pair[1].0);
-        let within = window
-            .iter()
-            .all(|(sequence, _)| *sequence > acknowledged && *sequence <= newest);
-        let outcomes = window
-            .into_iter()
-            .map(|(sequence, number)| (sequence, Outcome::Committed(number)));
-        (ascends && within).then(|| Self {
-            window: outcomes.collect(),
-            newest,
-            newest_committed: newest,
-            acknowledged,
-        })
+    pub(crate) fn restore(saved: SavedOutcomes) -> Option<Self> {
+        let mut outcomes = Self {
+            newest: saved.acknowledged,
+            acknowledged: saved.acknowledged,
+            ..Self::default()
+        };
+        for (sequence, number) in saved.window {
+            if sequence <= outcomes.newest || sequence > saved.newest {
+                return None;
+            }
+            outcomes.record(sequence, Outcome::Committed(number));
+        }
+        (outcomes.newest, outcomes.newest_committed) = (saved.newest, saved.newest);
+        Some(outcomes)
     }
 
     fn acknowledge(&mut self, acknowledged: CommitSequence) {
-        self.acknowledged = self.acknowledged.max(acknowledged);
-        while self
-            .window
-            .front()
-            .is_some_and(|(sequence, _)| *sequence <= self.acknowledged)
-        {
+        let through = self.acknowledged.max(acknowledged);
+        self.acknowledged = through;
+        while self.window.front().is_some_and(|it| it.0 <= through) {
             self.window.pop_front();
         }
     }
 }
 
-fn forgotten_refusal() -> Outcome {
-    Outcome::Refused(CommitRejection::Conflict(PageCacheLines::default()))
+fn forgotten_rejection() -> Outcome {
+    Outcome::Rejected(CommitRejection::Conflict(PageCacheLines::default()))
 }
 
 #[cfg(test)]
 mod tests {
-    use plurix_wire::{PageNumber, WriteSetBuilder};
+    use plurix_wire::{PageNumber, WriteSet};
 
     use super::*;
 
@@ -209,19 +189,13 @@ mod tests {
         Commit {
             sequence: sequence(n),
             acknowledged: sequence(acknowledged),
-            snapshot: CommitNumber(0),
-            follows: None,
-            dirty: Vec::new(),
-            reads: Vec::new(),
-            writes: Default::default(),
+            ..Commit::default()
         }
     }
 
     fn commit(n: u64, acknowledged: u64) -> Commit {
-        let mut writes = WriteSetBuilder::new();
-        writes.push(PageNumber(0), 0, &[1]);
         Commit {
-            writes: writes.finish(),
+            writes: WriteSet::single(PageNumber(0), 0, &[1]),
             ..read(n, acknowledged)
         }
     }
@@ -260,10 +234,8 @@ mod tests {
     fn read_only_request_is_accepted_after_restart_if_successor_committed() {
         let mut outcomes = Outcomes::default();
         outcomes.replay(sequence(3), sequence(0), CommitNumber(2));
-        assert_eq!(
-            outcomes.admit(&read(2, 0), LIMIT),
-            Ok(Admission::DuplicateReadOnly)
-        );
+        let repeated = outcomes.admit(&read(2, 0), LIMIT);
+        assert_eq!(repeated, Ok(Admission::DuplicateReadOnly));
         assert_eq!(outcomes.admit(&read(4, 0), LIMIT), Ok(Admission::New));
     }
 
@@ -273,6 +245,6 @@ mod tests {
         outcomes.replay(sequence(1), sequence(0), CommitNumber(1));
         outcomes.replay(sequence(3), sequence(0), CommitNumber(2));
         let lost = outcomes.admit(&commit(2, 0), LIMIT);
-        assert_eq!(lost, Ok(Admission::Duplicate(forgotten_refusal())));
+        assert_eq!(lost, Ok(Admission::Duplicate(forgotten_rejection())));
     }
 }

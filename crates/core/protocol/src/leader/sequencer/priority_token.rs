@@ -70,9 +70,8 @@ impl PriorityToken {
 
     /// Revokes the lease if it has expired, and returns whether it did.
     pub(crate) fn expire(&mut self, now: Time) -> bool {
-        self.holder
-            .take_if(|holder| now >= holder.expires)
-            .is_some()
+        let expired = self.holder.take_if(|holder| now >= holder.expires);
+        expired.is_some()
     }
 
     /// Releases the token if the member holds it, and cancels the member's request.
@@ -86,11 +85,7 @@ impl PriorityToken {
     pub(crate) fn remove_member(&mut self, slot: Slot) {
         self.release(slot);
         self.waiting.retain(|(writer, _)| *writer != slot);
-        self.waiting_bytes = self
-            .waiting
-            .iter()
-            .map(|(_, commit)| commit_size(commit))
-            .sum();
+        self.waiting_bytes = self.waiting.iter().map(|it| commit_size(&it.1)).sum();
     }
 
     /// Resets all token state when all connections are closed.
@@ -136,7 +131,7 @@ impl PriorityToken {
         settings: &Settings,
     ) -> Result<(), Violation> {
         let own = self.waiting.iter().filter(|(writer, _)| *writer == slot);
-        outcomes.check(commit.sequence, commit.acknowledged)?;
+        outcomes.check(&commit)?;
         if !outcomes.has_capacity(&commit, own.count(), settings.outcomes_max) {
             return Err(Violation::TooManyInFlight);
         }

@@ -20,9 +20,9 @@ use plurix_wire::wal_record::Body;
 use plurix_wire::{CommitNumber, Incarnation, StationId};
 use rustc_hash::FxHashMap;
 
-use super::Settings;
 use super::context::Context;
 use super::slots::{Slot, Slots};
+use super::{SessionResult, Settings};
 use crate::state_hash::Unhashed;
 use crate::{ConnectionId, Time};
 pub(super) use parked::ParkedMessages;
@@ -127,7 +127,7 @@ impl Sessions {
 
     /// Returns the disconnected member whose station id `join` claims. Fails if that member is
     /// still connected.
-    pub(super) fn predecessor(&self, join: &Join) -> Result<Option<Slot>, SessionRejection> {
+    pub(super) fn predecessor(&self, join: &Join) -> SessionResult<Option<Slot>> {
         let is_claimed = |slot: &Slot| Some(self.member(*slot).station) == join.station;
         match self.slots().find(is_claimed) {
             Some(slot) if self.connection(slot).is_some() => {
@@ -138,11 +138,7 @@ impl Sessions {
     }
 
     /// Assigns a station id and an incarnation to a joining station, and logs the join.
-    pub(super) fn admit(
-        &mut self,
-        join: &Join,
-        cx: &mut Context,
-    ) -> Result<Member, SessionRejection> {
+    pub(super) fn admit(&mut self, join: &Join, cx: &mut Context) -> SessionResult<Member> {
         let stations_max = cx.settings.stations_max;
         if self.by_incarnation.len() >= stations_max as usize {
             return Err(SessionRejection::Full(stations_max));
@@ -150,11 +146,9 @@ impl Sessions {
         let lowest = if join.observer { stations_max + 1 } else { 1 };
         let join_count = self.join_count.checked_add(1);
         self.join_count = join_count.expect("2^32 joins in one term");
-        let member = Member {
-            station: join.station.unwrap_or_else(|| self.free_station(lowest)),
-            incarnation: Incarnation::of(cx.log.stamp().term, self.join_count),
-            observer: join.observer,
-        };
+        let station = join.station.unwrap_or_else(|| self.free_station(lowest));
+        let incarnation = Incarnation::of(cx.log.stamp().term, self.join_count);
+        let member = Member::new(station, incarnation, join.observer);
         cx.append(Body::Joined(member));
         Ok(member)
     }
@@ -254,7 +248,7 @@ impl Sessions {
             coherence: settings.coherence,
             station_checkpoints: settings.station_checkpoints,
             snooping: settings.snooping,
-            written_back_through: cx.log.term_start().unwrap_or_default(),
+            written_back_through: cx.log.term_start.unwrap_or_default(),
             members: members.chain(leaving).collect(),
         })
     }

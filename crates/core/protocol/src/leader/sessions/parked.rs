@@ -63,13 +63,8 @@ impl ParkedMessages {
 
     /// Parks a message that waits for `missing` further pages. Returns the size of the connection's
     /// queue in bytes.
-    pub(crate) fn push(
-        &mut self,
-        connection: ConnectionId,
-        message: ToLeader,
-        missing: usize,
-    ) -> usize {
-        let queue = self.0.entry(connection).or_default();
+    pub(crate) fn push(&mut self, from: ConnectionId, message: ToLeader, missing: usize) -> usize {
+        let queue = self.0.entry(from).or_default();
         queue.missing += missing;
         queue.bytes += message_size(&message);
         queue.messages.push_back(message);
@@ -129,8 +124,7 @@ impl ParkedMessages {
         let waiter = Waiter::Connection(connection);
         match message {
             ToLeader::Request(_, Request::Commit(commit)) => {
-                let sections = commit.sent_writes().sections();
-                let mut missing = cx.pages.load(sections.map(|it| it.page()), waiter);
+                let mut missing = cx.pages.load(commit.sent_writes().pages(), waiter);
                 // A retransmission does not wait, because the station may be unable to write back
                 // the commit's data until it gets the reply.
                 if !commit.dirty.is_empty()
@@ -153,7 +147,7 @@ impl ParkedMessages {
                 let may_redirect = *allow_follower_read && !cx.is_invalidate_mode();
                 let is_redirected = |page| may_redirect && is_unchanged_since(page, *snapshot, cx);
                 let pages: Vec<_> = range.pages().filter(|page| !is_redirected(*page)).collect();
-                cx.pages.load(pages.into_iter(), waiter)
+                cx.pages.load(pages, waiter)
             }
             ToLeader::TeamCheckpoint(_, TeamCheckpointRequest::Load { range, .. })
                 if range.count <= SERVED_PAGES_MAX =>
@@ -168,11 +162,8 @@ impl ParkedMessages {
 /// Returns the number of bytes that a parked message counts toward the queue limit.
 fn message_size(message: &ToLeader) -> usize {
     let payload = match message {
-        ToLeader::Request(_, request) => match request {
-            Request::Commit(commit) => commit_size(commit),
-            Request::Evict { pages } => size_of_val(&pages[..]),
-            _ => 0,
-        },
+        ToLeader::Request(_, Request::Commit(commit)) => commit_size(commit),
+        ToLeader::Request(_, Request::Evict { pages }) => size_of_val(&pages[..]),
         ToLeader::TeamCheckpoint(_, request) => match request {
             TeamCheckpointRequest::Pages(pages) => pages.bytes.len(),
             TeamCheckpointRequest::EndShard { state } => state.len(),

@@ -39,7 +39,7 @@ const READ_AHEAD_PAGES: usize = 64;
 type Masks = BTreeMap<PageNumber, CacheLineMask>;
 
 /// The cache lines that have changed since a station was last up to date.
-#[derive(Debug, Clone, Hash)]
+#[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct CollapsedBacklog {
     /// Cache lines to send in the current pass.
     current: Masks,
@@ -85,11 +85,9 @@ impl CollapsedBacklog {
     /// cache lines that have changed from that commit onward.
     pub(crate) fn new(since: CommitNumber, lines: Masks) -> Self {
         Self {
-            current: Masks::new(),
             next_pass: lines,
-            pass: None,
             since,
-            blocked_at: CommitNumber(0),
+            ..Self::default()
         }
     }
 
@@ -106,10 +104,11 @@ impl CollapsedBacklog {
 
     /// Removes `page` from the backlog.
     pub(crate) fn remove_page(&mut self, page: PageNumber) {
-        self.current.remove(&page);
-        self.next_pass.remove(&page);
-        if let Some(Pass::Frozen(frozen)) = &mut self.pass {
-            frozen.remove(page);
+        self.invalidate(page);
+        if let Some(Pass::Frozen(frozen)) = &mut self.pass
+            && let Some(lines) = frozen.pages.remove(&page)
+        {
+            frozen.bytes -= payload_bytes(&lines);
         }
     }
 
@@ -126,9 +125,8 @@ impl CollapsedBacklog {
 
     /// Returns the number of pages to send, counting a page once for each pass that contains it.
     fn pages(&self) -> usize {
-        self.current.len()
-            + self.next_pass.len()
-            + self.frozen().map_or(0, |frozen| frozen.pages.len())
+        let frozen = self.frozen().map_or(0, |frozen| frozen.pages.len());
+        self.current.len() + self.next_pass.len() + frozen
     }
 
     /// Returns the backlog's size in bytes, assuming an overhead of `page_bytes` per page.
@@ -177,11 +175,10 @@ impl CollapsedBacklog {
         mut emit: impl FnMut(CacheLineUpdate) -> bool,
     ) -> Option<CommitNumber> {
         while self.since <= logged {
-            let mut next = self.next_pages(logged);
-            if self.pass.is_none() && next.any(|page| heap.pages.is_absent(page)) {
+            let is_absent = |page| heap.pages.is_absent(page);
+            if self.pass.is_none() && self.next_pages(logged).any(is_absent) {
                 return None;
             }
-            drop(next);
             match &mut self.pass {
                 None if self.blocked_at >= logged => return None,
                 None => self.begin_pass(logged, heap, frozen_bytes_max),
@@ -196,7 +193,8 @@ impl CollapsedBacklog {
                     }
                 }
                 Some(Pass::Frozen(frozen)) => {
-                    while has_space && let Some(lines) = frozen.next() {
+                    while has_space && let Some((_, lines)) = frozen.pages.pop_first() {
+                        frozen.bytes -= payload_bytes(&lines);
                         has_space = emit(lines);
                     }
                     if !frozen.pages.is_empty() {
@@ -280,20 +278,6 @@ impl CollapsedBacklog {
     }
 }
 
-impl Frozen {
-    fn next(&mut self) -> Option<CacheLineUpdate> {
-        let (_, lines) = self.pages.pop_first()?;
-        self.bytes -= payload_bytes(&lines);
-        Some(lines)
-    }
-
-    fn remove(&mut self, page: PageNumber) {
-        if let Some(lines) = self.pages.remove(&page) {
-            self.bytes -= payload_bytes(&lines);
-        }
-    }
-}
-
 fn payload_bytes(lines: &CacheLineUpdate) -> usize {
     let sections = lines.writes.sections();
     sections.map(|section| section.payload().len()).sum()
@@ -307,44 +291,34 @@ fn lines_as_of(
     lines: CacheLineMask,
     logged: CommitNumber,
 ) -> Option<CacheLineUpdate> {
-    let newest = heap.pages.contents(page);
-    let content = if heap.pages.version(page) <= logged {
-        None
+    let latest = heap.pages.contents(page);
+    let served;
+    let bytes: &[u8] = if heap.pages.version(page) <= logged {
+        &latest.as_ref().expect("a stale page has been written")[..]
     } else {
-        let served = heap
-            .versions
-            .page_as_of(heap.pages, page, logged, heap.number);
+        let versions = heap.versions;
+        served = versions.page_as_of(heap.pages, page, logged, heap.number);
         if served.base > logged {
             return None;
         }
-        Some(served.content)
-    };
-    let page_bytes: &[u8] = match &content {
-        None => &newest
-            .as_ref()
-            .expect("a page with stale cache lines has been written")[..],
-        Some(content) => content.bytes().map_or(&[0; PAGE_BYTES], |bytes| bytes),
+        served.content.bytes().map_or(&[0; PAGE_BYTES], |it| it)
     };
     let mut builder = WriteSetBuilder::new();
-    for line in lines.indices() {
-        let at = line * CACHE_LINE_BYTES;
-        builder.push(page, at, &page_bytes[at..at + CACHE_LINE_BYTES]);
+    for at in lines.indices().map(|line| line * CACHE_LINE_BYTES) {
+        builder.push(page, at, &bytes[at..at + CACHE_LINE_BYTES]);
     }
-    Some(CacheLineUpdate {
-        number: logged,
-        writes: builder.finish(),
-    })
+    Some(CacheLineUpdate::new(logged, builder.finish()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    use crate::leader::update_streams::test_heap::TestHeap;
+
     /// A heap in which every commit writes all pages from 1 to `pages`.
     struct Fixture {
-        table: PageTable,
-        versions: VersionStore,
-        commits: u64,
+        heap: TestHeap,
         pages: u32,
         backlog: CollapsedBacklog,
         frozen_bytes_max: usize,
@@ -353,9 +327,7 @@ mod tests {
     impl Fixture {
         fn new(pages: u32, version_bytes_max: usize) -> Self {
             Self {
-                table: PageTable::in_memory(1 << 20, 64),
-                versions: VersionStore::new(CommitNumber(1), version_bytes_max),
-                commits: 0,
+                heap: TestHeap::new(version_bytes_max),
                 pages,
                 backlog: CollapsedBacklog::new(CommitNumber(1), Masks::new()),
                 frozen_bytes_max: 0,
@@ -363,36 +335,21 @@ mod tests {
         }
 
         fn commit(&mut self) {
-            self.commits += 1;
-            let mut builder = WriteSetBuilder::new();
-            (1..=self.pages)
-                .for_each(|page| builder.push(PageNumber(page), 0, &[self.commits as u8]));
-            let number = CommitNumber(self.commits);
-            let delta = Delta::new(number, builder.finish());
-            let mut undo = Vec::new();
-            self.table.apply(number, &delta.writes, &mut undo);
-            self.versions.push(number, &delta.writes, &undo);
-            self.backlog.mark(&delta);
+            self.backlog.mark(&self.heap.commit(self.pages));
         }
 
         /// Drains at most `limit` pages. Returns their numbers and values, and the commit reached
         /// if the batch group ended.
         fn drain(&mut self, logged: u64, limit: usize) -> (Vec<(u32, u8)>, Option<u64>) {
-            let heap = HeapView {
-                pages: &self.table,
-                versions: &self.versions,
-                number: CommitNumber(self.commits),
-            };
             let mut sent = Vec::new();
             let emit = |lines: CacheLineUpdate| {
                 let section = lines.writes.sections().next().unwrap();
                 sent.push((section.page().0, section.payload()[0]));
                 sent.len() < limit
             };
-            let logged = CommitNumber(logged);
-            let through = self
-                .backlog
-                .drain(logged, heap, self.frozen_bytes_max, true, emit);
+            let (logged, heap) = (CommitNumber(logged), self.heap.view());
+            let backlog = &mut self.backlog;
+            let through = backlog.drain(logged, heap, self.frozen_bytes_max, true, emit);
             (sent, through.map(|number| number.0))
         }
     }
@@ -403,10 +360,8 @@ mod tests {
         (0..5).for_each(|_| fixture.commit());
         assert_eq!(fixture.drain(4, 2), (vec![(1, 4), (2, 4)], None));
         assert_eq!(fixture.drain(4, 2), (vec![(3, 4)], Some(4)));
-        assert!(
-            !fixture.backlog.has_sendable(CommitNumber(4)),
-            "commit 5 is not logged"
-        );
+        // Commit 5 is not logged yet.
+        assert!(!fixture.backlog.has_sendable(CommitNumber(4)));
         assert_eq!(fixture.drain(5, 9), (vec![(1, 5), (2, 5), (3, 5)], Some(5)));
         assert!(fixture.backlog.is_empty());
     }
@@ -429,6 +384,7 @@ mod tests {
         assert!(fixture.backlog.has_sendable(CommitNumber(5)));
         assert_eq!(fixture.drain(5, 9), (vec![(1, 5)], Some(5)));
     }
+
     #[test]
     fn frozen_pass_stays_at_one_commit() {
         let mut fixture = Fixture::new(3, 0);

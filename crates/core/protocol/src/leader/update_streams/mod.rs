@@ -16,6 +16,8 @@
 mod collapsed_backlog;
 mod schedule;
 mod stream;
+#[cfg(test)]
+mod test_heap;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -47,7 +49,7 @@ pub(super) struct UpdateStreams {
 }
 
 /// One member's stream, and the pages whose changes it receives.
-#[derive(Debug, Clone, Hash)]
+#[derive(Debug, Clone, Default, Hash)]
 struct Receiver {
     stream: UpdateStream,
     held: Unordered<FxHashSet<PageNumber>>,
@@ -90,15 +92,8 @@ impl UpdateStreams {
     pub(super) fn add_member(&mut self, now: Time, slot: Slot, through: CommitNumber) {
         let receiver = Receiver {
             stream: UpdateStream::new(through, BTreeMap::new()),
-            held: Unordered::default(),
-            pinned_pages: Unhashed::default(),
             last_sent: Unhashed(now),
-            force_batch: false,
-            awaits_durable: None,
-            is_watching: false,
-            priority: SendPriority::None,
-            last_queued: Unhashed::default(),
-            fetches: Unhashed::default(),
+            ..Receiver::default()
         };
         self.receivers.insert(slot, receiver);
     }
@@ -130,7 +125,8 @@ impl UpdateStreams {
         *receiver.last_sent = now;
         receiver.awaits_durable = None;
         receiver.is_watching = false;
-        // The driver may have been notified for the old connection only.
+        // Reset the priority so that the member is scheduled again. If it was urgent, the driver
+        // may have been asked to flush only the old connection.
         receiver.priority = SendPriority::None;
         Ok(())
     }
@@ -252,8 +248,9 @@ impl UpdateStreams {
         }
     }
 
-    /// Queues a page that the latest commit has replaced for its holders. Transactions do not read
-    /// a team's weakly consistent pages, but may have prefetched them with neighboring pages.
+    /// Sends a page that the latest commit has replaced to the members that hold it. Transactions
+    /// do not read a team's weakly consistent pages, but a station may hold such a page because it
+    /// prefetched the page together with its neighbors.
     pub(super) fn queue_page(&mut self, page: PageNumber, frame: &PageBytes, cx: &Context) {
         let holders = cx.pages.holders(page);
         if holders.is_empty() {

@@ -19,7 +19,7 @@ pub(super) enum SendPriority {
     Urgent,
 }
 
-/// The members that have something to be sent. A list may name members that have since left.
+/// The members for which a batch is pending. The lists may include members that have since left.
 #[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Schedule {
     /// Members that need a batch immediately.

@@ -21,7 +21,6 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use bytes::Bytes;
 use plurix_wire::message::{Batch, CacheLineUpdate, Delta, PageContent, PageRange, StreamItem};
 use plurix_wire::mutant::{self, Mutant};
 use plurix_wire::{
@@ -36,7 +35,7 @@ const ITEM_BYTES: usize = 64;
 const PREALLOCATED_ITEMS_MAX: usize = 256;
 
 /// The update stream of one station session.
-#[derive(Debug, Clone, Hash)]
+#[derive(Debug, Clone, Default, Hash)]
 pub(crate) struct UpdateStream {
     /// Queued items in commit order, each with the latest commit at the time it was queued.
     queue: VecDeque<(CommitNumber, StreamItem)>,
@@ -68,21 +67,13 @@ pub(crate) struct BatchContext {
 }
 
 impl UpdateStream {
-    /// Creates the stream for a session whose pages are up to date through commit `sent_through`,
+    /// Creates the stream for a session whose pages are up to date as of commit `through`,
     /// except for the cache lines in `stale`.
-    pub(crate) fn new(
-        sent_through: CommitNumber,
-        stale: BTreeMap<PageNumber, CacheLineMask>,
-    ) -> Self {
+    pub(crate) fn new(through: CommitNumber, stale: BTreeMap<PageNumber, CacheLineMask>) -> Self {
         Self {
-            queue: VecDeque::new(),
-            delta_bytes: 0,
-            reply_bytes: 0,
-            collapsed: (!stale.is_empty())
-                .then(|| CollapsedBacklog::new(sent_through.next(), stale)),
-            sequence: StreamSequence(0),
-            is_group_open: false,
-            sent_through,
+            collapsed: (!stale.is_empty()).then(|| CollapsedBacklog::new(through.next(), stale)),
+            sent_through: through,
+            ..Self::default()
         }
     }
 
@@ -148,13 +139,10 @@ impl UpdateStream {
         }
     }
 
-    /// Returns the pages whose stale cache lines will be sent next.
-    pub(crate) fn next_stale_pages(
-        &self,
-        logged: CommitNumber,
-    ) -> impl Iterator<Item = PageNumber> {
+    /// Returns the pages whose stale cache lines are sent next, given the logged commit `at`.
+    pub(crate) fn next_stale_pages(&self, at: CommitNumber) -> impl Iterator<Item = PageNumber> {
         let stale = self.collapsed.iter();
-        stale.flat_map(move |stale| stale.next_pages(logged))
+        stale.flat_map(move |stale| stale.next_pages(at))
     }
 
     /// Returns the size of the queued items that cannot collapse.
@@ -171,14 +159,15 @@ impl UpdateStream {
 
     /// Returns whether the next batch would be more than a heartbeat.
     pub(crate) fn has_sendable(&self, context: BatchContext) -> bool {
-        let queued = self
-            .queue
-            .front()
-            .is_some_and(|(number, _)| *number <= context.logged);
         let stale = self.collapsed.as_ref();
-        queued
+        self.front_within(context.logged).is_some()
             || self.is_group_open
             || stale.is_some_and(|stale| stale.has_sendable(context.logged))
+    }
+
+    /// Returns the first queued item, unless it reveals a commit after `limit`.
+    fn front_within(&self, limit: CommitNumber) -> Option<&(CommitNumber, StreamItem)> {
+        self.queue.front().filter(|(number, _)| *number <= limit)
     }
 
     /// Builds the next batch, which is empty if there is nothing to send. Returns `None` if the
@@ -188,13 +177,8 @@ impl UpdateStream {
         let mut items = Vec::with_capacity(self.queue.len().min(PREALLOCATED_ITEMS_MAX));
         let mut space = context.batch_bytes as isize;
         let mut sent = CommitNumber(0);
-        let newest = self.reveal_limit(context);
-        while space > 0
-            && self
-                .queue
-                .front()
-                .is_some_and(|(number, _)| *number <= newest)
-        {
+        let limit = self.reveal_limit(context);
+        while space > 0 && self.front_within(limit).is_some() {
             let (number, item) = self.queue.pop_front().expect("checked above");
             sent = number;
             let bytes = item_size(&item);
@@ -208,8 +192,7 @@ impl UpdateStream {
             }
             items.push(item);
         }
-        let waiting = self.queue.front().filter(|(number, _)| *number <= newest);
-        let (last, through) = match waiting {
+        let (last, through) = match self.front_within(limit) {
             // End the group at a commit boundary. If groups ended only on an empty queue, a station
             // that barely keeps up could buffer one group without bound.
             Some((next, _)) if sent < *next && self.collapsed.is_none() => {
@@ -236,10 +219,7 @@ impl UpdateStream {
         }
         self.is_group_open = !last;
         if last {
-            assert!(
-                self.sent_through <= through,
-                "an update stream must not move backward"
-            );
+            assert!(self.sent_through <= through, "the stream moved backward");
             self.sent_through = through;
         }
         self.sequence = self.sequence.next();
@@ -257,10 +237,8 @@ impl UpdateStream {
     /// Returns the latest commit that the current or next group may reveal. Commits after a frozen
     /// pass belong to a later group.
     fn reveal_limit(&self, context: BatchContext) -> CommitNumber {
-        let frozen_at = self
-            .collapsed
-            .as_ref()
-            .and_then(CollapsedBacklog::frozen_at);
+        let collapsed = self.collapsed.as_ref();
+        let frozen_at = collapsed.and_then(CollapsedBacklog::frozen_at);
         frozen_at.unwrap_or(context.logged)
     }
 
@@ -283,13 +261,8 @@ impl UpdateStream {
             items.push(item);
             space > 0
         };
-        let through = stale.drain(
-            context.logged,
-            heap,
-            context.frozen_bytes_max,
-            has_space,
-            emit,
-        );
+        let (logged, frozen_max) = (context.logged, context.frozen_bytes_max);
+        let through = stale.drain(logged, heap, frozen_max, has_space, emit);
         if stale.is_empty() {
             self.collapsed = None;
         }
@@ -298,10 +271,7 @@ impl UpdateStream {
 }
 
 fn item_size(item: &StreamItem) -> usize {
-    let content = |content: &PageContent| match content {
-        PageContent::Zero | PageContent::OnFollower(_) => 0,
-        PageContent::Bytes(bytes) => Bytes::len(bytes).max(PAGE_BYTES),
-    };
+    let content = |content: &PageContent| content.bytes().map_or(0, |it| it.len().max(PAGE_BYTES));
     let delta = |delta: &Delta| ITEM_BYTES + delta.writes.as_bytes().len();
     ITEM_BYTES
         + match item {
@@ -326,16 +296,8 @@ fn item_size(item: &StreamItem) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::leader::pages::PageTable;
-    use crate::leader::version_store::VersionStore;
-    use plurix_wire::WriteSetBuilder;
+    use crate::leader::update_streams::test_heap::TestHeap;
     use plurix_wire::message::FetchedPage;
-
-    fn delta(number: u64, page: u32, value: u8) -> Delta {
-        let mut builder = WriteSetBuilder::new();
-        builder.push(PageNumber(page), 0, &[value; 8]);
-        Delta::new(CommitNumber(number), builder.finish())
-    }
 
     fn context(logged: u64) -> BatchContext {
         BatchContext {
@@ -351,43 +313,25 @@ mod tests {
     /// A stream with a backlog of commits 1 to `commits`, each of which wrote page 1.
     struct Fixture {
         stream: UpdateStream,
-        pages: PageTable,
-        versions: VersionStore,
-        commits: u64,
+        heap: TestHeap,
     }
 
     impl Fixture {
         fn new(commits: u64, backlog_max: usize) -> Self {
             let mut fixture = Self {
                 stream: UpdateStream::new(CommitNumber(0), BTreeMap::new()),
-                pages: PageTable::in_memory(1 << 20, 4),
-                versions: VersionStore::new(CommitNumber(1), 1 << 20),
-                commits: 0,
+                heap: TestHeap::new(1 << 20),
             };
             (0..commits).for_each(|_| fixture.commit(backlog_max));
             fixture
         }
 
         fn commit(&mut self, backlog_max: usize) {
-            self.commits += 1;
-            let delta = delta(self.commits, 1, self.commits as u8);
-            let mut undo = Vec::new();
-            self.pages.apply(delta.number, &delta.writes, &mut undo);
-            self.versions.push(delta.number, &delta.writes, &undo);
-            self.stream.push_delta(delta, backlog_max);
+            self.stream.push_delta(self.heap.commit(1), backlog_max);
         }
 
         fn batch(&mut self, logged: u64) -> Option<Batch> {
-            self.batch_of(context(logged))
-        }
-
-        fn batch_of(&mut self, context: BatchContext) -> Option<Batch> {
-            let heap = HeapView {
-                pages: &self.pages,
-                versions: &self.versions,
-                number: CommitNumber(self.commits),
-            };
-            self.stream.batch(context, heap)
+            self.stream.batch(context(logged), self.heap.view())
         }
 
         /// Pulls `count` single-item batches. Returns each batch's `through` and whether it ends a
@@ -395,9 +339,9 @@ mod tests {
         fn small_batches(&mut self, count: usize) -> Vec<(u64, bool)> {
             let small = BatchContext {
                 batch_bytes: 1,
-                ..context(self.commits)
+                ..context(self.heap.commits)
             };
-            let batches = (0..count).map(|_| self.batch_of(small).unwrap());
+            let batches = (0..count).map(|_| self.stream.batch(small, self.heap.view()).unwrap());
             let sent = batches.map(|batch| {
                 assert_eq!(batch.items.len(), 1);
                 (batch.through.0, batch.last)
@@ -417,10 +361,8 @@ mod tests {
     fn unlogged_commits_are_not_sent() {
         let mut fixture = Fixture::new(3, usize::MAX);
         let batch = fixture.batch(2).unwrap();
-        assert_eq!(
-            (batch.items.len(), batch.through, batch.last),
-            (2, CommitNumber(2), true)
-        );
+        assert_eq!((batch.items.len(), batch.through.0), (2, 2));
+        assert!(batch.last);
         assert!(!fixture.stream.has_sendable(context(2)));
         assert_eq!(fixture.batch(3).unwrap().items.len(), 1);
     }
@@ -431,17 +373,15 @@ mod tests {
         for number in 1..=3 {
             fixture.commit(usize::MAX);
             assert_eq!(fixture.small_batches(1), [(number, true)]);
-            assert!(fixture.stream.has_sendable(context(fixture.commits)));
+            assert!(fixture.stream.has_sendable(context(fixture.heap.commits)));
         }
     }
 
     #[test]
     fn items_of_one_commit_form_one_group() {
         let mut fixture = Fixture::new(1, usize::MAX);
-        let latest =
-            |fixture: &mut Fixture| fixture.stream.push(CommitNumber(1), StreamItem::Latest);
-        latest(&mut fixture);
-        latest(&mut fixture);
+        fixture.stream.push(CommitNumber(1), StreamItem::Latest);
+        fixture.stream.push(CommitNumber(1), StreamItem::Latest);
         fixture.commit(usize::MAX);
         let sent = fixture.small_batches(4);
         assert_eq!(sent, [(1, false), (1, false), (1, true), (2, true)]);
@@ -451,14 +391,9 @@ mod tests {
     fn group_ends_before_a_served_page() {
         let mut fixture = Fixture::new(1, usize::MAX);
         for page in 2..4 {
-            let page = StreamItem::Page(Box::new(FetchedPage {
-                page: PageNumber(page),
-                base: CommitNumber(1),
-                held_from: CommitNumber(1),
-                content: PageContent::Zero,
-                deltas: Vec::new(),
-            }));
-            fixture.stream.push(CommitNumber(1), page);
+            let page = FetchedPage::new(PageNumber(page), CommitNumber(1), PageContent::Zero);
+            let item = StreamItem::Page(Box::new(page));
+            fixture.stream.push(CommitNumber(1), item);
         }
         fixture.stream.push(CommitNumber(1), StreamItem::Latest);
         let sent = fixture.small_batches(4);
@@ -482,10 +417,8 @@ mod tests {
             let batch = fixture.batch(logged).unwrap();
             assert_eq!((sent_value(&batch), batch.last), (logged as u8, true));
             assert_eq!(batch.through, CommitNumber(logged));
-            assert!(
-                !fixture.stream.has_sendable(context(logged)),
-                "nothing is sendable until more is logged"
-            );
+            // Nothing can be sent until more is logged.
+            assert!(!fixture.stream.has_sendable(context(logged)));
             fixture.commit(1000);
         }
     }

@@ -1,7 +1,7 @@
 //! Applies fetched pages and updates to page memory.
 
 use plurix_wire::message::{FetchedPage, PageRange};
-use plurix_wire::{CommitNumber, PageBytes, PageNumber, WriteSet};
+use plurix_wire::{CommitNumber, PageNumber, WriteSet};
 use rustc_hash::FxHashMap;
 
 use super::super::{InstallPages, PageMemory};
@@ -10,15 +10,12 @@ use crate::page_set::PageSet;
 
 /// Installs `page` as of commit `through`.
 pub(super) fn install(page: &FetchedPage, through: CommitNumber, memory: &impl InstallPages) {
-    let mut changes = page
-        .deltas
-        .iter()
-        .take_while(|delta| delta.number <= through)
-        .peekable();
+    let deltas = page.deltas.iter();
+    let mut changes = deltas.take_while(|it| it.number <= through).peekable();
     if changes.peek().is_none() {
         return match page.content.bytes() {
             None => memory.install_zero(page.page),
-            Some(bytes) => memory.install(page.page, as_page(bytes)),
+            Some(bytes) => memory.install(page.page, bytes.first_chunk().expect("a full page")),
         };
     }
     let mut bytes = page.content.to_page();
@@ -32,24 +29,17 @@ pub(super) fn install(page: &FetchedPage, through: CommitNumber, memory: &impl I
 /// commit `held_from`.
 pub(super) fn apply_queued_page(arrived: QueuedPage, memory: &mut impl PageMemory) {
     let page = arrived.page;
-    match arrived.installed_at {
-        None => install(&page, page.held_from, memory),
-        Some(snapshot) => {
-            for delta in page.deltas.iter().filter(|delta| delta.number > snapshot) {
-                delta
-                    .writes
-                    .sections()
-                    .for_each(|section| memory.apply(&section));
-            }
-        }
+    let Some(snapshot) = arrived.installed_at else {
+        return install(&page, page.held_from, memory);
+    };
+    let unseen = page.deltas.iter().filter(|delta| delta.number > snapshot);
+    for section in unseen.flat_map(|delta| delta.writes.sections()) {
+        memory.apply(&section);
     }
 }
 
 pub(super) fn apply_held(held: &PageSet, writes: &WriteSet, memory: &mut impl PageMemory) {
-    for section in writes
-        .sections()
-        .filter(|section| held.contains(section.page()))
-    {
+    for section in writes.sections().filter(|it| held.contains(it.page())) {
         memory.apply(&section);
     }
 }
@@ -82,11 +72,4 @@ pub(super) fn reapply_own_writes(
             memory.apply(&section);
         }
     }
-}
-
-/// Converts `bytes` to a page. The session validated the length on arrival.
-fn as_page(bytes: &bytes::Bytes) -> &PageBytes {
-    bytes[..]
-        .try_into()
-        .expect("length was validated on arrival")
 }

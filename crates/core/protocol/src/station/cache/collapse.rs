@@ -13,20 +13,16 @@ impl Cache {
     /// Merges `lines` with the previous update of the same page in the incomplete group, and
     /// removes that update from the queue. If a page is written faster than a slow link can
     /// transfer it, its cache lines arrive repeatedly before the group completes.
-    pub(super) fn merge_cache_lines(
-        &mut self,
-        mut lines: Box<CacheLineUpdate>,
-    ) -> Box<CacheLineUpdate> {
-        let Some(page) = lines.writes.sections().next().map(|s| s.page()) else {
-            return lines;
+    pub(super) fn merge_cache_lines(&mut self, lines: &mut CacheLineUpdate) {
+        let Some(page) = lines.writes.pages().next() else {
+            return;
         };
         // Skip the search for a page's first update. Most pages appear only once, and the group may
         // be very large.
         if self.updated_pages.insert(page) {
-            return lines;
+            return;
         }
-        let writes_page =
-            |writes: &WriteSet| writes.sections().any(|section| section.page() == page);
+        let writes_page = |writes: &WriteSet| writes.pages().any(|written| written == page);
         let incomplete = self.queue.range(self.complete_len..).enumerate().rev();
         // An update must not be reordered with another entry for the page or with a commit result.
         let mut related = incomplete.filter(|(_, entry)| match entry {
@@ -35,19 +31,17 @@ impl Cache {
             Entry::Page(number) => *number == page,
             Entry::Invalidated(ranges) => ranges.iter().any(|range| range.contains(page)),
             Entry::CommitResult(..) => true,
-            Entry::Joined(_) | Entry::Left(_) | Entry::Members(_) | Entry::GroupEnd(_) => false,
+            Entry::Membership(_) | Entry::GroupEnd(_) => false,
         });
         let Some((index, Entry::CacheLines(older))) = related.next() else {
-            return lines;
+            return;
         };
         let mut overlay = Overlay::default();
         overlay.add(&older.writes);
         overlay.add(&lines.writes);
-        self.queued_bytes -= older.writes.as_bytes().len() + lines.writes.as_bytes().len();
+        self.queued_bytes -= older.writes.as_bytes().len();
         lines.writes = overlay.finish();
-        self.queued_bytes += lines.writes.as_bytes().len();
         self.queue.remove(self.complete_len + index);
-        lines
     }
 
     /// Merges the queued updates into one, whose size is bounded by the held pages. All groups must
@@ -56,11 +50,8 @@ impl Cache {
     /// Commit results must keep their position, so only the entries after the last result are
     /// merged. The queue holds at most one result per in-flight commit.
     pub(super) fn collapse(&mut self) {
-        let prefix_len = self
-            .queue
-            .iter()
-            .rposition(|entry| matches!(entry, Entry::CommitResult(..)))
-            .map_or(0, |last| last + 1);
+        let last_result = self.queue.iter().rposition(Entry::is_commit_result);
+        let prefix_len = last_result.map_or(0, |last| last + 1);
         let mut overlay = Overlay::default();
         let mut collapsed: VecDeque<_> = self.queue.drain(..prefix_len).collect();
         let mut end = self.snapshot;
@@ -87,11 +78,8 @@ impl Cache {
                 other => collapsed.push_back(other),
             }
         }
-        let writes = overlay.finish();
-        collapsed.push_back(Entry::CacheLines(Box::new(CacheLineUpdate {
-            number,
-            writes,
-        })));
+        let merged = CacheLineUpdate::new(number, overlay.finish());
+        collapsed.push_back(Entry::CacheLines(Box::new(merged)));
         collapsed.push_back(Entry::GroupEnd(end));
         self.complete_len = collapsed.len();
         self.queue = collapsed;

@@ -51,12 +51,33 @@ enum Entry {
     /// The cached copies of these pages are stale.
     Invalidated(Vec<PageRange>),
     CommitResult(CommitSequence, CommitResult),
+    Membership(MembershipChange),
+    /// The end of a batch group, which is complete up to and including this commit.
+    GroupEnd(CommitNumber),
+}
+
+impl Entry {
+    fn is_commit_result(&self) -> bool {
+        matches!(self, Self::CommitResult(..))
+    }
+}
+
+#[derive(Debug, Clone, Hash)]
+enum MembershipChange {
     Joined(Member),
     Left(Incarnation),
     /// The full membership after a resume.
-    Members(Vec<Member>),
-    /// The end of a batch group, which is complete up to and including this commit.
-    GroupEnd(CommitNumber),
+    Replaced(Vec<Member>),
+}
+
+impl MembershipChange {
+    fn apply(&self, members: &mut BTreeMap<Incarnation, Member>) {
+        match self {
+            Self::Joined(member) => _ = members.insert(member.incarnation, *member),
+            Self::Left(incarnation) => _ = members.remove(incarnation),
+            Self::Replaced(all) => *members = all.iter().map(|it| (it.incarnation, *it)).collect(),
+        }
+    }
 }
 
 /// The page cache of one incarnation.
@@ -107,13 +128,10 @@ impl LatestRequests {
 
     /// Drops the unanswered requests after the connection is lost.
     fn on_disconnect(&mut self) {
-        self.sent = if self.complete >= self.sent {
-            self.sent
-        } else {
-            0
-        };
-        self.received = self.sent;
-        self.complete = self.sent;
+        if self.complete < self.sent {
+            self.sent = 0;
+        }
+        (self.received, self.complete) = (self.sent, self.sent);
     }
 }
 
@@ -126,15 +144,14 @@ impl Cache {
         orphans: Vec<PageNumber>,
         queue_bytes_max: usize,
     ) -> Self {
-        let mut cache = Self {
+        Self {
             snapshot,
             orphans,
+            members: members.iter().map(|it| (it.incarnation, *it)).collect(),
             collapse_threshold: queue_bytes_max,
             queue_bytes_max,
             ..Self::default()
-        };
-        cache.set_members(members);
-        cache
+        }
     }
 
     pub(super) fn snapshot(&self) -> CommitNumber {
@@ -147,28 +164,19 @@ impl Cache {
 
     /// The members after all queued membership changes.
     pub(super) fn latest_members(&self) -> BTreeSet<Incarnation> {
-        let mut members: BTreeSet<_> = self.members.keys().copied().collect();
+        let mut members = self.members.clone();
         for entry in &self.queue {
-            match entry {
-                Entry::Joined(member) => drop(members.insert(member.incarnation)),
-                Entry::Left(incarnation) => drop(members.remove(incarnation)),
-                Entry::Members(all) => members = all.iter().map(|it| it.incarnation).collect(),
-                _ => {}
+            if let Entry::Membership(change) = entry {
+                change.apply(&mut members);
             }
         }
-        members
+        members.into_keys().collect()
     }
 
     /// Queues the membership of a resumed session after the existing entries.
     pub(super) fn resume_members(&mut self, members: Vec<Member>) {
-        self.queue.push_back(Entry::Members(members));
-    }
-
-    fn set_members(&mut self, members: &[Member]) {
-        self.members = members
-            .iter()
-            .map(|member| (member.incarnation, *member))
-            .collect();
+        let change = MembershipChange::Replaced(members);
+        self.queue.push_back(Entry::Membership(change));
     }
 
     pub(super) fn held_count(&self) -> usize {
@@ -190,29 +198,21 @@ impl Cache {
 
     /// Returns all pages that may be in memory. The cache must not be used afterward.
     pub(super) fn take_all_pages(&mut self) -> Vec<PageNumber> {
-        let mut pages: Vec<_> = std::mem::take(&mut self.orphans);
-        pages.extend(std::mem::take(&mut self.held).iter());
-        let installed = self
-            .arrived
-            .drain()
-            .filter(|(_, arrived)| arrived.installed_at.is_some());
-        pages.extend(installed.map(|(page, _)| page));
-        pages.sort_unstable();
-        pages.dedup();
-        pages
+        let mut pages = std::mem::take(&mut self.held);
+        pages.insert_all(self.orphans.drain(..));
+        let arrived = self.arrived.drain();
+        pages.insert_all(arrived.filter_map(|(page, copy)| copy.installed_at.map(|_| page)));
+        pages.iter().collect()
     }
 
     /// Treats an earlier incarnation's pages as held. Used only by a mutant.
     pub(super) fn adopt_orphans(&mut self) {
-        for page in self.orphans.drain(..) {
-            self.held.insert(page);
-        }
+        self.held.insert_all(self.orphans.drain(..));
     }
 
     /// Appends the items of `batch` to the update queue.
     pub(super) fn enqueue(&mut self, batch: Batch) {
         for item in batch.items {
-            self.queued_bytes += item_bytes(&item);
             let entry = match item {
                 StreamItem::Committed { sequence, number } => {
                     Entry::CommitResult(sequence, Ok(number))
@@ -227,7 +227,10 @@ impl Cache {
                     self.incomplete_pages.push(number);
                     Entry::Page(number)
                 }
-                StreamItem::CacheLines(lines) => Entry::CacheLines(self.merge_cache_lines(lines)),
+                StreamItem::CacheLines(mut lines) => {
+                    self.merge_cache_lines(&mut lines);
+                    Entry::CacheLines(lines)
+                }
                 StreamItem::Invalidated(ranges) => Entry::Invalidated(ranges),
                 StreamItem::Latest => {
                     self.latest.received += 1;
@@ -235,9 +238,10 @@ impl Cache {
                 }
                 // The session handles these items.
                 StreamItem::Token | StreamItem::Recall(_) | StreamItem::WriteBackAck => continue,
-                StreamItem::Joined(member) => Entry::Joined(member),
-                StreamItem::Left(incarnation) => Entry::Left(incarnation),
+                StreamItem::Joined(member) => Entry::Membership(MembershipChange::Joined(member)),
+                StreamItem::Left(left) => Entry::Membership(MembershipChange::Left(left)),
             };
+            self.queued_bytes += self.entry_bytes(&entry);
             self.queue.push_back(entry);
         }
         if batch.last {
@@ -280,19 +284,17 @@ impl Cache {
     /// Returns the result of commit `sequence`, if it is in a complete group.
     pub(super) fn commit_result(&self, sequence: CommitSequence) -> Option<CommitResult> {
         // Search backward, because the result is normally in the latest group.
-        self.queue
-            .range(..self.complete_len)
-            .rev()
-            .find_map(|entry| match entry {
-                Entry::CommitResult(own, result) if *own == sequence => Some(*result),
-                _ => None,
-            })
+        let mut complete = self.queue.range(..self.complete_len).rev();
+        complete.find_map(|entry| match entry {
+            Entry::CommitResult(own, result) if *own == sequence => Some(*result),
+            _ => None,
+        })
     }
 
     /// Returns whether a complete group contains a commit result.
     pub(super) fn has_commit_results(&self) -> bool {
         let mut complete = self.queue.range(..self.complete_len);
-        complete.any(|entry| matches!(entry, Entry::CommitResult(..)))
+        complete.any(Entry::is_commit_result)
     }
 
     pub(super) fn has_arrived(&self, page: PageNumber) -> bool {
@@ -334,10 +336,7 @@ impl Cache {
             match entry {
                 Entry::Delta(delta) => apply_held(&self.held, &delta.writes, memory),
                 Entry::Page(number) => {
-                    let arrived = self
-                        .arrived
-                        .remove(&number)
-                        .expect("a queued page is in `arrived`");
+                    let arrived = self.arrived.remove(&number).expect("the page has arrived");
                     if own.is_some() {
                         refreshed.insert(number, arrived.page.held_from);
                     }
@@ -346,13 +345,11 @@ impl Cache {
                 }
                 Entry::CacheLines(lines) => {
                     if own.is_some() {
-                        refreshed.extend(lines.writes.sections().map(|s| (s.page(), lines.number)));
+                        refreshed.extend(lines.writes.pages().map(|page| (page, lines.number)));
                     }
                     apply_held(&self.held, &lines.writes, memory);
                 }
-                Entry::Invalidated(ranges) => {
-                    evict_held(&mut self.held, &ranges, memory);
-                }
+                Entry::Invalidated(ranges) => drop(evict_held(&mut self.held, &ranges, memory)),
                 // Results of commits that followed a rejected one are ignored.
                 Entry::CommitResult(sequence, result) => {
                     if let Some(own) = own.filter(|own| own.sequence == sequence) {
@@ -362,9 +359,7 @@ impl Cache {
                         own_result = Some(result);
                     }
                 }
-                Entry::Joined(_) | Entry::Left(_) | Entry::Members(_) => {
-                    apply_membership_change(&mut self.members, entry);
-                }
+                Entry::Membership(change) => change.apply(&mut self.members),
                 Entry::GroupEnd(through) => {
                     assert!(self.snapshot <= through, "the snapshot must not decrease");
                     self.snapshot = through;
@@ -377,7 +372,7 @@ impl Cache {
 
     /// Applies all complete groups underneath the writes of pipelined commits, and passes commit
     /// results to `pipeline`.
-    pub(super) fn apply_under_pipeline(
+    pub(super) fn apply_pipelined(
         &mut self,
         memory: &mut impl PageMemory,
         pipeline: &mut Pipeline,
@@ -395,10 +390,7 @@ impl Cache {
                     apply_held(&self.held, &delta.writes, memory);
                 }
                 Entry::Page(number) => {
-                    let arrived = self
-                        .arrived
-                        .remove(&number)
-                        .expect("a queued page is in `arrived`");
+                    let arrived = self.arrived.remove(&number).expect("the page has arrived");
                     pipeline.on_page(&arrived.page, arrived.installed_at);
                     self.held.insert(number);
                     apply_queued_page(arrived, memory);
@@ -415,9 +407,7 @@ impl Cache {
                 Entry::CommitResult(sequence, result) => {
                     pipeline.on_result(sequence, result, &self.held, memory);
                 }
-                Entry::Joined(_) | Entry::Left(_) | Entry::Members(_) => {
-                    apply_membership_change(&mut self.members, entry);
-                }
+                Entry::Membership(change) => change.apply(&mut self.members),
                 Entry::GroupEnd(through) => {
                     assert!(self.snapshot <= through, "the snapshot must not decrease");
                     self.snapshot = through;
@@ -487,10 +477,8 @@ impl Cache {
         let orphans = self.orphans.len();
         for entry in self.queue.drain(self.complete_len..) {
             if let Entry::Page(page) = entry
-                && let Some(QueuedPage {
-                    installed_at: Some(_),
-                    ..
-                }) = self.arrived.remove(&page)
+                && let Some(arrived) = self.arrived.remove(&page)
+                && arrived.installed_at.is_some()
             {
                 self.orphans.push(page);
             }
@@ -499,11 +487,9 @@ impl Cache {
             self.fire_if_watched(self.orphans[orphan]);
         }
         self.queued_bytes = self.compute_queued_bytes();
-        let mut held: Vec<PageNumber> = self.held.iter().collect();
-        held.extend(self.arrived.keys());
-        held.sort_unstable();
-        held.dedup();
-        (self.through(), held)
+        let mut held = self.held.clone();
+        held.insert_all(self.arrived.keys().copied());
+        (self.through(), held.iter().collect())
     }
 
     /// Returns the snapshot that results from applying all complete groups.
@@ -517,49 +503,16 @@ impl Cache {
 
     /// Computes the total size of the queued entries, in bytes.
     fn compute_queued_bytes(&self) -> usize {
-        let bytes = self.queue.iter().map(|entry| match entry {
+        self.queue.iter().map(|entry| self.entry_bytes(entry)).sum()
+    }
+
+    fn entry_bytes(&self, entry: &Entry) -> usize {
+        match entry {
             Entry::Delta(delta) => delta.writes.as_bytes().len(),
             Entry::CacheLines(lines) => lines.writes.as_bytes().len(),
             Entry::Page(page) => page_bytes(&self.arrived[page].page),
             Entry::Invalidated(ranges) => size_of_val(&ranges[..]),
-            Entry::CommitResult(..)
-            | Entry::Joined(_)
-            | Entry::Left(_)
-            | Entry::Members(_)
-            | Entry::GroupEnd(_) => 0,
-        });
-        bytes.sum()
-    }
-}
-
-fn apply_membership_change(members: &mut BTreeMap<Incarnation, Member>, entry: Entry) {
-    match entry {
-        Entry::Joined(member) => {
-            members.insert(member.incarnation, member);
+            Entry::CommitResult(..) | Entry::Membership(_) | Entry::GroupEnd(_) => 0,
         }
-        Entry::Left(incarnation) => {
-            members.remove(&incarnation);
-        }
-        Entry::Members(all) => {
-            *members = all.into_iter().map(|m| (m.incarnation, m)).collect();
-        }
-        _ => unreachable!("not a membership entry"),
-    }
-}
-
-fn item_bytes(item: &StreamItem) -> usize {
-    match item {
-        StreamItem::Delta(delta) => delta.writes.as_bytes().len(),
-        StreamItem::CacheLines(lines) => lines.writes.as_bytes().len(),
-        StreamItem::Page(page) => page_bytes(page),
-        StreamItem::Invalidated(ranges) => size_of_val(&ranges[..]),
-        StreamItem::Committed { .. }
-        | StreamItem::Rejected { .. }
-        | StreamItem::Recall(_)
-        | StreamItem::WriteBackAck
-        | StreamItem::Latest
-        | StreamItem::Token
-        | StreamItem::Joined(_)
-        | StreamItem::Left(_) => 0,
     }
 }

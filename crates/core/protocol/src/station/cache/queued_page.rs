@@ -115,8 +115,6 @@ impl Cache {
 /// Returns the size in bytes of a fetched page, including its deltas.
 pub(super) fn page_bytes(page: &FetchedPage) -> usize {
     let deltas = page.deltas.iter();
-    page.content.bytes().map_or(0, |bytes| bytes.len())
-        + deltas
-            .map(|delta| delta.writes.as_bytes().len())
-            .sum::<usize>()
+    let delta_bytes: usize = deltas.map(|delta| delta.writes.as_bytes().len()).sum();
+    page.content.bytes().map_or(0, |bytes| bytes.len()) + delta_bytes
 }

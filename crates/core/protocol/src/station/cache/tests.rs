@@ -3,9 +3,7 @@
 use super::*;
 use crate::station::InstallPages;
 use plurix_wire::message::{FetchedPage, PageContent};
-use plurix_wire::{
-    Generation, PAGE_BYTES, PageBytes, Section, StreamSequence, Term, WriteSetBuilder,
-};
+use plurix_wire::{PAGE_BYTES, PageBytes, Section, WriteSet};
 
 struct NullMemory;
 
@@ -23,13 +21,10 @@ impl PageMemory for NullMemory {
 
 fn batch(number: u64, item: StreamItem) -> Batch {
     Batch {
-        term: Term(1),
-        generation: Generation(0),
-        sequence: StreamSequence(number),
         through: CommitNumber(number),
-        durable: CommitNumber(0),
         last: true,
         items: vec![item],
+        ..Batch::default()
     }
 }
 
@@ -37,21 +32,13 @@ fn batch(number: u64, item: StreamItem) -> Batch {
 fn collapse_threshold_resets_after_queue_drains() {
     let (page, number) = (PageNumber(1), CommitNumber(1));
     let mut cache = Cache::new(CommitNumber(0), &[], Vec::new(), 64);
-    let fetched = FetchedPage {
-        page,
-        base: number,
-        held_from: number,
-        content: PageContent::Bytes(vec![1; PAGE_BYTES].into()),
-        deltas: Vec::new(),
-    };
+    let fetched = FetchedPage::new(page, number, PageContent::Bytes(vec![1; PAGE_BYTES].into()));
     cache.enqueue(batch(1, StreamItem::Page(Box::new(fetched))));
     cache.apply(&mut NullMemory, None);
     for number in 2..100 {
-        let mut builder = WriteSetBuilder::new();
-        builder.push(page, 0, &[number as u8; 8]);
-        let (number, writes) = (CommitNumber(number), builder.finish());
-        let delta = Delta::new(number, writes);
-        cache.enqueue(batch(number.0, StreamItem::Delta(delta)));
+        let writes = WriteSet::single(page, 0, &[number as u8; 8]);
+        let delta = Delta::new(CommitNumber(number), writes);
+        cache.enqueue(batch(number, StreamItem::Delta(delta)));
     }
     assert!(cache.queued_bytes <= 2 * 64, "{}", cache.queued_bytes);
 }

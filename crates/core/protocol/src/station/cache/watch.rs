@@ -13,7 +13,7 @@ use plurix_wire::{CacheLineMask, PageNumber, WriteSet};
 use super::{Cache, Entry, QueuedPage};
 
 /// A set of watched cache lines.
-#[derive(Debug, Clone, Hash)]
+#[derive(Debug, Clone, Default, Hash)]
 pub(super) struct Watch {
     lines: BTreeMap<PageNumber, CacheLineMask>,
     /// Number of queue entries that have been checked.
@@ -46,14 +46,9 @@ impl Watch {
 impl Cache {
     /// Watches `lines` for changes after the snapshot, including changes that are already queued.
     pub(in crate::station) fn watch(&mut self, lines: &[PageCacheLines]) {
-        let lines = lines
-            .iter()
-            .map(|read| (read.page, read.cache_lines))
-            .collect();
         self.watch = Some(Watch {
-            lines,
-            checked_len: 0,
-            fired: false,
+            lines: lines.iter().map(|it| (it.page, it.cache_lines)).collect(),
+            ..Watch::default()
         });
         if mutant::triggers(Mutant::LoseWakeUp) {
             self.mark_checked();
@@ -85,11 +80,7 @@ impl Cache {
                     let mut pages = watch.lines.keys();
                     pages.any(|page| ranges.iter().any(|range| range.contains(*page)))
                 }
-                Entry::CommitResult(..)
-                | Entry::Joined(_)
-                | Entry::Left(_)
-                | Entry::Members(_)
-                | Entry::GroupEnd(_) => false,
+                Entry::CommitResult(..) | Entry::Membership(_) | Entry::GroupEnd(_) => false,
             });
         watch.checked_len = self.complete_len;
     }
