@@ -17,6 +17,7 @@ use plurix_wire::{
     CheckpointStrategy, ClusterId, Compression, Durability, PAGE_BYTES, PageBytes, PageNumber,
 };
 
+use crate::Seeds;
 use crate::input::Input;
 use crate::wal::{Files, HEAP_BYTES, PAGES, commit, files, fix_header_checksum, joined, machine};
 
@@ -55,7 +56,7 @@ pub(crate) fn check(bytes: &[u8]) {
         is_forged |= edit(&mut input, &mut files);
     }
     let machine = machine(&files);
-    // An unreadable page marks its file as damaged, and the next recovery avoids that file.
+    // An unreadable page marks its file as corrupt, and the next recovery avoids that file.
     for _ in 0..8 {
         match recover(&machine, strategy, (!is_forged).then_some(&original.heap)) {
             Outcome::Unreadable => machine.kill(),
@@ -64,24 +65,18 @@ pub(crate) fn check(bytes: &[u8]) {
                 machine.kill();
                 let again = recover(&machine, strategy, (!is_forged).then_some(&heap));
                 let is_intact = matches!(again, Outcome::Checkpointed(_));
-                assert!(
-                    is_forged || is_intact,
-                    "cannot recover from a checkpoint that was just written"
-                );
+                assert!(is_forged || is_intact, "the new checkpoint is unusable");
                 return;
             }
         }
     }
-    assert!(
-        is_forged,
-        "recovery keeps using a file that is marked as damaged"
-    );
+    assert!(is_forged, "recovery keeps using a corrupt file");
 }
 
 /// The outcome of one recovery attempt.
 enum Outcome {
     Rejected,
-    /// A page was unreadable, and its checkpoint file is now marked as damaged.
+    /// A page was unreadable, and its checkpoint file is now marked as corrupt.
     Unreadable,
     /// Recovery succeeded, and a checkpoint of this heap was taken.
     Checkpointed(Heap),
@@ -115,19 +110,13 @@ fn recover(machine: &Machine, strategy: CheckpointStrategy, expected: Option<&He
         heap.extend(bytes.map(|bytes| (page, *bytes)));
     }
     if let Some(expected) = expected {
-        let is_nonzero = |bytes: &PageBytes| *bytes != [0; PAGE_BYTES];
-        heap.retain(|_, bytes| is_nonzero(bytes));
-        assert!(
-            heap == *expected,
-            "the recovered heap does not match the WAL"
-        );
+        heap.retain(|_, bytes| *bytes != [0; PAGE_BYTES]);
+        assert!(heap == *expected, "the heap does not match the WAL");
     }
     let last = store.last();
     leader.start(Time(0), store.next_term(), recovered.new_generation);
-    if store
-        .append(&Record::term_start(leader.term(), last))
-        .is_err()
-    {
+    let term_start = Record::term_start(leader.term(), last);
+    if store.append(&term_start).is_err() {
         return Outcome::Rejected;
     }
     commit_and_checkpoint(store, &mut leader, strategy, heap)
@@ -141,12 +130,8 @@ fn commit_and_checkpoint(
     mut heap: Heap,
 ) -> Outcome {
     let last = store.last();
-    if !last.has_successor()
-        || store
-            .checkpoints()
-            .last()
-            .is_some_and(|newest| newest.id.0 > 1000)
-    {
+    let latest_id = store.checkpoints().last().map_or(0, |latest| latest.id.0);
+    if !last.has_successor() || latest_id > 1000 {
         return Outcome::Rejected; // Forged counters are close to overflowing.
     }
     store.maintain(Duration::ZERO);
@@ -156,15 +141,17 @@ fn commit_and_checkpoint(
         return Outcome::Rejected;
     }
     apply(&mut heap, &record);
-    let pages = heap
-        .iter()
-        .map(|(page, bytes)| (PageNumber(*page), Arc::new(*bytes)));
-    let state = leader.encode_state();
-    match checkpoint(&mut store, strategy, pages.collect(), state) {
+    let pages = collect(&heap, heap.keys());
+    match checkpoint(&mut store, strategy, pages, leader.encode_state()) {
         Ok(()) => Outcome::Checkpointed(heap),
-        // Compaction and log-based checkpoints read old pages, which may be damaged.
+        // Compaction and log-based checkpoints read old pages, which may be corrupt.
         Err(_) => Outcome::Rejected,
     }
+}
+
+fn collect<'a>(heap: &Heap, pages: impl Iterator<Item = &'a u32>) -> Vec<CollectedPage> {
+    let copy = |page: &u32| (PageNumber(*page), Arc::new(heap[page]));
+    pages.map(copy).collect()
 }
 
 fn settings() -> leader::Settings {
@@ -202,14 +189,9 @@ fn checkpoint(
 
 /// Modifies one checkpoint file or manifest. Returns whether checksums were recomputed.
 fn edit(input: &mut Input<'_>, files: &mut Files) -> bool {
-    let is_checkpoint_file = |(at, (name, _)): (usize, &(String, Vec<u8>))| {
-        (name.starts_with("images/") || name.starts_with("manifest.")).then_some(at)
-    };
-    let candidates: Vec<usize> = files
-        .iter()
-        .enumerate()
-        .filter_map(is_checkpoint_file)
-        .collect();
+    let is_target = |name: &str| name.starts_with("images/") || name.starts_with("manifest.");
+    let candidates = (0..files.len()).filter(|at| is_target(&files[*at].0));
+    let candidates: Vec<usize> = candidates.collect();
     let Some(chosen) = input.pick(&candidates) else {
         return false;
     };
@@ -259,21 +241,13 @@ fn footer_field(file: &[u8], at: usize) -> Option<usize> {
 /// Recomputes all checksums, and updates the manifests' entries for the checkpoint files.
 fn fix_checksums(files: &mut Files) {
     let mut footers = BTreeMap::new();
-    for (name, bytes) in files
-        .iter_mut()
-        .filter(|(name, _)| name.starts_with("images/"))
-    {
-        if bytes.len() < HEADER_BYTES + FOOTER_BYTES {
+    for (name, bytes) in files.iter_mut() {
+        if !name.starts_with("images/") || bytes.len() < HEADER_BYTES + FOOTER_BYTES {
             continue;
         }
         fix_header_checksum(bytes, HEADER_BYTES);
-        let index = checksum_of_range(
-            bytes,
-            footer_field(bytes, 64),
-            footer_field(bytes, 72),
-            ENTRY_BYTES,
-        );
-        let state = checksum_of_range(bytes, footer_field(bytes, 80), footer_field(bytes, 88), 1);
+        let index = checksum_of_array(bytes, 64, ENTRY_BYTES).unwrap_or(0);
+        let state = checksum_of_array(bytes, 80, 1).unwrap_or(0);
         let footer_at = bytes.len() - FOOTER_BYTES;
         let footer = &mut bytes[footer_at..];
         footer[96..100].copy_from_slice(&index.to_le_bytes());
@@ -282,37 +256,28 @@ fn fix_checksums(files: &mut Files) {
         let crc: [u8; 4] = footer[12..16].try_into().expect("four bytes");
         footers.insert(name.clone(), (crc, bytes.len() as u64));
     }
-    for (_, bytes) in files
-        .iter_mut()
-        .filter(|(name, _)| name.starts_with("manifest."))
-    {
-        if bytes.len() < 64 {
+    for (name, bytes) in files {
+        if !name.starts_with("manifest.") || bytes.len() < 64 {
             continue;
         }
         for record in bytes[64..].chunks_exact_mut(32) {
             let id = u32::from_le_bytes(*record.first_chunk().expect("32 bytes"));
-            if let Some((crc, length)) = footers.get(&format!("images/{id:010}.image")) {
-                record[4..8].copy_from_slice(crc);
-                record[8..16].copy_from_slice(&length.to_le_bytes());
-            } else {
+            let Some((crc, length)) = footers.get(&format!("images/{id:010}.image")) else {
                 break;
-            }
+            };
+            record[4..8].copy_from_slice(crc);
+            record[8..16].copy_from_slice(&length.to_le_bytes());
         }
         fix_header_checksum(bytes, usize::MAX);
     }
 }
 
-/// Returns the checksum of `count` elements starting at offset `at`, or 0 if they are out of
-/// bounds.
-fn checksum_of_range(
-    bytes: &[u8],
-    at: Option<usize>,
-    count: Option<usize>,
-    element_bytes: usize,
-) -> u32 {
-    let end = count.and_then(|count| at?.checked_add(count.checked_mul(element_bytes)?));
-    let range = at.zip(end).and_then(|(at, end)| bytes.get(at..end));
-    range.map_or(0, crc32fast::hash)
+/// Returns the checksum of an array in a checkpoint file, or `None` if the array is out of bounds.
+/// Its offset and its number of elements are at offset `field` of the footer.
+fn checksum_of_array(file: &[u8], field: usize, element_bytes: usize) -> Option<u32> {
+    let (at, count) = (footer_field(file, field)?, footer_field(file, field + 8)?);
+    let end = at.checked_add(count.checked_mul(element_bytes)?)?;
+    file.get(at..end).map(crc32fast::hash)
 }
 
 fn apply(heap: &mut Heap, record: &Record) {
@@ -363,10 +328,7 @@ fn build_directory() -> Directory {
                 append(&mut store, &mut leader, &mut changed, &record);
                 apply(&mut heap, &record);
             }
-            let pages = changed
-                .keys()
-                .map(|page| (PageNumber(*page), Arc::new(heap[page])));
-            let (pages, state) = (pages.collect(), leader.encode_state());
+            let (pages, state) = (collect(&heap, changed.keys()), leader.encode_state());
             let taken = checkpoint(&mut store, CheckpointStrategy::NonBlocking, pages, state);
             taken.expect("the disk has no faults");
         }
@@ -391,7 +353,7 @@ fn append(store: &mut Store<SimulatedDisk>, leader: &mut Leader, heap: &mut Heap
     apply(heap, record);
 }
 
-pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn seeds() -> Seeds {
     vec![
         ("untouched", vec![0]),
         ("folded", vec![1]),

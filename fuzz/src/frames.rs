@@ -14,9 +14,7 @@ use serde::de::DeserializeOwned;
 
 use crate::generate::Generator;
 use crate::mutate::{SplitMix64, random_bytes};
-use crate::{diffs, write_set};
-
-type Seeds = Vec<(&'static str, Vec<u8>)>;
+use crate::{Seeds, diffs, write_set};
 
 /// Byte strings of at least this length are sent without copying.
 const ZERO_COPY_BYTES_MIN: usize = 16;
@@ -54,20 +52,13 @@ pub(crate) fn check_handshake(bytes: &[u8]) {
 pub(crate) fn check<M: Message + DeserializeOwned + PartialEq + Debug>(body: &[u8]) {
     let full_frame = framed(body);
     let length = frame::length(&full_frame, FRAME_BYTES_MAX);
-    assert_eq!(
-        length,
-        Ok(Some(full_frame.len())),
-        "the header has the wrong length"
-    );
+    assert_eq!(length, Ok(Some(full_frame.len())));
     assert!(frame::length(&full_frame, body.len().saturating_sub(1)).is_err() || body.is_empty());
     let Ok(message) = frame::decode::<M>(&full_frame) else {
         return;
     };
     let canonical = encoded(&message);
-    assert!(
-        canonical.len() <= full_frame.len(),
-        "the encoding is not the shortest form"
-    );
+    assert!(canonical.len() <= full_frame.len(), "not the shortest form");
     let decoded: M = frame::decode(&canonical).expect("an encoded message can be decoded");
     assert_eq!(decoded, message);
     assert_eq!(encoded(&decoded), canonical);

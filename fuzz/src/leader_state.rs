@@ -12,6 +12,8 @@ use plurix_wire::{
     StationId, Term, WriteSet,
 };
 
+use crate::Seeds;
+
 const STAMP: Stamp = Stamp::new(Generation(2), Term(5), CommitNumber(100));
 
 fn leader(state: &[u8]) -> Option<Leader> {
@@ -38,12 +40,9 @@ pub(crate) fn check(bytes: &[u8]) {
 /// sessions expire.
 fn exercise(leader: &mut Leader, state: &[u8]) {
     leader.start(Time(0), Term(6), None);
-    let status = leader.status(Time(1));
-    let members = status
-        .stations
-        .iter()
-        .map(|station| Incarnation(station.incarnation));
-    for (connection, incarnation) in (1..).map(ConnectionId).zip(members) {
+    let members = leader.status(Time(1)).stations;
+    for (connection, member) in (1..).map(ConnectionId).zip(members) {
+        let incarnation = Incarnation(member.incarnation);
         let resume = Resume {
             process: 0,
             incarnation,
@@ -53,19 +52,10 @@ fn exercise(leader: &mut Leader, state: &[u8]) {
         };
         send(leader, connection, ToLeader::Resume(resume));
         for sequence in [1, 2, u64::from_le_bytes(tail(state)), u64::MAX] {
-            let commit = Commit {
-                sequence: CommitSequence(sequence),
-                acknowledged: CommitSequence(0),
-                snapshot: leader.last_commit(),
-                follows: None,
-                dirty: Vec::new(),
-                reads: Vec::new(),
-                writes: WriteSet::single(PageNumber(1), 0, &[7]),
-            };
-            let message = ToLeader::Request(
-                IncarnationTag::new(incarnation, leader.generation()),
-                Request::Commit(commit),
-            );
+            let writes = WriteSet::single(PageNumber(1), 0, &[7]);
+            let commit = Commit::new(CommitSequence(sequence), leader.last_commit(), writes);
+            let tag = IncarnationTag::new(incarnation, leader.generation());
+            let message = ToLeader::Request(tag, Request::Commit(commit));
             send(leader, connection, message);
         }
     }
@@ -91,8 +81,7 @@ fn tail(state: &[u8]) -> [u8; 8] {
 
 fn send(leader: &mut Leader, connection: ConnectionId, message: ToLeader) {
     leader.handle(Time(1), Event::LogSpace(1 << 16));
-    let event = Event::Message(connection, message);
-    leader.handle(Time(1), event);
+    leader.handle(Time(1), Event::Message(connection, message));
     drain(leader);
 }
 
@@ -127,7 +116,7 @@ fn sample(members: &[(u32, u64, &[u64])]) -> Vec<u8> {
     state
 }
 
-pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn seeds() -> Seeds {
     let one = (1, Incarnation::of(Term(4), 1).0, &[50u64, 60, 99][..]);
     let two = (2, Incarnation::of(Term(5), 7).0, &[][..]);
     vec![

@@ -36,6 +36,9 @@ pub mod mutate;
 use plurix_wire::message::peer::ToPeer;
 use plurix_wire::message::{ToLeader, ToStation};
 
+/// The seed inputs of a target, each with its file name.
+pub type Seeds = Vec<(&'static str, Vec<u8>)>;
+
 /// A fuzz target: a check for one consumer of untrusted input.
 #[derive(Debug, Clone, Copy)]
 pub struct Target {
@@ -45,7 +48,7 @@ pub struct Target {
     pub check: fn(&[u8]),
     /// Returns the named seed inputs. They are produced by the code under test, so they always have
     /// the current format.
-    pub seeds: fn() -> Vec<(&'static str, Vec<u8>)>,
+    pub seeds: fn() -> Seeds,
     /// Maximum input length, in bytes. Longer inputs slow fuzzing down without finding more.
     pub input_bytes_max: usize,
 }

@@ -10,6 +10,7 @@ use plurix_wire::{
     CommitId, CommitNumber, CommitSequence, Generation, Incarnation, StationId, Term,
 };
 
+use crate::Seeds;
 use crate::write_set::sample;
 
 const SEGMENT: u64 = 7;
@@ -28,13 +29,14 @@ pub(crate) fn check(bytes: &[u8]) {
             fix_checksum(&mut segment, SEGMENT, at);
         }
         let shared = Bytes::copy_from_slice(&segment);
-        let (record, synced, next) = match wal_record::decode(&shared, SEGMENT, at) {
-            Ok(Decoded::Record {
-                record,
-                synced,
-                next,
-            }) => (record, synced, next),
-            Ok(Decoded::End) | Err(_) => return,
+        let decoded = wal_record::decode(&shared, SEGMENT, at);
+        let Ok(Decoded::Record {
+            record,
+            synced,
+            next,
+        }) = decoded
+        else {
+            return;
         };
         let length = verified_length(&segment, SEGMENT, at).expect("a record has a valid checksum");
         assert_eq!(next, at + length.next_multiple_of(wal_record::ALIGN));
@@ -54,10 +56,8 @@ pub(crate) fn check(bytes: &[u8]) {
         assert_eq!(found, Ok(expected));
         let reserved = segment[at + 9..at + 12] != [0; 3]
             || (matches!(record.body, Body::Joined(_)) && segment[at + length - 1] > 1);
-        assert!(
-            reserved || encoded[..length] == segment[at..at + length],
-            "the record has more than one encoding"
-        );
+        let is_canonical = encoded[..length] == segment[at..at + length];
+        assert!(reserved || is_canonical, "the record has two encodings");
         at = next;
     }
 }
@@ -81,9 +81,7 @@ pub(crate) fn fix_checksum(segment: &mut [u8], index: u64, at: usize) {
 
 fn length_at(record: &[u8]) -> Option<usize> {
     let length = u32::from_le_bytes(*record.first_chunk()?) as usize;
-    (HEADER_BYTES..=record.len())
-        .contains(&length)
-        .then_some(length)
+    (length >= HEADER_BYTES && length <= record.len()).then_some(length)
 }
 
 fn checksum(record: &[u8], index: u64, length: usize) -> u32 {
@@ -91,18 +89,11 @@ fn checksum(record: &[u8], index: u64, length: usize) -> u32 {
     crc32fast::hash(&covered)
 }
 
-pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn seeds() -> Seeds {
     let stamp = Stamp::new(Generation(1), Term(3), CommitNumber(77));
-    let commit = Body::Commit {
-        id: CommitId::new(Incarnation(3 << 32), CommitSequence(8)),
-        acknowledged: CommitSequence(7),
-        writes: sample(),
-    };
-    let joined = Body::Joined(Member {
-        station: StationId(2),
-        incarnation: Incarnation(9),
-        observer: true,
-    });
+    let id = CommitId::new(Incarnation(3 << 32), CommitSequence(8));
+    let commit = Body::commit(id, CommitSequence(7), sample());
+    let joined = Body::Joined(Member::new(StationId(2), Incarnation(9), true));
     let control = [
         Body::Term,
         joined,

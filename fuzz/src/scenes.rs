@@ -6,6 +6,8 @@ use std::path::Path;
 use plurix_apps::raytrace::scene::Camera;
 use plurix_apps::raytrace::{LoadError, RenderOptions, Scene, Tile, nff, obj, render_tile};
 
+use crate::Seeds;
+
 /// Width and height at which every scene is rendered, in pixels.
 const IMAGE_SIDE: u32 = 3;
 /// Separates an OBJ file from its material library in the input.
@@ -29,7 +31,7 @@ fn check_result(parsed: Result<Scene, LoadError>, bytes: &[u8]) {
     match parsed {
         Ok(scene) => render(scene),
         Err(error) => {
-            let newlines = bytes.iter().filter(|byte| **byte == b'\n').count();
+            let lines = 1 + bytes.iter().filter(|byte| **byte == b'\n').count();
             let line = match error {
                 LoadError::Syntax { line, .. }
                 | LoadError::Wavefront { line, .. }
@@ -37,11 +39,7 @@ fn check_result(parsed: Result<Scene, LoadError>, bytes: &[u8]) {
                 | LoadError::Viewpoint { line, .. } => line,
                 _ => 1,
             };
-            assert!(
-                (1..=newlines + 1).contains(&line),
-                "the error refers to line {line} of {}: {error}",
-                newlines + 1
-            );
+            assert!((1..=lines).contains(&line), "only {lines} lines: {error}");
         }
     }
 }
@@ -53,9 +51,7 @@ fn render(mut scene: Scene) {
         height: IMAGE_SIDE,
         ..*scene.camera()
     };
-    scene
-        .set_camera(small)
-        .expect("a smaller image is also valid");
+    scene.set_camera(small).expect("a smaller image is valid");
     let tile = Tile {
         x: 0,
         y: 0,
@@ -67,7 +63,7 @@ fn render(mut scene: Scene) {
     assert_eq!(pixels.len(), tile.pixels());
 }
 
-pub(crate) fn nff_seeds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn nff_seeds() -> Seeds {
     let view = "v\nfrom 0 0 9\nat 0 0 0\nup 0 1 0\nangle 40\nhither 1\nresolution 8 6\n";
     let all = format!(
         "# all\n{view}b 0.1 0.2 0.3\nl 1 2 3\nl 4 5 6 0.5 0.6 0.7\nf 1 0.5 0.25 0.8 0.1 20 0.3 1.5\n\
@@ -80,7 +76,7 @@ pub(crate) fn nff_seeds() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-pub(crate) fn obj_seeds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn obj_seeds() -> Seeds {
     let square = "v 0 0 0\nv 1 0 0\nv 1 1 0\nv 0 1 0\n";
     let plain = format!("{square}vn 0 0 1\nf 1//1 2//1 3//1 4//1\nf -4 -3 -2\n");
     let library = "newmtl a\nKd 1 0 0\nKs 0.3 0.3 0.3\nNs 30\nillum 3\nd 0.25\nNi 1.5\n";

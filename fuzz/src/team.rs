@@ -20,6 +20,7 @@ use plurix_wire::message::peer::{
 use plurix_wire::message::team_checkpoint::{CheckpointBarrier, CheckpointBase, SyncState};
 use plurix_wire::{CACHE_LINE_BYTES, CommitNumber, Interval, PAGE_BYTES, PageNumber, Rank, SyncId};
 
+use crate::Seeds;
 use crate::input::Input;
 
 /// Number of stations in the team.
@@ -105,17 +106,9 @@ pub(crate) fn check(bytes: &[u8]) {
                         return;
                     }
                 }
-                Command::Send(to, _) => {
-                    assert!(
-                        to != rank && to.0 < TEAM_SIZE,
-                        "the recipient is not a peer"
-                    );
-                }
+                Command::Send(to, _) => assert!(to != rank && to.0 < TEAM_SIZE, "{to} is no peer"),
                 Command::Load(range) => world.loads.push(range),
-                Command::Checkpoint {
-                    barrier: checkpoint_barrier,
-                    ..
-                } => world.checkpoint_barrier = Some(checkpoint_barrier),
+                Command::Checkpoint { barrier, .. } => world.checkpoint_barrier = Some(barrier),
             }
         }
     }
@@ -169,10 +162,7 @@ impl World<'_> {
                     self.locked.push(id);
                 }
             }),
-            4 => match self.locked.pop() {
-                Some(id) => peer.unlock(id),
-                None => Ok(()),
-            },
+            4 => self.locked.pop().map_or(Ok(()), |id| peer.unlock(id)),
             5 => peer.set_flag(id, 1),
             6 => peer.poll_flag(id, 1).map(drop),
             _ => {
@@ -189,21 +179,15 @@ impl World<'_> {
             Some(range) if !self.input.rarely(4) => range,
             _ => PageRange::new(PageNumber(FIRST_PAGE + self.input.below(11) as u32), 1),
         };
-        let bytes = match self.input.rarely(3) {
-            true => Bytes::new(),
-            false => vec![self.input.byte(); range.count as usize * PAGE_BYTES].into(),
-        };
-        self.peer.on_pages_loaded(&Pages { range, bytes }).is_ok()
+        let pages = self.filled(range, 3);
+        self.peer.on_pages_loaded(&pages).is_ok()
     }
 
     /// Collects some pages of the latest checkpoint, and checks that each belongs to a region.
     fn collect(&mut self) -> bool {
-        if let Some(checkpoint_barrier) = self.checkpoint_barrier {
-            let limit = 1 + self.input.below(4);
-            let (pages, _) = self
-                .peer
-                .collect(checkpoint_barrier, limit)
-                .expect("no later checkpoint has started");
+        if let Some(barrier) = self.checkpoint_barrier {
+            let collected = self.peer.collect(barrier, 1 + self.input.below(4));
+            let (pages, _) = collected.expect("no later checkpoint has started");
             let is_shared = |page: PageNumber| (FIRST_PAGE..FIRST_PAGE + 11).contains(&page.0);
             for pages in pages {
                 assert!(pages.range.pages().all(is_shared));
@@ -254,7 +238,11 @@ impl World<'_> {
         match self.input.below(27) {
             0 => WeakMessage::Claim { interval, range }.into(),
             1 => WeakMessage::Claimed(self.homes()).into(),
-            2 => self.fetch(interval, range),
+            2 => ToPeer::from(WeakMessage::Fetch {
+                interval,
+                range,
+                subscription: self.subscription(),
+            }),
             3 => ToPeer::from(WeakMessage::Pages {
                 interval,
                 pages: self.pages(),
@@ -265,16 +253,14 @@ impl World<'_> {
             7 => self.release(),
             8 => ToCoordinator::Acquire(lock).into(),
             9 => FromCoordinator::Revoke(lock).into(),
-            10 => ToCoordinator::ReturnLocks {
+            10 => ToPeer::from(ToCoordinator::ReturnLocks {
                 locks: vec![lock],
                 write_notices,
-            }
-            .into(),
-            11 => FromCoordinator::Grant {
+            }),
+            11 => ToPeer::from(FromCoordinator::Grant {
                 locks: vec![lock],
                 write_notices,
-            }
-            .into(),
+            }),
             12 => ToPeer::from(ToCoordinator::SetFlag {
                 flag,
                 value,
@@ -289,12 +275,11 @@ impl World<'_> {
                 value,
                 write_notices,
             }),
-            15 => ToCoordinator::FetchAdd {
+            15 => ToPeer::from(ToCoordinator::FetchAdd {
                 counter,
                 value,
                 worker: self.input.rarely(2).then_some(0),
-            }
-            .into(),
+            }),
             16 => FromCoordinator::FetchAddResult(value).into(),
             17 => ToPeer::Leave,
             18 => ToPeer::from(SequentialMessage::Request(PageRequest {
@@ -325,17 +310,11 @@ impl World<'_> {
         }
     }
 
-    fn fetch(&mut self, interval: Interval, range: PageRange) -> ToPeer {
-        let subscription = Subscription {
+    fn subscription(&mut self) -> Subscription {
+        Subscription {
             pushes: self.input.below(3) as u8,
             delay: self.input.below(3) as u8,
-        };
-        let fetch = WeakMessage::Fetch {
-            interval,
-            range,
-            subscription,
-        };
-        fetch.into()
+        }
     }
 
     fn arrive(&mut self) -> ToPeer {
@@ -355,12 +334,15 @@ impl World<'_> {
         ToCoordinator::Arrive(arrive).into()
     }
 
-    /// Returns a page range with either its full contents or none. The decoder rejects any other
-    /// length.
     fn pages(&mut self) -> Pages {
-        let mut range = self.range();
-        range.count = range.count.min(4);
-        let bytes = match self.input.rarely(4) {
+        let range = self.range();
+        self.filled(PageRange::new(range.first, range.count.min(4)), 4)
+    }
+
+    /// Returns `range` with its full contents or, for one in `empty_odds` inputs, with none. The
+    /// decoder rejects any other length.
+    fn filled(&mut self, range: PageRange, empty_odds: u8) -> Pages {
+        let bytes = match self.input.rarely(empty_odds) {
             true => Bytes::new(),
             false => vec![self.input.byte(); range.count as usize * PAGE_BYTES].into(),
         };
@@ -371,13 +353,8 @@ impl World<'_> {
         let mut builder = DiffsBuilder::new();
         let mut page = FIRST_PAGE + self.input.below(11) as u32;
         for _ in 0..self.input.below(3) {
-            let mask = self.input.word() | 1;
-            builder.push_cache_line(
-                PageNumber(page),
-                self.input.below(64),
-                mask,
-                &[9; CACHE_LINE_BYTES],
-            );
+            let (mask, line) = (self.input.word() | 1, self.input.below(64));
+            builder.push_cache_line(PageNumber(page), line, mask, &[9; CACHE_LINE_BYTES]);
             page += 1 + self.input.below(3) as u32;
         }
         let diffs = DiffBatch {
@@ -388,17 +365,13 @@ impl World<'_> {
     }
 
     fn release(&mut self) -> ToPeer {
-        let write_notices = self
-            .ranges()
-            .into_iter()
-            .map(|range| (range, self.input.rarely(2)));
-        let write_notices: Vec<_> = write_notices.collect();
-        let write_notices = write_notices
-            .into_iter()
-            .map(|(range, has_sole)| WriteNotice {
-                range,
-                sole_writer: has_sole.then(|| self.rank()),
-            });
+        let ranges = self.ranges();
+        let has_sole_writer: Vec<_> = ranges.iter().map(|_| self.input.rarely(2)).collect();
+        let notice = |(range, has_sole_writer): (_, bool)| WriteNotice {
+            range,
+            sole_writer: has_sole_writer.then(|| self.rank()),
+        };
+        let write_notices = std::iter::zip(ranges, has_sole_writer).map(notice);
         let write_notices = write_notices.collect();
         let release = Release {
             interval: self.interval(),
@@ -417,7 +390,7 @@ impl World<'_> {
     }
 }
 
-pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn seeds() -> Seeds {
     let ascending: Vec<u8> = (0..=255).collect();
     vec![
         ("computes", vec![0; 64]),

@@ -18,6 +18,7 @@ use plurix_wire::{
     PageNumber, StationId, Term, WriteSetBuilder,
 };
 
+use crate::Seeds;
 use crate::input::Input;
 use crate::record::{fix_checksum, verified_length};
 
@@ -93,25 +94,20 @@ pub(crate) fn check_log(bytes: &[u8]) {
     let Some(records) = open(&machine, options(durability(mode >> 2), boot)) else {
         return;
     };
+    let is_prefix = directory.records.starts_with(&records);
     assert!(
-        forged || directory.records.starts_with(&records),
-        "the recovered records are not a prefix of those written"
+        forged || is_prefix,
+        "recovered records that were not written"
     );
     let mut valid = valid_records(&files).into_iter();
     for record in &records {
-        let stamp = record.stamp;
-        assert!(
-            valid.any(|found| found == stamp),
-            "{record:?} has no valid checksum"
-        );
+        let is_valid = valid.any(|stamp| stamp == record.stamp);
+        assert!(is_valid, "{record:?} has no valid checksum");
     }
 }
 
 fn durability(mode: u8) -> Durability {
-    match mode & 1 {
-        0 => Durability::Memory,
-        _ => Durability::Durable,
-    }
+    Durability::ALL[usize::from(mode & 1)]
 }
 
 /// Modifies one file. Returns whether a checksum was recomputed.
@@ -132,10 +128,8 @@ fn edit(input: &mut Input<'_>, files: &mut Files) -> bool {
         5 => drop(files.remove(chosen)),
         6 => {
             let (from, start) = (input.below(files.len()), at / 8 * 8);
-            let piece = files[from]
-                .1
-                .iter()
-                .skip(input.below(SEGMENT_BYTES as usize) / 8 * 8);
+            let skipped = input.below(SEGMENT_BYTES as usize) / 8 * 8;
+            let piece = files[from].1.iter().skip(skipped);
             let piece: Vec<u8> = piece.take(8 << input.below(10)).copied().collect();
             let end = (start + piece.len()).min(length);
             files[chosen].1[start.min(length)..end]
@@ -171,10 +165,8 @@ pub(crate) fn fix_header_checksum(bytes: &mut [u8], covered: usize) {
 }
 
 fn index_of(name: &str) -> Option<u64> {
-    name.strip_prefix("log/")?
-        .strip_suffix(".log")?
-        .parse()
-        .ok()
+    let index = name.strip_prefix("log/")?.strip_suffix(".log")?;
+    index.parse().ok()
 }
 
 /// Returns the stamps of all records with a valid checksum, at any aligned offset of any segment.
@@ -258,16 +250,11 @@ fn append(
     written: &mut Vec<Record>,
 ) -> Result<(), AppendError> {
     if let Some(generation) = due {
-        let stamp = Stamp {
-            generation,
-            ..store.last()
-        };
-        let start_record = Record {
-            stamp,
-            body: Body::Generation,
-        };
-        store.append(&start_record)?;
-        written.push(start_record);
+        let (mut stamp, body) = (store.last(), Body::Generation);
+        stamp.generation = generation;
+        let record = Record { stamp, body };
+        store.append(&record)?;
+        written.push(record);
     }
     let next = commit(store.last());
     store.maintain(Duration::ZERO);
@@ -290,12 +277,8 @@ fn read(machine: &Machine, options: Options) -> Result<Vec<Record>, ReplayError>
 
 /// Returns the record with which the first member of `term` joins after `last`.
 pub(crate) fn joined(last: Stamp, term: u64) -> Record {
-    let member = Member {
-        station: StationId(1),
-        incarnation: Incarnation::of(Term(term), 1),
-        observer: false,
-    };
-    let body = Body::Joined(member);
+    let incarnation = Incarnation::of(Term(term), 1);
+    let body = Body::Joined(Member::new(StationId(1), incarnation, false));
     Record { stamp: last, body }
 }
 
@@ -326,7 +309,6 @@ fn original(which: u8) -> &'static Directory {
 
 fn build_directory(clean: bool) -> Result<Directory, AppendError> {
     let machine = Machine::new();
-    let mut records = Vec::new();
     for term in 1..=2 {
         let mut store = Store::create_or_open(machine.disk(), options(Durability::Memory, 1))
             .expect("a new directory can be opened");
@@ -354,15 +336,12 @@ fn build_directory(clean: bool) -> Result<Directory, AppendError> {
         }
         machine.kill();
     }
-    let read = read(&machine, options(Durability::Memory, 1));
-    records.extend(read.expect("the WAL is intact"));
-    Ok(Directory {
-        files: files(&machine),
-        records,
-    })
+    let records = read(&machine, options(Durability::Memory, 1)).expect("the WAL is intact");
+    let files = files(&machine);
+    Ok(Directory { files, records })
 }
 
-pub(crate) fn identity_seeds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn identity_seeds() -> Seeds {
     let files = &original(0).files;
     let identity = files.iter().find(|(name, _)| name == IDENTITY);
     let (_, identity) = identity.expect("every directory has an identity");
@@ -374,7 +353,7 @@ pub(crate) fn identity_seeds() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-pub(crate) fn log_seeds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn log_seeds() -> Seeds {
     let edits = [[0; 8], [1, 200, 1, 8, 9, 10, 11, 12]].concat();
     let with = |mode: u8| [&[mode], &edits[..]].concat();
     vec![

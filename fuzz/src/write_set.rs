@@ -10,6 +10,8 @@ use plurix_wire::{
     CACHE_LINE_BYTES, CacheLineMask, PAGE_BYTES, PageNumber, Sections, WriteSet, WriteSetBuilder,
 };
 
+use crate::Seeds;
+
 /// The offset and new value of every changed byte, by page.
 type Changes = BTreeMap<PageNumber, BTreeMap<usize, u8>>;
 
@@ -18,11 +20,12 @@ pub(crate) fn check(bytes: &[u8]) {
         return;
     };
     let changes = changes(&set);
-    let joined: Vec<u8> = set
-        .sections()
-        .flat_map(|section| section.encoded().to_vec())
-        .collect();
-    assert_eq!(joined, bytes, "the sections do not cover the whole input");
+    let sections: Vec<_> = set.sections().map(|section| section.encoded()).collect();
+    assert_eq!(
+        sections.concat(),
+        bytes,
+        "the sections must cover the input"
+    );
     assert_eq!(Sections::new_unchecked(bytes).count(), changes.len());
     assert_eq!(set.is_empty(), changes.is_empty());
 
@@ -34,20 +37,12 @@ pub(crate) fn check(bytes: &[u8]) {
     }
     let built = builder.finish();
     assert!(built.as_bytes().len() <= bytes.len());
-    let parsed = WriteSet::parse(built.as_bytes().clone());
-    assert_eq!(
-        parsed,
-        Ok(built.clone()),
-        "a built write set does not round-trip"
-    );
+    assert_round_trips(&built);
     assert_eq!(self::changes(&built), changes);
 
     for odd in [0, 1] {
         let filtered = set.filter_pages(|page| page.0 % 2 == odd);
-        assert_eq!(
-            WriteSet::parse(filtered.as_bytes().clone()),
-            Ok(filtered.clone())
-        );
+        assert_round_trips(&filtered);
         let mut expected = changes.clone();
         expected.retain(|page, _| page.0 % 2 == odd);
         assert_eq!(self::changes(&filtered), expected);
@@ -58,23 +53,22 @@ pub(crate) fn check(bytes: &[u8]) {
     }
 }
 
+fn assert_round_trips(set: &WriteSet) {
+    assert_eq!(WriteSet::parse(set.as_bytes().clone()).as_ref(), Ok(set));
+}
+
 /// Returns the changes in `set`, and asserts the format's invariants.
 fn changes(set: &WriteSet) -> Changes {
     let mut changes = Changes::new();
     for section in set.sections() {
         let previous = changes.last_key_value().map(|(page, _)| *page);
-        assert!(
-            previous.is_none_or(|previous| previous < section.page()),
-            "pages are not in ascending order"
-        );
+        assert!(previous < Some(section.page()), "pages do not ascend");
         let page = changes.entry(section.page()).or_default();
         let (mut end, mut lines, mut payload) = (0, 0, Vec::new());
         for extent in section.extents() {
             let at = usize::from(extent.offset);
-            assert!(
-                at >= end && !extent.bytes.is_empty(),
-                "empty or unordered extent"
-            );
+            assert!(at >= end, "unordered extent");
+            assert!(!extent.bytes.is_empty(), "empty extent");
             end = at + extent.bytes.len();
             assert!(end <= PAGE_BYTES, "an extent exceeds its page");
             for (offset, byte) in (at..).zip(extent.bytes) {
@@ -100,7 +94,7 @@ pub(crate) fn sample() -> WriteSet {
     builder.finish()
 }
 
-pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn seeds() -> Seeds {
     let mut builder = WriteSetBuilder::new();
     (0..PAGE_BYTES)
         .step_by(128)

@@ -24,10 +24,8 @@ fn limit_memory() {
 
 /// Returns the files in the directory `kind` for `target`, sorted by name.
 fn files(kind: &str, target: &Target) -> Vec<(PathBuf, Vec<u8>)> {
-    let directory = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join(kind)
-        .join(target.name);
-    let Ok(entries) = fs::read_dir(&directory) else {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(kind);
+    let Ok(entries) = fs::read_dir(directory.join(target.name)) else {
         return Vec::new();
     };
     let mut files: Vec<_> = entries

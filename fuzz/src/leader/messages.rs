@@ -46,10 +46,8 @@ impl World {
         let ranges = (0..input.below(4)).map(|_| {
             first += input.below(4) as u32;
             let count = input.below(4) as u32;
-            let range = PageRange::new(
-                PageNumber(input.near(u64::from(first)) as u32),
-                input.near(u64::from(count)) as u32,
-            );
+            let start = PageNumber(input.near(first.into()) as u32);
+            let range = PageRange::new(start, input.near(count.into()) as u32);
             first += count;
             without_weak_pages(range)
         });
@@ -83,13 +81,9 @@ impl World {
             _ if input.rarely(8) => Request::Stats(Box::default()),
             _ => Request::Heartbeat,
         };
-        ToLeader::Request(
-            IncarnationTag::new(
-                self.pick_incarnation(input, link),
-                Generation(input.near(u64::from(self.generation.0)) as u32),
-            ),
-            request,
-        )
+        let incarnation = self.pick_incarnation(input, link);
+        let generation = Generation(input.near(self.generation.0.into()) as u32);
+        ToLeader::Request(IncarnationTag::new(incarnation, generation), request)
     }
 
     fn commit(&self, input: &mut Input<'_>, link: &Link) -> Commit {
@@ -101,10 +95,9 @@ impl World {
         });
         let reads = reads.collect();
         let sequence = input.near(link.sequence.saturating_add(1));
-        let pages = if input.rarely(16) {
-            PAGES + WEAK_PAGES + 1
-        } else {
-            PAGES
+        let pages = match input.rarely(16) {
+            true => PAGES + WEAK_PAGES + 1,
+            false => PAGES,
         };
         let unsettled = 1 + input.below(4) as u64;
         let follows = match input.below(4) {

@@ -9,17 +9,17 @@ mod model;
 mod requests;
 mod team_checkpoints;
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::collections::BTreeMap;
 
 use plurix_protocol::leader::{Command, Event, Leader, Settings};
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::{Member, ToLeader, ToStation};
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{
-    CommitNumber, Durability, Generation, Incarnation, PAGE_BYTES, PageNumber, StationId, Term,
+    CommitNumber, Durability, Generation, Incarnation, PAGE_BYTES, PageNumber, Term,
 };
 
+use crate::Seeds;
 use crate::input::Input;
 use model::{History, Link};
 
@@ -80,8 +80,8 @@ struct World {
 
 impl World {
     fn new(input: &mut Input<'_>) -> Self {
-        let durable = input.byte() % 2 == 1;
-        let durability = [Durability::Memory, Durability::Durable][usize::from(durable)];
+        let durability = Durability::ALL[usize::from(input.byte() % 2)];
+        let heap_bytes = u64::from(PAGES + WEAK_PAGES) * PAGE_BYTES as u64;
         let settings = Settings {
             stations_max: 3,
             recent_pages: 1 + input.below(4),
@@ -90,10 +90,7 @@ impl World {
             reply_bytes_max: [1 << 14, 1024][input.below(2)],
             batch_bytes: [1 << 16, 1, 600][input.below(3)],
             outcomes_max: 1 + input.below(3),
-            ..Settings::new(
-                u64::from(PAGES + WEAK_PAGES) * PAGE_BYTES as u64,
-                durability,
-            )
+            ..Settings::new(heap_bytes, durability)
         };
         let mut leader = Leader::new(settings.clone());
         leader.start(Time(0), TERM, None);
@@ -191,26 +188,19 @@ impl World {
     }
 
     fn request_status(&mut self, input: &mut Input<'_>) {
-        let connection = ConnectionId(u64::MAX);
-        let shuts_down = input.byte() == u8::MAX;
-        let message = if shuts_down {
-            ToLeader::Shutdown
-        } else {
-            ToLeader::Status
+        let message = match input.byte() {
+            u8::MAX => ToLeader::Shutdown,
+            _ => ToLeader::Status,
         };
-        self.handle(Event::Message(connection, message));
+        self.handle(Event::Message(ConnectionId(u64::MAX), message));
     }
 
     /// Sends a generated message on some connection, possibly many times.
-    fn send(
-        &mut self,
-        input: &mut Input<'_>,
-        generate: fn(&Self, &mut Input<'_>, &Link) -> ToLeader,
-    ) {
+    fn send(&mut self, input: &mut Input<'_>, make: fn(&Self, &mut Input<'_>, &Link) -> ToLeader) {
         let Some(connection) = self.any_link(input) else {
             return;
         };
-        let message = generate(self, input, &self.links[&connection]);
+        let message = make(self, input, &self.links[&connection]);
         if let Some((id, commit)) = message.commit() {
             let sequence = commit.sequence;
             self.history.requests.record(id, commit);
@@ -223,8 +213,7 @@ impl World {
         let times = if input.rarely(8) { REPEAT_MAX } else { 1 };
         for _ in 0..times {
             if self.links.contains_key(&connection) {
-                let message = message.clone();
-                self.handle(Event::Message(connection, message));
+                self.handle(Event::Message(connection, message.clone()));
             }
         }
     }
@@ -269,36 +258,23 @@ impl World {
         | Body::TeamCheckpointChunk { .. }
         | Body::TeamCheckpoint { .. } = record.body
         {
-            let bytes = record.encoded_bytes() as u64;
-            assert!(
-                bytes <= self.log_capacity,
-                "a record exceeds the free WAL space"
-            );
-            self.log_capacity -= bytes;
+            let left = self.log_capacity.checked_sub(record.encoded_bytes() as u64);
+            self.log_capacity = left.expect("a record must fit in the free WAL space");
         }
         match record.body {
             Body::Commit { id, writes, .. } => {
                 assert_eq!(stamp.generation, self.generation);
                 self.history.commit(stamp.number, id, &writes);
-                if self.settings.durability == Durability::Memory {
-                    self.history.logged = stamp.number.0;
-                }
                 let links = self.links.values_mut();
                 for link in links.filter(|link| link.member == Some(id.incarnation)) {
                     link.sequence = link.sequence.max(id.sequence.0);
                 }
             }
             Body::Joined(member) => {
-                let stations: BTreeSet<StationId> =
-                    self.members.values().map(|member| member.station).collect();
-                assert!(
-                    !stations.contains(&member.station),
-                    "a station id is assigned twice"
-                );
-                assert!(
-                    !self.incarnations.contains(&member.incarnation),
-                    "an incarnation is reused"
-                );
+                let is_taken = self.members.values().any(|it| it.station == member.station);
+                assert!(!is_taken, "a station id is assigned twice");
+                let is_reused = self.incarnations.contains(&member.incarnation);
+                assert!(!is_reused, "an incarnation is reused");
                 self.incarnations.push(member.incarnation);
                 self.members.insert(member.incarnation, member);
                 assert!(self.members.len() <= self.settings.stations_max as usize);
@@ -312,12 +288,7 @@ impl World {
                 assert_eq!(stamp.generation, self.generation.next());
                 self.generation = stamp.generation;
             }
-            Body::TeamCheckpoint { .. } => {
-                self.history.team_checkpoint(stamp.number);
-                if self.settings.durability == Durability::Memory {
-                    self.history.logged = stamp.number.0;
-                }
-            }
+            Body::TeamCheckpoint { .. } => self.history.team_checkpoint(stamp.number),
             Body::RetainedCommit { .. } => panic!("retained commit outside invalidate mode"),
             Body::TeamCheckpointChunk { .. }
             | Body::Term
@@ -325,6 +296,9 @@ impl World {
             | Body::Servers(_) => {}
         }
         assert!(stamp.number.0 == self.history.newest());
+        if self.settings.durability == Durability::Memory {
+            self.history.logged = stamp.number.0;
+        }
     }
 
     fn check_message(&mut self, connection: ConnectionId, message: &ToStation) {
@@ -334,31 +308,20 @@ impl World {
         };
         match message {
             ToStation::Welcome(welcome) => {
-                assert!(
-                    welcome.through.0 <= self.history.logged,
-                    "the welcome reveals an unlogged commit"
-                );
                 let logged = self.history.logged;
+                assert!(welcome.through.0 <= logged, "reveals an unlogged commit");
                 let departed = self.departed.iter().filter(|(number, _)| *number > logged);
-                let visible = self
-                    .members
-                    .values()
-                    .chain(departed.map(|(_, member)| member));
-                let members: Vec<Member> = visible.copied().collect();
+                let mut members: Vec<Member> = self.members.values().copied().collect();
+                members.extend(departed.map(|(_, member)| *member));
                 assert_eq!(welcome.members, members);
                 let other = link.member.filter(|id| *id != welcome.incarnation);
-                assert!(
-                    other.is_none_or(|other| !self.members.contains_key(&other)),
-                    "two members share a connection"
-                );
+                let is_shared = other.is_some_and(|other| self.members.contains_key(&other));
+                assert!(!is_shared, "two members share a connection");
                 link.welcome(welcome);
             }
             ToStation::Batch(batch) => {
                 assert_eq!((batch.term, batch.generation), (TERM, self.generation));
-                assert!(
-                    batch.durable <= durable,
-                    "reported as durable before it is on disk"
-                );
+                assert!(batch.durable <= durable, "reported as durable too early");
                 self.history.check(link, batch);
             }
             ToStation::Rejected(_)
@@ -408,11 +371,8 @@ impl World {
             + 2 * self.incarnations.len() * ITEM_BYTES;
         for station in self.leader.status(self.now).stations {
             assert!(station.pages <= u64::from(PAGES));
-            let waiting = station.backlog_bytes;
-            assert!(
-                waiting <= limit as u64,
-                "backlog of {waiting} bytes exceeds the limit of {limit}"
-            );
+            let backlog = station.backlog_bytes;
+            assert!(backlog <= limit as u64, "backlog {backlog} exceeds {limit}");
         }
     }
 
@@ -429,16 +389,13 @@ impl World {
         assert!(!self.leader.awaits_log());
         for page in (0..PAGES).map(PageNumber) {
             let expected = self.history.page_at(page, self.history.newest());
-            let found = self
-                .leader
-                .page(page)
-                .unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
-            assert_eq!(*found, *expected);
+            let found = self.leader.page(page);
+            assert_eq!(found.as_deref().unwrap_or(&[0; PAGE_BYTES]), &*expected);
         }
     }
 }
 
-pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn seeds() -> Seeds {
     // The settings, followed by the steps: connect, join, and requests.
     let begin = |settings: u8| vec![settings, 0, 0, 0, 0, 0, 0, 0, 1, 0, 1, 1, 0, 1, 0, 1];
     let busy = |settings: u8| {

@@ -67,25 +67,19 @@ impl History {
         let member = link.member.expect("only members have a stream");
         link.batches += 1;
         assert_eq!(batch.sequence.0, link.batches, "gap in the stream");
-        assert!(
-            batch.through.0 <= self.logged,
-            "the batch reveals an unlogged commit"
-        );
+        assert!(batch.through.0 <= self.logged, "reveals an unlogged commit");
         assert!(link.through <= batch.through, "the stream moved backward");
         link.through = batch.through;
         let mut newest = CommitNumber(0);
         for item in &batch.items {
             match item {
                 StreamItem::Committed { sequence, number } => {
-                    let (incarnation, sequence) = (member, *sequence);
-                    let id = CommitId::new(incarnation, sequence);
+                    let id = CommitId::new(member, *sequence);
                     self.requests.on_committed(id, *number);
                     assert!(*number <= batch.through);
                 }
                 StreamItem::Rejected { sequence, .. } => {
-                    let (incarnation, sequence) = (member, *sequence);
-                    let id = CommitId::new(incarnation, sequence);
-                    self.requests.on_rejected(id);
+                    self.requests.on_rejected(CommitId::new(member, *sequence))
                 }
                 StreamItem::Delta(delta) => {
                     assert!(newest < delta.number && delta.number <= batch.through);
@@ -119,7 +113,7 @@ impl History {
     fn check_delta(&self, delta: &Delta) {
         let commit = &self.commits[delta.number.0 as usize - 1];
         assert!(!delta.writes.is_empty());
-        let received: Vec<PageNumber> = delta.writes.sections().map(|s| s.page()).collect();
+        let received: Vec<PageNumber> = delta.writes.pages().collect();
         let expected = commit.filter_pages(|page| received.contains(&page));
         assert_eq!(delta.writes, expected, "the delta differs from its commit");
     }

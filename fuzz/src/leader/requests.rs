@@ -35,10 +35,7 @@ impl RequestModel {
 
     /// Checks that request `id` may commit after all of `commits`, and records its commit number.
     pub(super) fn commit(&mut self, id: CommitId, writes: &WriteSet, commits: &[WriteSet]) {
-        assert!(
-            !writes.is_empty(),
-            "a read-only request got a commit number"
-        );
+        assert!(!writes.is_empty(), "a read-only request was numbered");
         let requests = self.requests.get(&id).map_or(&[][..], Vec::as_slice);
         let valid: Vec<_> = requests
             .iter()
@@ -108,12 +105,8 @@ impl RequestModel {
     fn are_writes_valid(&self, id: CommitId, request: &Commit, commits: &[WriteSet]) -> bool {
         let mut sections = request.writes.sections();
         !sections.any(|section| {
-            self.is_overwritten(
-                id,
-                request,
-                (section.page(), section.cache_lines()),
-                commits,
-            )
+            let written = (section.page(), section.cache_lines());
+            self.is_overwritten(id, request, written, commits)
         })
     }
 

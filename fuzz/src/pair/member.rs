@@ -1,7 +1,6 @@
 //! A simulated station whose program reads and writes eight bytes at a time.
 
 use std::borrow::{Borrow, BorrowMut};
-use std::sync::Arc;
 
 use plurix_memory::{AccessError, HeapMemory};
 use plurix_protocol::leader::Leader;
@@ -31,7 +30,7 @@ impl BorrowMut<Station> for Member {
 
 /// The state of the program's current transaction.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Progress {
+pub(crate) enum Progress {
     Idle,
     Running,
     Missing(PageNumber),
@@ -78,12 +77,6 @@ impl Member {
             written: Vec::new(),
         }
     }
-
-    /// Returns the snapshot that a transaction would get if it started now.
-    pub(super) fn newest(&self) -> CommitNumber {
-        self.station.snapshot()
-    }
-
     /// Advances the program. Without `input`, it only finishes the current transaction and applies
     /// pending updates.
     pub(super) fn act(&mut self, input: Option<&mut Input<'_>>, log: &mut Log) {
@@ -126,15 +119,12 @@ impl Member {
     }
 
     fn begin(&mut self) {
-        let before = self.snapshot;
+        let (generation, before) = self.snapshot;
         if let Some(number) = self.station.begin(&mut self.memory) {
             self.update_generation();
-            let generation = self.generation;
-            self.snapshot = (generation, number);
-            assert!(
-                before.0 != generation || before.1 <= number,
-                "the snapshot moved backward"
-            );
+            self.snapshot = (self.generation, number);
+            let has_regressed = generation == self.generation && number < before;
+            assert!(!has_regressed, "the snapshot moved backward");
             self.progress = Progress::Running;
             self.accesses = 0;
             self.written.clear();
@@ -196,11 +186,8 @@ impl Member {
     /// Observes a message that the station has sent.
     pub(super) fn on_sent(&mut self, message: &ToLeader) {
         if let Some((id, _)) = message.commit() {
-            let before = self.commit_id.replace(id);
-            assert!(
-                before.is_none_or(|before| before == id),
-                "a resent commit has a different id"
-            );
+            let first_id = *self.commit_id.get_or_insert(id);
+            assert_eq!(id, first_id, "a resent commit has a different id");
         }
     }
 
@@ -217,10 +204,7 @@ impl Member {
     fn settle(&mut self, log: &Log) {
         self.update_generation();
         let outcome = self.station.finish_commit(&mut self.memory);
-        assert!(
-            self.memory.is_idle(),
-            "a finished transaction left state behind"
-        );
+        assert!(self.memory.is_idle(), "the transaction left state behind");
         self.progress = Progress::Idle;
         let commits = log.commits(self.commit_generation);
         match (outcome, self.commit_id) {
@@ -230,10 +214,7 @@ impl Member {
             }
             (Outcome::Rejected(_) | Outcome::SessionLost, Some(commit_id)) => {
                 let found = commits.iter().any(|(id, _)| *id == commit_id);
-                assert!(
-                    !found,
-                    "{commit_id} was reported as failed but is in the WAL"
-                );
+                assert!(!found, "{commit_id} failed but is in the WAL");
             }
             (Outcome::Rejected(_), None) => panic!("rejection without a request"),
             (Outcome::SessionLost | Outcome::Unknown, _) => {}
@@ -243,9 +224,8 @@ impl Member {
     /// Checks that every cached page equals the leader's.
     pub(super) fn compare(&mut self, leader: &Leader) {
         for page in self.memory.present_pages().collect::<Vec<_>>() {
-            let expected = leader
-                .page(page)
-                .unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
+            let expected = leader.page(page);
+            let expected = expected.as_deref().unwrap_or(&[0; PAGE_BYTES]);
             let found = self.memory.page_bytes(page).expect("a present page");
             assert!(*found == *expected, "page {page} differs from the leader's");
         }

@@ -22,9 +22,11 @@ use plurix_protocol::station::State;
 use plurix_wire::message::SessionRejection;
 use plurix_wire::{CommitNumber, Durability, PAGE_BYTES};
 
+use crate::Seeds;
 use crate::harness::cluster::Cluster;
 use crate::input::Input;
-use member::{Member, Progress};
+use member::Member;
+pub(crate) use member::Progress;
 use wal::Log;
 
 const PAGES: u32 = 6;
@@ -54,8 +56,7 @@ struct World {
 
 impl World {
     fn new(input: &mut Input<'_>) -> Self {
-        let durable = input.byte() % 2 == 1;
-        let durability = [Durability::Memory, Durability::Durable][usize::from(durable)];
+        let durability = Durability::ALL[usize::from(input.byte() % 2)];
         let settings = Settings {
             stations_max: 8,
             recent_pages: [64, 1][input.below(2)],
@@ -147,10 +148,7 @@ impl World {
             State::Disconnected => self.cluster.close_station_end(index, false, false),
             State::Rejected(rejection) => {
                 let is_transient = matches!(rejection, SessionRejection::Full(_));
-                assert!(
-                    is_transient,
-                    "a well-behaved station was rejected: {rejection}"
-                );
+                assert!(is_transient, "a correct station was rejected: {rejection}");
                 self.cluster.close_station_end(index, false, false);
                 self.cluster.stations[index].station.retry();
             }
@@ -205,11 +203,8 @@ impl World {
             }
             self.tick(Span::from_millis(50));
         }
-        let Cluster {
-            stations, server, ..
-        } = &mut self.cluster;
-        for member in stations {
-            member.compare(&server.leader);
+        for member in &mut self.cluster.stations {
+            member.compare(&self.cluster.server.leader);
         }
     }
 
@@ -220,13 +215,13 @@ impl World {
             member.progress == Progress::Idle
                 && member.station.state() == State::Active
                 && member.station.generation() == Some(self.log.generation)
-                && member.newest() >= newest
+                && member.station.snapshot() >= newest
                 && !member.station.has_pending_updates()
         })
     }
 }
 
-pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn seeds() -> Seeds {
     let settings = |durable: u8| vec![durable, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     let busy = |durable: u8, inject_crash: u8| {
         let mut bytes = settings(durable);

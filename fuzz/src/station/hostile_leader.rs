@@ -65,10 +65,7 @@ impl HostileLeader {
                 0 => Coherence::Invalidate,
                 _ => Coherence::Update,
             },
-            station_checkpoints: match input.below(2) {
-                0 => StationCheckpoints::Independent,
-                _ => StationCheckpoints::Induced,
-            },
+            station_checkpoints: StationCheckpoints::ALL[input.below(2)],
             snooping: Snooping::Off,
             written_back_through: CommitNumber(input.near(self.through)),
             members: (0..input.below(3)).map(|_| member(input)).collect(),
@@ -111,10 +108,9 @@ impl HostileLeader {
             },
             3..=4 => StreamItem::Delta(Delta::new(number, input.writes(pages))),
             5..=7 => StreamItem::Page(Box::new(self.page(input, station))),
-            8 => StreamItem::CacheLines(Box::new(CacheLineUpdate {
-                number,
-                writes: input.writes(PAGES),
-            })),
+            8 => {
+                StreamItem::CacheLines(Box::new(CacheLineUpdate::new(number, input.writes(PAGES))))
+            }
             9 if input.rarely(4) => StreamItem::Token,
             9 => StreamItem::Latest,
             10 => StreamItem::Joined(member(input)),
@@ -130,11 +126,11 @@ impl HostileLeader {
             content: match input.below(4) {
                 0 => PageContent::Zero,
                 1 => PageContent::OnFollower(CommitNumber(input.near(0))),
-                _ => PageContent::Bytes(Bytes::from(vec![
-                    input.byte();
-                    [PAGE_BYTES, 7]
-                        [usize::from(input.rarely(8))]
-                ])),
+                _ => {
+                    let value = input.byte();
+                    let length = if input.rarely(8) { 7 } else { PAGE_BYTES };
+                    PageContent::Bytes(vec![value; length].into())
+                }
             },
         };
         FollowerPages {
@@ -176,11 +172,8 @@ fn generation(input: &mut Input<'_>, station: &Station) -> Generation {
 }
 
 fn member(input: &mut Input<'_>) -> Member {
-    Member {
-        station: StationId(1 + input.below(3) as u32),
-        incarnation: Incarnation(input.near(INCARNATION.0)),
-        observer: false,
-    }
+    let station = StationId(1 + input.below(3) as u32);
+    Member::new(station, Incarnation(input.near(INCARNATION.0)), false)
 }
 
 fn rejection(input: &mut Input<'_>) -> SessionRejection {

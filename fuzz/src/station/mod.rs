@@ -13,7 +13,9 @@ use plurix_protocol::{Span, Time};
 use plurix_wire::message::{Request, SessionRejection, ToLeader};
 use plurix_wire::{CommitSequence, Incarnation, PAGE_BYTES, PageNumber};
 
+use crate::Seeds;
 use crate::input::Input;
+use crate::pair::Progress;
 use hostile_leader::HostileLeader;
 
 const PAGES: u32 = 12;
@@ -32,15 +34,6 @@ pub(crate) fn check(bytes: &[u8]) {
         world.step(&mut input);
         world.drive();
     }
-}
-
-/// The state of the program's current transaction.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Progress {
-    Idle,
-    Running,
-    Missing(PageNumber),
-    Committing,
 }
 
 struct World {
@@ -96,15 +89,11 @@ impl World {
 
     /// Simulates follower reads: a follower connects, replies or fails.
     fn follower_read(&mut self, input: &mut Input<'_>) {
-        let result = match self.station.poll_follower_read() {
-            None if input.rarely(4) => self.station.on_follower_disconnected(),
-            None => {
-                self.station.on_follower_connected();
-                Ok(())
-            }
-            Some(_) => self
-                .station
-                .handle_follower_pages(self.leader.follower_pages(input)),
+        let station = &mut self.station;
+        let result = match station.poll_follower_read() {
+            None if input.rarely(4) => station.on_follower_disconnected(),
+            None => return station.on_follower_connected(),
+            Some(_) => station.handle_follower_pages(self.leader.follower_pages(input)),
         };
         if result.is_err() && self.is_connected {
             self.disconnect();
@@ -138,21 +127,13 @@ impl World {
     /// Returns the station's externally visible state.
     fn observable_state(&self) -> impl PartialEq + std::fmt::Debug + use<> {
         let station = &self.station;
-        (
-            (station.state(), station.incarnation(), station.generation()),
-            (
-                station.snapshot(),
-                station.pages_held(),
-                station.heap_bytes(),
-            ),
-            (
-                station.has_pending_updates(),
-                station.has_commit_result(),
-                station.has_latest(),
-                (station.in_flight(), station.has_pipeline_conflict()),
-            ),
-            station.members().clone(),
-        )
+        let session = (station.state(), station.incarnation(), station.generation());
+        let cache = (station.snapshot(), station.pages_held());
+        let updates = (station.has_pending_updates(), station.has_latest());
+        let pipeline = (station.in_flight(), station.has_pipeline_conflict());
+        let cluster = (station.heap_bytes(), station.members().clone());
+        let has_result = station.has_commit_result();
+        (session, cache, updates, pipeline, cluster, has_result)
     }
 
     /// Does what the library does after every event.
@@ -203,11 +184,7 @@ impl World {
     fn drain_outcomes(&mut self) {
         while let Some((sequence, outcome)) = self.station.poll_outcome() {
             let oldest = self.submitted.pop_front();
-            assert_eq!(
-                oldest,
-                Some(sequence),
-                "outcomes are not in submission order"
-            );
+            assert_eq!(oldest, Some(sequence), "outcomes are out of order");
             if matches!(outcome, Outcome::Rejected(_) | Outcome::SessionLost) {
                 self.submitted.clear();
             }
@@ -296,10 +273,8 @@ impl World {
     fn between_transactions(&mut self, input: &mut Input<'_>) {
         if let (Progress::Idle, Some(memory)) = (self.progress, &mut self.memory) {
             let chosen = input.byte();
-            let present: Vec<PageNumber> = memory.present_pages().collect();
-            let victims = present
-                .into_iter()
-                .filter(|page| chosen >> (page.0 % 8) & 1 == 1);
+            let mut victims: Vec<PageNumber> = memory.present_pages().collect();
+            victims.retain(|page| chosen >> (page.0 % 8) & 1 == 1);
             self.station.evict(victims, memory);
         }
         if input.rarely(32) {
@@ -311,7 +286,7 @@ impl World {
 /// The incarnation that the leader usually assigns.
 const INCARNATION: Incarnation = Incarnation(1 << 32 | 1);
 
-pub(crate) fn seeds() -> Vec<(&'static str, Vec<u8>)> {
+pub(crate) fn seeds() -> Seeds {
     let mut bytes = vec![0, 0, 0, 0, 0];
     (0..16u8).for_each(|n| bytes.extend([8 + n % 4, 2, n, 0, 1, n, 0, 0, 3, n, 0]));
     let mut pipeline = vec![0, 0, 0, 0, 0];
