@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
-use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash, Hasher};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Mutex;
 use std::time::Duration;
@@ -27,17 +27,14 @@ impl Coverage {
         self.0.lock().expect("lock poisoned").insert(scenario);
     }
 
-    pub(crate) fn record_batch(&self, batch: &Batch, newest: CommitNumber) {
+    pub(crate) fn record_batch(&self, batch: &Batch, latest: CommitNumber) {
         if !batch.last {
             self.add(Scenario::MultiBatchGroup);
         }
-        if batch
-            .items
-            .iter()
-            .any(|it| matches!(it, StreamItem::CacheLines(_)))
-        {
+        let is_refresh = |item: &StreamItem| matches!(item, StreamItem::CacheLines(_));
+        if batch.items.iter().any(is_refresh) {
             self.add(Scenario::CacheLineRefresh);
-            if batch.last && batch.through < newest {
+            if batch.last && batch.through < latest {
                 self.add(Scenario::RefreshAtOldCommit);
             }
         }
@@ -69,7 +66,7 @@ pub(crate) fn check<P: Program>(name: &str, setup: Setup<P>, expected: &[Scenari
     for scenario in expected {
         assert!(
             reached.contains(scenario),
-            "{name}: scenario {scenario:?} was never reached"
+            "{name}: {scenario:?} was never reached"
         );
     }
 }
@@ -90,68 +87,103 @@ pub(crate) fn expect_violation(name: &str, model: &impl Checkable, invariant: &'
     println!("{name}: found the expected violation: {invariant}\n{trace}");
 }
 
-/// A model whose states record invariant violations.
-pub(crate) trait Checkable:
-    Model<State: Clone + Debug + Hash + PartialEq + Send + Sync, Action: Debug + Clone + PartialEq>
-    + Clone
-    + Send
-    + Sync
-    + 'static
-{
+/// A transition system whose states record invariant violations.
+pub(crate) trait Checkable: Clone + Send + Sync + 'static {
+    /// A global state. States with the same hash are treated as equal.
+    type State: Clone + Debug + Hash + Send + Sync;
+    type Step: Clone + Debug + PartialEq;
+
+    fn initial_state(&self) -> Self::State;
+
+    fn enabled_steps(&self, state: &Self::State) -> Vec<Self::Step>;
+
+    fn apply(&self, state: &mut Self::State, step: Self::Step);
+
     /// Returns the invariant that the transition into `state` violated, if any.
     fn violation(state: &Self::State) -> Option<&'static str>;
+
+    /// Returns whether `state` is within the bounds that keep the state space finite.
+    fn is_within_bounds(&self, _state: &Self::State) -> bool {
+        true
+    }
 }
 
-/// Returns the single property of every model: no transition violates an invariant.
-pub(crate) fn properties<M: Checkable>() -> Vec<Property<M>> {
-    vec![Property::always("all invariants hold", |_, state| {
-        M::violation(state).is_none()
-    })]
+/// Adapts a [`Checkable`] model to the model checker.
+struct Checked<M>(M);
+
+/// A state of a [`Checked`] model.
+#[derive(Debug, Clone)]
+struct Node<S> {
+    state: S,
+    /// The invariant that the last step violated. A step that panics also counts as a violation.
+    violation: Option<&'static str>,
+}
+
+impl<S: Hash> Hash for Node<S> {
+    fn hash<H: Hasher>(&self, hasher: &mut H) {
+        (&self.state, self.violation).hash(hasher);
+    }
+}
+
+impl<S: Hash> PartialEq for Node<S> {
+    fn eq(&self, other: &Self) -> bool {
+        hash_of(self) == hash_of(other)
+    }
+}
+
+impl<M: Checkable> Model for Checked<M> {
+    type State = Node<M::State>;
+    type Action = M::Step;
+
+    fn init_states(&self) -> Vec<Self::State> {
+        let state = self.0.initial_state();
+        let violation = M::violation(&state);
+        vec![Node { state, violation }]
+    }
+
+    fn actions(&self, node: &Self::State, steps: &mut Vec<M::Step>) {
+        if node.violation.is_none() {
+            steps.extend(self.0.enabled_steps(&node.state));
+        }
+    }
+
+    fn next_state(&self, node: &Self::State, step: M::Step) -> Option<Self::State> {
+        let mut state = node.state.clone();
+        let result = catch_unwind(AssertUnwindSafe(|| self.0.apply(&mut state, step)));
+        let (violation, state) = match result {
+            Ok(()) => (M::violation(&state), state),
+            Err(_) => (Some("no step panics"), node.state.clone()),
+        };
+        Some(Node { state, violation })
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        let holds = |_: &Self, node: &Self::State| node.violation.is_none();
+        vec![Property::always("all invariants hold", holds)]
+    }
+
+    fn within_boundary(&self, node: &Self::State) -> bool {
+        self.0.is_within_bounds(&node.state)
+    }
 }
 
 /// Explores the state space depth-first. Returns the first violated invariant and the trace that
 /// leads to it, or `None` if there is no violation.
 fn explore<M: Checkable>(name: &str, model: &M) -> Option<(&'static str, String)> {
-    let checker = model
-        .clone()
+    let checker = Checked(model.clone())
         .checker()
         .finish_when(HasDiscoveries::AnyFailures)
         .spawn_dfs()
         .join_and_report(&mut Summary(name));
     let (_, path) = checker.discoveries().into_iter().next()?;
-    let invariant = M::violation(path.last_state())?;
-    Some((invariant, format_trace(&path.into_actions())))
+    let invariant = path.last_state().violation?;
+    let steps = path.into_actions().into_iter().enumerate();
+    let trace = steps.map(|(at, step)| format!("  {at:2} {step:?}\n"));
+    Some((invariant, trace.collect()))
 }
 
-fn format_trace(steps: &[impl Debug]) -> String {
-    let lines = steps.iter().enumerate();
-    lines
-        .map(|(at, step)| format!("  {at:2} {step:?}\n"))
-        .collect()
-}
-
-pub(crate) const NO_PANIC: &str = "no step panics";
-
-/// Applies a step to a copy of `state`. If the step panics, applies `on_panic` to a fresh copy
-/// instead.
-pub(crate) fn next_state<S: Clone>(
-    state: &S,
-    apply: impl FnOnce(&mut S),
-    on_panic: impl FnOnce(&mut S),
-) -> S {
-    let mut next = state.clone();
-    if catch_unwind(AssertUnwindSafe(|| apply(&mut next))).is_err() {
-        next = state.clone();
-        on_panic(&mut next);
-    }
-    next
-}
-
-/// Hashes a state. States with the same hash are treated as equal.
 pub(crate) fn hash_of(state: &impl Hash) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    state.hash(&mut hasher);
-    hasher.finish()
+    BuildHasherDefault::<DefaultHasher>::new().hash_one(state)
 }
 
 /// Prints the size of the state space when exploration finishes.

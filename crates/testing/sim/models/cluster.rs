@@ -19,9 +19,8 @@ use plurix_protocol::leader::{self, Leader};
 use plurix_protocol::station::{self, State};
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::{CommitNumber, Durability, PAGE_BYTES};
-use stateright::{Model, Property};
 
-use crate::check::{self, Coverage};
+use crate::check::{Checkable, Coverage};
 use crate::connection::{Connection, EndState};
 use crate::copy_on_write::Shared;
 use crate::invariants::{self, require};
@@ -181,15 +180,11 @@ pub(crate) enum Step {
 impl<P: Program> Cluster<P> {
     fn new(setup: &Setup<P>) -> Self {
         let process = |program: &P| Process::new(setup.station.clone(), program.clone());
+        let programs = setup.programs.iter().map(process);
         let mut cluster = Self {
             leader: Shared::new(Leader::new(setup.leader.clone())),
             log: Shared::new(Wal::default()),
-            stations: setup
-                .programs
-                .iter()
-                .map(process)
-                .map(Shared::new)
-                .collect(),
+            stations: programs.map(Shared::new).collect(),
             connections: Vec::new(),
             observed: Shared::new(Observed::default()),
             faults_left: setup.faults,
@@ -199,7 +194,7 @@ impl<P: Program> Cluster<P> {
         cluster.start_leader(setup);
         for index in 0..setup.programs.len() {
             cluster.connect(index);
-            let id = cluster.stations[index].get().connection;
+            let id = cluster.stations[index].connection;
             while setup.joined
                 && let Some(frame) = id.and_then(|id| cluster.next_frame(id))
             {
@@ -212,11 +207,7 @@ impl<P: Program> Cluster<P> {
 
     /// Returns a step that delivers a frame on connection `id`, if one is in flight.
     fn next_frame(&self, id: ConnectionId) -> Option<Step> {
-        let conn = self
-            .connections
-            .iter()
-            .find(|conn| conn.get().id == id)?
-            .get();
+        let conn = self.connection(id)?;
         let to_leader = !conn.to_leader.is_empty();
         let to_station = !conn.to_station.is_empty();
         to_leader
@@ -233,36 +224,33 @@ impl<P: Program> Cluster<P> {
     }
 
     pub(crate) fn add_connection(&mut self, conn: Connection) {
-        let at = self
-            .connections
-            .partition_point(|other| other.get().id < conn.id);
+        let at = self.connections.partition_point(|it| it.id < conn.id);
         self.connections.insert(at, Shared::new(conn));
     }
 
+    pub(crate) fn connection(&self, id: ConnectionId) -> Option<&Connection> {
+        let conn = self.connections.iter().find(|conn| conn.id == id)?;
+        Some(conn)
+    }
+
     pub(crate) fn connection_mut(&mut self, id: ConnectionId) -> Option<&mut Connection> {
-        let conn = self
-            .connections
-            .iter_mut()
-            .find(|conn| conn.get().id == id)?;
+        let conn = self.connections.iter_mut().find(|conn| conn.id == id)?;
         Some(conn.get_mut())
     }
 
     /// Removes the connections that are closed at both ends.
     pub(crate) fn remove_closed_connections(&mut self) {
-        self.connections.retain(|conn| !conn.get().is_closed());
+        self.connections.retain(|conn| !conn.is_closed());
     }
 
     /// Returns all steps that are possible in this state.
-    pub(crate) fn enabled_steps(&self, setup: &Setup<P>) -> Vec<Step> {
+    fn enabled_steps(&self, setup: &Setup<P>) -> Vec<Step> {
         let mut steps = Vec::new();
-        if self.violation.is_some() {
-            return steps;
-        }
         for conn in &self.connections {
-            self.connection_steps(setup, conn.get(), &mut steps);
+            self.connection_steps(setup, conn, &mut steps);
         }
         for (index, process) in self.stations.iter().enumerate() {
-            self.process_steps(index, process.get(), &mut steps);
+            self.process_steps(index, process, &mut steps);
         }
         self.leader_steps(setup, &mut steps);
         steps
@@ -275,19 +263,15 @@ impl<P: Program> Cluster<P> {
         step(leader_has_input, Step::LeaderReceives(id));
         let station_has_input = conn.station_end == EndState::Open && !conn.to_station.is_empty();
         step(station_has_input, Step::StationReceives(id));
-        step(
-            conn.leader_can_see_close(setup.same_host),
-            Step::LeaderSeesClose(id),
-        );
+        let leader_sees_close = conn.leader_can_see_close(setup.same_host);
+        step(leader_sees_close, Step::LeaderSeesClose(id));
         step(conn.station_can_see_close(), Step::StationSeesClose(id));
         let can_disconnect = self.faults_left.disconnects > 0 && !setup.same_host && conn.is_open();
         step(can_disconnect, Step::LeaderDisconnects(id));
         step(can_disconnect, Step::StationDisconnects(id));
-        let can_time_out = self.faults_left.session_timeouts > 0 && conn.member.is_some();
-        step(
-            can_time_out && conn.leader_end == EndState::Open,
-            Step::SessionTimeout(id),
-        );
+        let has_session = conn.member.is_some() && conn.leader_end == EndState::Open;
+        let can_time_out = self.faults_left.session_timeouts > 0 && has_session;
+        step(can_time_out, Step::SessionTimeout(id));
     }
 
     fn process_steps(&self, index: usize, process: &Process<P>, steps: &mut Vec<Step>) {
@@ -300,17 +284,14 @@ impl<P: Program> Cluster<P> {
             self.faults_left.station_crashes > 0 && process.state != ProgramState::Leaving;
         step(can_crash, Step::CrashStation(index));
         // A retry would be rejected until the leader has noticed that the previous process exited.
-        let has_old_connection = self
-            .connections
-            .iter()
-            .any(|conn| conn.get().station == index);
+        let has_old_connection = self.connections.iter().any(|conn| conn.station == index);
         let rejected =
             matches!(process.station.state(), State::Rejected(_)) && process.connection.is_none();
         step(rejected && !has_old_connection, Step::Retry(index));
     }
 
     fn leader_steps(&self, setup: &Setup<P>, steps: &mut Vec<Step>) {
-        let log = self.log.get();
+        let log = &self.log;
         if self.faults_left.leader_crashes > 0 {
             let all = log.records.len();
             let least = match setup.leader.durability {
@@ -319,7 +300,7 @@ impl<P: Program> Cluster<P> {
             };
             steps.extend((least..=all).map(|kept| Step::CrashLeader { kept }));
         }
-        if self.leader.get().awaits_log() {
+        if self.leader.awaits_log() {
             let unsynced = log.synced_number().0 + 1..=log.number().0;
             steps.extend(unsynced.map(|number| Step::Sync(CommitNumber(number))));
         }
@@ -372,12 +353,8 @@ impl<P: Program> Cluster<P> {
             self.run_eagerly(setup);
         }
         if self.violation.is_none() && self.enabled_steps(setup).is_empty() {
-            let programs: Vec<P> = self
-                .stations
-                .iter()
-                .map(|s| s.get().program.clone())
-                .collect();
-            let reached = (setup.goal)(self.log.get(), &programs);
+            let programs: Vec<P> = self.stations.iter().map(|it| it.program.clone()).collect();
+            let reached = (setup.goal)(&self.log, &programs);
             require!(self, reached, invariants::FINAL_STATE);
             require!(self, self.is_done(), invariants::TERMINATION);
         }
@@ -386,10 +363,10 @@ impl<P: Program> Cluster<P> {
     /// Advances every program that has a transaction in progress until it blocks.
     fn run_eagerly(&mut self, setup: &Setup<P>) {
         for index in 0..self.stations.len() {
-            while self.violation.is_none() && self.stations[index].get().is_answered() {
+            while self.violation.is_none() && self.stations[index].is_answered() {
                 self.finish_commit(index, setup);
             }
-            while self.violation.is_none() && self.stations[index].get().can_run() {
+            while self.violation.is_none() && self.stations[index].can_run() {
                 self.run(index, setup);
             }
         }
@@ -397,71 +374,36 @@ impl<P: Program> Cluster<P> {
 
     /// Returns whether every station has either left, or is a member with no work remaining.
     pub(crate) fn is_done(&self) -> bool {
-        self.stations.iter().all(|process| process.get().is_done())
-            && !self.has_disconnected_member()
+        self.stations.iter().all(|process| process.is_done()) && !self.has_disconnected_member()
     }
 }
 
-impl<P: Program> Model for Setup<P> {
+impl<P: Program> Checkable for Setup<P> {
     type State = Cluster<P>;
-    type Action = Step;
+    type Step = Step;
 
-    fn init_states(&self) -> Vec<Cluster<P>> {
-        vec![Cluster::new(self)]
+    fn initial_state(&self) -> Cluster<P> {
+        Cluster::new(self)
     }
 
-    fn actions(&self, state: &Cluster<P>, steps: &mut Vec<Step>) {
-        steps.extend(state.enabled_steps(self));
+    fn enabled_steps(&self, state: &Cluster<P>) -> Vec<Step> {
+        state.enabled_steps(self)
     }
 
-    fn next_state(&self, state: &Cluster<P>, step: Step) -> Option<Cluster<P>> {
-        let on_panic = |next: &mut Cluster<P>| next.violation = Some(check::NO_PANIC);
-        let mut next = check::next_state(state, |next| next.apply(self, step), on_panic);
-        next.seal();
-        Some(next)
+    fn apply(&self, state: &mut Cluster<P>, step: Step) {
+        state.apply(self, step);
+        state.seal();
     }
 
-    fn properties(&self) -> Vec<Property<Self>> {
-        check::properties()
-    }
-}
-
-impl<P: Program> Hash for Cluster<P> {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        let Self {
-            leader,
-            log,
-            stations,
-            connections,
-            observed,
-            faults_left,
-            violation,
-            clock: _,
-        } = self;
-        (
-            leader.fingerprint(),
-            log.fingerprint(),
-            observed.fingerprint(),
-        )
-            .hash(state);
-        stations
-            .iter()
-            .for_each(|part| part.fingerprint().hash(state));
-        connections
-            .iter()
-            .for_each(|part| part.fingerprint().hash(state));
-        (faults_left, violation).hash(state);
-    }
-}
-
-impl<P: Program> PartialEq for Cluster<P> {
-    fn eq(&self, other: &Self) -> bool {
-        check::hash_of(self) == check::hash_of(other)
-    }
-}
-
-impl<P: Program> check::Checkable for Setup<P> {
     fn violation(state: &Cluster<P>) -> Option<&'static str> {
         state.violation
+    }
+}
+
+/// Hashes everything but the clock, which is not part of a state's identity.
+impl<P: Program> Hash for Cluster<P> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        (&self.leader, &self.log, &self.observed).hash(state);
+        (&self.stations, &self.connections, self.faults_left).hash(state);
     }
 }

@@ -1,25 +1,31 @@
 //! Copy-on-write components of a model state. Most steps change few components, so only those are
 //! cloned and hashed again.
 
-use std::hash::Hash;
+use std::hash::{Hash, Hasher};
+use std::ops::Deref;
 use std::sync::Arc;
 
 use crate::check::hash_of;
 
 /// A state component that is shared by all states in which it is unchanged.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct Shared<T> {
     value: Arc<T>,
     /// Cached hash of `value`, or `None` if the value has changed since it was sealed.
     fingerprint: Option<u64>,
 }
 
-impl<T> Clone for Shared<T> {
-    fn clone(&self) -> Self {
-        Self {
-            value: Arc::clone(&self.value),
-            fingerprint: self.fingerprint,
-        }
+impl<T> Deref for Shared<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.value
+    }
+}
+
+impl<T> Hash for Shared<T> {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        state.write_u64(self.fingerprint.expect("sealed at the end of every step"));
     }
 }
 
@@ -31,10 +37,6 @@ impl<T: Clone + Hash> Shared<T> {
         }
     }
 
-    pub(crate) fn get(&self) -> &T {
-        &self.value
-    }
-
     pub(crate) fn get_mut(&mut self) -> &mut T {
         self.fingerprint = None;
         Arc::make_mut(&mut self.value)
@@ -43,9 +45,5 @@ impl<T: Clone + Hash> Shared<T> {
     /// Computes the fingerprint. Must be called before the state is hashed.
     pub(crate) fn seal(&mut self) {
         self.fingerprint.get_or_insert_with(|| hash_of(&self.value));
-    }
-
-    pub(crate) fn fingerprint(&self) -> u64 {
-        self.fingerprint.expect("sealed at the end of every step")
     }
 }

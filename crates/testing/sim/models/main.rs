@@ -24,13 +24,13 @@ mod copy_on_write;
 mod invariants;
 mod membership;
 mod memory;
-mod page_server;
-mod peer_channels;
-mod sequential;
 #[path = "../../../core/protocol/tests/harness/mock_view.rs"]
-mod sketch;
+mod mock_view;
+mod page_server;
+mod sequential;
 mod snapshot_reads;
 mod station_process;
 mod task_claims;
+mod team;
 mod wal;
 mod weak;

@@ -3,9 +3,10 @@
 //! Two stations run short scripts that mostly increment one register. An increment reads the value
 //! that it overwrites, so a duplicated or lost increment is visible in the register.
 
-use plurix_wire::Durability;
+use plurix_wire::Durability::{self, Durable, Memory};
 
-use crate::check::{Scenario, check, expect_violation};
+use crate::check::Scenario::{CommitRejected, OutcomeUnknown};
+use crate::check::{check, expect_violation};
 use crate::cluster::{Bug, FaultBudget, Setup};
 use crate::invariants;
 use crate::memory::{Cell, PageMiss, Tx};
@@ -25,7 +26,7 @@ enum Op {
 }
 
 /// A program that runs its operations sequentially.
-#[derive(Debug, Clone, Hash)]
+#[derive(Debug, Clone, Hash, Default)]
 struct Worker {
     ops: &'static [Op],
     committed: u64,
@@ -34,14 +35,6 @@ struct Worker {
 }
 
 impl Worker {
-    fn new(ops: &'static [Op]) -> Self {
-        Self {
-            ops,
-            committed: 0,
-            unknown: 0,
-        }
-    }
-
     fn finish_op(&mut self) {
         self.ops = &self.ops[1..];
     }
@@ -97,7 +90,11 @@ fn increments_applied_once(log: &Wal, workers: &[Worker]) -> bool {
 
 /// Creates a model whose stations have joined and run eagerly.
 fn setup(durability: Durability, scripts: &[&'static [Op]], faults: FaultBudget) -> Setup<Worker> {
-    let workers = scripts.iter().map(|ops| Worker::new(ops)).collect();
+    let worker = |&ops: &&'static [Op]| Worker {
+        ops,
+        ..Worker::default()
+    };
+    let workers = scripts.iter().map(worker).collect();
     Setup {
         goal: increments_applied_once,
         eager: true,
@@ -114,43 +111,34 @@ const INCREMENT_THEN_LEAVE: &[Op] = &[Op::Increment, Op::Leave];
 
 #[test]
 fn commits_apply_once_despite_any_single_fault() {
-    let faulty = |faults| setup(Durability::Memory, &[INCREMENT, INCREMENT], faults);
-    let rejected = &[Scenario::CommitRejected][..];
-    let joining = Setup {
-        joined: false,
-        ..setup(Durability::Memory, &[INCREMENT, READ], FaultBudget::NONE)
-    };
-    let successor = || Setup {
-        reuse_station_id: true,
-        ..faulty(FaultBudget::STATION_CRASH)
-    };
-    let local = Setup {
-        same_host: true,
-        ..successor()
-    };
-    let leaving = setup(
-        Durability::Memory,
-        &[INCREMENT_THEN_LEAVE, READ],
-        FaultBudget::DISCONNECT,
-    );
-    let unknown = &[Scenario::CommitRejected, Scenario::OutcomeUnknown][..];
+    let faulty = |faults| setup(Memory, &[INCREMENT, INCREMENT], faults);
+    let crash = || faulty(FaultBudget::STATION_CRASH);
+    let mut joining = setup(Memory, &[INCREMENT, READ], FaultBudget::NONE);
+    joining.joined = false;
+    let mut same_id = crash();
+    same_id.reuse_station_id = true;
+    let mut same_host = crash();
+    (same_host.reuse_station_id, same_host.same_host) = (true, true);
+    let timeout = faulty(FaultBudget::SESSION_TIMEOUT);
+    let leaving = [INCREMENT_THEN_LEAVE, READ];
+    let rejected = &[CommitRejected][..];
     for (name, setup, reached) in [
         ("join", joining, &[][..]),
         ("restart", faulty(FaultBudget::RESTART), rejected),
         ("disconnect", faulty(FaultBudget::DISCONNECT), rejected),
-        (
-            "station crash",
-            faulty(FaultBudget::STATION_CRASH),
-            rejected,
-        ),
-        ("station crash, same id", successor(), rejected),
-        ("station crash, same id and host", local, rejected),
+        ("station crash", crash(), rejected),
+        ("station crash, same id", same_id, rejected),
+        ("station crash, same id and host", same_host, rejected),
         (
             "session timeout",
-            faulty(FaultBudget::SESSION_TIMEOUT),
-            unknown,
+            timeout,
+            &[CommitRejected, OutcomeUnknown],
         ),
-        ("leave", leaving, &[]),
+        (
+            "leave",
+            setup(Memory, &leaving, FaultBudget::DISCONNECT),
+            &[],
+        ),
     ] {
         check(&format!("membership, {name}"), setup, reached);
     }
@@ -159,35 +147,24 @@ fn commits_apply_once_despite_any_single_fault() {
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn commits_apply_once_despite_power_loss() {
-    let setup = setup(
-        Durability::Durable,
-        &[INCREMENT, INCREMENT],
-        FaultBudget::RESTART,
-    );
-    check("membership, power loss", setup, &[Scenario::CommitRejected]);
+    let setup = setup(Durable, &[INCREMENT, INCREMENT], FaultBudget::RESTART);
+    check("membership, power loss", setup, &[CommitRejected]);
 }
 
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn commits_apply_once_with_interleaved_programs() {
-    let setup = Setup {
-        eager: false,
-        ..setup(
-            Durability::Memory,
-            &[INCREMENT_THEN_READ, INCREMENT],
-            FaultBudget::SESSION_TIMEOUT,
-        )
-    };
-    let reached = [Scenario::CommitRejected, Scenario::OutcomeUnknown];
+    let scripts = [INCREMENT_THEN_READ, INCREMENT];
+    let mut setup = setup(Memory, &scripts, FaultBudget::SESSION_TIMEOUT);
+    setup.eager = false;
+    let reached = [CommitRejected, OutcomeUnknown];
     check("membership, interleaved, session timeout", setup, &reached);
 }
 
 #[test]
 fn detects_ack_before_wal_sync() {
-    let setup = Setup {
-        bug: Some(Bug::AckBeforeSync),
-        ..setup(Durability::Durable, &[INCREMENT], FaultBudget::RESTART)
-    };
+    let mut setup = setup(Durable, &[INCREMENT], FaultBudget::RESTART);
+    setup.bug = Some(Bug::AckBeforeSync);
     expect_violation(
         "membership, early ack",
         &setup,
@@ -197,10 +174,8 @@ fn detects_ack_before_wal_sync() {
 
 #[test]
 fn detects_leader_that_forgets_outcomes() {
-    let setup = Setup {
-        bug: Some(Bug::ForgetOutcomes),
-        ..setup(Durability::Memory, &[INCREMENT], FaultBudget::RESTART)
-    };
+    let mut setup = setup(Memory, &[INCREMENT], FaultBudget::RESTART);
+    setup.bug = Some(Bug::ForgetOutcomes);
     expect_violation(
         "membership, forgotten outcomes",
         &setup,

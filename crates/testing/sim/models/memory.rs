@@ -1,6 +1,7 @@
 //! A minimal page cache for a station, and the transactions that run on it.
 //!
-//! The real memory maps pages and cannot be cloned a million times. It has its own tests.
+//! The production memory maps its pages, so it cannot be cloned for each of a million states. Its
+//! own tests cover it instead.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -83,9 +84,8 @@ impl PageMemory for PagesRef<'_> {
     fn apply(&mut self, section: &Section<'_>) {
         let memory = self.0.get_mut();
         let page = memory.pages.get_mut(&section.page());
-        section.apply(Arc::make_mut(
-            page.expect("changes are applied to present pages"),
-        ));
+        let page = page.expect("changes are applied to present pages");
+        section.apply(Arc::make_mut(page));
     }
 
     fn evict(&mut self, page: PageNumber) {
@@ -177,13 +177,8 @@ impl<'a> Tx<'a> {
         for cell in &self.read_cells {
             lines.entry(cell.page).or_default().0 |= 1 << cell.cache_line;
         }
-        let entries = lines.into_iter();
-        entries
-            .map(|(page, lines)| PageCacheLines {
-                page,
-                cache_lines: lines,
-            })
-            .collect()
+        let entry = |(page, lines)| PageCacheLines::new(page, lines);
+        lines.into_iter().map(entry).collect()
     }
 
     /// Returns the bytes that were written, in the format of a commit request.

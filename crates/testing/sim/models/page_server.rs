@@ -10,9 +10,11 @@ use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{CommitId, CommitNumber, Durability, Incarnation};
 
 use crate::cluster::{Bug, Cluster, Setup};
-use crate::connection::EndState;
-use crate::copy_on_write::Shared;
-use crate::invariants::{self, require};
+use crate::connection::{Connection, EndState};
+use crate::invariants::{
+    AT_MOST_ONCE, DENSE_NUMBERS, LOGGED_BEFORE_VISIBLE, OUTCOME_MATCHES_WAL, REJECTED_NOT_LOGGED,
+    require,
+};
 use crate::station_process::Program;
 use crate::wal::Wal;
 
@@ -55,12 +57,12 @@ impl<P: Program> Cluster<P> {
     /// Crashes and restarts the leader. Only the first `kept` WAL records survive.
     pub(crate) fn crash_leader(&mut self, setup: &Setup<P>, kept: usize) {
         self.log.get_mut().records.truncate(kept);
-        let log = self.log.get();
-        let mut acknowledged = self.observed.get().acknowledged.iter();
+        let log = &self.log;
+        let mut acknowledged = self.observed.acknowledged.iter();
         let is_preserved = acknowledged.all(|(id, number)| log.number_of(*id) == Some(*number));
-        require!(self, is_preserved, invariants::OUTCOME_MATCHES_WAL);
+        require!(self, is_preserved, OUTCOME_MATCHES_WAL);
         for conn in &mut self.connections {
-            if conn.get().leader_end == EndState::Open {
+            if conn.leader_end == EndState::Open {
                 conn.get_mut().close_leader_end(EndState::Lost);
             }
         }
@@ -81,13 +83,11 @@ impl<P: Program> Cluster<P> {
         let process_exited = setup.same_host && conn.station_end == EndState::Crashed;
         conn.close_leader_end(EndState::Lost);
         self.remove_closed_connections();
-        self.handle_event(
-            setup,
-            Event::Closed {
-                connection,
-                process_exited,
-            },
-        );
+        let event = Event::Closed {
+            connection,
+            process_exited,
+        };
+        self.handle_event(setup, event);
     }
 
     /// Syncs the WAL up to and including commit `number`.
@@ -122,11 +122,8 @@ impl<P: Program> Cluster<P> {
     /// A heartbeat only updates a timestamp, so it is safe to let it overtake frames in flight.
     fn tick_with_heartbeats(&mut self, setup: &Setup<P>, victim: Option<ConnectionId>) {
         self.clock = self.clock + Span(setup.leader.heartbeat_interval.0 / 2);
-        let heartbeats: Vec<Heartbeat> = self
-            .connections
-            .iter()
-            .filter_map(|w| heartbeat_of(w.get()))
-            .collect();
+        let connections = self.connections.iter();
+        let heartbeats: Vec<_> = connections.filter_map(|conn| heartbeat_of(conn)).collect();
         for (connection, message) in heartbeats {
             if Some(connection) != victim {
                 self.handle_event(setup, Event::Message(connection, message));
@@ -143,22 +140,21 @@ impl<P: Program> Cluster<P> {
 
     /// Returns whether the leader is delaying an update.
     pub(crate) fn is_delaying(&self, setup: &Setup<P>) -> bool {
-        let timeout = self.leader.get().next_timeout();
+        let timeout = self.leader.next_timeout();
         timeout <= self.clock + setup.leader.stream_delay
     }
 
     /// Returns whether any member has no connection.
     pub(crate) fn has_disconnected_member(&self) -> bool {
-        let members = self.log.get().members();
-        members.iter().any(|member| {
-            let is_connected = |conn: &crate::connection::Connection| {
-                conn.leader_end == EndState::Open
-                    && conn
-                        .member
-                        .is_some_and(|(incarnation, _)| incarnation == member.incarnation)
-            };
-            !self.connections.iter().any(|conn| is_connected(conn.get()))
-        })
+        let open = self
+            .connections
+            .iter()
+            .filter(|conn| conn.leader_end == EndState::Open);
+        let connected: Vec<_> = open.filter_map(|conn| Some(conn.member?.0)).collect();
+        let members = self.log.members();
+        members
+            .iter()
+            .any(|it| !connected.contains(&it.incarnation))
     }
 
     /// Runs one iteration of the driver's event loop.
@@ -180,23 +176,12 @@ impl<P: Program> Cluster<P> {
                     }
                     self.remove_closed_connections();
                 }
-                Command::Sync
-                | Command::RollBack
-                | Command::CommitsLost { .. }
-                | Command::BeginCheckpoint { .. }
-                | Command::Load { .. }
-                | Command::SendStatus { .. }
-                | Command::SendCheckpoint { .. }
-                | Command::Shutdown { .. } => {
-                    unreachable!("no model triggers this command")
-                }
+                other => unreachable!("no model triggers {other:?}"),
             }
         }
         if setup.bug == Some(Bug::AckBeforeSync) {
-            let number = self.leader.get().last_commit();
-            self.leader
-                .get_mut()
-                .handle(self.clock, Event::Logged(number));
+            let logged = Event::Logged(self.leader.last_commit());
+            self.leader.get_mut().handle(self.clock, logged);
         }
         while let Some(connection) = self.leader.get_mut().flushable(self.clock) {
             // The leader offers this connection again after the station has drained it.
@@ -210,23 +195,22 @@ impl<P: Program> Cluster<P> {
     }
 
     fn is_full(&self, connection: ConnectionId) -> bool {
-        let mut conns = self.connections.iter().map(Shared::get);
-        conns.any(|conn| conn.id == connection && !conn.to_station.is_empty())
+        self.connection(connection)
+            .is_some_and(|conn| !conn.to_station.is_empty())
     }
 
     /// Lets the leader send again if the station has received all frames in flight.
     pub(crate) fn on_writable(&mut self, setup: &Setup<P>, connection: ConnectionId) {
-        let mut conns = self.connections.iter().map(Shared::get);
-        let has_leader =
-            conns.any(|conn| conn.id == connection && conn.leader_end == EndState::Open);
-        if has_leader && !self.is_full(connection) {
+        let conn = self.connection(connection);
+        if conn.is_some_and(|conn| conn.leader_end == EndState::Open && conn.to_station.is_empty())
+        {
             self.leader.get_mut().writable(connection);
             self.run_commands(setup);
         }
     }
 
     fn append(&mut self, record: Record) {
-        let (log, observed) = (self.log.get(), self.observed.get());
+        let (log, observed) = (&self.log, &self.observed);
         let number = record.stamp.number;
         match &record.body {
             Body::Commit { id, .. } => {
@@ -235,21 +219,20 @@ impl<P: Program> Cluster<P> {
                 let is_member = members.any(|member| member.incarnation == id.incarnation);
                 let twice = log.number_of(*id).is_some();
                 let rejected = observed.rejected.contains(id);
-                require!(self, dense && is_member, invariants::DENSE_NUMBERS);
-                require!(self, !twice, invariants::AT_MOST_ONCE);
-                require!(self, !rejected, invariants::REJECTED_NOT_LOGGED);
+                require!(self, dense && is_member, DENSE_NUMBERS);
+                require!(self, !twice, AT_MOST_ONCE);
+                require!(self, !rejected, REJECTED_NOT_LOGGED);
             }
             Body::Left(incarnation) => {
-                let incarnation = *incarnation;
-                self.observed.get_mut().ended.insert(incarnation);
+                self.observed.get_mut().ended.insert(*incarnation);
             }
-            _ => require!(self, number == log.number(), invariants::DENSE_NUMBERS),
+            _ => require!(self, number == log.number(), DENSE_NUMBERS),
         }
         self.log.get_mut().records.push(record);
     }
 
     fn send(&mut self, setup: &Setup<P>, connection: ConnectionId, mut message: ToStation) {
-        let log = self.log.get();
+        let log = &self.log;
         let promised = match setup.leader.durability {
             Durability::Memory => log.number(),
             Durability::Durable => log.synced_number(),
@@ -264,12 +247,8 @@ impl<P: Program> Cluster<P> {
             inject_bug(setup, batch);
         }
         let outcomes_match = self.outcomes_match_wal(connection, &message, log);
-        require!(
-            self,
-            revealed <= promised,
-            invariants::LOGGED_BEFORE_VISIBLE
-        );
-        require!(self, outcomes_match, invariants::OUTCOME_MATCHES_WAL);
+        require!(self, revealed <= promised, LOGGED_BEFORE_VISIBLE);
+        require!(self, outcomes_match, OUTCOME_MATCHES_WAL);
         let Some(conn) = self.connection_mut(connection) else {
             return;
         };
@@ -286,39 +265,25 @@ impl<P: Program> Cluster<P> {
         let ToStation::Batch(batch) = message else {
             return true;
         };
-        let conn = self
-            .connections
-            .iter()
-            .find(|conn| conn.get().id == connection);
-        let Some((incarnation, _)) = conn.and_then(|conn| conn.get().member) else {
+        let Some((incarnation, _)) = self.connection(connection).and_then(|conn| conn.member)
+        else {
             return false; // No member is on this connection.
         };
-        batch.items.iter().all(|item| {
-            let logged = |sequence: &_| {
-                log.number_of(CommitId {
-                    incarnation,
-                    sequence: *sequence,
-                })
-            };
-            match item {
-                StreamItem::Committed { sequence, number } => logged(sequence) == Some(*number),
-                StreamItem::Rejected { sequence, .. } => logged(sequence).is_none(),
-                _ => true,
-            }
+        let logged = |sequence: &_| log.number_of(CommitId::new(incarnation, *sequence));
+        batch.items.iter().all(|item| match item {
+            StreamItem::Committed { sequence, number } => logged(sequence) == Some(*number),
+            StreamItem::Rejected { sequence, .. } => logged(sequence).is_none(),
+            _ => true,
         })
     }
 }
 
-type Heartbeat = (ConnectionId, ToLeader);
-
 /// Returns a heartbeat that the member on `conn` could have sent before the frames in flight.
-fn heartbeat_of(conn: &crate::connection::Connection) -> Option<Heartbeat> {
+fn heartbeat_of(conn: &Connection) -> Option<(ConnectionId, ToLeader)> {
     let (incarnation, generation) = conn.member?;
-    let request = Request::Heartbeat;
-    (conn.leader_end == EndState::Open).then_some((
-        conn.id,
-        ToLeader::Request(IncarnationTag::new(incarnation, generation), request),
-    ))
+    let tag = IncarnationTag::new(incarnation, generation);
+    let heartbeat = ToLeader::Request(tag, Request::Heartbeat);
+    (conn.leader_end == EndState::Open).then_some((conn.id, heartbeat))
 }
 
 /// Returns the latest commit that `batch` reveals.

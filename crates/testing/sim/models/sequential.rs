@@ -9,18 +9,18 @@
 //! advances only when no other step is possible. Two states are equal if all stations have the same
 //! `Debug` output.
 
-use std::hash::{Hash, Hasher};
+use std::hash::Hash;
 
 use plurix_protocol::team::{Access, BarrierKind, Consistency, Peer, Placement, Region, Settings};
 use plurix_protocol::{Span, Time};
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{SequentialMessage, ToPeer};
 use plurix_wire::{PageNumber, Rank};
-use stateright::{Model, Property};
 
 use crate::check::{self, Checkable};
-use crate::peer_channels::PeerChannels;
-use crate::sketch::MockView;
+use crate::invariants::require;
+use crate::mock_view::MockView;
+use crate::team::{HashedPeer, NO_DEADLOCK, NO_ERROR, PeerChannels, VALUES};
 
 const PAGES: [PageNumber; 2] = [PageNumber(0), PageNumber(1)];
 
@@ -40,9 +40,9 @@ use Op::{Add, Barrier, Load, Store, Transfer};
 
 type Script = &'static [Op];
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Hash)]
 struct Station {
-    peer: Peer<MockView>,
+    peer: HashedPeer,
     /// Index of the next operation in the script.
     pc: usize,
     is_blocked: bool,
@@ -53,7 +53,7 @@ struct Station {
 }
 
 /// A global state of the model.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default, Hash)]
 struct Team {
     stations: Vec<Station>,
     channels: PeerChannels,
@@ -63,7 +63,6 @@ struct Team {
     stores: Vec<(usize, u8)>,
     /// For each barrier, the number of stores before the last worker arrived.
     stores_at_barrier: Vec<u8>,
-    now: Time,
     /// Number of times that a page was revoked from a worker that was about to use it.
     revocations: u8,
     crashes: u8,
@@ -123,7 +122,7 @@ impl Station {
             placement: Placement::Cyclic(1),
         }));
         Self {
-            peer,
+            peer: HashedPeer(peer),
             pc: 0,
             is_blocked: false,
             observed_stores: 0,
@@ -139,24 +138,11 @@ impl Station {
 impl Team {
     fn new(setup: &Setup, crashes: u8) -> Self {
         let size = setup.scripts.len() as u16;
+        let station = |rank| Station::new(rank, size, setup.consistency);
         Self {
-            stations: (0..size)
-                .map(|rank| Station::new(rank, size, setup.consistency))
-                .collect(),
-            channels: PeerChannels::default(),
-            bytes: [0; 2],
-            stores: Vec::new(),
-            stores_at_barrier: Vec::new(),
-            now: Time(0),
-            revocations: 0,
+            stations: (0..size).map(station).collect(),
             crashes,
-            violation: None,
-        }
-    }
-
-    fn check_invariant(&mut self, holds: bool, invariant: &'static str) {
-        if !holds {
-            self.violation.get_or_insert(invariant);
+            ..Self::default()
         }
     }
 
@@ -169,44 +155,6 @@ impl Team {
     fn next_timeout(&self) -> Option<Time> {
         let times = self.stations.iter().map(|it| it.peer.next_timeout());
         times.min().filter(|time| *time < Time(u64::MAX))
-    }
-
-    fn enabled_steps(&self, setup: &Setup) -> Vec<Step> {
-        if self.violation.is_some() || self.is_done(setup) {
-            return Vec::new();
-        }
-        let stations = self.stations.iter().zip(setup.scripts).enumerate();
-        let may_run = stations
-            .filter(|(_, (station, script))| !station.is_blocked && station.pc < script.len())
-            .map(|(index, _)| Step::Run(index));
-        let deliveries = self
-            .channels
-            .non_empty()
-            .map(|(from, to)| Step::Deliver(from, to));
-        let mut steps: Vec<Step> = may_run.chain(deliveries).collect();
-        if steps.is_empty() {
-            steps.extend(self.next_timeout().map(|_| Step::Wait));
-        }
-        steps.extend((self.crashes > 0).then_some(Step::Crash));
-        steps
-    }
-
-    fn apply(&mut self, setup: &Setup, step: Step) {
-        match step {
-            Step::Run(index) => self.run(setup, index),
-            Step::Deliver(from, to) => self.deliver(setup, from, to),
-            Step::Wait => {
-                self.now = self.next_timeout().unwrap_or(self.now);
-                for station in &mut self.stations {
-                    station.peer.tick(self.now).expect("the team is running");
-                }
-            }
-            Step::Crash => *self = Self::new(setup, self.crashes - 1),
-        }
-        for station in &mut self.stations {
-            self.channels.drain_peer(&mut station.peer, |_| {});
-        }
-        self.check_state(setup);
     }
 
     /// Runs a worker's next operation if all its pages are accessible. Otherwise the worker faults
@@ -226,10 +174,8 @@ impl Team {
                 }
             }
         }
-        if op
-            .required_access()
-            .any(|(page, required)| station.access(page) < required)
-        {
+        let is_accessible = |(page, required)| station.access(page) >= required;
+        if !op.required_access().all(is_accessible) {
             return;
         }
         station.pc += 1;
@@ -240,8 +186,8 @@ impl Team {
         };
         if let Some((from, found)) = loaded {
             let may_be_older = setup.consistency == Consistency::TotalStoreOrder;
-            let is_newest = found == self.bytes[from];
-            self.check_invariant(is_newest || may_be_older && op != Add(from), VALUES);
+            let is_latest = found == self.bytes[from];
+            require!(self, is_latest || may_be_older && op != Add(from), VALUES);
             self.check_load(index, from, found);
         }
         let found = loaded.map_or(0, |(_, found)| found);
@@ -261,7 +207,7 @@ impl Team {
             let barrier = station.peer.interval().0 as usize;
             station.pending_barrier = Some(barrier);
             let result = station.peer.arrive(None, BarrierKind::WithinPhase);
-            self.check_invariant(result.is_ok(), NO_ERROR);
+            require!(self, result.is_ok(), NO_ERROR);
             // The last arrival sets the final value, and no worker passes before that.
             self.stores_at_barrier.resize(barrier + 1, 0);
             self.stores_at_barrier[barrier] = self.stores.len() as u8;
@@ -281,14 +227,13 @@ impl Team {
     fn check_load(&mut self, index: usize, page: usize, found: u8) {
         let observed_stores = self.stations[index].observed_stores;
         let value_at = |moment: usize| {
-            let before = self.stores[..moment].iter().rev();
-            let last = before.clone().find(|(to, _)| *to == page);
+            let last = self.stores[..moment].iter().rfind(|(to, _)| *to == page);
             last.map_or(0, |(_, value)| *value)
         };
         let mut moments = usize::from(observed_stores)..=self.stores.len();
         let moment = moments.find(|moment| value_at(*moment) == found);
         let moment = moment.map(|moment| moment as u8);
-        self.check_invariant(moment.is_some(), MONOTONIC_LOADS);
+        require!(self, moment.is_some(), MONOTONIC_LOADS);
         self.stations[index].observed_stores = moment.unwrap_or(observed_stores);
     }
 
@@ -317,7 +262,7 @@ impl Team {
             station.peer.view_mut().set_access(range, Access::Read);
         }
         self.revocations += u8::from(self.accessible_pages(setup, index) < accessible);
-        self.check_invariant(result.is_ok(), NO_ERROR);
+        require!(self, result.is_ok(), NO_ERROR);
     }
 
     /// Returns how many pages of a worker's next operation are accessible.
@@ -332,99 +277,77 @@ impl Team {
 
     fn check_state(&mut self, setup: &Setup) {
         for page in PAGES {
-            let count = |least| {
-                let mut stations = self.stations.iter();
-                stations
-                    .by_ref()
-                    .filter(|it| it.access(page) >= least)
-                    .count()
-            };
+            let stations = || self.stations.iter();
+            let count = |least| stations().filter(|it| it.access(page) >= least).count();
             let excluded = match setup.consistency {
                 Consistency::TotalStoreOrder => Access::Write,
                 _ => Access::Read,
             };
             let has_single_writer = count(Access::Write) == 0 || count(excluded) == 1;
-            let owners = self
-                .stations
-                .iter()
-                .filter(|it| it.peer.sharing(page).is_some());
+            let owners = stations().filter(|it| it.peer.sharing(page).is_some());
             let has_one_owner = owners.count() <= 1;
-            self.check_invariant(has_single_writer, SINGLE_WRITER);
-            self.check_invariant(has_one_owner, SINGLE_OWNER);
+            require!(self, has_single_writer, SINGLE_WRITER);
+            require!(self, has_one_owner, SINGLE_OWNER);
         }
-        let is_over = self.is_done(setup) || self.violation.is_some();
-        let is_live = is_over || !self.enabled_steps(setup).is_empty();
-        self.check_invariant(is_live, NO_DEADLOCK);
+        let is_live = self.is_done(setup) || !setup.enabled_steps(self).is_empty();
+        require!(self, is_live, NO_DEADLOCK);
     }
 }
 
-const NO_ERROR: &str = "correct stations accept each other's messages";
-const VALUES: &str = "a load returns the latest store";
 const MONOTONIC_LOADS: &str = "a worker's loads observe memory states in store order";
 const SINGLE_WRITER: &str = "a writer has the only copy";
 const SINGLE_OWNER: &str = "a page has at most one owner";
-const NO_DEADLOCK: &str = "every worker finishes";
-
-impl Model for Setup {
-    type State = Team;
-    type Action = Step;
-
-    fn init_states(&self) -> Vec<Team> {
-        vec![Team::new(self, self.crashes)]
-    }
-
-    fn actions(&self, state: &Team, steps: &mut Vec<Step>) {
-        steps.extend(state.enabled_steps(self));
-    }
-
-    fn next_state(&self, state: &Team, step: Step) -> Option<Team> {
-        let on_panic = |next: &mut Team| next.violation = Some(check::NO_PANIC);
-        let next = check::next_state(state, |next| next.apply(self, step), on_panic);
-        Some(next)
-    }
-
-    fn properties(&self) -> Vec<Property<Self>> {
-        check::properties()
-    }
-
-    fn within_boundary(&self, state: &Team) -> bool {
-        state.revocations <= self.max_revocations
-    }
-}
 
 impl Checkable for Setup {
-    fn violation(state: &Team) -> Option<&'static str> {
-        state.violation
-    }
-}
+    type State = Team;
+    type Step = Step;
 
-impl Hash for Team {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        for station in &self.stations {
-            format!("{:?}", station.peer).hash(state);
-            (
-                station.pc,
-                station.is_blocked,
-                station.observed_stores,
-                station.pending_barrier,
-            )
-                .hash(state);
+    fn initial_state(&self) -> Team {
+        Team::new(self, self.crashes)
+    }
+
+    fn enabled_steps(&self, team: &Team) -> Vec<Step> {
+        if team.is_done(self) {
+            return Vec::new();
         }
-        (
-            &self.channels,
-            self.bytes,
-            &self.stores,
-            &self.stores_at_barrier,
-            self.revocations,
-        )
-            .hash(state);
-        (self.crashes, self.violation).hash(state);
+        let stations = team.stations.iter().zip(self.scripts).enumerate();
+        let may_run = stations
+            .filter(|(_, (station, script))| !station.is_blocked && station.pc < script.len())
+            .map(|(index, _)| Step::Run(index));
+        let mut steps: Vec<Step> = may_run.collect();
+        let busy = team.channels.non_empty();
+        steps.extend(busy.map(|(from, to)| Step::Deliver(from, to)));
+        if steps.is_empty() {
+            steps.extend(team.next_timeout().map(|_| Step::Wait));
+        }
+        steps.extend((team.crashes > 0).then_some(Step::Crash));
+        steps
     }
-}
 
-impl PartialEq for Team {
-    fn eq(&self, other: &Self) -> bool {
-        check::hash_of(self) == check::hash_of(other)
+    fn apply(&self, team: &mut Team, step: Step) {
+        match step {
+            Step::Run(index) => team.run(self, index),
+            Step::Deliver(from, to) => team.deliver(self, from, to),
+            Step::Wait => {
+                let now = team.next_timeout().expect("a station has a timeout");
+                for station in &mut team.stations {
+                    station.peer.tick(now).expect("the team is running");
+                }
+            }
+            Step::Crash => *team = Team::new(self, team.crashes - 1),
+        }
+        for station in &mut team.stations {
+            team.channels.drain_peer(&mut station.peer, |_| {});
+        }
+        team.check_state(self);
+    }
+
+    fn violation(team: &Team) -> Option<&'static str> {
+        team.violation
+    }
+
+    fn is_within_bounds(&self, team: &Team) -> bool {
+        team.revocations <= self.max_revocations
     }
 }
 
@@ -518,10 +441,8 @@ fn loads_are_monotonic_in_total_store_order() {
         ("total store order, causality", TRANSITIVE_CAUSALITY),
         ("total store order, adding", ADDING),
     ] {
-        let setup = Setup {
-            consistency: Consistency::TotalStoreOrder,
-            ..setup(scripts, 0, 1)
-        };
+        let mut setup = setup(scripts, 0, 1);
+        setup.consistency = Consistency::TotalStoreOrder;
         check::verify(name, &setup);
     }
 }
@@ -533,10 +454,8 @@ fn pushed_copies_are_up_to_date() {
         ("update push, three stations", UPDATE_PUSH_THREE),
     ] {
         for consistency in [Consistency::Sequential, Consistency::TotalStoreOrder] {
-            let setup = Setup {
-                consistency,
-                ..setup(scripts, 0, 4)
-            };
+            let mut setup = setup(scripts, 0, 4);
+            setup.consistency = consistency;
             check::verify(&format!("{}, {name}", consistency.name()), &setup);
         }
     }
@@ -556,9 +475,7 @@ fn sequential_consistency_holds_under_long_contention() {
 
 #[test]
 fn detects_copy_that_survives_invalidation() {
-    let setup = Setup {
-        ignores_invalidation: true,
-        ..setup(STORE_BUFFERING, 0, 0)
-    };
+    let mut setup = setup(STORE_BUFFERING, 0, 0);
+    setup.ignores_invalidation = true;
     check::expect_violation("sequential, ignored invalidation", &setup, SINGLE_WRITER);
 }

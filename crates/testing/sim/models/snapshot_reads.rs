@@ -5,8 +5,11 @@
 //! page replies. The version store retains only one commit, so the reader's snapshot may expire.
 //! All reads of an attempt must come from one snapshot, even if the attempt aborts.
 
-use plurix_wire::Durability;
+use plurix_wire::Durability::{self, Durable, Memory};
 
+use crate::check::Scenario::{
+    CacheLineRefresh, MultiBatchGroup, RefreshAtOldCommit, SnapshotTooOld,
+};
 use crate::check::{Scenario, check, expect_violation};
 use crate::cluster::{Bug, FaultBudget, Setup};
 use crate::invariants;
@@ -84,102 +87,66 @@ fn collapsing(mut setup: Setup<Role>) -> Setup<Role> {
     setup
 }
 
+/// The scenarios that a model with a collapsing backlog must reach.
+const COLLAPSE: &[Scenario] = &[CacheLineRefresh, MultiBatchGroup, SnapshotTooOld];
+
+/// Checks a model in which new commits arrive between the batches of a group. The group must still
+/// complete.
+fn check_with_backpressure(name: &str, mut setup: Setup<Role>) {
+    setup.backpressure = true;
+    check(name, setup, &[COLLAPSE, &[RefreshAtOldCommit]].concat());
+}
+
+/// Makes the programs advance as soon as they can, which shrinks the state space.
+fn eager(mut setup: Setup<Role>) -> Setup<Role> {
+    setup.eager = true;
+    setup
+}
+
 #[test]
 fn snapshot_holds_across_refetch_and_backlog_collapse() {
-    let memory = || setup(Durability::Memory, 3, 2, FaultBudget::NONE);
-    // Commits wait for the WAL sync.
-    let durable = collapsing(setup(Durability::Durable, 3, 1, FaultBudget::STALL));
-    // New commits arrive between the batches of a group, which must still complete.
-    let backpressure = Setup {
-        backpressure: true,
-        ..collapsing(memory())
-    };
-    use Scenario::{CacheLineRefresh, MultiBatchGroup, RefreshAtOldCommit, SnapshotTooOld};
-    for (name, setup, reached) in [
-        ("refetch", memory(), &[SnapshotTooOld][..]),
-        (
-            "collapse",
-            collapsing(memory()),
-            &[CacheLineRefresh, MultiBatchGroup, SnapshotTooOld],
-        ),
-        ("collapse, durable", durable, &[MultiBatchGroup]),
-        (
-            "collapse, backpressure",
-            backpressure,
-            &[
-                CacheLineRefresh,
-                MultiBatchGroup,
-                RefreshAtOldCommit,
-                SnapshotTooOld,
-            ],
-        ),
-    ] {
-        check(&format!("snapshot, {name}"), setup, reached);
-    }
+    let memory = || setup(Memory, 3, 2, FaultBudget::NONE);
+    check("snapshot, refetch", memory(), &[SnapshotTooOld]);
+    check("snapshot, collapse", collapsing(memory()), COLLAPSE);
+    // In durable mode, commits wait for the WAL sync.
+    let durable = collapsing(setup(Durable, 3, 1, FaultBudget::STALL));
+    check("snapshot, collapse, durable", durable, &[MultiBatchGroup]);
+    check_with_backpressure("snapshot, collapse, backpressure", collapsing(memory()));
 }
 
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn snapshot_holds_across_disconnect() {
-    let setup = Setup {
-        eager: true,
-        ..setup(Durability::Memory, 2, 1, FaultBudget::DISCONNECT)
-    };
-    check(
-        "snapshot, disconnect",
-        setup,
-        &[Scenario::CacheLineRefresh, Scenario::SnapshotTooOld],
-    );
+    let setup = eager(setup(Memory, 2, 1, FaultBudget::DISCONNECT));
+    let reached = [CacheLineRefresh, SnapshotTooOld];
+    check("snapshot, disconnect", setup, &reached);
 }
 
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn snapshot_holds_across_disconnect_with_collapsed_backlog() {
-    let setup = Setup {
-        eager: true,
-        ..collapsing(setup(Durability::Memory, 2, 2, FaultBudget::DISCONNECT))
-    };
-    let reached = [
-        Scenario::CacheLineRefresh,
-        Scenario::MultiBatchGroup,
-        Scenario::SnapshotTooOld,
-    ];
-    check("snapshot, collapse, disconnect", setup, &reached);
+    let setup = eager(collapsing(setup(Memory, 2, 2, FaultBudget::DISCONNECT)));
+    check("snapshot, collapse, disconnect", setup, COLLAPSE);
 }
 
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn snapshot_holds_across_disconnect_with_backpressure() {
-    let setup = Setup {
-        eager: true,
-        backpressure: true,
-        ..collapsing(setup(Durability::Memory, 3, 1, FaultBudget::DISCONNECT))
-    };
-    let reached = [
-        Scenario::CacheLineRefresh,
-        Scenario::MultiBatchGroup,
-        Scenario::RefreshAtOldCommit,
-        Scenario::SnapshotTooOld,
-    ];
-    check("snapshot, backpressure, disconnect", setup, &reached);
+    let setup = eager(collapsing(setup(Memory, 3, 1, FaultBudget::DISCONNECT)));
+    check_with_backpressure("snapshot, backpressure, disconnect", setup);
 }
 
 #[test]
 #[ignore = "takes minutes; run by cargo xtask model"]
 fn snapshot_holds_across_power_loss_with_collapsed_backlog() {
-    let setup = Setup {
-        eager: true,
-        ..collapsing(setup(Durability::Durable, 2, 1, FaultBudget::RESTART))
-    };
-    let reached = [Scenario::CacheLineRefresh, Scenario::MultiBatchGroup];
+    let setup = eager(collapsing(setup(Durable, 2, 1, FaultBudget::RESTART)));
+    let reached = [CacheLineRefresh, MultiBatchGroup];
     check("snapshot, collapse, power loss", setup, &reached);
 }
 
 #[test]
 fn detects_page_newer_than_its_version() {
-    let setup = Setup {
-        bug: Some(Bug::ServeNewerPage),
-        ..setup(Durability::Memory, 2, 1, FaultBudget::NONE)
-    };
+    let mut setup = setup(Memory, 2, 1, FaultBudget::NONE);
+    setup.bug = Some(Bug::ServeNewerPage);
     expect_violation("snapshot, newer page", &setup, invariants::OPACITY);
 }

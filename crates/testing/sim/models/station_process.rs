@@ -20,7 +20,10 @@ use plurix_wire::{CommitId, CommitNumber, Durability, Incarnation, PageNumber, S
 use crate::check::Scenario;
 use crate::cluster::{Cluster, Setup};
 use crate::connection::{Connection, EndState};
-use crate::invariants::{self, require};
+use crate::invariants::{
+    CACHE_CONSISTENCY, FENCING, NO_PROTOCOL_ERROR, OPACITY, OUTCOME_MATCHES_WAL,
+    REJECTED_NOT_LOGGED, SERIALIZABILITY, UNKNOWN_OUTCOME, require,
+};
 use crate::memory::{Cell, Memory, PageMiss, Tx};
 
 /// The program of a station. Each model defines its own.
@@ -205,10 +208,7 @@ impl<P: Program> Cluster<P> {
         for frame in &frames {
             if let Some((id, _)) = frame.commit() {
                 let before = process.attempt.id.replace(id);
-                assert!(
-                    before.is_none_or(|before| before == id),
-                    "resent with a new id"
-                );
+                assert!(before.is_none_or(|old| old == id), "resent with a new id");
             }
         }
         if let Some(conn) = process.connection.and_then(|id| self.connection_mut(id))
@@ -226,10 +226,10 @@ impl<P: Program> Cluster<P> {
         let frame = conn.to_station.pop_front().expect("a frame in flight");
         let process = self.stations[index].get_mut();
         let result = process.station.handle(now, frame);
-        require!(self, result.is_ok(), invariants::NO_PROTOCOL_ERROR);
-        if let State::Rejected(rejection) = self.stations[index].get().station.state() {
+        require!(self, result.is_ok(), NO_PROTOCOL_ERROR);
+        if let State::Rejected(rejection) = self.stations[index].station.state() {
             let taken = matches!(rejection, SessionRejection::StationTaken(_));
-            require!(self, taken, invariants::NO_PROTOCOL_ERROR);
+            require!(self, taken, NO_PROTOCOL_ERROR);
         }
         self.retry_miss(index);
         self.flush_station(index);
@@ -314,15 +314,11 @@ impl<P: Program> Cluster<P> {
 
     /// Checks that all cached pages match the heap at the station's snapshot.
     fn check_memory(&mut self, index: usize) {
-        let process = self.stations[index].get();
-        let (log, at) = (self.log.get(), process.station.snapshot());
-        let same = at <= log.number()
-            && process
-                .memory
-                .pages
-                .iter()
-                .all(|(page, bytes)| **bytes == log.page(*page, at));
-        require!(self, same, invariants::CACHE_CONSISTENCY);
+        let process = &self.stations[index];
+        let (log, at) = (&self.log, process.station.snapshot());
+        let mut pages = process.memory.pages.iter();
+        let same = at <= log.number() && pages.all(|(page, bytes)| **bytes == log.page(*page, at));
+        require!(self, same, CACHE_CONSISTENCY);
     }
 
     /// Runs the program until it misses a page or requests a commit.
@@ -375,24 +371,21 @@ impl<P: Program> Cluster<P> {
         reads: &[(Cell, u64)],
         seen_failed: impl IntoIterator<Item = Incarnation>,
     ) {
-        let log = self.log.get();
-        let opaque = reads
-            .iter()
-            .all(|(cell, value)| log.value(*cell, at) == *value);
+        let log = &self.log;
+        let opaque = log.explains(reads, at);
         let no_later_commit = seen_failed.into_iter().all(|incarnation| {
             log.last_commit_of(incarnation)
                 .is_none_or(|last| last <= at)
         });
-        require!(self, opaque, invariants::OPACITY);
-        require!(self, no_later_commit, invariants::FENCING);
+        require!(self, opaque, OPACITY);
+        require!(self, no_later_commit, FENCING);
     }
 
     /// Reports the outcome of a commit to the program, and checks it against the WAL.
     pub(crate) fn finish_commit(&mut self, index: usize, setup: &Setup<P>) {
         let process = self.stations[index].get_mut();
-        let outcome = process
-            .station
-            .finish_commit(&mut process.memory.as_pages());
+        let station = &mut process.station;
+        let outcome = station.finish_commit(&mut process.memory.as_pages());
         let (id, incarnation) = (process.attempt.id, process.incarnation);
         let reads = std::mem::take(&mut process.attempt.reads);
         let same_incarnation = process.station.incarnation() == incarnation;
@@ -402,42 +395,34 @@ impl<P: Program> Cluster<P> {
             Outcome::SessionLost => AttemptOutcome::Lost,
             Outcome::Unknown => AttemptOutcome::Unknown,
         });
-        let log = self.log.get();
+        let log = &self.log;
         let logged = id.and_then(|id| log.number_of(id));
         match outcome {
             Outcome::Committed(number) => {
                 let before = CommitNumber(number.0.saturating_sub(1));
-                let serial = reads.iter().all(|(cell, v)| log.value(*cell, before) == *v);
-                require!(
-                    self,
-                    logged == Some(number),
-                    invariants::OUTCOME_MATCHES_WAL
-                );
-                require!(self, serial, invariants::SERIALIZABILITY);
+                let serial = log.explains(&reads, before);
+                require!(self, logged == Some(number), OUTCOME_MATCHES_WAL);
+                require!(self, serial, SERIALIZABILITY);
                 if setup.leader.durability == Durability::Durable {
                     // Only durable mode needs this record, because a process crash loses no WAL
                     // records.
-                    self.observed
-                        .get_mut()
-                        .acknowledged
-                        .extend(id.map(|id| (id, number)));
+                    let acknowledged = &mut self.observed.get_mut().acknowledged;
+                    acknowledged.extend(id.map(|id| (id, number)));
                 }
             }
             Outcome::Rejected(_) => {
                 setup.coverage.add(Scenario::CommitRejected);
-                require!(self, logged.is_none(), invariants::REJECTED_NOT_LOGGED);
+                require!(self, logged.is_none(), REJECTED_NOT_LOGGED);
                 self.observed.get_mut().rejected.extend(id);
             }
-            Outcome::SessionLost => require!(self, logged.is_none(), invariants::UNKNOWN_OUTCOME),
+            Outcome::SessionLost => require!(self, logged.is_none(), UNKNOWN_OUTCOME),
             Outcome::Unknown => {
                 setup.coverage.add(Scenario::OutcomeUnknown);
-                let is_member = log
-                    .members()
-                    .iter()
-                    .any(|m| Some(m.incarnation) == incarnation);
+                let members = log.members();
+                let is_member = members.iter().any(|it| Some(it.incarnation) == incarnation);
                 let has_ended = incarnation
-                    .is_some_and(|incarnation| self.observed.get().ended.contains(&incarnation));
-                require!(self, has_ended || !is_member, invariants::UNKNOWN_OUTCOME);
+                    .is_some_and(|incarnation| self.observed.ended.contains(&incarnation));
+                require!(self, has_ended || !is_member, UNKNOWN_OUTCOME);
             }
         }
         if same_incarnation {

@@ -116,13 +116,13 @@ fn completed_once(log: &Wal, _: &[TaskRunner]) -> bool {
 }
 
 /// Creates a model with two eager stations that have joined and receive updates without delay.
-fn setup(durability: Durability, bounds: FaultBudget) -> Setup<TaskRunner> {
+fn setup(durability: Durability, faults: FaultBudget) -> Setup<TaskRunner> {
     let runner = TaskRunner {
         stage: Stage::Poll,
         checks_claim: true,
     };
     let mut setup = Setup {
-        faults: bounds,
+        faults,
         goal: completed_once,
         joined: true,
         eager: true,
@@ -142,11 +142,8 @@ fn task_completes_once_despite_station_crash() {
 #[test]
 fn task_completes_once_despite_false_suspicion() {
     let setup = setup(Durability::Memory, FaultBudget::SESSION_TIMEOUT);
-    check(
-        "claims, session timeout",
-        setup,
-        &[Scenario::CommitRejected, Scenario::OutcomeUnknown],
-    );
+    let reached = [Scenario::CommitRejected, Scenario::OutcomeUnknown];
+    check("claims, session timeout", setup, &reached);
 }
 
 #[test]
@@ -159,9 +156,8 @@ fn task_completes_once_despite_power_loss() {
 #[test]
 fn detects_completion_without_claim() {
     let mut setup = setup(Durability::Memory, FaultBudget::SESSION_TIMEOUT);
-    setup
-        .programs
-        .iter_mut()
-        .for_each(|runner| runner.checks_claim = false);
+    for runner in &mut setup.programs {
+        runner.checks_claim = false;
+    }
     expect_violation("claims, unchecked", &setup, invariants::FINAL_STATE);
 }

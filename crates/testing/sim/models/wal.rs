@@ -65,24 +65,15 @@ impl Wal {
 
     /// Returns the value of `cell` at commit `at`.
     pub(crate) fn value(&self, cell: Cell, at: CommitNumber) -> u64 {
-        let mut bytes = [0; 8];
-        for (_, _, writes) in self.commits().take_while(|(number, ..)| *number <= at) {
-            for section in writes
-                .sections()
-                .filter(|section| section.page() == cell.page)
-            {
-                for extent in section.extents() {
-                    for (offset, byte) in (usize::from(extent.offset)..).zip(extent.bytes) {
-                        if let Some(index) = offset.checked_sub(cell.offset())
-                            && index < bytes.len()
-                        {
-                            bytes[index] = *byte;
-                        }
-                    }
-                }
-            }
-        }
-        u64::from_le_bytes(bytes)
+        let bytes = &self.page(cell.page, at)[cell.offset()..][..8];
+        u64::from_le_bytes(bytes.try_into().expect("eight bytes"))
+    }
+
+    /// Returns whether every cell in `reads` had the given value at commit `at`.
+    pub(crate) fn explains(&self, reads: &[(Cell, u64)], at: CommitNumber) -> bool {
+        reads
+            .iter()
+            .all(|&(cell, value)| self.value(cell, at) == value)
     }
 
     /// Returns the contents of `page` at commit `at`.

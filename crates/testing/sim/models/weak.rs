@@ -9,19 +9,19 @@
 //! The model omits time, which this protocol does not use, as well as further stations and pages.
 //! Two states are equal if all stations have the same `Debug` output.
 
-use std::hash::{Hash, Hasher};
+use std::hash::Hash;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use plurix_protocol::Span;
-use plurix_protocol::team::{Access, BarrierKind, Peer, Placement, Settings, View};
+use plurix_protocol::team::{Access, BarrierKind, Placement, Settings, View};
 use plurix_wire::message::peer::{FromCoordinator, ToPeer, WeakMessage};
 use plurix_wire::{PageNumber, Rank, SyncId};
-use stateright::{Model, Property};
 
 use crate::check::{self, Checkable};
-use crate::peer_channels::PeerChannels;
-use crate::sketch::{self, MockView};
+use crate::invariants::require;
+use crate::mock_view;
+use crate::team::{HashedPeer, NO_DEADLOCK, NO_ERROR, PeerChannels, VALUES};
 
 const PAGE: PageNumber = PageNumber(0);
 const LOCK: SyncId = SyncId(0);
@@ -43,9 +43,9 @@ use Op::{Acquire, Add, Check, Release, Store};
 /// The operations of one worker, indexed by interval.
 type Script = &'static [&'static [Op]];
 
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Hash)]
 struct Station {
-    peer: Peer<MockView>,
+    peer: HashedPeer,
     interval: usize,
     pc: usize,
     is_blocked: bool,
@@ -53,7 +53,7 @@ struct Station {
 }
 
 /// A global state of the model.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default, Hash)]
 struct Team {
     stations: Vec<Station>,
     channels: PeerChannels,
@@ -71,7 +71,7 @@ enum Step {
 }
 
 /// The scripts and bounds of a model.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 struct Setup {
     scripts: &'static [Script],
     crashes: u8,
@@ -95,9 +95,8 @@ impl Team {
                 max_hold_window: Span(0),
                 ..Settings::default()
             };
-            let peer = sketch::station((rank, size), settings, region);
             Station {
-                peer,
+                peer: HashedPeer(mock_view::station((rank, size), settings, region)),
                 interval: 0,
                 pc: 0,
                 is_blocked: false,
@@ -106,16 +105,8 @@ impl Team {
         };
         Self {
             stations: (0..size).map(station).collect(),
-            channels: PeerChannels::default(),
-            bytes: [0; BYTES],
             crashes,
-            violation: None,
-        }
-    }
-
-    fn check_invariant(&mut self, holds: bool, invariant: &'static str) {
-        if !holds {
-            self.violation.get_or_insert(invariant);
+            ..Self::default()
         }
     }
 
@@ -124,39 +115,14 @@ impl Team {
         self.stations.iter().zip(setup.scripts).all(done)
     }
 
-    fn enabled_steps(&self, setup: &Setup) -> Vec<Step> {
-        let mut steps = Vec::new();
-        if self.violation.is_some() || self.is_done(setup) {
-            return steps;
-        }
-        for (index, station) in self.stations.iter().enumerate() {
-            let script = setup.scripts[index].get(station.interval);
-            let may_run = script.is_some_and(|script| station.pc <= script.len());
-            steps.extend((may_run && !station.is_blocked).then_some(Step::Run(index)));
-        }
-        let busy = self.channels.non_empty();
-        steps.extend(busy.map(|(from, to)| Step::Deliver(from, to)));
-        steps.extend((self.crashes > 0).then_some(Step::Crash));
-        steps
-    }
-
-    fn apply(&mut self, setup: &Setup, step: Step) {
-        match step {
-            Step::Run(index) => self.run(setup, index),
-            Step::Deliver(from, to) => self.deliver(setup, from, to),
-            Step::Crash => *self = Self::new(setup, self.crashes - 1),
-        }
-        self.flush_peers(setup);
-        self.check_state(setup);
-    }
-
     /// Runs a worker's next operation, or arrives at the barrier after the last one.
     fn run(&mut self, setup: &Setup, index: usize) {
         let station = &mut self.stations[index];
         let Some(op) = setup.scripts[index][station.interval].get(station.pc) else {
             station.pc += 1;
             let result = station.peer.arrive(None, BarrierKind::WithinPhase);
-            return self.check_invariant(result.is_ok(), NO_ERROR);
+            require!(self, result.is_ok(), NO_ERROR);
+            return;
         };
         let access = |station: &mut Station, required| {
             let peer = &mut station.peer;
@@ -198,7 +164,7 @@ impl Team {
 
     fn check_byte(&mut self, index: usize, at: usize) {
         let found = self.stations[index].peer.view().load(PAGE, at);
-        self.check_invariant(found == Some(self.bytes[at]), VALUES);
+        require!(self, found == Some(self.bytes[at]), VALUES);
     }
 
     fn deliver(&mut self, setup: &Setup, from: Rank, to: Rank) {
@@ -213,7 +179,7 @@ impl Team {
             let view = station.peer.view_mut();
             view.set_access(PAGE.into(), Access::Write);
         }
-        self.check_invariant(result.is_ok(), NO_ERROR);
+        require!(self, result.is_ok(), NO_ERROR);
     }
 
     /// Sends the outgoing messages of all stations, and advances the workers whose barrier has
@@ -242,7 +208,7 @@ impl Team {
                     other.interval >= interval || other.pc == barrier_pc
                 };
                 let all = self.stations.iter().zip(setup.scripts).all(has_arrived);
-                self.check_invariant(all, BARRIERS);
+                require!(self, all, BARRIERS);
             }
         }
     }
@@ -250,92 +216,69 @@ impl Team {
     fn check_state(&mut self, setup: &Setup) {
         let holders = self.stations.iter().filter(|station| station.has_lock);
         let is_exclusive = holders.count() <= 1;
-        self.check_invariant(is_exclusive, LOCKS);
+        require!(self, is_exclusive, LOCKS);
         let first = self.stations[0].peer.interval();
         let together = self.stations.iter().all(|s| s.peer.interval() == first);
         if together {
             self.check_copyset();
         }
-        let is_stuck = self.enabled_steps(setup).is_empty() && self.violation.is_none();
-        let is_done = self.is_done(setup);
-        self.check_invariant(!is_stuck || is_done, NO_DEADLOCK);
+        let is_live = self.is_done(setup) || !setup.enabled_steps(self).is_empty();
+        require!(self, is_live, NO_DEADLOCK);
     }
 
     fn check_copyset(&mut self) {
-        let sharing = |station: &Station| station.peer.sharing(PAGE);
-        let homes: Vec<_> = self.stations.iter().filter_map(sharing).collect();
-        let has_copy =
-            |s: &&Station| s.peer.view().access(PAGE) > Access::None && sharing(s).is_none();
-        let copies: Vec<u16> = self
-            .stations
-            .iter()
-            .filter(has_copy)
-            .map(|station| station.peer.rank().0)
-            .collect();
-        let known = |home: &plurix_protocol::team::Sharing| {
-            let is_known = |rank: &u16| home.copyset.contains(Rank(*rank));
-            copies.iter().all(is_known) && (copies.is_empty() || !home.is_exclusive)
+        let peers = || self.stations.iter().map(|station| &station.peer);
+        let homes: Vec<_> = peers().filter_map(|peer| peer.sharing(PAGE)).collect();
+        let mut copies = peers()
+            .filter(|it| it.view().access(PAGE) > Access::None && it.sharing(PAGE).is_none());
+        let is_right = match &homes[..] {
+            [home] => copies.all(|it| !home.is_exclusive && home.copyset.contains(it.rank())),
+            _ => false,
         };
-        let is_right = homes.len() == 1 && homes.iter().all(known);
-        self.check_invariant(is_right, COPYSET);
+        require!(self, is_right, COPYSET);
     }
 }
 
-const NO_ERROR: &str = "correct stations accept each other's messages";
-const VALUES: &str = "a load returns the latest store";
 const BARRIERS: &str = "no worker leaves a barrier before all have arrived";
 const LOCKS: &str = "a lock has at most one holder";
 const COPYSET: &str = "a page has one home, whose copyset includes all copies";
-const NO_DEADLOCK: &str = "every worker finishes";
-
-impl Model for Setup {
-    type State = Team;
-    type Action = Step;
-
-    fn init_states(&self) -> Vec<Team> {
-        vec![Team::new(self, self.crashes)]
-    }
-
-    fn actions(&self, state: &Team, steps: &mut Vec<Step>) {
-        steps.extend(state.enabled_steps(self));
-    }
-
-    fn next_state(&self, state: &Team, step: Step) -> Option<Team> {
-        let on_panic = |next: &mut Team| next.violation = Some(check::NO_PANIC);
-        let next = check::next_state(state, |next| next.apply(self, step), on_panic);
-        Some(next)
-    }
-
-    fn properties(&self) -> Vec<Property<Self>> {
-        check::properties()
-    }
-}
 
 impl Checkable for Setup {
-    fn violation(state: &Team) -> Option<&'static str> {
-        state.violation
-    }
-}
+    type State = Team;
+    type Step = Step;
 
-impl Hash for Team {
-    fn hash<H: Hasher>(&self, state: &mut H) {
-        for station in &self.stations {
-            format!("{:?}", station.peer).hash(state);
-            (
-                station.interval,
-                station.pc,
-                station.is_blocked,
-                station.has_lock,
-            )
-                .hash(state);
+    fn initial_state(&self) -> Team {
+        Team::new(self, self.crashes)
+    }
+
+    fn enabled_steps(&self, team: &Team) -> Vec<Step> {
+        let mut steps = Vec::new();
+        if team.is_done(self) {
+            return steps;
         }
-        (&self.channels, self.bytes, self.crashes, self.violation).hash(state);
+        for (index, station) in team.stations.iter().enumerate() {
+            let script = self.scripts[index].get(station.interval);
+            let may_run = script.is_some_and(|script| station.pc <= script.len());
+            steps.extend((may_run && !station.is_blocked).then_some(Step::Run(index)));
+        }
+        let busy = team.channels.non_empty();
+        steps.extend(busy.map(|(from, to)| Step::Deliver(from, to)));
+        steps.extend((team.crashes > 0).then_some(Step::Crash));
+        steps
     }
-}
 
-impl PartialEq for Team {
-    fn eq(&self, other: &Self) -> bool {
-        check::hash_of(self) == check::hash_of(other)
+    fn apply(&self, team: &mut Team, step: Step) {
+        match step {
+            Step::Run(index) => team.run(self, index),
+            Step::Deliver(from, to) => team.deliver(self, from, to),
+            Step::Crash => *team = Team::new(self, team.crashes - 1),
+        }
+        team.flush_peers(self);
+        team.check_state(self);
+    }
+
+    fn violation(team: &Team) -> Option<&'static str> {
+        team.violation
     }
 }
 
@@ -343,10 +286,7 @@ fn setup(scripts: &'static [Script], crashes: u8) -> Setup {
     Setup {
         scripts,
         crashes,
-        pushes: 0,
-        skips_write_protection: false,
-        migrations: Arc::default(),
-        subscriptions: Arc::default(),
+        ..Setup::default()
     }
 }
 
@@ -426,10 +366,8 @@ fn page_is_pushed_to_a_regular_reader() {
         ("weak, reading, locked", READING_LOCKED),
     ] {
         for pushes in [1, 4] {
-            let setup = Setup {
-                pushes,
-                ..setup(scripts, 1)
-            };
+            let mut setup = setup(scripts, 1);
+            setup.pushes = pushes;
             check::verify(name, &setup);
             let subscriptions = setup.subscriptions.load(Ordering::Relaxed);
             assert!(subscriptions > 0, "no station subscribed to update pushes");
@@ -441,10 +379,8 @@ fn page_is_pushed_to_a_regular_reader() {
 fn home_migrates_to_sole_writer_and_merges_later_writes() {
     let setup = setup(MIGRATION, 1);
     check::verify("weak, migration", &setup);
-    assert!(
-        setup.migrations.load(Ordering::Relaxed) > 0,
-        "never migrated"
-    );
+    let migrations = setup.migrations.load(Ordering::Relaxed);
+    assert!(migrations > 0, "the home never migrated");
 }
 
 #[test]
@@ -460,9 +396,7 @@ fn stations_share_a_page_and_a_lock() {
 
 #[test]
 fn detects_home_that_skips_write_protection() {
-    let setup = Setup {
-        skips_write_protection: true,
-        ..setup(MIGRATION, 0)
-    };
+    let mut setup = setup(MIGRATION, 0);
+    setup.skips_write_protection = true;
     check::expect_violation("weak, no write protection", &setup, VALUES);
 }

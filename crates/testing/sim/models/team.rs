@@ -1,12 +1,43 @@
-//! Messages in flight between the stations of a team.
+//! The parts that the models of a team share: protocol state machines, messages in flight, and
+//! common invariants.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::hash::{Hash, Hasher};
+use std::ops::{Deref, DerefMut};
 
 use plurix_protocol::team::{Command, Peer};
 use plurix_wire::Rank;
 use plurix_wire::message::peer::ToPeer;
 
-use crate::sketch::MockView;
+use crate::mock_view::MockView;
+
+pub(crate) const NO_ERROR: &str = "correct stations accept each other's messages";
+pub(crate) const VALUES: &str = "a load returns the latest store";
+pub(crate) const NO_DEADLOCK: &str = "every worker finishes";
+
+/// A station's protocol state machine, hashed by its `Debug` output.
+#[derive(Debug, Clone)]
+pub(crate) struct HashedPeer(pub(crate) Peer<MockView>);
+
+impl Hash for HashedPeer {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        format!("{:?}", self.0).hash(state);
+    }
+}
+
+impl Deref for HashedPeer {
+    type Target = Peer<MockView>;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for HashedPeer {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
 
 /// One FIFO queue for each pair of sender and receiver.
 #[derive(Debug, Clone, Default, Hash)]
