@@ -69,9 +69,7 @@ mod tests {
     fn distant_deadline_does_not_overflow() {
         let clock = Clock::new(Time(5), 2000);
         assert!(clock.virtual_time_of(Time(u64::MAX)) > Time(u64::MAX / 3));
-        assert_eq!(
-            Clock::new(Time(5), 500).virtual_time_of(Time(u64::MAX)),
-            Time(u64::MAX)
-        );
+        let slow = Clock::new(Time(5), 500);
+        assert_eq!(slow.virtual_time_of(Time(u64::MAX)), Time(u64::MAX));
     }
 }

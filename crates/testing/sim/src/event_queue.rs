@@ -26,11 +26,11 @@ pub(crate) enum Event {
     StartLeader,
     /// All disk faults end: space is available and I/O succeeds.
     RepairDisk,
-    /// A new team may form, unless one has formed since the team counter had this value.
+    /// The team tries to start the epoch with this number, unless that epoch has already started.
     FormTeam(u64),
     /// A fault is injected.
     Fault(Fault),
-    /// The next planned silent fault is injected, if this team still exists.
+    /// The next planned silent fault is injected, unless the team epoch with this number has ended.
     SilentFault(u64),
     /// A spare host may take over from a station whose host is unresponsive until this time.
     Replace(usize, Time),
@@ -51,13 +51,13 @@ pub(crate) enum Timer {
     Wake(u64),
     /// The library's background service polls a session.
     Service,
-    /// A worker of the given team executes its next step.
+    /// A worker executes its next step: `(team epoch, worker)`.
     Step(u64, usize),
-    /// A station of the given team retries the remote requests that it has deferred.
+    /// A station retries the remote requests that it has deferred in this team epoch.
     ServeDeferred(u64),
-    /// The checkpoint client of a station in the given team polls for work.
+    /// A station's checkpoint client polls for work in this team epoch.
     CheckpointClient(u64),
-    /// A station of the given team ticks its failure detector.
+    /// A station ticks its failure detector in this team epoch.
     FailureDetector(u64),
     /// A sync of the write-ahead log completes.
     Synced,
@@ -68,19 +68,26 @@ pub(crate) enum Timer {
 }
 
 /// Pending events, ordered by time and then by insertion.
-#[derive(Debug, Default)]
-pub(crate) struct EventQueue {
-    events: BTreeMap<(Time, u64), Event>,
+#[derive(Debug)]
+pub(crate) struct EventQueue<E> {
+    events: BTreeMap<(Time, u64), E>,
     sequence: u64,
 }
 
-impl EventQueue {
-    pub(crate) fn push(&mut self, time: Time, event: Event) {
+impl<E> EventQueue<E> {
+    pub(crate) fn new() -> Self {
+        Self {
+            events: BTreeMap::new(),
+            sequence: 0,
+        }
+    }
+
+    pub(crate) fn push(&mut self, time: Time, event: E) {
         self.sequence += 1;
         self.events.insert((time, self.sequence), event);
     }
 
-    pub(crate) fn pop(&mut self) -> Option<(Time, Event)> {
+    pub(crate) fn pop(&mut self) -> Option<(Time, E)> {
         let ((time, _), event) = self.events.pop_first()?;
         Some((time, event))
     }

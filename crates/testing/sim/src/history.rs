@@ -11,13 +11,12 @@
 //! them, so no single serial order exists.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 
 use plurix_protocol::Time;
 use plurix_wire::Generation;
 
 use crate::oracle::blackbox::{self, Outcome, Transaction, Verdict};
-use crate::oracle::{Attempt, CommitPoint, Violation};
+use crate::oracle::{Attempt, CommitPoint, Result};
 use crate::program::ProgramState;
 use crate::workload::REGISTER_BYTES;
 use crate::world::World;
@@ -47,7 +46,7 @@ impl History {
         self.rolled_back = true;
     }
 
-    /// Records the start of a transaction in `session`. `newest` is set if the station requested
+    /// Records the start of a transaction in `session`. `latest` is set if the station requested
     /// the latest snapshot first.
     pub(crate) fn on_begin(
         &mut self,
@@ -55,10 +54,10 @@ impl History {
         session: u64,
         now: Time,
         at: CommitPoint,
-        newest: bool,
+        latest: bool,
     ) {
         self.rolled_back |= at.generation > Generation(0);
-        let requested_at = self.latest_requested_at.remove(&station).filter(|_| newest);
+        let requested_at = self.latest_requested_at.remove(&station).filter(|_| latest);
         let transaction = Transaction {
             session,
             begin: now.0,
@@ -71,19 +70,13 @@ impl History {
         self.running.insert(station, transaction);
     }
 
-    /// Records a read of `bytes`. Registers that the transaction has written are skipped, because
-    /// they reveal nothing about other transactions.
-    pub(crate) fn on_read(
-        &mut self,
-        station: usize,
-        attempt: &Attempt,
-        range: Range<u64>,
-        bytes: &[u8],
-    ) {
+    /// Records a read of `bytes` at heap offset `start`. Registers that the transaction has written
+    /// are skipped, because they reveal nothing about other transactions.
+    pub(crate) fn on_read(&mut self, station: usize, attempt: &Attempt, start: u64, bytes: &[u8]) {
         let Some(transaction) = self.running.get_mut(&station) else {
             return;
         };
-        let registers = range.step_by(REGISTER_BYTES as usize);
+        let registers = (start..).step_by(REGISTER_BYTES as usize);
         for (register, value) in registers.zip(bytes.chunks_exact(REGISTER_BYTES as usize)) {
             if !attempt.writes.contains_key(&register) {
                 let value = u64::from_le_bytes(value.try_into().expect("eight bytes"));
@@ -94,13 +87,7 @@ impl History {
 
     /// Records the end of a transaction. Its writes are the final values of its registers, except
     /// for registers that it opened for writing and left unchanged.
-    pub(crate) fn on_end(
-        &mut self,
-        station: usize,
-        attempt: &Attempt,
-        now: Time,
-        outcome: Outcome,
-    ) {
+    pub(crate) fn on_end(&mut self, station: usize, attempt: &Attempt, now: Time, end: Outcome) {
         let Some(mut transaction) = self.running.remove(&station) else {
             return;
         };
@@ -110,13 +97,10 @@ impl History {
             *registers.entry(register * REGISTER_BYTES).or_default() |=
                 u64::from(*byte) << (8 * byte_index);
         }
-        let reads = &transaction.reads;
-        transaction.writes = registers
-            .into_iter()
-            .filter(|written| !reads.contains(written))
-            .collect();
+        registers.retain(|&register, &mut value| !transaction.reads.contains(&(register, value)));
+        transaction.writes = registers.into_iter().collect();
         transaction.end = now.0;
-        transaction.outcome = outcome;
+        transaction.outcome = end;
         self.ended.push(transaction);
     }
 
@@ -127,7 +111,7 @@ impl History {
 
 impl World {
     /// Checks the history once it has reached its maximum length.
-    pub(crate) fn check_history_if_full(&mut self) -> Result<(), Violation> {
+    pub(crate) fn check_history_if_full(&mut self) -> Result<()> {
         match &self.history {
             Some(history) if history.is_full() => self.check_history(),
             _ => Ok(()),
@@ -135,7 +119,7 @@ impl World {
     }
 
     /// Stops collecting the history and checks it.
-    pub(crate) fn check_history(&mut self) -> Result<(), Violation> {
+    pub(crate) fn check_history(&mut self) -> Result<()> {
         for index in 0..self.members.len() {
             self.abandon_transaction(index);
         }

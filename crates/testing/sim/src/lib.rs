@@ -188,7 +188,7 @@ fn run_recording(seed: u64, options: &Options, recording: TraceOptions) -> (Repo
         return replicated::run(seed, options, recording);
     }
     let mut world = World::new(seed, options, recording);
-    let failure = end(panics::catch(|| world.run()));
+    let failure = panics::catch(|| world.run());
     let report = Report {
         seed,
         mask: options.mask.clone(),
@@ -200,13 +200,4 @@ fn run_recording(seed: u64, options: &Options, recording: TraceOptions) -> (Repo
         stats: world.stats,
     };
     (report, world.trace)
-}
-
-/// Converts the result of a run, which may be a violation or a panic, into its failure.
-fn end(end: Result<Result<(), Violation>, Failure>) -> Option<Failure> {
-    match end {
-        Ok(Ok(())) => None,
-        Ok(Err(violation)) => Some(violation.into()),
-        Err(failure) => Some(failure),
-    }
 }

@@ -5,11 +5,11 @@ use std::fmt;
 use plurix_wire::frame::Message;
 use plurix_wire::message::peer::{
     FromCoordinator, Home, SequentialMessage, SnoopMessage, ToCoordinator, ToPeer, WeakMessage,
-    WriteNotice,
 };
 use plurix_wire::message::team_checkpoint::TeamCheckpointResponse;
 use plurix_wire::message::{PageRange, Request, StreamItem, ToLeader, ToStation, WriteBack};
 
+use crate::oracle::CommitPoint;
 use crate::trace::{MessageClass, ShortIncarnation};
 
 /// A message that can be summarized in the trace.
@@ -40,21 +40,20 @@ impl Summarize for ToLeader {
             Request::Fetch {
                 range, snapshot, ..
             } => {
-                return write!(f, "{incarnation} fetch {} at {snapshot}", Ranges(&[*range]));
+                return write!(f, "{incarnation} fetch {} at {snapshot}", Range(*range));
             }
             Request::Evict { pages } => return write!(f, "{incarnation} evict {}", Ranges(pages)),
             Request::Stats(_) => return write!(f, "{incarnation} stats"),
-            Request::WriteBack(changes) => {
-                let WriteBack { through, writes } = changes;
+            Request::WriteBack(WriteBack { through, writes }) => {
                 return write!(f, "{incarnation} write-back through {through} {writes:?}");
             }
             other => return write!(f, "{incarnation} {other:?}"),
         };
-        let (sequence, snapshot) = (commit.sequence, commit.snapshot);
-        write!(
-            f,
-            "commit {incarnation}{sequence} at {generation}{snapshot} reads"
-        )?;
+        let (sequence, at) = (
+            commit.sequence,
+            CommitPoint::new(generation, commit.snapshot),
+        );
+        write!(f, "commit {incarnation}{sequence} at {at} reads")?;
         for read in &commit.reads {
             write!(f, " {}:{:x}", read.page, read.cache_lines.0)?;
         }
@@ -63,12 +62,7 @@ impl Summarize for ToLeader {
 
     fn class(&self) -> MessageClass {
         match self {
-            Self::Join(_) | Self::Resume(_) => MessageClass::Session,
-            Self::Status | Self::Shutdown | Self::Checkpoint | Self::Query(_) => {
-                MessageClass::Session
-            }
-            Self::ChangeServers { .. } => MessageClass::Session,
-            Self::FollowerRead(_) => MessageClass::Page,
+            Self::FollowerRead(_) | Self::TeamCheckpoint { .. } => MessageClass::Page,
             Self::Request(_, request) => match request {
                 Request::Commit(_) => MessageClass::Commit,
                 Request::Fetch { .. } | Request::WriteBack(_) => MessageClass::Page,
@@ -80,7 +74,7 @@ impl Summarize for ToLeader {
                 | Request::Stats(_) => MessageClass::Heartbeat,
                 Request::Leave | Request::Disconnect => MessageClass::Session,
             },
-            Self::TeamCheckpoint { .. } => MessageClass::Page,
+            _ => MessageClass::Session,
         }
     }
 }
@@ -90,8 +84,8 @@ impl Summarize for ToStation {
         let batch = match self {
             Self::Batch(batch) => batch,
             Self::Welcome(welcome) => {
-                let (station, incarnation) =
-                    (welcome.station, ShortIncarnation(welcome.incarnation));
+                let station = welcome.station;
+                let incarnation = ShortIncarnation(welcome.incarnation);
                 let (term, generation) = (welcome.term, welcome.generation);
                 let (through, count) = (welcome.through, welcome.members.len());
                 return write!(
@@ -102,16 +96,9 @@ impl Summarize for ToStation {
             }
             Self::Rejected(reason) => return write!(f, "rejected: {reason}"),
             Self::TeamCheckpoint(TeamCheckpointResponse::Pages(pages)) => {
-                return write!(f, "team checkpoint pages {}", Ranges(&[pages.range]));
+                return write!(f, "team checkpoint pages {}", Range(pages.range));
             }
-            Self::Status(_)
-            | Self::Stopping
-            | Self::Checkpointed(_)
-            | Self::TeamCheckpoint(_)
-            | Self::FollowerPages(_)
-            | Self::QueryResponse(_) => {
-                return write!(f, "{self:?}");
-            }
+            _ => return write!(f, "{self:?}"),
         };
         write!(f, "{} through {} [", batch.sequence, batch.through)?;
         for (index, item) in batch.items.iter().enumerate() {
@@ -127,20 +114,15 @@ impl Summarize for ToStation {
         let Self::Batch(batch) = self else {
             return MessageClass::Session;
         };
-        let has = |wanted: fn(&StreamItem) -> bool| batch.items.iter().any(wanted);
-        if has(|item| {
-            matches!(
-                item,
-                StreamItem::Committed { .. } | StreamItem::Rejected { .. }
-            )
-        }) {
-            MessageClass::Commit
-        } else if has(|item| {
+        let is_page = |item: &StreamItem| {
             matches!(
                 item,
                 StreamItem::Page(_) | StreamItem::Latest | StreamItem::Token
             )
-        }) {
+        };
+        if batch.items.iter().any(is_commit_reply) {
+            MessageClass::Commit
+        } else if batch.items.iter().any(is_page) {
             MessageClass::Page
         } else if batch.items.is_empty() {
             MessageClass::Heartbeat
@@ -150,6 +132,14 @@ impl Summarize for ToStation {
     }
 }
 
+/// Returns whether `item` reports the outcome of a commit request.
+pub(crate) fn is_commit_reply(item: &StreamItem) -> bool {
+    matches!(
+        item,
+        StreamItem::Committed { .. } | StreamItem::Rejected { .. }
+    )
+}
+
 impl Summarize for ToPeer {
     fn fmt_summary(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -157,50 +147,40 @@ impl Summarize for ToPeer {
             Self::Sequential(message) => fmt_sequential(message, f),
             Self::ToCoordinator(ToCoordinator::Arrive(arrive)) => {
                 let (interval, weak) = (arrive.interval, &arrive.weak);
-                let (written, wanted) = (
-                    Ranges(&weak.write_notices),
-                    Ranges(&weak.migration_requests),
-                );
-                let sent = &weak.diffs_sent;
                 write!(
                     f,
-                    "arrive {interval}, wrote {written}, migrate {wanted}, diffs {sent:?}"
-                )
+                    "arrive {interval}, wrote {}",
+                    Ranges(&weak.write_notices)
+                )?;
+                write!(f, ", migrate {}", Ranges(&weak.migration_requests))?;
+                write!(f, ", diffs {:?}", weak.diffs_sent)
             }
             Self::ToCoordinator(ToCoordinator::ReturnLocks {
                 locks,
-                write_notices: written,
+                write_notices,
             }) => {
-                write!(f, "return locks {locks:?}, wrote {}", Ranges(written))
+                write!(f, "return locks {locks:?}, wrote {}", Ranges(write_notices))
             }
             Self::FromCoordinator(FromCoordinator::Release(release)) => {
                 write!(f, "release {}, write notices", release.interval)?;
-                for WriteNotice {
-                    range,
-                    sole_writer: sole,
-                } in &release.weak.write_notices
-                {
-                    write!(f, " {}", Ranges(&[*range]))?;
-                    sole.map_or(Ok(()), |sole| write!(f, " (sole writer {sole})"))?;
+                for notice in &release.weak.write_notices {
+                    write!(f, " {}", Range(notice.range))?;
+                    if let Some(writer) = notice.sole_writer {
+                        write!(f, " (sole writer {writer})")?;
+                    }
                 }
-                let (moved, expected) = (
-                    Homes(&release.weak.migrations),
-                    &release.weak.diffs_expected,
-                );
-                write!(f, ", migrated {moved}, diffs {expected:?}")
+                write!(f, ", migrated {}", Homes(&release.weak.migrations))?;
+                write!(f, ", diffs {:?}", release.weak.diffs_expected)
             }
             Self::FromCoordinator(FromCoordinator::Grant {
                 locks,
-                write_notices: written,
+                write_notices,
             }) => {
-                write!(
-                    f,
-                    "grant locks {locks:?}, write notices {}",
-                    Ranges(written)
-                )
+                let written = Ranges(write_notices);
+                write!(f, "grant locks {locks:?}, write notices {written}")
             }
             Self::Snoop(SnoopMessage::Retransmit(pages)) => {
-                write!(f, "retransmit {}", Ranges(&[pages.range]))
+                write!(f, "retransmit {}", Range(pages.range))
             }
             other => write!(f, "{other:?}"),
         }
@@ -221,7 +201,7 @@ impl Summarize for ToPeer {
 fn fmt_weak(message: &WeakMessage, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     match message {
         WeakMessage::Claim { interval, range } => {
-            write!(f, "claim {} in {interval}", Ranges(&[*range]))
+            write!(f, "claim {} in {interval}", Range(*range))
         }
         WeakMessage::Claimed(homes) => write!(f, "claimed {}", Homes(homes)),
         WeakMessage::Fetch {
@@ -229,16 +209,16 @@ fn fmt_weak(message: &WeakMessage, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             range,
             subscription,
         } => {
-            write!(f, "fetch {} in {interval}", Ranges(&[*range]))?;
+            write!(f, "fetch {} in {interval}", Range(*range))?;
             match subscription.pushes {
                 0 => Ok(()),
                 times => write!(f, ", subscribe to {times} pushes"),
             }
         }
         WeakMessage::Pages { pages, .. } if pages.bytes.is_empty() => {
-            write!(f, "zero pages {}", Ranges(&[pages.range]))
+            write!(f, "zero pages {}", Range(pages.range))
         }
-        WeakMessage::Pages { pages, .. } => write!(f, "pages {}", Ranges(&[pages.range])),
+        WeakMessage::Pages { pages, .. } => write!(f, "pages {}", Range(pages.range)),
         WeakMessage::Diffs(changes) => {
             write!(f, "diffs of {}: {:?}", changes.interval, changes.diffs)
         }
@@ -249,29 +229,23 @@ fn fmt_weak(message: &WeakMessage, f: &mut fmt::Formatter<'_>) -> fmt::Result {
 fn fmt_sequential(message: &SequentialMessage, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     match message {
         SequentialMessage::Request(request) => {
-            let (requester, interval, range) = (
-                request.requester,
-                request.interval,
-                Ranges(&[request.range]),
-            );
+            let (requester, range) = (request.requester, Range(request.range));
             let purpose = if request.is_write { "write" } else { "read" };
-            write!(
-                f,
-                "{requester} requests {purpose} access to {range} in {interval}"
-            )
+            write!(f, "{requester} requests {purpose} access to {range}")?;
+            write!(f, " in {}", request.interval)
         }
-        SequentialMessage::ReadCopies(pages) => write!(f, "read copies {}", Ranges(&[pages.range])),
-        SequentialMessage::Push(pages) => write!(f, "push {}", Ranges(&[pages.range])),
+        SequentialMessage::ReadCopies(pages) => write!(f, "read copies {}", Range(pages.range)),
+        SequentialMessage::Push(pages) => write!(f, "push {}", Range(pages.range)),
         SequentialMessage::Grant(grant) => {
-            let (range, content) = (Ranges(&[grant.pages.range]), grant.content);
+            let (range, content) = (Range(grant.pages.range), grant.content);
             let copies: Vec<u16> = grant.copyset.iter().map(|rank| rank.0).collect();
             write!(f, "grant {range}, {content:?}, copyset {copies:?}")
         }
         SequentialMessage::Invalidate { range, new_owner } => {
-            write!(f, "invalidate {} for {new_owner}", Ranges(&[*range]))
+            write!(f, "invalidate {} for {new_owner}", Range(*range))
         }
         SequentialMessage::InvalidateAck(range) => {
-            write!(f, "invalidate ack {}", Ranges(&[*range]))
+            write!(f, "invalidate ack {}", Range(*range))
         }
     }
 }
@@ -286,7 +260,7 @@ impl fmt::Display for Homes<'_> {
         }
         for (index, home) in self.0.iter().enumerate() {
             let comma = if index > 0 { "," } else { "" };
-            write!(f, "{comma}{} to {}", Ranges(&[home.range]), home.rank)?;
+            write!(f, "{comma}{} to {}", Range(home.range), home.rank)?;
         }
         Ok(())
     }
@@ -299,19 +273,29 @@ fn fmt_session(message: &ToLeader, f: &mut fmt::Formatter<'_>) -> fmt::Result {
             None => f.write_str("join"),
         },
         ToLeader::Resume(resume) => {
-            let (incarnation, pages) =
-                (ShortIncarnation(resume.incarnation), Ranges(&resume.pages));
-            let (generation, through) = (resume.generation, resume.through);
-            write!(
-                f,
-                "resume {incarnation} at {generation}{through} with {pages}"
-            )
+            let incarnation = ShortIncarnation(resume.incarnation);
+            let at = CommitPoint::new(resume.generation, resume.through);
+            let pages = Ranges(&resume.pages);
+            write!(f, "resume {incarnation} at {at} with {pages}")
         }
         other => write!(f, "{other:?}"),
     }
 }
 
-/// Displays page ranges as `p3` or `p3-p5`.
+/// Displays a page range as `p3` or `p3-p5`.
+struct Range(PageRange);
+
+impl fmt::Display for Range {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let PageRange { first, count } = self.0;
+        match count {
+            0 | 1 => write!(f, "{first}"),
+            _ => write!(f, "{first}-p{}", u64::from(first.0) + u64::from(count) - 1),
+        }
+    }
+}
+
+/// Displays a comma-separated list of page ranges.
 struct Ranges<'a>(&'a [PageRange]);
 
 impl fmt::Display for Ranges<'_> {
@@ -321,14 +305,7 @@ impl fmt::Display for Ranges<'_> {
         }
         for (index, range) in self.0.iter().enumerate() {
             let comma = if index > 0 { "," } else { "" };
-            write!(f, "{comma}{}", range.first)?;
-            if range.count > 1 {
-                write!(
-                    f,
-                    "-p{}",
-                    u64::from(range.first.0) + u64::from(range.count) - 1
-                )?;
-            }
+            write!(f, "{comma}{}", Range(*range))?;
         }
         Ok(())
     }

@@ -62,34 +62,23 @@ pub(crate) fn mutation_test(args: &MutationArgs) -> anyhow::Result<ExitCode> {
     // Mutants are expected to trigger assertions, whose panic messages would bury the table.
     plurix_sim::install_quiet_panic_hook();
     if !args.json {
-        println!(
-            "{:<20} {:>9} {:>10}  found by",
-            "mutant", "found in", "first seed"
-        );
+        println!("mutant                found in first seed  found by");
     }
     let is_wanted = |mutant: &Mutant| args.only.is_none_or(|only| only == *mutant);
     let wanted: Vec<_> = Mutant::ALL.iter().copied().filter(is_wanted).collect();
-    let mut detections = Vec::with_capacity(wanted.len());
+    let mut missed = 0;
     let find = |index| Detection::measure(wanted[index as usize], args);
-    pool::run(
-        0..wanted.len() as u64,
-        many_seeds::cores(),
-        find,
-        |detection| {
-            if let Some(detection) = detection {
-                match args.json {
-                    true => println!("{}", serde_json::json!(detection)),
-                    false => println!("{detection}"),
-                }
-                detections.push(detection);
+    let print = |detection: Option<Detection>| {
+        if let Some(detection) = detection {
+            match args.json {
+                true => println!("{}", serde_json::json!(detection)),
+                false => println!("{detection}"),
             }
-            ControlFlow::Continue(())
-        },
-    );
-    let missed = detections
-        .iter()
-        .filter(|detection| detection.found == 0)
-        .count();
+            missed += usize::from(detection.found == 0);
+        }
+        ControlFlow::Continue(())
+    };
+    pool::run(0..wanted.len() as u64, many_seeds::cores(), find, print);
     if missed > 0 {
         eprintln!("{missed} mutant(s) survived every seed: the oracles have a gap");
         return Ok(ExitCode::FAILURE);
@@ -125,22 +114,12 @@ impl Detection {
 
 impl fmt::Display for Detection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            mutant,
-            seeds,
-            found,
-            ..
-        } = self;
-        let first = self
-            .first_seed
-            .map_or("-".to_owned(), |seed| seed.to_string());
+        let first = self.first_seed.map_or("-".to_owned(), |it| it.to_string());
         let mut oracles: Vec<_> = self.oracles.iter().collect();
         oracles.sort_by_key(|(_, count)| std::cmp::Reverse(**count));
-        let oracles = oracles
-            .iter()
-            .map(|(name, count)| format!("{name} {count}"));
+        let oracles = oracles.iter().map(|(name, hits)| format!("{name} {hits}"));
         let by = oracles.collect::<Vec<_>>().join(", ");
-        let found = format!("{found} of {seeds}");
-        write!(f, "{mutant:<20} {found:>9} {first:>10}  {by}")
+        let found = format!("{} of {}", self.found, self.seeds);
+        write!(f, "{:<20} {found:>9} {first:>10}  {by}", self.mutant)
     }
 }

@@ -6,6 +6,7 @@ use std::cell::{Cell, RefCell};
 use std::panic::{self, AssertUnwindSafe};
 
 use crate::Failure;
+use crate::oracle::Violation;
 
 thread_local! {
     /// Set while this thread runs a simulation.
@@ -26,19 +27,21 @@ pub fn install_quiet_panic_hook() {
     }));
 }
 
-/// Calls `run` and returns its result, or a [`Failure`] if it panics.
-pub(crate) fn catch<T>(run: impl FnOnce() -> T) -> Result<T, Failure> {
+/// Calls `run`. Returns a [`Failure`] if it reports a violation or panics.
+pub(crate) fn catch(run: impl FnOnce() -> Result<(), Violation>) -> Option<Failure> {
     RUNNING.set(true);
     let result = panic::catch_unwind(AssertUnwindSafe(run));
     RUNNING.set(false);
-    result.map_err(|panic| {
-        let location = LOCATION.take();
-        let at = location.iter().map(|location| format!(", at {location}"));
-        Failure {
-            oracle: "panic".to_owned(),
-            message: message(&*panic).to_owned() + &at.collect::<String>(),
-            location,
-        }
+    let panic = match result {
+        Ok(verdict) => return verdict.err().map(Failure::from),
+        Err(panic) => panic,
+    };
+    let location = LOCATION.take();
+    let at = location.iter().map(|location| format!(", at {location}"));
+    Some(Failure {
+        oracle: "panic".to_owned(),
+        message: message(&*panic).to_owned() + &at.collect::<String>(),
+        location,
     })
 }
 

@@ -119,9 +119,14 @@ impl Random {
         self.below(100) < percent
     }
 
+    /// Returns a uniform index into a collection of `length` elements, which must not be zero.
+    pub(crate) fn index(&mut self, length: usize) -> usize {
+        self.below(length as u64) as usize
+    }
+
     /// Returns a random element of `from`, which must not be empty.
     pub fn pick<T: Clone>(&mut self, from: &[T]) -> T {
-        from[self.below(from.len() as u64) as usize].clone()
+        from[self.index(from.len())].clone()
     }
 
     /// Returns a nonzero duration of at most twice `mean`.

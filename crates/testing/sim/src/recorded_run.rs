@@ -18,8 +18,8 @@ pub struct RecordedRun {
 #[must_use]
 pub fn record(seed: u64, options: &Options, keep: usize, print: bool) -> RecordedRun {
     let (report, trace) = run_recording(seed, options, TraceOptions { print, keep });
-    let length = trace.length();
-    let entries = trace.into_entries();
+    let length = trace.length;
+    let entries = Vec::from(trace.entries);
     RecordedRun {
         report,
         skipped: length - entries.len() as u64,
@@ -53,10 +53,9 @@ impl RecordedRun {
         let length = self.entries.len().max(other.entries.len());
         let pairs = (0..length).map(|at| (self.entries.get(at), other.entries.get(at)));
         let (at, (one, two)) = pairs.enumerate().find(|(_, (one, two))| one != two)?;
+        let (one, two) = (describe(one), describe(two));
         Some(format!(
-            "the second run diverges from the first at entry {at}:\n  {}\n  {}",
-            describe(one),
-            describe(two)
+            "the second run diverges from the first at entry {at}:\n  {one}\n  {two}"
         ))
     }
 
@@ -69,28 +68,18 @@ impl RecordedRun {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Mask;
 
-    fn record_masked(mask: Mask) -> RecordedRun {
-        let options = Options {
-            mask,
-            ..Options::default()
-        };
+    fn record_until(until_event: Option<u64>) -> RecordedRun {
+        let mut options = Options::default();
+        options.mask.until_event = until_event;
         record(3, &options, usize::MAX, false)
     }
 
     #[test]
     fn first_difference_finds_where_runs_diverge() {
-        let whole = record_masked(Mask::default());
-        assert_eq!(
-            whole.first_difference(&record_masked(Mask::default())),
-            None
-        );
-        let until_event = Some(300);
-        let shorter = record_masked(Mask {
-            until_event,
-            ..Mask::default()
-        });
+        let whole = record_until(None);
+        assert_eq!(whole.first_difference(&record_until(None)), None);
+        let shorter = record_until(Some(300));
         let difference = whole.first_difference(&shorter).expect("they differ");
         assert!(difference.contains("FAULTS END"), "{difference}");
         assert_ne!(whole.report.trace_hash, shorter.report.trace_hash);

@@ -20,8 +20,8 @@ use plurix_wire::{
 };
 
 use crate::network::{Endpoints, Side};
-use crate::oracle::Violation;
 use crate::oracle::rogue_clients::{self, Reply};
+use crate::oracle::{Result, Violation};
 use crate::random::Random;
 use crate::trace::MessageClass;
 use crate::world::World;
@@ -72,45 +72,35 @@ fn invalid_requests(welcome: &Welcome) -> [(ToLeader, Reply); INVALID_REQUEST_CO
         IncarnationTag::new(incarnation, Generation(generation.0.wrapping_add(1)));
     let leave = |sender| ToLeader::Request(sender, Request::Leave);
     let fetch = |first, count, snapshot| {
-        let range = PageRange::new(first, count);
-        ToLeader::Request(
-            tag,
-            Request::Fetch {
-                range,
-                snapshot,
-                allow_follower_read: false,
-            },
-        )
+        let request = Request::Fetch {
+            range: PageRange::new(first, count),
+            snapshot,
+            allow_follower_read: false,
+        };
+        ToLeader::Request(tag, request)
     };
     let commit = |sequence, snapshot, reads: &[u32], writes| {
-        let reads = reads
-            .iter()
-            .map(|page| PageCacheLines::new(PageNumber(*page), CacheLineMask(1)));
+        let read = |page: &u32| PageCacheLines::new(PageNumber(*page), CacheLineMask(1));
         let commit = Commit {
             sequence: CommitSequence(sequence),
             acknowledged: CommitSequence(0),
             snapshot,
             follows: None,
             dirty: Vec::new(),
-            reads: reads.collect(),
+            reads: reads.iter().map(read).collect(),
             writes,
         };
         ToLeader::Request(tag, Request::Commit(commit))
     };
     let write = |page| WriteSet::single(page, 0, &[0xee]);
-    let pages = [1, 0]
-        .map(|first| PageRange::new(PageNumber(first), 1))
-        .to_vec();
+    let pages = vec![PageNumber(1).into(), PageNumber(0).into()];
     let (page, through, future) = (PageNumber(0), welcome.through, CommitNumber(1 << 60));
     let beyond = PageNumber((welcome.heap_bytes / PAGE_BYTES as u64) as u32);
-    let [order, list, heap, time, window] = [
-        Breach::OutOfOrder,
-        Breach::MalformedList,
-        Breach::PageBeyondHeap,
-        Breach::SnapshotFromTheFuture,
-        Breach::SequenceOutOfWindow,
-    ]
-    .map(Reply::Violation);
+    let order = Reply::Violation(Breach::OutOfOrder);
+    let list = Reply::Violation(Breach::MalformedList);
+    let heap = Reply::Violation(Breach::PageBeyondHeap);
+    let time = Reply::Violation(Breach::SnapshotFromTheFuture);
+    let window = Reply::Violation(Breach::SequenceOutOfWindow);
     [
         (ToLeader::Join(Join::default()), order),
         (fetch(page, 0, through), list),
@@ -180,7 +170,7 @@ impl RogueClients {
 
 impl World {
     /// Connects a new rogue client and sends its first message.
-    pub(crate) fn connect_rogue_client(&mut self) -> Result<(), Violation> {
+    pub(crate) fn connect_rogue_client(&mut self) -> Result<()> {
         let Some(status) = self.status() else {
             return Ok(());
         };
@@ -197,8 +187,7 @@ impl World {
             checkpoint_requested_at: None,
         };
         self.rogue_clients.clients.insert(connection, client);
-        let incarnation_at =
-            |at: usize| status.stations.get(at).map(|s| Incarnation(s.incarnation));
+        let (first, generation) = (status.stations.first(), Generation(status.generation));
         let message = match probe {
             Probe::Status => ToLeader::Status,
             Probe::Checkpoint => ToLeader::Checkpoint,
@@ -210,22 +199,20 @@ impl World {
                 self.send_frame(connection, Side::Server, bytes, MessageClass::Session, text);
                 return Ok(());
             }
-            Probe::NoSession => ToLeader::Request(
-                IncarnationTag::new(
-                    incarnation_at(0).unwrap_or_default(),
-                    Generation(status.generation),
-                ),
-                Request::Leave,
-            ),
+            Probe::NoSession => {
+                let incarnation = first.map(|it| Incarnation(it.incarnation));
+                let tag = IncarnationTag::new(incarnation.unwrap_or_default(), generation);
+                ToLeader::Request(tag, Request::Leave)
+            }
             Probe::UnknownIncarnation => ToLeader::Resume(Resume {
                 process: 0,
                 incarnation: Incarnation(u64::MAX),
-                generation: Generation(status.generation),
+                generation,
                 through: CommitNumber(0),
                 pages: Vec::new(),
             }),
             Probe::TakenStationId => ToLeader::Join(Join {
-                station: status.stations.first().map(|s| StationId(s.station)),
+                station: first.map(|it| StationId(it.station)),
                 ..Join::default()
             }),
             Probe::Member(_) => ToLeader::Join(Join::default()),
@@ -235,11 +222,7 @@ impl World {
     }
 
     /// Delivers a rogue client's frame to the leader, and checks the leader's reply and state.
-    pub(crate) fn on_frame_from_rogue_client(
-        &mut self,
-        connection: ConnectionId,
-        bytes: &[u8],
-    ) -> Result<(), Violation> {
+    pub(crate) fn on_rogue_frame(&mut self, connection: ConnectionId, bytes: &[u8]) -> Result<()> {
         // Process expired timeouts first, so that their effects are not attributed to this frame.
         self.tick_leader_now()?;
         let Some(before) = self.status() else {
@@ -259,11 +242,8 @@ impl World {
             }
         };
         client.last_reply = None;
-        let (own_incarnation, process) = (client.id, self.server.process_id);
-        let is_member = before
-            .stations
-            .iter()
-            .any(|station| Some(station.incarnation) == own_incarnation.map(|id| id.0));
+        let (own, process) = (client.id.map(|id| id.0), self.server.process_id);
+        let is_member = before.stations.iter().any(|it| Some(it.incarnation) == own);
         let mut replaced = None;
         let expected = match (client.expected.filter(|_| is_member), &message) {
             (Some(reply), _) => reply,
@@ -296,11 +276,7 @@ impl World {
 
     /// Handles the leader's reply at a rogue client, which sends its invalid request after a
     /// welcome.
-    pub(crate) fn on_rogue_client_frame(
-        &mut self,
-        connection: ConnectionId,
-        bytes: &[u8],
-    ) -> Result<(), Violation> {
+    pub(crate) fn on_rogue_reply(&mut self, connection: ConnectionId, bytes: &[u8]) -> Result<()> {
         let message: ToStation =
             frame::decode(bytes).map_err(|error| Violation::new(rogue_clients::ORACLE, error))?;
         let client = self.rogue_clients.clients.get_mut(&connection);

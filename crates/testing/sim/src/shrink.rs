@@ -33,11 +33,9 @@ pub fn shrink(
     should_continue: &mut dyn FnMut(&Progress<'_>) -> bool,
 ) -> Report {
     let seed = failed.seed;
-    let mut run_masked = |mask: Mask| {
-        let options = Options {
-            mask,
-            ..options.clone()
-        };
+    let mut options = options.clone();
+    let mut run_masked = |mask| {
+        options.mask = mask;
         run(seed, &options)
     };
     search(failed, &mut run_masked, should_continue)
@@ -93,10 +91,8 @@ impl Search<'_> {
         }
         self.runs += 1;
         let report = (self.run)(mask);
-        let is_same_bug = match (&report.failure, &self.best.failure) {
-            (Some(now), Some(before)) => now.is_same_bug(before),
-            _ => false,
-        };
+        let failures = report.failure.as_ref().zip(self.best.failure.as_ref());
+        let is_same_bug = failures.is_some_and(|(now, before)| now.is_same_bug(before));
         let is_smaller = is_same_bug && report.stats.events <= self.events_max;
         if is_smaller {
             self.best = report;
@@ -112,10 +108,8 @@ impl Search<'_> {
         let events_max = std::mem::replace(&mut self.events_max, last);
         while fails - passes > 1 && !self.is_stopped {
             let middle = passes + (fails - passes) / 2;
-            let mask = Mask {
-                until_event: Some(middle),
-                ..self.best.mask.clone()
-            };
+            let mut mask = self.best.mask.clone();
+            mask.until_event = Some(middle);
             if self.fails(mask) {
                 fails = middle;
             } else {
@@ -127,24 +121,15 @@ impl Search<'_> {
 
     /// Removes every station that the failure does not depend on.
     fn drop_stations(&mut self) {
-        for station in (0..self.best.stations as u64).rev() {
-            let mut remaining = self.stations();
-            remaining.retain(|other| *other != station);
-            if remaining.is_empty() || remaining.len() == self.stations().len() {
-                continue;
+        for station in (0..self.best.stations).rev() {
+            let mut mask = self.best.mask.clone();
+            let others =
+                (0..self.best.stations).filter(|it| *it != station && mask.has_station(*it));
+            let others: NumberSet = others.map(|it| it as u64).collect();
+            if mask.has_station(station) && !others.0.is_empty() {
+                mask.stations = Some(others);
+                self.fails(mask);
             }
-            let mask = Mask {
-                stations: Some(remaining.into_iter().collect()),
-                ..self.best.mask.clone()
-            };
-            self.fails(mask);
-        }
-    }
-
-    fn stations(&self) -> Vec<u64> {
-        match &self.best.mask.stations {
-            Some(only) => only.0.iter().copied().collect(),
-            None => (0..self.best.stations as u64).collect(),
         }
     }
 
@@ -153,7 +138,8 @@ impl Search<'_> {
         if self.fails(self.with_faults(&[])) {
             return;
         }
-        let mut fault_indices = self.fault_indices();
+        let all = 0..self.best.fault_count;
+        let mut fault_indices: Vec<_> = all.filter(|it| self.best.mask.has_fault(*it)).collect();
         let mut granularity = 2;
         while fault_indices.len() > 1 && !self.is_stopped {
             let size = fault_indices.len().div_ceil(granularity);
@@ -162,7 +148,7 @@ impl Search<'_> {
                 let remaining = fault_indices.iter().filter(|index| !subset.contains(index));
                 remaining.copied().collect()
             };
-            // With two subsets, each is the complement of the other.
+            // With only two subsets, skip the complements, because they equal the subsets.
             let several = &subsets[..if subsets.len() > 2 { subsets.len() } else { 0 }];
             let complements: Vec<Vec<u64>> = several.iter().map(complement).collect();
             if let Some(subset) = subsets.iter().find(|p| self.fails(self.with_faults(p))) {
@@ -186,14 +172,6 @@ impl Search<'_> {
             faults: Some(fault_indices.iter().copied().collect()),
             ..self.best.mask.clone()
         }
-    }
-
-    /// Returns the indices of the faults that the best run injects.
-    fn fault_indices(&self) -> Vec<u64> {
-        let all = 0..self.best.fault_count;
-        let only = self.best.mask.faults.clone();
-        let is_enabled = |index: &u64| only.as_ref().is_none_or(|NumberSet(o)| o.contains(index));
-        all.filter(is_enabled).collect()
     }
 }
 

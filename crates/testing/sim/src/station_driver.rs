@@ -20,7 +20,8 @@ use crate::nemesis::Slowdown;
 use crate::network::{Endpoints, Side};
 use crate::oracle::memory_bounds::{self, CacheUsage};
 use crate::oracle::session::SessionTracker;
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, Violation, require};
+use crate::plan::Plan;
 use crate::program::Program;
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
@@ -45,7 +46,7 @@ pub(crate) struct Member {
     pub(crate) clock: Clock,
     pub(crate) role: Role,
     /// The station ID that the next process requests, if any.
-    station_id: Option<StationId>,
+    pub(crate) station_id: Option<StationId>,
     pub(crate) random: Random,
     /// Random stream for the machine's behavior, separate from that of its program.
     pub(crate) machine_rng: Random,
@@ -85,12 +86,7 @@ pub(crate) struct Process {
 }
 
 impl Member {
-    pub(crate) fn new(
-        station_id: Option<StationId>,
-        role: Role,
-        clock: Clock,
-        [seed, index]: [u64; 2],
-    ) -> Self {
+    pub(crate) fn new(seed: u64, index: usize, plan: &Plan, clock: Clock) -> Self {
         Self {
             process: None,
             library: None,
@@ -98,17 +94,13 @@ impl Member {
             frozen_until: Time(0),
             slowdown: Slowdown::default(),
             clock,
-            role,
-            station_id,
-            random: Random::new(seed, RandomStream::Program(index as usize)),
-            machine_rng: Random::new(seed, RandomStream::Machine(index as usize)),
+            role: plan.role(index),
+            station_id: plan.fixed_station_ids.then(|| StationId(index as u32 + 1)),
+            random: Random::new(seed, RandomStream::Program(index)),
+            machine_rng: Random::new(seed, RandomStream::Machine(index)),
             attempts: 0,
             liveness_commits: 0,
         }
-    }
-
-    pub(crate) fn station_id(&self) -> Option<StationId> {
-        self.station_id
     }
 
     /// Returns the station state machine while its session is active.
@@ -124,7 +116,7 @@ impl Member {
 
 impl World {
     /// Starts a station's process, which connects immediately.
-    pub(crate) fn start_member(&mut self, index: usize) -> Result<(), Violation> {
+    pub(crate) fn start_member(&mut self, index: usize) -> Result<()> {
         if self.members[index].is_up() {
             return Ok(());
         }
@@ -180,13 +172,13 @@ impl World {
             self.close(connection, Side::Client, lossy);
         }
         let ended = EntryKind::Ended(Lane::Station(index));
-        self.record(ended, format_args!(": crash"));
+        self.record(ended, ": crash");
         self.schedule_restart(index);
         self.on_station_crashed(index);
     }
 
     /// Shuts a station's process down gracefully and schedules a successor.
-    pub(crate) fn stop_member(&mut self, index: usize) -> Result<(), Violation> {
+    pub(crate) fn stop_member(&mut self, index: usize) -> Result<()> {
         self.abandon_transaction(index);
         if let Some(process) = &mut self.members[index].process {
             process.station.leave();
@@ -198,7 +190,7 @@ impl World {
             }
             self.stats.leaves += 1;
             let ended = EntryKind::Ended(Lane::Station(index));
-            self.record(ended, format_args!(" gracefully"));
+            self.record(ended, " gracefully");
             self.schedule_restart(index);
         }
         Ok(())
@@ -218,7 +210,7 @@ impl World {
     }
 
     /// Attempts to connect a station to the leader.
-    pub(crate) fn connect(&mut self, index: usize) -> Result<(), Violation> {
+    pub(crate) fn connect(&mut self, index: usize) -> Result<()> {
         if self.server.process.is_none() {
             self.connect_later(index);
             return Ok(());
@@ -238,7 +230,7 @@ impl World {
         let connection = self.network.connect(Endpoints::Session(index));
         process.connection = Some(connection);
         process.station.connected(now);
-        self.note_at(Lane::Station(index), format_args!("connects"));
+        self.note_at(Lane::Station(index), "connects");
         self.on_session_opening(index);
         self.drive_station(index)
     }
@@ -246,10 +238,7 @@ impl World {
     /// Simulates a connection attempt across a partition. It fails immediately, or hangs until it
     /// times out or the partition heals.
     fn fail_connect(&mut self, index: usize, until: Time) {
-        self.note_at(
-            Lane::Station(index),
-            format_args!("cannot reach the leader"),
-        );
+        self.note_at(Lane::Station(index), "cannot reach the leader");
         if self.members[index].machine_rng.chance(50) {
             return self.connect_later(index);
         }
@@ -261,9 +250,8 @@ impl World {
     pub(crate) fn connect_later(&mut self, index: usize) {
         // Log-uniform delay: some stations reconnect immediately, others long after the rest.
         let max_us = 3 * self.plan.restart_delay.0 / 1_000;
-        let span = self.members[index]
-            .machine_rng
-            .log_uniform(max_us / 1_000..max_us);
+        let random = &mut self.members[index].machine_rng;
+        let span = random.log_uniform(max_us / 1_000..max_us);
         let time = self.now + Span::from_micros(span);
         self.schedule_timer(time, Lane::Station(index), Timer::Connect);
     }
@@ -271,45 +259,40 @@ impl World {
     /// Handles a frame that arrived at a station.
     pub(crate) fn on_station_frame(
         &mut self,
-        connection: ConnectionId,
+        id: ConnectionId,
         index: usize,
         bytes: &[u8],
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         let member = &mut self.members[index];
         let now = member.clock.read(self.now);
         let Some(process) = &mut member.process else {
             return Ok(());
         };
-        if process.connection != Some(connection) {
+        if process.connection != Some(id) {
             return Ok(());
         }
         let message: ToStation =
             frame::decode(bytes).map_err(|error| Violation::new(ORACLE, error))?;
         let incarnation = process.station.incarnation();
-        let point = match &message {
+        match &message {
             ToStation::Welcome(welcome) if Some(welcome.incarnation) == incarnation => {
-                Some(CoveragePoint::SessionResumed)
+                self.stats.cover(CoveragePoint::SessionResumed);
             }
             ToStation::Rejected(SessionRejection::UnknownIncarnation) => {
-                Some(CoveragePoint::IncarnationUnknown)
+                self.stats.cover(CoveragePoint::IncarnationUnknown);
+                require!(
+                    incarnation.is_none_or(|known| !self.oracles.is_rolled_back(known)),
+                    "station {index} was not notified that its last commits were rolled back"
+                );
             }
             ToStation::Rejected(SessionRejection::RolledBack { .. }) => {
-                Some(CoveragePoint::RolledBack)
+                self.stats.cover(CoveragePoint::RolledBack);
+                process.session_tracker = SessionTracker::default();
             }
             ToStation::Rejected(SessionRejection::StationTaken(_)) => {
-                Some(CoveragePoint::StationIdTaken)
+                self.stats.cover(CoveragePoint::StationIdTaken);
             }
-            _ => None,
-        };
-        point.into_iter().for_each(|point| self.stats.cover(point));
-        require!(
-            point != Some(CoveragePoint::IncarnationUnknown)
-                || incarnation
-                    .is_none_or(|known| !self.oracles.rolled_back_incarnations.contains(&known)),
-            "station {index} was not notified that its last commits were rolled back"
-        );
-        if let ToStation::Rejected(SessionRejection::RolledBack { .. }) = message {
-            process.session_tracker = SessionTracker::default();
+            _ => {}
         }
         let result = process.station.handle(now, message);
         require!(
@@ -326,11 +309,7 @@ impl World {
     }
 
     /// Handles the leader's rejection of a station's session.
-    fn on_session_rejected(
-        &mut self,
-        index: usize,
-        rejection: SessionRejection,
-    ) -> Result<(), Violation> {
+    fn on_session_rejected(&mut self, index: usize, rejection: SessionRejection) -> Result<()> {
         match rejection {
             SessionRejection::ShuttingDown => {}
             SessionRejection::Full(limit) => {
@@ -383,18 +362,13 @@ impl World {
     }
 
     /// Notifies a station that its connection was closed.
-    pub(crate) fn on_station_disconnected(
-        &mut self,
-        connection: ConnectionId,
-        index: usize,
-    ) -> Result<(), Violation> {
-        let Some(process) = &mut self.members[index].process else {
-            return Ok(());
-        };
-        if process.connection == Some(connection) {
+    pub(crate) fn on_station_closed(&mut self, id: ConnectionId, index: usize) -> Result<()> {
+        if let Some(process) = &mut self.members[index].process
+            && process.connection == Some(id)
+        {
             process.connection = None;
             process.station.disconnected();
-            self.note_at(Lane::Station(index), format_args!("is disconnected"));
+            self.note_at(Lane::Station(index), "is disconnected");
             self.connect_later(index);
             self.drive_station(index)?;
         }
@@ -411,7 +385,7 @@ impl World {
         }
     }
 
-    pub(crate) fn tick_station(&mut self, index: usize) -> Result<(), Violation> {
+    pub(crate) fn tick_station(&mut self, index: usize) -> Result<()> {
         let member = &mut self.members[index];
         let now = member.clock.read(self.now);
         let Some(process) = &mut member.process else {
@@ -422,7 +396,7 @@ impl World {
         }
         process.tick_at = None;
         if process.connection.is_some() && process.station.tick(now) {
-            self.note_at(Lane::Station(index), format_args!("times out the leader"));
+            self.note_at(Lane::Station(index), "times out the leader");
             self.stats.cover(CoveragePoint::LeaderTimedOut);
             self.reconnect(index);
         }
@@ -431,7 +405,7 @@ impl World {
 
     /// Advances a station's program and sends its pending requests. Called after every event at the
     /// station.
-    pub(crate) fn drive_station(&mut self, index: usize) -> Result<(), Violation> {
+    pub(crate) fn drive_station(&mut self, index: usize) -> Result<()> {
         self.advance_program(index)?;
         self.send_requests(index)?;
         let now = self.now;
@@ -447,15 +421,14 @@ impl World {
         memory_bounds::check_cache(&process.station, present, process.cache_at_begin, station)?;
         let limit = station.cache_pages_max;
         let is_exceeded = pages > limit.saturating_add(2 * station.read_ahead as usize);
-        is_exceeded.then(|| self.stats.cover(CoveragePoint::CacheExceeded));
+        self.stats
+            .cover_if(is_exceeded, CoveragePoint::CacheExceeded);
         if let Some(id) = process.station.station() {
             member.station_id = Some(id);
         }
         if process.connection.is_some() {
-            let due = member
-                .clock
-                .virtual_time_of(process.station.next_timeout())
-                .max(now);
+            let timeout = process.station.next_timeout();
+            let due = member.clock.virtual_time_of(timeout).max(now);
             if process.tick_at.is_none_or(|tick| due < tick) {
                 process.tick_at = Some(due);
                 self.schedule_timer(due, Lane::Station(index), Timer::Tick);
@@ -464,18 +437,14 @@ impl World {
         Ok(())
     }
 
-    fn send_requests(&mut self, index: usize) -> Result<(), Violation> {
-        while let Some(process) = &mut self.members[index].process {
-            let Some(connection) = process.connection else {
-                break;
-            };
-            let Some(message) = process.station.poll().cloned() else {
-                break;
-            };
+    fn send_requests(&mut self, index: usize) -> Result<()> {
+        while let Some(process) = &mut self.members[index].process
+            && let Some(connection) = process.connection
+            && let Some(message) = process.station.poll().cloned()
+        {
             if let Some((id, commit)) = message.commit() {
-                self.oracles
-                    .numbering
-                    .on_commit_requested(id, &commit.writes)?;
+                let numbering = &mut self.oracles.numbering;
+                numbering.on_commit_requested(id, &commit.writes)?;
                 let is_logged = self.oracles.model.number_of(id).is_some();
                 if process.program.on_commit_sent(id, is_logged)? {
                     self.stats.cover(CoveragePoint::CommitRetried);

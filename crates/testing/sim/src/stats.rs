@@ -113,6 +113,12 @@ impl RunStats {
     pub(crate) fn cover(&mut self, point: CoveragePoint) {
         *self.coverage.entry(point).or_default() += 1;
     }
+
+    pub(crate) fn cover_if(&mut self, is_reached: bool, point: CoveragePoint) {
+        if is_reached {
+            self.cover(point);
+        }
+    }
 }
 
 named! {
@@ -157,8 +163,8 @@ pub enum CoveragePoint {
         GenerationRaised = "generation raised",
         /// The heap was rolled back to a checkpoint.
         HeapRolledBack = "heap rolled back",
-        /// A station failed with commits that no other station had observed, so no other was
-        /// affected.
+        /// A station failed and lost commits that no other station had observed, so the other
+        /// stations were not affected.
         UnobservedCommitsLost = "unobserved commits lost",
         /// A station failed with commits that other stations had partly observed.
         ObservedCommitsLost = "observed commits lost",
@@ -182,7 +188,7 @@ pub enum CoveragePoint {
         CheckpointRestored = "started from a checkpoint",
         /// Pages were relocated from an old checkpoint file into a new one.
         PagesRelocated = "checkpoint pages relocated",
-        /// A running page server found a damaged page in a checkpoint file.
+        /// A running page server found a corrupt page in a checkpoint file.
         CheckpointFileDamaged = "damaged checkpoint file found",
     }
     /// The coverage points of replicated page servers.

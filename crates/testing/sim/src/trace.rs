@@ -14,9 +14,10 @@ use std::fmt::{self, Write as _};
 use std::hash::{Hash as _, Hasher as _};
 
 use plurix_protocol::Time;
-use plurix_wire::{CommitId, CommitNumber, Generation, Incarnation, PageNumber};
-
+use plurix_wire::{CommitId, CommitNumber, Incarnation, PageNumber};
 use rustc_hash::FxHasher;
+
+use crate::oracle::CommitPoint;
 
 /// The process that an event belongs to, which is one lane of the sequence chart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -124,22 +125,14 @@ pub(crate) enum EntryKind {
     /// A process handles no events until the given time.
     Frozen { lane: Lane, until: Time },
     /// A transaction began at this snapshot.
-    Began {
-        station: usize,
-        generation: Generation,
-        snapshot: CommitNumber,
-    },
+    Began { station: usize, at: CommitPoint },
     /// A transaction attempt ended.
     Finished {
         station: usize,
         result: AttemptResult,
     },
     /// The leader appended a commit to its log.
-    Logged {
-        generation: Generation,
-        number: CommitNumber,
-        id: CommitId,
-    },
+    Logged { at: CommitPoint, id: CommitId },
 }
 
 /// A retained trace event.
@@ -176,22 +169,13 @@ impl fmt::Display for Entry {
                 let ms = until.since(self.time).0 as f64 / 1e6;
                 write!(f, "{lane} freezes for {ms:.3} ms")
             }
-            EntryKind::Began {
-                station,
-                generation,
-                snapshot,
-            } => write!(
-                f,
-                "station {station} begins {text} at {generation}{snapshot}"
-            ),
+            EntryKind::Began { station, at } => {
+                write!(f, "station {station} begins {text} at {at}")
+            }
             EntryKind::Finished { station, result } => write!(f, "station {station} {result}"),
-            EntryKind::Logged {
-                generation,
-                number,
-                id,
-            } => {
+            EntryKind::Logged { at, id } => {
                 let (incarnation, sequence) = (ShortIncarnation(id.incarnation), id.sequence);
-                write!(f, "log {generation}{number} {incarnation}{sequence} {text}")
+                write!(f, "log {at} {incarnation}{sequence} {text}")
             }
         }
     }
@@ -219,34 +203,34 @@ impl fmt::Write for Digest {
 }
 
 /// The trace of one run.
+#[derive(Default)]
 pub(crate) struct Trace {
     digest: Digest,
     options: TraceOptions,
-    entries: VecDeque<Entry>,
-    /// Number of entries recorded so far.
-    length: u64,
+    /// The most recent entries.
+    pub(crate) entries: VecDeque<Entry>,
+    /// Number of entries recorded so far, including those that were not retained.
+    pub(crate) length: u64,
 }
 
 impl Trace {
     pub(crate) fn new(options: TraceOptions) -> Self {
         Self {
-            digest: Digest::default(),
             options,
-            entries: VecDeque::new(),
-            length: 0,
+            ..Self::default()
         }
     }
 
     /// Records a free-form event. Its text is hashed, because it has no other content.
-    pub(crate) fn note(&mut self, now: Time, text: fmt::Arguments<'_>) {
+    pub(crate) fn note(&mut self, now: Time, text: impl fmt::Display) {
         // Writing to a digest cannot fail.
-        let _ = self.digest.write_fmt(text);
+        let _ = write!(self.digest, "{text}");
         self.record(now, EntryKind::Note, text);
     }
 
     /// Records an event. The text is not hashed, and is formatted only if the entry is printed or
     /// retained.
-    pub(crate) fn record(&mut self, now: Time, kind: EntryKind, text: fmt::Arguments<'_>) {
+    pub(crate) fn record(&mut self, now: Time, kind: EntryKind, text: impl fmt::Display) {
         self.digest.0.write_u64(now.0);
         kind.hash(&mut self.digest.0);
         self.length += 1;
@@ -276,15 +260,5 @@ impl Trace {
 
     pub(crate) fn hash(&self) -> u64 {
         self.digest.0.finish()
-    }
-
-    /// Returns the number of entries recorded, including those that were not retained.
-    pub(crate) fn length(&self) -> u64 {
-        self.length
-    }
-
-    /// Returns the retained entries.
-    pub(crate) fn into_entries(self) -> Vec<Entry> {
-        self.entries.into()
     }
 }

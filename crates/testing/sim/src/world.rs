@@ -13,7 +13,7 @@ use std::fmt;
 
 use plurix_protocol::{ConnectionId, Span, Time, leader};
 use plurix_wire::frame;
-use plurix_wire::{PAGE_BYTES, PageNumber, StationId};
+use plurix_wire::{PAGE_BYTES, PageNumber};
 
 use crate::Options;
 use crate::clock::Clock;
@@ -23,7 +23,7 @@ use crate::mask::Mask;
 use crate::message_summary::{MessageSummary, Summarize};
 use crate::nemesis::{ArmedFaults, Slowdown};
 use crate::network::{Endpoints, Network, Side};
-use crate::oracle::{Oracles, Violation, convergence, progress};
+use crate::oracle::{Oracles, Result, convergence, progress};
 use crate::plan::Plan;
 use crate::program::ProgramState;
 use crate::random::{Random, RandomStream};
@@ -48,11 +48,19 @@ const CLOSE_RETRY_DELAY: Span = Span::from_micros(100);
 const SHM_POLL_DELAY: Span = Span(100);
 
 /// The phase of a simulation run.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(crate) enum Phase {
+    #[default]
     Chaos,
     Liveness,
     Quiesce,
+}
+
+/// Encodes a message as a frame.
+pub(crate) fn encode(message: &impl frame::Message) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    frame::encode(message, &mut bytes).expect("the protocol bounds its messages");
+    bytes
 }
 
 /// Creates a clock with a random offset and a rate from the plan's range.
@@ -66,7 +74,7 @@ pub(crate) struct World {
     pub(crate) seed: u64,
     pub(crate) mask: Mask,
     pub(crate) now: Time,
-    pub(crate) queue: EventQueue,
+    pub(crate) queue: EventQueue<Event>,
     pub(crate) plan: Plan,
     pub(crate) network: Network,
     pub(crate) server: Server,
@@ -76,8 +84,8 @@ pub(crate) struct World {
     /// The history for the black-box checker. `None` if this seed collects none, or after the
     /// check.
     pub(crate) history: Option<History>,
-    /// General-purpose random stream. While a fault is injected, that fault's own stream replaces
-    /// it.
+    /// General-purpose random stream. While a fault is injected, this field holds the fault's own
+    /// stream instead, so that masking the fault does not affect other random choices.
     pub(crate) rng: Random,
     /// Random stream for the times of faults.
     pub(crate) fault_schedule_rng: Random,
@@ -122,28 +130,21 @@ impl World {
         plan: Plan,
         seed: u64,
         options: &Options,
-        recording: TraceOptions,
+        tracing: TraceOptions,
     ) -> Self {
-        let mut trace = Trace::new(recording);
+        let mut trace = Trace::new(tracing);
         trace.note(Time(0), format_args!("seed {seed}: {plan}"));
         trace.note(Time(0), format_args!("{plan:?}"));
         let mut clock_rng = Random::new(seed, RandomStream::Clocks);
-        let members = (0..plan.stations)
-            .map(|index| {
-                let number = plan
-                    .fixed_station_ids
-                    .then_some(StationId(index as u32 + 1));
-                let clock = random_clock(&plan, &mut clock_rng);
-                Member::new(number, plan.role(index), clock, [seed, index as u64])
-            })
-            .collect();
+        let member = |index| Member::new(seed, index, &plan, random_clock(&plan, &mut clock_rng));
+        let members = (0..plan.stations).map(member).collect();
         let clock = random_clock(&plan, &mut clock_rng);
         let conditions = plan.network.clone();
         Self {
             seed,
             mask: options.mask.clone(),
             now: Time(0),
-            queue: EventQueue::default(),
+            queue: EventQueue::new(),
             network: Network::new(conditions, seed),
             server: Server::new(&plan, clock),
             members,
@@ -176,7 +177,7 @@ impl World {
     }
 
     /// Runs to completion or to the first violation.
-    pub(crate) fn run(&mut self) -> Result<(), Violation> {
+    pub(crate) fn run(&mut self) -> Result<()> {
         self.start_cluster();
         while self.advance_time()? {
             self.check_history_if_full()?;
@@ -204,28 +205,26 @@ impl World {
             self.queue.push(self.now, Event::FormTeam(0));
         }
         self.schedule_faults();
-        self.queue
-            .push(self.now + self.plan.chaos_duration, Event::Heal);
+        self.schedule_after(self.plan.chaos_duration, Event::Heal);
     }
 
     /// Processes the next event. Returns `false` if the queue is empty.
-    pub(crate) fn advance_time(&mut self) -> Result<bool, Violation> {
+    pub(crate) fn advance_time(&mut self) -> Result<bool> {
         while let Some((time, event)) = self.queue.pop() {
             if let Some(later) = self.deferred_until(time, &event) {
                 self.queue.push(later, event);
                 continue;
             }
-            self.events_at_instant = if time > self.now {
-                0
-            } else {
-                self.events_at_instant + 1
-            };
+            self.events_at_instant += 1;
+            if time > self.now {
+                self.events_at_instant = 0;
+            }
             progress::check_time_advances(self.events_at_instant, &event)?;
             self.now = time;
             self.stats.events += 1;
             self.dispatch(event)?;
-            for frame in self.network.take_dropped() {
-                self.record(EntryKind::Dropped { frame }, format_args!(""));
+            for frame in std::mem::take(&mut self.network.dropped) {
+                self.record(EntryKind::Dropped { frame }, "");
             }
             return Ok(true);
         }
@@ -233,7 +232,7 @@ impl World {
     }
 
     /// Returns whether the run is complete, and if so performs the final checks.
-    fn check_finished(&mut self) -> Result<bool, Violation> {
+    fn check_finished(&mut self) -> Result<bool> {
         if self.has_team() {
             return self.is_team_done();
         }
@@ -245,17 +244,22 @@ impl World {
         Ok(true)
     }
 
-    pub(crate) fn note(&mut self, text: fmt::Arguments<'_>) {
+    pub(crate) fn schedule_after(&mut self, span: Span, event: Event) {
+        self.queue.push(self.now + span, event);
+    }
+
+    /// Records a free-form trace entry that belongs to no process.
+    pub(crate) fn note(&mut self, text: impl fmt::Display) {
         self.trace.note(self.now, text);
     }
 
     /// Records a trace entry. The text is formatted only if it is printed or retained.
-    pub(crate) fn record(&mut self, kind: EntryKind, text: fmt::Arguments<'_>) {
+    pub(crate) fn record(&mut self, kind: EntryKind, text: impl fmt::Display) {
         self.trace.record(self.now, kind, text);
     }
 
     /// Records a free-form trace entry for one process.
-    pub(crate) fn note_at(&mut self, lane: Lane, text: fmt::Arguments<'_>) {
+    pub(crate) fn note_at(&mut self, lane: Lane, text: impl fmt::Display) {
         self.record(EntryKind::Remark(lane), text);
     }
 
@@ -276,10 +280,8 @@ impl World {
     }
 
     pub(crate) fn send<M: Summarize>(&mut self, connection: ConnectionId, to: Side, message: &M) {
-        let mut bytes = Vec::new();
-        frame::encode(message, &mut bytes).expect("the protocol bounds its messages");
         let text = format_args!("{}", MessageSummary(message));
-        self.send_frame(connection, to, bytes, message.class(), text);
+        self.send_frame(connection, to, encode(message), message.class(), text);
     }
 
     pub(crate) fn send_frame(
@@ -319,8 +321,11 @@ impl World {
         }
     }
 
-    fn dispatch(&mut self, event: Event) -> Result<(), Violation> {
-        self.charge_slowdown(&event);
+    fn dispatch(&mut self, event: Event) -> Result<()> {
+        let now = self.now;
+        if let Some((_, slowdown)) = self.target_process(&event) {
+            slowdown.on_event(now);
+        }
         match event {
             Event::Deliver(connection, side) => return self.deliver(connection, side),
             Event::Closed(connection, side) => return self.on_closed(connection, side),
@@ -340,8 +345,7 @@ impl World {
             Event::Zombie(member, tag) => self.zombie_returns(member, tag),
             Event::Heal if self.phase != Phase::Chaos => {}
             Event::Heal if self.stats.commits < self.min_commits => {
-                self.queue
-                    .push(self.now + self.plan.chaos_duration, Event::Heal);
+                self.schedule_after(self.plan.chaos_duration, Event::Heal);
             }
             Event::Heal => self.heal(),
         }
@@ -349,7 +353,7 @@ impl World {
     }
 
     /// Handles an expired timer of a running process.
-    fn on_timer(&mut self, lane: Lane, timer: Timer) -> Result<(), Violation> {
+    fn on_timer(&mut self, lane: Lane, timer: Timer) -> Result<()> {
         let Lane::Station(member) = lane else {
             return match timer {
                 Timer::Synced => self.on_sync_complete(),
@@ -371,7 +375,7 @@ impl World {
         }
     }
 
-    /// Returns the end of the freeze and the slowdown of the process that handles `event`.
+    /// Returns when the process that handles `event` stops being frozen, and its slowdown.
     fn target_process(&mut self, event: &Event) -> Option<(Time, &mut Slowdown)> {
         let lane = match *event {
             Event::Deliver(connection, side) | Event::Closed(connection, side) => {
@@ -393,35 +397,27 @@ impl World {
     /// Returns the time to which `event` must be postponed because of a partition, a freeze or a
     /// slowdown.
     fn deferred_until(&mut self, now: Time, event: &Event) -> Option<Time> {
-        if let Event::Deliver(connection, side) = *event
-            && let Some(later) = self.network.held_until(now, connection, side)
-        {
-            return Some(later);
-        }
-        if let Event::Closed(connection, side) = *event
-            && self.has_silent_faults()
-            && let Some(later) = self.network.held_until(now, connection, side)
-        {
-            return Some(later);
+        let held_until = match *event {
+            Event::Deliver(id, side) => self.network.held_until(now, id, side),
+            Event::Closed(id, side) if self.has_silent_faults() => {
+                self.network.held_until(now, id, side)
+            }
+            _ => None,
+        };
+        if held_until.is_some() {
+            return held_until;
         }
         let (frozen_until, slowdown) = self.target_process(event)?;
-        let later = frozen_until.max(slowdown.busy_until());
+        let later = frozen_until.max(slowdown.busy_until);
         (later > now).then_some(later)
     }
 
-    fn charge_slowdown(&mut self, event: &Event) {
-        let now = self.now;
-        if let Some((_, slowdown)) = self.target_process(event) {
-            slowdown.on_event(now);
-        }
-    }
-
-    fn deliver(&mut self, connection: ConnectionId, side: Side) -> Result<(), Violation> {
+    fn deliver(&mut self, connection: ConnectionId, side: Side) -> Result<()> {
         let Some(endpoints) = self.network.endpoints(connection) else {
             return Ok(());
         };
         let received = self.network.receive(connection, side);
-        for (connection, side) in self.network.take_woken() {
+        for (connection, side) in std::mem::take(&mut self.network.woken) {
             let poll = Event::Deliver(connection, side);
             self.queue.push(self.now + SHM_POLL_DELAY, poll);
         }
@@ -429,14 +425,14 @@ impl World {
             return self.leader_writable(connection);
         };
         let to = endpoints.at(side);
-        self.record(EntryKind::Delivered { frame, to }, format_args!(""));
+        self.record(EntryKind::Delivered { frame, to }, "");
         match (side, endpoints) {
             (_, Endpoints::Team(stations)) => {
                 let [from, to] = [side.other(), side].map(|side| stations[side as usize]);
                 return self.on_peer_frame(from, to, &bytes);
             }
             (Side::Server, Endpoints::RogueClient) => {
-                return self.on_frame_from_rogue_client(connection, &bytes);
+                return self.on_rogue_frame(connection, &bytes);
             }
             (Side::Server, _) => return self.on_leader_frame(connection, &bytes),
             (Side::Client, Endpoints::Session(member)) if self.plan.library.is_some() => {
@@ -448,14 +444,12 @@ impl World {
             (Side::Client, Endpoints::TeamCheckpoint(member)) => {
                 self.on_checkpoint_response(connection, member, &bytes)?;
             }
-            (Side::Client, Endpoints::RogueClient) => {
-                self.on_rogue_client_frame(connection, &bytes)?
-            }
+            (Side::Client, Endpoints::RogueClient) => self.on_rogue_reply(connection, &bytes)?,
         }
         self.leader_writable(connection)
     }
 
-    fn on_closed(&mut self, connection: ConnectionId, side: Side) -> Result<(), Violation> {
+    fn on_closed(&mut self, connection: ConnectionId, side: Side) -> Result<()> {
         let Some(endpoints) = self.network.endpoints(connection) else {
             return Ok(());
         };
@@ -482,7 +476,7 @@ impl World {
                 self.on_library_input(member, connection, None)?;
             }
             (Side::Client, Endpoints::Session(member)) => {
-                self.on_station_disconnected(connection, member)?
+                self.on_station_closed(connection, member)?
             }
             (Side::Client, Endpoints::TeamCheckpoint(member)) => {
                 self.on_checkpoint_connection_closed(connection, member)
@@ -498,22 +492,17 @@ impl World {
         self.phase_deadline = self.now + LIVENESS_TIMEOUT;
     }
 
-    /// Returns the members that the mask includes.
-    fn participants(&self) -> impl Iterator<Item = &Member> {
-        let members = self.members.iter().enumerate();
-        members
-            .filter(|(index, _)| self.mask.has_station(*index))
-            .map(|(_, member)| member)
-    }
-
     /// Enters the next phase when it is due. Returns whether the last phase has ended.
-    fn advance_phase(&mut self) -> Result<bool, Violation> {
+    fn advance_phase(&mut self) -> Result<bool> {
         match self.phase {
             Phase::Chaos => {}
             Phase::Liveness => {
-                let done: Vec<u32> = self.participants().map(|m| m.liveness_commits).collect();
+                let participants = (0..self.members.len()).filter(|it| self.mask.has_station(*it));
+                let done: Vec<_> = participants
+                    .map(|it| self.members[it].liveness_commits)
+                    .collect();
                 if done.iter().all(|done| *done >= LIVENESS_COMMITS) {
-                    self.note(format_args!("all stations have made progress"));
+                    self.note("all stations have made progress");
                     self.phase = Phase::Quiesce;
                     self.phase_deadline = self.now + QUIESCE_TIME;
                 }
@@ -527,7 +516,7 @@ impl World {
     }
 
     /// Checks that the leader and all stations have the same heap after the cluster has quiesced.
-    fn check_convergence(&mut self) -> Result<(), Violation> {
+    fn check_convergence(&mut self) -> Result<()> {
         let Some(process) = &self.server.process else {
             return Err(progress::no_leader());
         };

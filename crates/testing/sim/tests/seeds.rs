@@ -7,6 +7,8 @@
 //! `leader/update_streams/`, and the generation that was started twice in
 //! `crates/core/store/tests/crash.rs`.
 
+use std::ops::Range;
+
 use plurix_sim::oracle::{Attempt, CommitPoint, Model, opacity, serializability};
 use plurix_sim::{CoveragePoint, Mask, Options, Report, RunStats, Target, run};
 use plurix_wire::{
@@ -15,16 +17,29 @@ use plurix_wire::{
 
 const COMMITS: u64 = 100_000;
 
-fn passes(stage: Target, seed: u64, mask: Mask) -> Report {
+fn passes(target: Target, seed: u64, mask: Mask) -> Report {
     let options = Options {
-        target: stage,
+        target,
         mask,
         ..Options::default()
     };
     let report = run(seed, &options);
     let mask = &report.mask;
-    assert_eq!(report.failure, None, "{stage:?} --seed {seed}{mask}");
+    assert_eq!(report.failure, None, "{target:?} --seed {seed}{mask}");
     report
+}
+
+/// Runs `seeds`, asserts that they pass and together reach all `points`, and returns their totals.
+fn covers(target: Target, seeds: Range<u64>, points: &[CoveragePoint]) -> RunStats {
+    let mut totals = RunStats::default();
+    for seed in seeds {
+        totals += &passes(target, seed, Mask::default()).stats;
+    }
+    for point in points {
+        let is_reached = totals.coverage.contains_key(point);
+        assert!(is_reached, "never reached: {}", point.name());
+    }
+    totals
 }
 
 #[test]
@@ -42,21 +57,9 @@ fn untouched_page_is_held_for_the_waiting_worker() {
 
 #[test]
 fn team_seeds_pass_and_cover_all_edge_cases() {
-    let mut tally = RunStats::default();
+    let points = [CoveragePoint::TEAM, &[CoveragePoint::CheckpointTaken]].concat();
     // This many seeds are needed to hit the rare loss of a checkpoint that a team restarted from.
-    for seed in 1000..4000 {
-        tally += &passes(Target::Team, seed, Mask::default()).stats;
-    }
-    for mark in CoveragePoint::TEAM
-        .iter()
-        .chain(&[CoveragePoint::CheckpointTaken])
-    {
-        assert!(
-            tally.coverage.contains_key(mark),
-            "never reached: {}",
-            mark.name()
-        );
-    }
+    let injected = covers(Target::Team, 1000..4000, &points).faults_by_kind;
     for fault in [
         "crash-station",
         "give-up",
@@ -72,39 +75,25 @@ fn team_seeds_pass_and_cover_all_edge_cases() {
         "partition-peers",
         "partition-peers-one-way",
     ] {
-        assert!(
-            tally.faults_by_kind.contains_key(fault),
-            "never injected: {fault}"
-        );
+        assert!(injected.contains_key(fault), "never injected: {fault}");
     }
 }
 
 #[test]
 fn replicated_server_seeds_pass_and_cover_all_edge_cases() {
-    let mut tally = RunStats::default();
-    for seed in 1000..1300 {
-        tally += &passes(Target::Servers, seed, Mask::default()).stats;
-    }
-    for mark in CoveragePoint::SERVERS {
-        assert!(
-            tally.coverage.contains_key(mark),
-            "never reached: {}",
-            mark.name()
-        );
-    }
+    covers(Target::Servers, 1000..1300, CoveragePoint::SERVERS);
 }
 
 #[test]
 fn same_seed_gives_the_same_run() {
-    for (stage, seeds) in [
+    for (target, seeds) in [
         (Target::Cluster, 3..8),
         (Target::Team, 1..20),
         (Target::Servers, 1..5),
     ] {
         let all = || {
-            let reports = seeds
-                .clone()
-                .map(|seed| passes(stage, seed, Mask::default()));
+            let run = |seed| passes(target, seed, Mask::default());
+            let reports = seeds.clone().map(run);
             let runs = reports.map(|it| (it.trace_hash, it.stats.events, it.virtual_ns));
             runs.collect::<Vec<_>>()
         };

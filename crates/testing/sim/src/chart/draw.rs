@@ -34,7 +34,7 @@ pub(super) fn draw(run: &RecordedRun, layout: &Layout, canvas: &mut Canvas) {
         renderer.entry(entry, layout.row(index));
     }
     renderer.close(is_whole);
-    for lane in layout.lanes() {
+    for lane in &layout.lanes {
         draw_lane_header(layout, canvas, *lane);
     }
 }
@@ -123,14 +123,13 @@ impl<'a> Renderer<'a> {
                 self.end_freeze(lane, y);
                 self.frozen.insert(lane, (y, until));
             }
-            EntryKind::Began {
-                station, snapshot, ..
-            } => {
-                self.running.insert(station, (y, snapshot.to_string()));
+            EntryKind::Began { station, at } => {
+                self.running.insert(station, (y, at.number.to_string()));
             }
             EntryKind::Finished { station, result } => self.finish(station, Some(result), y),
-            EntryKind::Logged { number, .. } => {
-                self.annotate("logged", Lane::Leader, &format!("log {number}"), &line, y);
+            EntryKind::Logged { at, .. } => {
+                let text = format!("log {}", at.number);
+                self.annotate("logged", Lane::Leader, &text, &line, y);
             }
         }
     }
@@ -144,17 +143,13 @@ impl<'a> Renderer<'a> {
         for message in std::mem::take(&mut self.in_flight).into_values() {
             self.draw_undelivered(message, message.y + 8.0, false);
         }
-        for lane in self.layout.lanes() {
+        let initial = match is_whole {
+            true => (ProcessState::NotStarted, HEADER_HEIGHT),
+            false => (ProcessState::Up, HEADER_HEIGHT),
+        };
+        for lane in &self.layout.lanes {
             self.end_freeze(*lane, bottom);
-            let before = (
-                if is_whole {
-                    ProcessState::NotStarted
-                } else {
-                    ProcessState::Up
-                },
-                HEADER_HEIGHT,
-            );
-            let (state, since) = self.processes.get(lane).copied().unwrap_or(before);
+            let (state, since) = self.processes.get(lane).copied().unwrap_or(initial);
             self.lifeline(*lane, state, since, bottom);
         }
     }
@@ -181,15 +176,14 @@ impl<'a> Renderer<'a> {
     fn annotate(&mut self, mark: &str, lane: Lane, text: &str, title: &str, y: f64) {
         let x = self.layout.x(lane);
         let is_left = self.layout.is_left(lane);
-        let short = fit(text, self.layout.gap().min(MARGIN) - 24.0);
+        let short = fit(text, self.layout.gap.min(MARGIN) - 24.0);
         self.canvas.labels.group("n", title, |labels| {
             if mark != "none" {
                 labels.dot(mark, [x, y]);
             }
-            let (class, side) = if is_left {
-                ("muted end", -1.0)
-            } else {
-                ("muted", 1.0)
+            let (class, side) = match is_left {
+                true => ("muted end", -1.0),
+                false => ("muted", 1.0),
             };
             labels.text(class, [x + side * 12.0, y + 3.0], &short);
         });
@@ -213,12 +207,11 @@ impl<'a> Renderer<'a> {
         };
         let (from, to) = self.arrow_ends(&message, y);
         let distance = (to[0] - from[0]).abs();
-        self.canvas
-            .arrows
-            .group(css_class(message.class), &title(&message), |arrows| {
-                arrows.line("a", from, to);
-                arrows.arrowhead("h", from, to);
-            });
+        let arrows = &mut self.canvas.arrows;
+        arrows.group(css_class(message.class), &title(&message), |arrows| {
+            arrows.line("a", from, to);
+            arrows.arrowhead("h", from, to);
+        });
         self.label(&message, from, distance);
     }
 
@@ -276,18 +269,19 @@ impl<'a> Renderer<'a> {
         let lane = Lane::Station(station);
         let outcome = result.map_or("still running".to_owned(), |result| result.to_string());
         let title = format!("{lane}: a transaction at {snapshot}: {outcome}");
-        let x = self.layout.x(lane);
-        self.canvas.boxes.group("n", &title, |boxes| {
-            boxes.rectangle(
-                class,
-                [x - BOX_HALF_WIDTH, since],
-                [2.0 * BOX_HALF_WIDTH, y - since],
-            );
-        });
+        self.bar(lane, class, &title, BOX_HALF_WIDTH, [since, y]);
         self.annotate("none", lane, &format!("at {snapshot}"), &title, since);
         if result.is_some() {
             self.annotate("none", lane, &outcome, &title, y);
         }
+    }
+
+    /// Draws a box that is centered on a lane and spans from `top` to `bottom`.
+    fn bar(&mut self, lane: Lane, class: &str, title: &str, half: f64, [top, bottom]: [f64; 2]) {
+        let left = self.layout.x(lane) - half;
+        self.canvas.boxes.group("n", title, |boxes| {
+            boxes.rectangle(class, [left, top], [2.0 * half, bottom - top]);
+        });
     }
 
     /// Draws the freeze bar of a lane, up to the point where its process resumes or ends.
@@ -295,15 +289,8 @@ impl<'a> Renderer<'a> {
         let Some((since, until)) = self.frozen.remove(&lane) else {
             return;
         };
-        let (x, end) = (self.layout.x(lane), self.layout.y(until).min(y));
-        let title = format!("{lane} is frozen");
-        self.canvas.boxes.group("n", &title, |boxes| {
-            boxes.rectangle(
-                "halt",
-                [x - BAR_HALF_WIDTH, since],
-                [2.0 * BAR_HALF_WIDTH, end - since],
-            );
-        });
+        let (title, end) = (format!("{lane} is frozen"), self.layout.y(until).min(y));
+        self.bar(lane, "halt", &title, BAR_HALF_WIDTH, [since, end]);
         self.annotate("none", lane, "frozen", &title, since);
     }
 
@@ -311,20 +298,12 @@ impl<'a> Renderer<'a> {
     fn set_process_state(&mut self, lane: Lane, is_up: bool, y: f64) {
         self.end_freeze(lane, y);
         // The first start or end in the chart implies the previous state.
-        let before = (
-            if is_up {
-                ProcessState::NotStarted
-            } else {
-                ProcessState::Up
-            },
-            HEADER_HEIGHT,
-        );
-        let now = if is_up {
-            ProcessState::Up
-        } else {
-            ProcessState::Down
+        let (implied, now) = match is_up {
+            true => (ProcessState::NotStarted, ProcessState::Up),
+            false => (ProcessState::Up, ProcessState::Down),
         };
-        let (was, since) = self.processes.insert(lane, (now, y)).unwrap_or(before);
+        let before = self.processes.insert(lane, (now, y));
+        let (was, since) = before.unwrap_or((implied, HEADER_HEIGHT));
         self.lifeline(lane, was, since, y);
         if let (false, Lane::Station(station)) = (is_up, lane) {
             self.finish(station, None, y);

@@ -18,8 +18,9 @@ const PIXELS_PER_DECADE: f64 = 7.0;
 /// Positions of all lanes and events.
 pub(super) struct Layout {
     /// From left to right: half of the stations, the leader, the other half.
-    lanes: Vec<Lane>,
-    gap: f64,
+    pub(super) lanes: Vec<Lane>,
+    /// Distance between two lanes, in pixels.
+    pub(super) gap: f64,
     /// Time and vertical position of each entry.
     rows: Vec<(Time, f64)>,
     pub(super) bottom: f64,
@@ -43,18 +44,13 @@ impl Layout {
         };
         let mut y = HEADER_HEIGHT + 24.0;
         let mut before = entries.first().map_or(Time(0), |entry| entry.time);
-        let rows = entries
-            .iter()
-            .map(|entry| {
-                y += gap_height(entry.time.since(before));
-                before = entry.time;
-                let [above, below] = height(&entry.kind);
-                y += above;
-                let row = (entry.time, y);
-                y += below;
-                row
-            })
-            .collect();
+        let mut rows = Vec::new();
+        for entry in entries {
+            let [above, below] = height(&entry.kind);
+            y = y + gap_height(entry.time.since(before)) + above;
+            rows.push((entry.time, y));
+            (before, y) = (entry.time, y + below);
+        }
         Self {
             width: 2.0 * MARGIN + gap * (lanes.len() - 1) as f64,
             lanes,
@@ -62,14 +58,6 @@ impl Layout {
             rows,
             bottom: y + 14.0,
         }
-    }
-
-    pub(super) fn lanes(&self) -> &[Lane] {
-        &self.lanes
-    }
-
-    pub(super) fn gap(&self) -> f64 {
-        self.gap
     }
 
     /// Returns the horizontal position of a lane.

@@ -117,17 +117,12 @@ impl RecordedRun {
 
 #[cfg(test)]
 mod tests {
-    use crate::{Mask, Options, record};
+    use crate::{Options, record};
 
     #[test]
     fn chart_is_well_formed_and_complete() {
-        let options = Options {
-            mask: Mask {
-                until_event: Some(2000),
-                ..Mask::default()
-            },
-            ..Options::default()
-        };
+        let mut options = Options::default();
+        options.mask.until_event = Some(2000);
         let run = record(7, &options, 500, false);
         let svg = run.svg();
         for tag in ["g", "text", "title", "svg", "style"] {

@@ -52,11 +52,8 @@ impl Layer {
             let y = to[1] - 8.0 * uy + side * 3.2 * ux;
             format!("{} {}", round(x), round(y))
         };
-        let (tip, left, right) = (
-            format!("{} {}", round(to[0]), round(to[1])),
-            corner(1.0),
-            corner(-1.0),
-        );
+        let tip = format!("{} {}", round(to[0]), round(to[1]));
+        let (left, right) = (corner(1.0), corner(-1.0));
         self.put(format_args!(
             "<path class=\"{class}\" d=\"M{tip}L{left}L{right}Z\"/>"
         ));
@@ -170,10 +167,8 @@ mod tests {
     fn wrap_respects_width_and_preserves_text() {
         let text = "a wordthatistoolongforitsline and some more";
         let lines = wrap(text, 12.0 * CHAR_WIDTH);
-        assert!(
-            lines.iter().all(|line| line.chars().count() <= 12),
-            "{lines:?}"
-        );
+        let fits = |line: &String| line.chars().count() <= 12;
+        assert!(lines.iter().all(fits), "{lines:?}");
         let joined = lines.concat().replace(' ', "");
         assert_eq!(joined, text.replace(' ', ""));
     }

@@ -26,13 +26,10 @@ pub(crate) fn report_failure(
     let original = command(&failed, arguments, options);
     // A determinism failure may not recur, so it cannot be shrunk.
     let skip_shrinking = skip_shrinking || arguments.shrink.no_shrink || arguments.twice;
-    let (before, report) = if skip_shrinking {
-        (None, failed)
-    } else {
-        (
-            Some(size(&failed)),
-            shrink_with_progress(failed, arguments, options),
-        )
+    let before = size(&failed);
+    let report = match skip_shrinking {
+        true => failed,
+        false => shrink_with_progress(failed, arguments, options),
     };
     let masked = Options {
         mask: report.mask.clone(),
@@ -48,7 +45,7 @@ pub(crate) fn report_failure(
     if let Some(failure) = &recorded.report.failure {
         eprintln!("VIOLATION {failure}");
     }
-    if let Some(before) = before {
+    if !skip_shrinking {
         eprintln!("\nShrunk from {before}\n       to   {}.", size(&report));
     }
     if let Some(file) = arguments.trace_file().filter(|_| !skip_shrinking) {
@@ -68,27 +65,22 @@ pub(crate) fn report_failure(
 
 /// Returns the command line that reproduces this run.
 fn command(report: &Report, arguments: &RunArgs, options: &Options) -> String {
-    let mutant = arguments
-        .mutant
-        .map(|it| format!(" --mutant {}", it.name()));
-    let mutant = mutant.unwrap_or_default();
-    let twice = if arguments.twice { " --twice" } else { "" };
-    let black_box = if options.black_box_only {
-        " --black-box-only"
-    } else {
-        ""
-    };
-    let commits = match options.commits {
-        0 => String::new(),
-        commits => format!(" --commits {commits}"),
-    };
     let target = match options.target {
         Target::Cluster => "",
         Target::Team => " team",
         Target::Servers => " servers",
     };
     let (seed, mask) = (report.seed, &report.mask);
-    format!("cargo xtask sim{target} --seed {seed}{mask}{mutant}{black_box}{commits}{twice}")
+    let mut command = format!("cargo xtask sim{target} --seed {seed}{mask}");
+    command.extend(
+        arguments
+            .mutant
+            .map(|it| format!(" --mutant {}", it.name())),
+    );
+    command.extend(options.black_box_only.then_some(" --black-box-only"));
+    command.extend((options.commits > 0).then(|| format!(" --commits {}", options.commits)));
+    command.extend(arguments.twice.then_some(" --twice"));
+    command
 }
 
 fn size(report: &Report) -> String {
@@ -109,18 +101,13 @@ fn shrink_with_progress(failed: Report, arguments: &RunArgs, options: &Options) 
     let is_terminal = std::io::stderr().is_terminal();
     let mut should_continue = |progress: &Progress<'_>| {
         if is_terminal {
-            let runs = progress.runs;
-            eprint!(
-                "\r\x1b[Kshrinking, {runs} runs: {}",
-                size(progress.smallest)
-            );
+            let (runs, size) = (progress.runs, size(progress.smallest));
+            eprint!("\r\x1b[Kshrinking, {runs} runs: {size}");
         }
         progress.runs < runs_max && now() - started < time_max
     };
-    eprintln!(
-        "Shrinking (at most {runs_max} runs and {} s).",
-        time_max.as_secs()
-    );
+    let seconds = time_max.as_secs();
+    eprintln!("Shrinking (at most {runs_max} runs and {seconds} s).");
     let report = shrink(failed, options, &mut should_continue);
     if is_terminal {
         eprint!("\r\x1b[K");

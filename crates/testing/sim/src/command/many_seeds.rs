@@ -21,7 +21,7 @@ pub(crate) fn run(arguments: &RunArgs, options: &Options) -> anyhow::Result<Exit
     signal_hook::flag::register(signal_hook::consts::SIGINT, interrupted.clone())
         .context("cannot install the Ctrl-C handler")?;
     let seeds = seeds(&arguments.seeds);
-    let jobs = jobs(&arguments.seeds);
+    let jobs = arguments.seeds.jobs.map_or_else(cores, NonZeroUsize::get);
     let run = |seed| match arguments.twice {
         true => run_twice(seed, options),
         false => plurix_sim::run(seed, options),
@@ -53,7 +53,7 @@ pub(crate) fn run(arguments: &RunArgs, options: &Options) -> anyhow::Result<Exit
         ControlFlow::Continue(())
     };
     pool::run(seeds, jobs, run, on_report);
-    totals.print(failed.is_some(), arguments.output.json)?;
+    totals.print(failed.is_some(), arguments.output.json);
     if let Some(report) = failed {
         failure::report_failure(report, arguments, options, false)?;
         return Ok(ExitCode::FAILURE);
@@ -86,10 +86,6 @@ fn seeds(args: &SeedArgs) -> Range<u64> {
 fn seed_from_clock() -> u64 {
     let since = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
     since.as_millis() as u64 % 1_000_000_000 * 1000
-}
-
-fn jobs(args: &SeedArgs) -> usize {
-    args.jobs.map_or_else(cores, NonZeroUsize::get)
 }
 
 /// Returns the number of CPUs available to this process.

@@ -7,9 +7,6 @@ use plurix_sim::{ScaleMetrics, measure_scale};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// A table row: its label and the function that computes its value.
-type Row = (&'static str, fn(&ScaleMetrics) -> f64);
-
 /// Bandwidth of a 10 Gbit/s link.
 const LINK_BYTES_PER_SECOND: f64 = 1.25e9;
 
@@ -59,69 +56,40 @@ pub(crate) fn run(options: &ScaleOptions) -> anyhow::Result<ExitCode> {
 /// Returns the CPU time of this thread, which excludes other load on the machine.
 fn thread_cpu_time() -> Duration {
     let time = clock_gettime(ClockId::ThreadCPUTime);
-    Duration::new(
-        time.tv_sec.unsigned_abs(),
-        time.tv_nsec.unsigned_abs() as u32,
-    )
+    Duration::try_from(time).expect("CPU time is not negative")
 }
 
+/// Prints a Markdown table with one column per cluster size.
 fn print(all: &[ScaleMetrics]) {
-    println!(
-        "| per commit | {} |",
-        cells(all, |f| format!("{} stations", f.stations))
-    );
+    let header = all.iter().map(|it| format!(" {} stations |", it.stations));
+    println!("| per commit |{}", header.collect::<String>());
     println!("|---|{}", "---|".repeat(all.len()));
-    let rows: [Row; 9] = [
-        ("messages to the leader", |f| {
-            f.per_commit(f.to_leader.messages)
-        }),
-        ("bytes to the leader", |f| f.per_commit(f.to_leader.bytes)),
-        ("messages to stations", |f| {
-            f.per_commit(f.to_stations.messages)
-        }),
-        ("bytes to stations", |f| f.per_commit(f.to_stations.bytes)),
-        ("deltas sent to holders", |f| f.per_commit(f.deltas)),
-        ("batches", |f| f.per_commit(f.batches)),
-        ("leader's state machine, µs", |f| {
-            f.per_commit(f.leader_ns) / 1e3
-        }),
-        ("leader's codec, µs", |f| f.per_commit(f.codec_ns) / 1e3),
-        ("conflicts, %", |f| 100.0 * f.per_commit(f.conflicts)),
-    ];
-    for (name, figure) in rows {
-        println!(
-            "| {name} | {} |",
-            cells(all, |f| format!("{:.2}", figure(f)))
-        );
-    }
-    println!(
-        "| commits/s, virtual time | {} |",
-        cells(all, |f| format!(
-            "{:.0}",
-            f.commits as f64 * 1e9 / f.virtual_ns as f64
-        ))
-    );
-    println!(
-        "| limit of one core, commits/s | {} |",
-        cells(all, |f| format!("{:.0}", cpu_limit(f)))
-    );
-    println!(
-        "| limit of a 10 Gbit/s link, commits/s | {} |",
-        cells(all, |f| format!("{:.0}", link_limit(f)))
-    );
-}
-
-fn cells(all: &[ScaleMetrics], cell: impl Fn(&ScaleMetrics) -> String) -> String {
-    all.iter().map(cell).collect::<Vec<_>>().join(" | ")
-}
-
-/// Returns the commits per second at which the leader would saturate one core.
-fn cpu_limit(figures: &ScaleMetrics) -> f64 {
-    1e9 / figures.per_commit(figures.leader_ns + figures.codec_ns)
-}
-
-/// Returns the commits per second at which the leader would saturate its network link.
-fn link_limit(figures: &ScaleMetrics) -> f64 {
-    LINK_BYTES_PER_SECOND
-        / figures.per_commit(figures.to_stations.bytes.max(figures.to_leader.bytes))
+    let row = |name: &str, decimals: usize, figure: &dyn Fn(&ScaleMetrics) -> f64| {
+        let cells = all.iter().map(|it| format!(" {:.decimals$} |", figure(it)));
+        println!("| {name} |{}", cells.collect::<String>());
+    };
+    let per_commit = |name, count: fn(&ScaleMetrics) -> u64| {
+        row(name, 2, &|it| it.per_commit(count(it)));
+    };
+    let micros = |name, ns: fn(&ScaleMetrics) -> u64| {
+        row(name, 2, &|it| it.per_commit(ns(it)) / 1e3);
+    };
+    per_commit("messages to the leader", |it| it.to_leader.messages);
+    per_commit("bytes to the leader", |it| it.to_leader.bytes);
+    per_commit("messages to stations", |it| it.to_stations.messages);
+    per_commit("bytes to stations", |it| it.to_stations.bytes);
+    per_commit("deltas sent to holders", |it| it.deltas);
+    per_commit("batches", |it| it.batches);
+    micros("leader's state machine, µs", |it| it.leader_ns);
+    micros("leader's codec, µs", |it| it.codec_ns);
+    row("conflicts, %", 2, &|it| 100.0 * it.per_commit(it.conflicts));
+    row("commits/s, virtual time", 0, &|it| {
+        it.commits as f64 * 1e9 / it.virtual_ns as f64
+    });
+    row("limit of one core, commits/s", 0, &|it| {
+        1e9 / it.per_commit(it.leader_ns + it.codec_ns)
+    });
+    row("limit of a 10 Gbit/s link, commits/s", 0, &|it| {
+        LINK_BYTES_PER_SECOND / it.per_commit(it.to_stations.bytes.max(it.to_leader.bytes))
+    });
 }

@@ -11,12 +11,10 @@ pub(crate) fn run(arguments: &RunArgs, options: &Options) -> anyhow::Result<Exit
     let report = trace_or_run(arguments, options)?;
     if arguments.output.json {
         println!("{}", serde_json::to_string(&report)?);
+    } else if options.target == Target::Team {
+        summarize_team(&report);
     } else {
-        match options.target {
-            Target::Cluster => summarize(&report),
-            Target::Team => summarize_team(&report),
-            Target::Servers => summarize(&report),
-        }
+        summarize(&report);
     }
     if report.failure.is_none() {
         return Ok(ExitCode::SUCCESS);

@@ -82,12 +82,12 @@ impl Totals {
     }
 
     /// Prints the final summary.
-    pub(super) fn print(&self, failed: bool, json: bool) -> anyhow::Result<()> {
+    pub(super) fn print(&self, failed: bool, json: bool) {
         clear_line();
         let summary = self.summary(failed);
         if json {
             println!("{}", serde_json::json!({ "summary": summary }));
-            return Ok(());
+            return;
         }
         let end = if failed {
             "the last one failed"
@@ -107,7 +107,7 @@ impl Totals {
             summary.virtual_hours_per_minute
         );
         if failed {
-            return Ok(());
+            return;
         }
         match self.target {
             Target::Cluster => print_transactions(stats),
@@ -117,11 +117,8 @@ impl Totals {
                 stats.commits, stats.acknowledged, stats.read_only, stats.leader_exits
             ),
         }
-        println!(
-            "  {} faults: {}",
-            stats.faults,
-            format_counts(&stats.faults_by_kind)
-        );
+        let kinds = format_counts(&stats.faults_by_kind);
+        println!("  {} faults: {kinds}", stats.faults);
         println!("  scripts: {}", format_counts(&stats.scripts));
         println!("  coverage (total hits):");
         let points = match self.target {
@@ -137,26 +134,18 @@ impl Totals {
         };
         for pair in points.chunks(2) {
             let cells = pair.iter().map(|point| {
-                let count = stats.coverage.get(point).copied().unwrap_or_default();
-                let count = if count == 0 {
-                    "never".to_owned()
-                } else {
-                    count.to_string()
-                };
+                let count = stats.coverage.get(point);
+                let count = count.map_or("never".to_owned(), u64::to_string);
                 format!("{:<30} {count:>9}", point.name())
             });
             println!("    {}", cells.collect::<Vec<_>>().join("    ").trim_end());
         }
-        Ok(())
     }
 }
 
 fn format_counts(counts: &BTreeMap<&'static str, u64>) -> String {
-    let kinds = counts.iter();
-    let kinds: Vec<String> = kinds
-        .map(|(kind, count)| format!("{kind} {count}"))
-        .collect();
-    kinds.join(", ")
+    let kinds = counts.iter().map(|(kind, count)| format!("{kind} {count}"));
+    kinds.collect::<Vec<_>>().join(", ")
 }
 
 fn print_transactions(stats: &RunStats) {

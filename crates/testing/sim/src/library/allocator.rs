@@ -24,15 +24,8 @@ struct Slot {
 /// A program that allocates and frees blocks.
 #[derive(Debug)]
 pub(super) struct AllocatorChurn {
-    root: String,
-}
-
-impl AllocatorChurn {
-    pub(super) fn new(index: usize) -> Self {
-        Self {
-            root: format!("blocks of {index}"),
-        }
-    }
+    /// Name of the heap root that lists this station's blocks.
+    pub(super) root: String,
 }
 
 /// Returns the index of the first word of `block` that differs from `pattern`.
@@ -42,7 +35,7 @@ fn find_mismatch(block: &[u64], pattern: u64) -> Option<usize> {
 
 impl Program for AllocatorChurn {
     fn step(&mut self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
-        let index = random.below(BLOCKS as u64) as usize;
+        let index = random.index(BLOCKS);
         let words = random.log_uniform(1..WORDS_MAX) as usize;
         let pattern = random.unique();
         let think = random.chance(20).then(|| random.think());
@@ -57,30 +50,25 @@ impl Program for AllocatorChurn {
                 }
             };
             let slot = slots.get(index).expect("an index below the length");
-            let Slot {
-                block,
-                pattern: old,
-            } = *tx.get(slot)?;
+            let old = *tx.get(slot)?;
             let mut found = None;
-            if block.is_null() {
+            if old.block.is_null() {
                 let block = tx.alloc_slice::<u64>(words)?;
                 tx.get_mut(block)?.fill(pattern);
                 tx.set(slot, Slot { block, pattern })?;
             } else {
-                found = find_mismatch(tx.get(block)?, old).map(|word| (block.offset(), word, old));
-                tx.free(block)?;
+                let word = find_mismatch(tx.get(old.block)?, old.pattern);
+                found = word.map(|word| (old.block.offset(), word, old.pattern));
+                tx.free(old.block)?;
                 tx.set(slot, Slot::default())?;
             }
-            if let Some(span) = think {
-                env.think(span);
-            }
+            env.maybe_think(think);
             Ok(found)
         })?;
         if let Some((block, word, pattern)) = found {
-            env.report_violation(
-                ORACLE,
-                format!("word {word} of the block at {block:#x} is no longer {pattern:#x}"),
-            );
+            let message =
+                format!("word {word} of the block at {block:#x} is no longer {pattern:#x}");
+            env.report_violation(ORACLE, message);
         }
         Ok(())
     }
@@ -109,20 +97,13 @@ impl Program for AllocatorChurn {
             blocks += live;
         }
         if let Some((block, word)) = corrupted {
-            env.report_violation(
-                ORACLE,
-                format!("word {word} of the block at {block:#x} has changed"),
-            );
+            let message = format!("word {word} of the block at {block:#x} has changed");
+            env.report_violation(ORACLE, message);
         }
-        let usage = station.usage()?;
-        if usage.blocks != blocks {
-            env.report_violation(
-                ORACLE,
-                format!(
-                    "{blocks} blocks are reachable, but {} are allocated",
-                    usage.blocks
-                ),
-            );
+        let allocated = station.usage()?.blocks;
+        if allocated != blocks {
+            let message = format!("{blocks} blocks are reachable, but {allocated} are allocated");
+            env.report_violation(ORACLE, message);
         }
         Ok(())
     }

@@ -38,7 +38,7 @@ impl Program for Bank {
         if random.chance(20) {
             return audit(station, env);
         }
-        let [from, to] = [0; 2].map(|_| random.below(ACCOUNTS as u64) as usize);
+        let [from, to] = [0; 2].map(|_| random.index(ACCOUNTS));
         let amount = random.within(1..100);
         let aborts = random.chance(5);
         let think = random.chance(30).then(|| random.think());
@@ -50,11 +50,8 @@ impl Program for Bank {
                 return Ok(());
             }
             recorded.set(account(from), balance - amount)?;
-            if let Some(span) = think {
-                env.think(span);
-            }
-            let sum = recorded.get(account(to))? + amount;
-            recorded.set(account(to), sum)?;
+            env.maybe_think(think);
+            recorded.add(account(to), amount)?;
             if aborts {
                 return Err(recorded.abort("deliberate abort"));
             }

@@ -5,7 +5,7 @@
 use plurix::{Ptr, Result, Station};
 use plurix_protocol::Span;
 
-use super::program::{Program, ProgramConfig, ProgramRandom};
+use super::program::{Program, ProgramRandom};
 use super::report::{Env, RecordedTx};
 
 const ORACLE: &str = "fairness";
@@ -25,15 +25,8 @@ const ROUNDS_MIN: u64 = 2;
 /// A program that runs the long transaction on the first station, and short ones on all others.
 #[derive(Debug)]
 pub(super) struct Fairness {
-    is_long: bool,
-}
-
-impl Fairness {
-    pub(super) fn new(start: &ProgramConfig) -> Self {
-        Self {
-            is_long: start.participants.first() == Some(&start.index),
-        }
-    }
+    /// Whether this station runs the long transaction.
+    pub(super) is_long: bool,
 }
 
 fn words(recorded: &mut RecordedTx<'_, '_>) -> Result<Ptr<[u64]>> {
@@ -62,8 +55,7 @@ fn change_all(station: &mut Station, env: &Env, count_round: bool) -> Result<()>
         }
         if count_round {
             let rounds = rounds(recorded)?;
-            let count = recorded.get(rounds)?;
-            recorded.set(rounds, count + 1)?;
+            recorded.add(rounds, 1)?;
         }
         Ok(())
     })
@@ -73,8 +65,7 @@ fn change_all(station: &mut Station, env: &Env, count_round: bool) -> Result<()>
 fn change_one(station: &mut Station, env: &Env, at: usize) -> Result<u64> {
     env.transaction(station, |recorded| {
         let word = word(words(recorded)?, at);
-        let value = recorded.get(word)?;
-        recorded.set(word, value + 1)?;
+        recorded.add(word, 1)?;
         let rounds = rounds(recorded)?;
         recorded.get(rounds)
     })
@@ -85,7 +76,7 @@ impl Program for Fairness {
         if self.is_long {
             return change_all(station, env, false);
         }
-        change_one(station, env, random.below(COUNT as u64) as usize).map(drop)
+        change_one(station, env, random.index(COUNT)).map(drop)
     }
 
     fn finish(&mut self, station: &mut Station, env: &Env) -> Result<()> {
@@ -106,10 +97,8 @@ impl Program for Fairness {
             recorded.get(rounds)
         })?;
         if done < ROUNDS_MIN {
-            env.report_violation(
-                ORACLE,
-                format!("the long transaction committed only {done} times"),
-            );
+            let message = format!("the long transaction committed only {done} times");
+            env.report_violation(ORACLE, message);
         }
         Ok(())
     }

@@ -15,7 +15,7 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
@@ -27,11 +27,12 @@ use plurix_wire::message::{ToLeader, ToStation};
 use plurix_wire::{ClusterId, frame};
 
 use super::report::Report;
+use crate::server::CLUSTER;
 use crate::world::Phase;
 
 /// Maximum number of polls at one virtual instant. More polls indicate a busy loop in the library.
 const MAX_POLLS_PER_INSTANT: u32 = 100_000;
-/// Timeout of a blocking read.
+/// Time after which a blocking read of the connection returns without input.
 const SHORT_WAIT: Duration = Duration::from_millis(20);
 
 /// The reason why the library yields to the simulator.
@@ -55,20 +56,17 @@ pub(super) enum Effect {
 }
 
 /// Handle to the simulated platform, shared by the process and the simulator.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct Machine(Arc<Mutex<State>>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct State {
-    /// The instant that corresponds to virtual time zero. Only differences are meaningful.
-    origin: Instant,
     now: Time,
     polls_this_instant: u32,
     is_killed: bool,
     /// Whether the page server accepts connections.
     server_is_up: bool,
     phase: Phase,
-    cluster: ClusterId,
     connection_count: u64,
     /// The process-local id of the open connection, whose unread frames are in `input`.
     open: Option<u64>,
@@ -77,32 +75,14 @@ struct State {
     service: Option<Service>,
 }
 
+/// The instant that corresponds to virtual time zero. Only differences are meaningful.
 #[allow(
     clippy::disallowed_methods,
     reason = "only an origin for virtual time; its value does not affect the run"
 )]
-fn origin() -> Instant {
-    Instant::now()
-}
+static ORIGIN: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 impl Machine {
-    pub(super) fn new(cluster: ClusterId) -> Self {
-        Self(Arc::new(Mutex::new(State {
-            origin: origin(),
-            now: Time(0),
-            polls_this_instant: 0,
-            is_killed: false,
-            server_is_up: false,
-            phase: Phase::Chaos,
-            cluster,
-            connection_count: 0,
-            open: None,
-            input: VecDeque::new(),
-            effects: VecDeque::new(),
-            service: None,
-        })))
-    }
-
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -140,7 +120,7 @@ impl Machine {
         }
     }
 
-    /// Records that the peer closed `connection`. Frames already received remain readable.
+    /// Records that `connection` was closed. Frames already received remain readable.
     pub(super) fn closed(&self, connection: u64) {
         let mut state = self.state();
         if state.open == Some(connection) {
@@ -155,10 +135,6 @@ impl Machine {
     /// Takes the service that maintains the session, if the station has started one.
     pub(super) fn take_service(&self) -> Option<Service> {
         self.state().service.take()
-    }
-
-    pub(super) fn put_service(&self, service: Service) {
-        self.state().service = Some(service);
     }
 
     pub(super) fn report(&self, report: Report) {
@@ -206,8 +182,7 @@ fn span(duration: Duration) -> Span {
 
 impl Platform for Machine {
     fn now(&self) -> Instant {
-        let state = self.state();
-        state.origin + Duration::from_nanos(state.now.0)
+        *ORIGIN + Duration::from_nanos(self.state().now.0)
     }
 
     fn connect(
@@ -225,23 +200,18 @@ impl Platform for Machine {
             let source = io::ErrorKind::ConnectionRefused.into();
             return Err(ConnectError::Unreachable { address, source });
         }
-        assert!(cluster.is_none_or(|cluster| cluster == state.cluster));
+        assert!(cluster.is_none_or(|cluster| cluster == CLUSTER));
         state.connection_count += 1;
         let connection = state.connection_count;
         state.open = Some(connection);
         state.input.clear();
         state.effects.push_back(Effect::Connect(connection));
-        let cluster = state.cluster;
-        drop(state);
-        let machine = self.clone();
-        Ok((
-            Box::new(SimulatedLink {
-                machine,
-                connection,
-                received: VecDeque::new(),
-            }),
-            cluster,
-        ))
+        let link = SimulatedLink {
+            machine: self.clone(),
+            connection,
+            received: VecDeque::new(),
+        };
+        Ok((Box::new(link), CLUSTER))
     }
 
     fn sleep(&mut self, duration: Duration) {
@@ -249,7 +219,7 @@ impl Platform for Machine {
     }
 
     fn start_service(&mut self, service: Service) -> io::Result<Option<JoinHandle<()>>> {
-        self.put_service(service);
+        self.state().service = Some(service);
         Ok(None)
     }
 }
@@ -284,10 +254,8 @@ impl Link for SimulatedLink {
             state.polls_this_instant < MAX_POLLS_PER_INSTANT,
             "the library busy-polls its connection without ever waiting"
         );
-        if state.connection_count != self.connection {
-            return Err(NetError::Closed);
-        }
-        if state.input.is_empty() && state.open.is_none() {
+        let is_replaced = state.connection_count != self.connection;
+        if is_replaced || state.input.is_empty() && state.open.is_none() {
             return Err(NetError::Closed);
         }
         let has_input = !state.input.is_empty();
@@ -332,11 +300,7 @@ impl Link for SimulatedLink {
 
 impl Drop for SimulatedLink {
     fn drop(&mut self) {
-        let mut state = self.machine.state();
-        if state.open == Some(self.connection) {
-            state.open = None;
-        }
-        drop(state);
+        self.machine.closed(self.connection);
         self.machine.push_effect(Effect::Close(self.connection));
     }
 }

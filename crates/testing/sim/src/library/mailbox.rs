@@ -7,7 +7,7 @@ use std::time::Duration;
 use plurix::{ErrorKind, Ptr, Result, Station};
 use plurix_protocol::Span;
 
-use super::program::{Program, ProgramConfig, ProgramRandom};
+use super::program::{Program, ProgramRandom};
 use super::report::{Env, RecordedTx};
 
 const ORACLE: &str = "waiting";
@@ -25,27 +25,15 @@ const DELAY_BEFORE_WAIT: Span = Span::from_millis(60);
 /// A program that sends messages through the heap and waits for them.
 #[derive(Debug)]
 pub(super) struct Mailbox {
-    index: usize,
-    participants: Vec<usize>,
+    pub(super) index: usize,
+    pub(super) participants: Vec<usize>,
 }
 
 impl Mailbox {
-    pub(super) fn new(start: &ProgramConfig) -> Self {
-        Self {
-            index: start.index,
-            participants: start.participants.clone(),
-        }
-    }
-
     /// Returns the counters of messages sent to and received by `station`.
     fn counters(recorded: &mut RecordedTx<'_, '_>, station: usize) -> Result<[Ptr<u64>; WORDS]> {
         let boxes = recorded.root(MAILBOXES, &[0; MAILBOXES_MAX * WORDS])?;
-        let word = |at| {
-            boxes
-                .get(station * WORDS + at)
-                .expect("one mailbox per station")
-        };
-        Ok([word(0), word(1)])
+        Ok([0, 1].map(|at| boxes.get(station * WORDS + at).expect("one per station")))
     }
 
     fn send(&self, station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<()> {
@@ -56,15 +44,12 @@ impl Mailbox {
                 recorded.tx.durable();
             }
             let [sent, _] = Self::counters(recorded, to)?;
-            let count = recorded.get(sent)?;
-            recorded.set(sent, count + 1)
+            recorded.add(sent, 1)
         })?;
         let commit = station.statistics().last_commit;
         if is_durable && station.durable() < commit {
-            env.report_violation(
-                "durability",
-                format!("{commit} was acknowledged but is not durable"),
-            );
+            let message = format!("{commit} was acknowledged but is not durable");
+            env.report_violation("durability", message);
         }
         Ok(())
     }
@@ -90,7 +75,8 @@ impl Mailbox {
         &self,
         station: &mut Station,
         env: &Env,
-        (limit, think): (Duration, Span),
+        limit: Duration,
+        think: Span,
     ) -> Result<()> {
         env.transaction(station, |recorded| {
             let [sent, taken] = Self::counters(recorded, self.index)?;
@@ -120,7 +106,7 @@ impl Program for Mailbox {
             6 => self.check_latest(station, env, random.chance(50)),
             _ => {
                 let limit = Duration::from_micros(random.log_uniform(1..50_000));
-                self.receive(station, env, (limit, random.think()))
+                self.receive(station, env, limit, random.think())
             }
         }
     }
@@ -144,8 +130,7 @@ impl Program for Mailbox {
     }
 
     fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
-        let limited = self.receive(station, env, (Duration::ZERO, Span(0)));
-        match limited {
+        match self.receive(station, env, Duration::ZERO, Span(0)) {
             Err(error) if matches!(error.kind(), ErrorKind::TimedOut { .. }) => {
                 env.report_violation(ORACLE, "a transaction did not see its wait time out".into());
                 Ok(())

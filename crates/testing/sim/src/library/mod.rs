@@ -25,14 +25,12 @@ mod tasks;
 use generator::{Generator, Gn};
 use plurix::platform::{SERVICE_PERIOD, Service};
 use plurix_protocol::{ConnectionId, Span};
-use plurix_wire::message::ToLeader;
 use plurix_wire::{CommitId, Incarnation, PAGE_BYTES, PageNumber};
 
 use crate::event_queue::Timer;
 use crate::network::{Endpoints, Side};
 use crate::oracle::session::SessionTracker;
-use crate::oracle::{Attempt, CommitPoint, Violation, opacity, require};
-use crate::server::CLUSTER;
+use crate::oracle::{Attempt, CommitPoint, Result, Violation, opacity, require};
 use crate::trace::{self, AttemptResult, Lane};
 use crate::world::{Phase, World};
 use machine::{Effect, Machine, Pause};
@@ -68,16 +66,13 @@ pub(crate) struct Library {
 impl Library {
     /// Records that the commits of `incarnation` are lost, which its station may not know yet.
     pub(crate) fn on_commits_lost(&mut self, incarnation: Incarnation) {
-        let is_affected = self
-            .attempt
-            .id
-            .is_some_and(|id| id.incarnation == incarnation);
+        let is_affected = self.attempt.id.map(|id| id.incarnation) == Some(incarnation);
         self.attempt.is_rolled_back |= is_affected;
     }
 
     /// Creates a process for the given program, without running it.
     fn new(start: program::ProgramConfig) -> Self {
-        let machine = Machine::new(CLUSTER);
+        let machine = Machine::default();
         let platform = machine.clone();
         let coroutine = Gn::new_opt(STACK_WORDS, move || {
             program::run(platform, start);
@@ -98,14 +93,9 @@ impl Library {
         }
     }
 
-    /// Runs the process until its next pause. Returns `None` if it has exited.
-    fn resume(&mut self) -> Option<Pause> {
-        self.coroutine.resume()
-    }
-
     /// Checks that the current attempt may advance to the latest snapshot, `at`, and records the
     /// change.
-    fn moved_to_latest(&mut self, at: CommitPoint, id: CommitId) -> Result<(), Violation> {
+    fn moved_to_latest(&mut self, at: CommitPoint, id: CommitId) -> Result<()> {
         let is_same = at.number == self.attempt.at.number || self.attempt.reads.is_empty();
         require!(is_same, "the snapshot advanced to {at} after a read");
         self.session_oracle.on_begin(Incarnation(0), at)?;
@@ -121,24 +111,23 @@ impl Drop for Library {
         // The process must run to completion to drop the resources on its stack.
         self.machine.kill();
         while !self.coroutine.is_done() && !std::thread::panicking() {
-            self.resume();
+            self.coroutine.resume();
         }
     }
 }
 
 impl World {
     /// Starts a process that runs the library.
-    pub(crate) fn start_library(&mut self, index: usize, kind: Kind) -> Result<(), Violation> {
+    pub(crate) fn start_library(&mut self, index: usize, kind: Kind) -> Result<()> {
         let options = self.library_options(index);
-        let participants = 0..self.members.len();
+        let participants = (0..self.members.len()).filter(|it| self.mask.has_station(*it));
+        let participants = participants.collect();
         let member = &mut self.members[index];
         member.process_id += 1;
         let start = program::ProgramConfig {
             kind,
             index,
-            participants: participants
-                .filter(|it| self.mask.has_station(*it))
-                .collect(),
+            participants,
             incarnation: member.process_id,
             options,
             seed: member.random.below(u64::MAX),
@@ -156,7 +145,7 @@ impl World {
     fn library_options(&mut self, index: usize) -> plurix::Options {
         let chance = &mut self.rng;
         let mut options = plurix::Options::default();
-        options.station = self.members[index].station_id().map(|number| number.0);
+        options.station = self.members[index].station_id.map(|number| number.0);
         options.spin = std::time::Duration::ZERO;
         options.freshness = std::time::Duration::from_micros(chance.pick(&[0, 100, 20_000]));
         options.connect_timeout = std::time::Duration::from_millis(chance.pick(&[500, 60_000]));
@@ -177,12 +166,12 @@ impl World {
     }
 
     /// Runs the process until its next pause, and then applies its effects.
-    pub(crate) fn resume_library(&mut self, index: usize) -> Result<(), Violation> {
+    pub(crate) fn resume_library(&mut self, index: usize) -> Result<()> {
         self.update_library_machine(index);
         let Some(library) = &mut self.members[index].library else {
             return Ok(());
         };
-        let pause = library.resume();
+        let pause = library.coroutine.resume();
         let ended = library.coroutine.is_done();
         self.apply_library_effects(index)?;
         require!(!ended, "the program of station {index} exited");
@@ -203,7 +192,7 @@ impl World {
     }
 
     /// Resumes the process when its timer expires, unless `token` is stale.
-    pub(crate) fn wake_library(&mut self, index: usize, token: u64) -> Result<(), Violation> {
+    pub(crate) fn wake_library(&mut self, index: usize, token: u64) -> Result<()> {
         match &self.members[index].library {
             Some(library) if library.token == token => self.resume_library(index),
             _ => Ok(()),
@@ -217,7 +206,7 @@ impl World {
         index: usize,
         connection: ConnectionId,
         frame: Option<Vec<u8>>,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         let Some(library) = &mut self.members[index].library else {
             return Ok(());
         };
@@ -239,7 +228,7 @@ impl World {
 
     /// Simulates the library's service thread, which maintains the session while the program
     /// computes.
-    pub(crate) fn poll_library_service(&mut self, index: usize) -> Result<(), Violation> {
+    pub(crate) fn poll_library_service(&mut self, index: usize) -> Result<()> {
         self.update_library_machine(index);
         let Some(library) = &mut self.members[index].library else {
             return Ok(());
@@ -261,105 +250,47 @@ impl World {
     }
 
     fn update_library_machine(&mut self, index: usize) {
-        let is_isolated = self
-            .network
-            .leader_unreachable_until(self.now, index)
-            .is_some();
-        let is_up = self.server.process.is_some() && !is_isolated;
+        let partition = self.network.leader_unreachable_until(self.now, index);
+        let is_up = self.server.process.is_some() && partition.is_none();
         if let Some(library) = &self.members[index].library {
             library.machine.update(self.now, is_up, self.phase);
         }
     }
 
     /// Applies the pending effects of the process to the network and the oracles.
-    fn apply_library_effects(&mut self, index: usize) -> Result<(), Violation> {
-        while let Some(library) = &mut self.members[index].library {
-            let Some(effect) = library.machine.next_effect() else {
-                break;
-            };
-            let network_id = |local_id: u64| {
-                library
-                    .connection
-                    .filter(|(open, _)| *open == local_id)
-                    .map(|(_, connection)| connection)
-            };
-            match effect {
-                Effect::Connect(local_id) => {
+    fn apply_library_effects(&mut self, index: usize) -> Result<()> {
+        while let Some(library) = &mut self.members[index].library
+            && let Some(effect) = library.machine.next_effect()
+        {
+            match (effect, library.connection) {
+                (Effect::Connect(local_id), _) => {
                     let connection = self.network.connect(Endpoints::Session(index));
                     library.connection = Some((local_id, connection));
-                    self.note_at(Lane::Station(index), format_args!("connects"));
+                    self.note_at(Lane::Station(index), "connects");
                 }
-                Effect::Send(local_id, message) => {
-                    if let Some(connection) = network_id(local_id) {
-                        self.send_from_library(index, connection, &message)?;
+                (Effect::Send(local_id, request), Some((open, connection))) if local_id == open => {
+                    if let Some((id, commit)) = request.commit() {
+                        let numbering = &mut self.oracles.numbering;
+                        numbering.on_commit_requested(id, &commit.writes)?;
+                        library.commit_requested |= library.attempt.id == Some(id);
                     }
+                    self.send(connection, Side::Server, &request);
                 }
-                Effect::Close(local_id) => {
-                    if let Some(connection) = network_id(local_id) {
-                        library.connection = None;
-                        let lossy = self.members[index].machine_rng.chance(50);
-                        self.close(connection, Side::Client, lossy);
-                    }
+                (Effect::Close(local_id), Some((open, connection))) if local_id == open => {
+                    library.connection = None;
+                    let lossy = self.members[index].machine_rng.chance(50);
+                    self.close(connection, Side::Client, lossy);
                 }
-                Effect::Report(report) => self.check_report(index, report)?,
+                // The connection has already been closed.
+                (Effect::Send(..) | Effect::Close(_), _) => {}
+                (Effect::Report(report), _) => self.check_report(index, report)?,
             }
         }
-        Ok(())
-    }
-
-    fn send_from_library(
-        &mut self,
-        index: usize,
-        connection: ConnectionId,
-        request: &ToLeader,
-    ) -> Result<(), Violation> {
-        if let Some((id, commit)) = request.commit() {
-            self.oracles
-                .numbering
-                .on_commit_requested(id, &commit.writes)?;
-            if let Some(library) = &mut self.members[index].library {
-                library.commit_requested |= library.attempt.id == Some(id);
-            }
-        }
-        self.send(connection, Side::Server, request);
-        Ok(())
-    }
-
-    /// Records that a program began an attempt at snapshot `at`.
-    fn on_attempt_began(
-        &mut self,
-        index: usize,
-        at: CommitPoint,
-        id: CommitId,
-    ) -> Result<(), Violation> {
-        let answered_before = self.oracles.last_acknowledged;
-        let Some(library) = &mut self.members[index].library else {
-            return Ok(());
-        };
-        library.session_oracle.on_begin(Incarnation(0), at)?;
-        library.attempt = Attempt {
-            at,
-            acknowledged_before: answered_before,
-            id: Some(id),
-            is_rolled_back: self
-                .oracles
-                .rolled_back_incarnations
-                .contains(&id.incarnation),
-            ..Attempt::default()
-        };
-        library.commit_requested = false;
-        self.stats.attempts += 1;
-        let begins = trace::EntryKind::Began {
-            station: index,
-            generation: at.generation,
-            snapshot: at.number,
-        };
-        self.record(begins, format_args!("a transaction"));
         Ok(())
     }
 
     /// Checks a transaction that finished successfully. If it wrote anything, `at` is its commit.
-    fn on_transaction_done(&mut self, index: usize, at: CommitPoint) -> Result<(), Violation> {
+    fn on_transaction_done(&mut self, index: usize, at: CommitPoint) -> Result<()> {
         let member = &mut self.members[index];
         let Some(library) = &mut member.library else {
             return Ok(());
@@ -383,7 +314,7 @@ impl World {
     }
 
     /// Checks a program's report against the oracles.
-    fn check_report(&mut self, index: usize, report: Report) -> Result<(), Violation> {
+    fn check_report(&mut self, index: usize, report: Report) -> Result<()> {
         let answered_before = self.oracles.last_acknowledged;
         let Some(library) = &mut self.members[index].library else {
             return Ok(());
@@ -395,9 +326,15 @@ impl World {
             Report::Joined => {
                 library.latest_requested_at = None;
                 library.session_oracle = SessionTracker::default();
-                self.note_at(Lane::Station(index), format_args!("has joined"));
+                self.note_at(Lane::Station(index), "has joined");
             }
-            Report::Began(at, id) => self.on_attempt_began(index, at, id)?,
+            Report::Began(at, id) => {
+                library.session_oracle.on_begin(Incarnation(0), at)?;
+                library.attempt = self.oracles.begin_attempt(at, Some(id.incarnation));
+                library.attempt.id = Some(id);
+                library.commit_requested = false;
+                self.trace_began(index, at, "a transaction");
+            }
             Report::LatestRequested => {
                 library.latest_requested_at.get_or_insert(answered_before);
             }
@@ -422,14 +359,12 @@ impl World {
                 let number = id.and_then(|id| self.oracles.model.number_of(id));
                 self.trace_finished(index, AttemptResult::Unknown(number));
             }
-            Report::Heap(at, offset, bytes) => self.check_heap_page(index, at, offset, &bytes)?,
+            Report::Heap(at, offset, bytes) => self.check_page(index, at, offset, &bytes)?,
             Report::Delivered(number, value) => {
                 self.oracles.outbox.on_delivery(number, value)?;
                 self.stats.delivered += 1;
-                self.note_at(
-                    Lane::Station(index),
-                    format_args!("delivers entry {number}: {value:#x}"),
-                );
+                let text = format_args!("delivers entry {number}: {value:#x}");
+                self.note_at(Lane::Station(index), text);
             }
             Report::Pushed(entries) => self.oracles.outbox.check_complete(&entries)?,
             Report::Results(answers) => {
@@ -446,28 +381,14 @@ impl World {
             Report::Note(message) => {
                 // Hash the note, because it is the only record of this event in the trace.
                 self.trace.hash_frame(message.as_bytes());
-                self.note_at(Lane::Station(index), format_args!("{message}"));
+                self.note_at(Lane::Station(index), message);
             }
         }
         Ok(())
     }
 
-    fn trace_finished(&mut self, station: usize, ending: AttemptResult) {
-        let kind = trace::EntryKind::Finished {
-            station,
-            result: ending,
-        };
-        self.record(kind, format_args!(""));
-    }
-
     /// Checks that the bytes that a station reads at the end of the run match the reference model.
-    fn check_heap_page(
-        &self,
-        index: usize,
-        at: CommitPoint,
-        offset: u64,
-        bytes: &[u8],
-    ) -> Result<(), Violation> {
+    fn check_page(&self, index: usize, at: CommitPoint, offset: u64, bytes: &[u8]) -> Result<()> {
         let page = PageNumber::containing(offset);
         let expected = self.oracles.model.page(page, at);
         let start = (offset - page.offset()) as usize;

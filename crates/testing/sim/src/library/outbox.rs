@@ -52,14 +52,10 @@ fn push(station: &mut Station, env: &Env, random: &mut ProgramRandom) -> Result<
                 return Ok(());
             }
             let number = outbox.push(&content(value, length))?;
-            let word = ledger
-                .get(number as usize - 1)
-                .expect("an index in the ledger");
-            recorded.set(word, value)?;
+            let word = ledger.get(number as usize - 1);
+            recorded.set(word.expect("an index in the ledger"), value)?;
         }
-        if let Some(span) = think {
-            env.think(span);
-        }
+        env.maybe_think(think);
         if aborts {
             return Err(recorded.abort("deliberate abort"));
         }
@@ -129,10 +125,8 @@ impl Program for Outbox {
             Ok((words, outbox.pushed()?, outbox.removed()?))
         })?;
         if removed != pushed {
-            env.report_violation(
-                ORACLE,
-                format!("only {removed} of {pushed} entries were removed"),
-            );
+            let message = format!("only {removed} of {pushed} entries were removed");
+            env.report_violation(ORACLE, message);
         }
         let entries = words.into_iter().take(pushed as usize);
         env.report(Report::Pushed(entries.collect()));

@@ -32,7 +32,7 @@ pub(super) struct Pipeline {
 #[derive(Debug, Clone)]
 struct Submissions {
     /// Two words in the heap: the number of committed submissions, and the sequence number of the
-    /// last.
+    /// last committed submission.
     counts: Ptr<[u64]>,
     submitted: u64,
     committed: Arc<AtomicU64>,
@@ -62,17 +62,21 @@ enum Op {
     Abort(usize),
 }
 
+/// Returns the word at `index` within a cache line of `table`.
+fn word(table: Ptr<[u64]>, cache_line: usize, index: usize) -> Ptr<u64> {
+    let word = table.get(cache_line * WORDS_PER_CACHE_LINE + index);
+    word.expect("a word of the table")
+}
+
 impl Tables {
     fn of(tx: &mut Transaction<'_>) -> Result<Self> {
         let mut table = |name, words: usize| -> Result<_> {
-            match tx.find_root::<[u64]>(name)? {
-                Some(words) => Ok(words),
-                None => {
-                    let words_ptr = tx.alloc_slice_from(&vec![0; words])?;
-                    tx.set_root(name, words_ptr)?;
-                    Ok(words_ptr)
-                }
+            if let Some(table) = tx.find_root::<[u64]>(name)? {
+                return Ok(table);
             }
+            let table = tx.alloc_slice_from(&vec![0u64; words])?;
+            tx.set_root(name, table)?;
+            Ok(table)
         };
         Ok(Self {
             slots: table(SLOTS, SLOTS_MAX * WORDS_PER_CACHE_LINE)?,
@@ -81,32 +85,16 @@ impl Tables {
     }
 
     fn count(self, tx: &mut Transaction<'_>, slot: usize, station: usize) -> Result<()> {
-        let word = self
-            .slots
-            .get(slot * WORDS_PER_CACHE_LINE + 1)
-            .expect("a slot");
-        *tx.get_mut(word)? += 1;
-        let tally = self
-            .tallies
-            .get(station * WORDS_PER_CACHE_LINE)
-            .expect("a tally");
-        *tx.get_mut(tally)? += 1;
+        *tx.get_mut(word(self.slots, slot, 1))? += 1;
+        *tx.get_mut(word(self.tallies, station, 0))? += 1;
         Ok(())
     }
 
     /// Compares the sums of the slot counters and the tallies, and describes any mismatch.
     fn audit(self, tx: &Transaction<'_>) -> Result<Option<String>> {
-        let counted: u64 = tx
-            .get(self.slots)?
-            .iter()
-            .skip(1)
-            .step_by(WORDS_PER_CACHE_LINE)
-            .sum();
-        let tallied: u64 = tx
-            .get(self.tallies)?
-            .iter()
-            .step_by(WORDS_PER_CACHE_LINE)
-            .sum();
+        let sum = |words: &[u64]| words.iter().step_by(WORDS_PER_CACHE_LINE).sum::<u64>();
+        let counted = sum(&tx.get(self.slots)?[1..]);
+        let tallied = sum(tx.get(self.tallies)?);
         let at = tx.snapshot();
         Ok((counted != tallied)
             .then(|| format!("slot sum {counted}, tally sum {tallied}, at {at}")))
@@ -125,12 +113,7 @@ impl Submissions {
     }
 
     /// Runs the body of the submission with sequence number `number`.
-    fn execute(
-        &self,
-        tx: &mut Transaction<'_>,
-        (station, number): (usize, u64),
-        op: Op,
-    ) -> Result<()> {
+    fn execute(&self, tx: &mut Transaction<'_>, station: usize, number: u64, op: Op) -> Result<()> {
         let tables = Tables::of(tx)?;
         match op {
             Op::Audit => {
@@ -144,21 +127,11 @@ impl Submissions {
             }
             Op::Count(slot) => tables.count(tx, slot, station)?,
             Op::ReadAndCount(slot) => {
-                let line = tables
-                    .slots
-                    .range(slot * WORDS_PER_CACHE_LINE..slot * WORDS_PER_CACHE_LINE + 2);
-                let _ = tx.get(line.expect("a slot"))?;
+                let first = slot * WORDS_PER_CACHE_LINE;
+                tx.get(tables.slots.range(first..first + 2).expect("a slot"))?;
                 tables.count(tx, slot, station)?;
             }
-            Op::Overwrite(slot, value) => {
-                tx.set(
-                    tables
-                        .slots
-                        .get(slot * WORDS_PER_CACHE_LINE)
-                        .expect("a slot"),
-                    value,
-                )?;
-            }
+            Op::Overwrite(slot, value) => tx.set(word(tables.slots, slot, 0), value)?,
         }
         let committed = Arc::clone(&self.committed);
         tx.on_commit(move || {
@@ -167,19 +140,14 @@ impl Submissions {
         let counts = tx.get_mut(self.counts)?;
         let last = std::mem::replace(&mut counts[1], number);
         counts[0] += 1;
-        self.record_anomaly(
-            (last >= number).then(|| format!("submission {number} ran after {last}")),
-        );
+        let anomaly = (last >= number).then(|| format!("submission {number} ran after {last}"));
+        self.record_anomaly(anomaly);
         Ok(())
     }
 
     fn record_anomaly(&self, message: Option<String>) {
-        if let Some(message) = message {
-            self.anomaly
-                .lock()
-                .expect("lock poisoned")
-                .get_or_insert(message);
-        }
+        let mut first = self.anomaly.lock().expect("lock poisoned");
+        *first = first.take().or(message);
     }
 
     /// Checks that each submission took effect once. No transaction may be in flight.
@@ -216,7 +184,7 @@ impl Pipeline {
 
     fn submit(&mut self, station: &mut Station, random: &mut ProgramRandom) {
         let submissions = self.submissions.as_mut().expect("initialized");
-        let slot = random.below(SLOTS_MAX as u64) as usize;
+        let slot = random.index(SLOTS_MAX);
         let op = match random.below(10) {
             0..3 => Op::Count(slot),
             3..5 => Op::Overwrite(slot, random.unique()),
@@ -227,8 +195,8 @@ impl Pipeline {
         if !matches!(op, Op::Audit | Op::Abort(_)) {
             submissions.submitted += 1;
         }
-        let (shared, name) = (submissions.clone(), (self.index, submissions.submitted));
-        let commit = station.submit(move |tx| shared.execute(tx, name, op));
+        let (shared, index, number) = (submissions.clone(), self.index, submissions.submitted);
+        let commit = station.submit(move |tx| shared.execute(tx, index, number, op));
         if random.chance(30) {
             self.commits.push(commit);
         }
@@ -236,30 +204,16 @@ impl Pipeline {
 
     /// Waits for all transactions in flight, and checks their effects.
     fn drain(&mut self, station: &mut Station, env: &Env) -> Result<()> {
-        let handles = self.commits.drain(..).map(|commit| commit.wait(station));
-        let mut worst = Ok(());
-        let mut on_result = |result: Result<()>| match result {
-            Err(error) if !matches!(error.kind(), ErrorKind::Aborted(_)) => worst = Err(error),
-            _ => {}
-        };
-        handles
-            .collect::<Vec<_>>()
-            .into_iter()
-            .for_each(&mut on_result);
-        on_result(station.flush());
+        let waits = self.commits.drain(..).map(|commit| commit.wait(station));
+        let mut results: Vec<_> = waits.collect();
+        results.push(station.flush());
+        let mut errors = results.into_iter().filter_map(Result::err);
+        let last_error = errors.rfind(|error| !matches!(error.kind(), ErrorKind::Aborted(_)));
         let submissions = self.submissions.as_mut().expect("initialized");
-        submissions.has_unknown_outcomes |= worst.is_err();
+        submissions.has_unknown_outcomes |= last_error.is_some();
         submissions.report_anomaly(env);
         submissions.check(station, env)?;
-        worst
-    }
-
-    fn audit(station: &mut Station, env: &Env) -> Result<()> {
-        let anomaly = station.transaction(|tx| Tables::of(tx)?.audit(tx))?;
-        anomaly
-            .into_iter()
-            .for_each(|message| env.report_violation(ORACLE, message));
-        Ok(())
+        last_error.map_or(Ok(()), Err)
     }
 }
 
@@ -279,10 +233,8 @@ impl Program for Pipeline {
                 env.think(random.think());
             }
         }
-        self.submissions
-            .as_ref()
-            .expect("initialized")
-            .report_anomaly(env);
+        let submissions = self.submissions.as_ref().expect("initialized");
+        submissions.report_anomaly(env);
         if random.chance(40) {
             return self.drain(station, env);
         }
@@ -297,6 +249,9 @@ impl Program for Pipeline {
     }
 
     fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
-        Self::audit(station, env)
+        if let Some(anomaly) = station.transaction(|tx| Tables::of(tx)?.audit(tx))? {
+            env.report_violation(ORACLE, anomaly);
+        }
+        Ok(())
     }
 }

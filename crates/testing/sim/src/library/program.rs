@@ -140,33 +140,39 @@ pub(super) trait Program {
 
 /// Runs a program until its process is killed.
 pub(super) fn run(machine: Machine, config: ProgramConfig) {
-    let mut random = ProgramRandom::new(&config);
     let env = Env { machine };
-    let mut program: Box<dyn Program> = match config.kind {
+    let program: Box<dyn Program> = match config.kind {
         Kind::Bank => Box::new(bank::Bank),
-        Kind::Allocator => Box::new(allocator::AllocatorChurn::new(config.index)),
+        Kind::Allocator => {
+            let root = format!("blocks of {}", config.index);
+            Box::new(allocator::AllocatorChurn { root })
+        }
         Kind::Tasks => Box::new(tasks::Tasks::new(&config)),
         Kind::Outbox => Box::new(outbox::Outbox),
-        Kind::Fairness => Box::new(fairness::Fairness::new(&config)),
-        Kind::Mailbox => Box::new(mailbox::Mailbox::new(&config)),
+        Kind::Fairness => {
+            let is_long = config.participants.first() == Some(&config.index);
+            Box::new(fairness::Fairness { is_long })
+        }
+        Kind::Mailbox => Box::new(mailbox::Mailbox {
+            index: config.index,
+            participants: config.participants.clone(),
+        }),
         Kind::Pipeline => Box::new(pipeline::Pipeline::new(&config)),
         Kind::Collections => Box::new(collections::Collections),
     };
-    let mut progress = Progress::default();
+    let mut runner = Runner {
+        program,
+        random: ProgramRandom::new(&config),
+        final_commits: 0,
+        is_checked: false,
+    };
     let mut options = config.options;
     while !env.machine.is_killed() {
         let platform = Box::new(env.machine.clone());
         match Station::join_on(platform, options.clone()) {
             Ok(mut station) => {
                 env.report(Report::Joined);
-                program.open(&mut station);
-                run_session(
-                    &mut station,
-                    &mut *program,
-                    &env,
-                    &mut random,
-                    &mut progress,
-                );
+                runner.run_session(&mut station, &env);
             }
             Err(error) => {
                 env.report(Report::Note(format!("cannot join: {error}")));
@@ -180,107 +186,92 @@ pub(super) fn run(machine: Machine, config: ProgramConfig) {
     }
 }
 
-/// A program's progress through the final stages of the run.
-#[derive(Debug, Default)]
-struct Progress {
+/// A program and its progress through the final stages of the run.
+struct Runner {
+    program: Box<dyn Program>,
+    random: ProgramRandom,
     final_commits: u32,
     is_checked: bool,
 }
 
-/// Runs the program until its `Station` handle becomes unusable or the process is killed.
-fn run_session(
-    station: &mut Station,
-    program: &mut dyn Program,
-    env: &Env,
-    random: &mut ProgramRandom,
-    progress: &mut Progress,
-) {
-    while !env.machine.is_killed() {
-        let result = match env.phase() {
-            Phase::Chaos => program.step(station, env, random),
-            Phase::Liveness if progress.final_commits < crate::world::LIVENESS_COMMITS => {
-                final_commit(station, program, env, progress)
+impl Runner {
+    /// Runs the program until its `Station` handle becomes unusable or the process is killed.
+    fn run_session(&mut self, station: &mut Station, env: &Env) {
+        self.program.open(station);
+        while !env.machine.is_killed() {
+            let result = match env.machine.phase() {
+                Phase::Chaos => self.program.step(station, env, &mut self.random),
+                Phase::Liveness if self.final_commits < crate::world::LIVENESS_COMMITS => {
+                    self.final_commit(station, env)
+                }
+                Phase::Quiesce if !self.is_checked => self.final_check(station, env),
+                Phase::Liveness | Phase::Quiesce => {
+                    env.think(IDLE);
+                    Ok(())
+                }
+            };
+            if let Err(error) = result {
+                env.report(Report::Note(format!("{error}")));
+                match error.kind() {
+                    // Transient errors and deliberate aborts leave the handle usable.
+                    ErrorKind::Aborted(_)
+                    | ErrorKind::NotDelivered { .. }
+                    | ErrorKind::OutcomeUnknown
+                    | ErrorKind::SnapshotTooOld { .. }
+                    | ErrorKind::TooLong { .. }
+                    | ErrorKind::OutOfMemory { .. }
+                    | ErrorKind::LogFull => {}
+                    // The handle is no longer usable.
+                    ErrorKind::RolledBack { .. }
+                    | ErrorKind::NotRun
+                    | ErrorKind::Refused(_)
+                    | ErrorKind::ServerUnreachable { .. }
+                    | ErrorKind::Connect(_) => return,
+                    _ if env.machine.is_killed() => return,
+                    other => env.report_violation("library", format!("unexpected error: {other}")),
+                }
             }
-            Phase::Quiesce if !progress.is_checked => final_check(station, program, env, progress),
-            Phase::Liveness | Phase::Quiesce => {
-                env.think(IDLE);
-                Ok(())
-            }
-        };
-        if let Err(error) = result {
-            env.report(Report::Note(format!("{error}")));
-            match error.kind() {
-                // Transient errors and deliberate aborts leave the handle usable.
-                ErrorKind::Aborted(_)
-                | ErrorKind::NotDelivered { .. }
-                | ErrorKind::OutcomeUnknown
-                | ErrorKind::SnapshotTooOld { .. }
-                | ErrorKind::TooLong { .. }
-                | ErrorKind::OutOfMemory { .. }
-                | ErrorKind::LogFull => {}
-                // The handle is no longer usable.
-                ErrorKind::RolledBack { .. }
-                | ErrorKind::NotRun
-                | ErrorKind::Refused(_)
-                | ErrorKind::ServerUnreachable { .. }
-                | ErrorKind::Connect(_) => return,
-                _ if env.machine.is_killed() => return,
-                other => env.report_violation("library", format!("unexpected error: {other}")),
-            }
+            env.think(self.random.pause());
         }
-        env.think(random.pause());
     }
-}
 
-/// Makes one of the commits that every station must complete after the faults end.
-fn final_commit(
-    station: &mut Station,
-    program: &mut dyn Program,
-    env: &Env,
-    progress: &mut Progress,
-) -> Result<()> {
-    if progress.final_commits == 0 {
-        program.finish(station, env)?;
-    }
-    env.transaction(station, |recorded| {
-        let counter = Ptr::at(recorded.root(FINAL_COMMITS, &[0])?.offset());
-        let count = recorded.get(counter)?;
-        recorded.set(counter, count + 1)
-    })?;
-    progress.final_commits += 1;
-    Ok(())
-}
-
-/// Reports the whole heap at the latest snapshot, and runs the program's own final check.
-fn final_check(
-    station: &mut Station,
-    program: &mut dyn Program,
-    env: &Env,
-    progress: &mut Progress,
-) -> Result<()> {
-    station.latest()?;
-    let bytes = station.usage()?.heap_bytes;
-    for page in 0..bytes / PAGE_BYTES as u64 {
-        // Skip offset zero, which is reserved for the null pointer.
-        let config = (page * PAGE_BYTES as u64).max(1);
-        let end = (page + 1) * PAGE_BYTES as u64;
-        let (at, bytes) = station.transaction(|tx| {
-            let bytes = tx.get(Ptr::<[u8]>::slice_at(config, end - config))?;
-            Ok((
-                CommitPoint::new(tx.generation(), tx.snapshot()),
-                bytes.to_vec(),
-            ))
+    /// Makes one of the commits that every station must complete after the faults end.
+    fn final_commit(&mut self, station: &mut Station, env: &Env) -> Result<()> {
+        if self.final_commits == 0 {
+            self.program.finish(station, env)?;
+        }
+        env.transaction(station, |recorded| {
+            let counter = Ptr::at(recorded.root(FINAL_COMMITS, &[0])?.offset());
+            recorded.add(counter, 1)
         })?;
-        env.report(Report::Heap(at, config, bytes));
+        self.final_commits += 1;
+        Ok(())
     }
-    program.final_check(station, env)?;
-    if let Err(error) = station.check_heap() {
-        match error.kind() {
-            ErrorKind::Corrupt { .. } => env.report_violation("allocator", error.to_string()),
-            _ => return Err(error),
+
+    /// Reports the whole heap at the latest snapshot, and runs the program's own final check.
+    fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
+        station.latest()?;
+        let bytes = station.usage()?.heap_bytes;
+        for page in 0..bytes / PAGE_BYTES as u64 {
+            // Skip offset zero, which is reserved for the null pointer.
+            let start = (page * PAGE_BYTES as u64).max(1);
+            let end = (page + 1) * PAGE_BYTES as u64;
+            let report = station.transaction(|tx| {
+                let bytes = tx.get(Ptr::<[u8]>::slice_at(start, end - start))?;
+                let at = CommitPoint::new(tx.generation(), tx.snapshot());
+                Ok(Report::Heap(at, start, bytes.to_vec()))
+            })?;
+            env.report(report);
         }
+        self.program.final_check(station, env)?;
+        if let Err(error) = station.check_heap() {
+            match error.kind() {
+                ErrorKind::Corrupt { .. } => env.report_violation("allocator", error.to_string()),
+                _ => return Err(error),
+            }
+        }
+        self.is_checked = true;
+        env.report(Report::FinalCheckDone);
+        Ok(())
     }
-    progress.is_checked = true;
-    env.report(Report::FinalCheckDone);
-    Ok(())
 }

@@ -1,8 +1,8 @@
 //! Reports from a program on the real library to the oracles: the snapshot of each attempt, its
 //! reads and writes, and its outcome.
 //!
-//! A program itself checks only what the oracles cannot know, such as the pattern in its own
-//! blocks.
+//! A program checks only what the oracles cannot know, such as the contents of the blocks that it
+//! has allocated.
 
 use std::ops::Range;
 
@@ -14,7 +14,6 @@ use plurix_wire::CommitId;
 use super::machine::{Machine, Pause};
 use crate::oracle::collections::OpLog;
 use crate::oracle::{CommitPoint, Violation};
-use crate::world::Phase;
 
 /// An event that a program reports to the oracles.
 #[derive(Debug)]
@@ -68,10 +67,6 @@ pub(super) struct RecordedTx<'a, 's> {
 }
 
 impl Env {
-    pub(super) fn phase(&self) -> Phase {
-        self.machine.phase()
-    }
-
     pub(super) fn report(&self, report: Report) {
         self.machine.report(report);
     }
@@ -79,6 +74,13 @@ impl Env {
     /// Simulates a computation, during which only the library's service receives messages.
     pub(super) fn think(&self, span: Span) {
         self.machine.pause(Pause::Sleep(span));
+    }
+
+    /// Simulates a computation if `span` is set.
+    pub(super) fn maybe_think(&self, span: Option<Span>) {
+        if let Some(span) = span {
+            self.think(span);
+        }
     }
 
     /// Runs a transaction, and reports its attempts and its outcome.
@@ -159,6 +161,12 @@ impl RecordedTx<'_, '_> {
         *self.tx.get_mut(word)? = value;
         self.wrote(word.offset(), &[value]);
         Ok(())
+    }
+
+    /// Reads a word and adds `amount` to it.
+    pub(super) fn add(&mut self, word: Ptr<u64>, amount: u64) -> Result<()> {
+        let value = self.get(word)?;
+        self.set(word, value + amount)
     }
 
     /// Returns the words under the root `name`, creating them from `initial` on first use.

@@ -108,7 +108,7 @@ impl Tasks {
     }
 }
 
-/// Checks that no task completed more often than it was spawned. With `on_shutdown`, also checks
+/// Checks that no task completed more often than it was spawned. With `at_end`, also checks
 /// that every task has either completed or failed permanently.
 fn check(station: &mut Station, env: &Env, at_end: bool) -> Result<()> {
     let table = Tasks::table(station, env)?;

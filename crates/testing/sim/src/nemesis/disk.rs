@@ -35,7 +35,7 @@ impl World {
                 self.server.pending_bit_rot = true;
                 match self.rng.below(4) {
                     0 => {}
-                    1 => self.end_leader(server::ExitCause::PowerCut),
+                    1 => self.end_leader(server::ExitCause::PowerFailure),
                     _ => self.end_leader(server::ExitCause::Kill),
                 }
             }
@@ -48,7 +48,7 @@ impl World {
         let half_segments = self.rng.pick(&[0, 0, 1, 2, 5]);
         let free = segment / 2 * half_segments;
         self.server.machine.set_free_bytes(Some(free));
-        // Long enough for the log to need the room.
+        // Keep the disk full for long enough that the log needs a new segment.
         let span = self.rng.around(Span::from_millis(400));
         self.queue.push(self.now + span, Event::RepairDisk);
     }

@@ -11,7 +11,7 @@ use plurix_protocol::Time;
 
 use crate::event_queue::Event;
 use crate::named_enum::named;
-use crate::oracle::Violation;
+use crate::oracle::Result;
 use crate::random::{Random, RandomStream};
 use crate::server;
 use crate::trace::{EntryKind, Lane};
@@ -26,7 +26,7 @@ pub(crate) enum Fault {
     /// Faults of the network between the stations and the leader.
     NETWORK {
         /// A connection breaks, and the frames in flight are lost.
-        CutLink = "cut-link",
+        BreakLink = "cut-link",
         /// One direction of a connection stalls temporarily.
         StallLink = "stall-link",
         /// Some stations are temporarily partitioned from the leader in one direction.
@@ -151,7 +151,7 @@ impl World {
 
     /// Injects a fault unless it is masked, and schedules the next one of its kind. The time and
     /// the random parameters of a fault do not depend on which other faults are masked.
-    pub(crate) fn on_fault_due(&mut self, fault: Fault) -> Result<(), Violation> {
+    pub(crate) fn on_fault_due(&mut self, fault: Fault) -> Result<()> {
         if !self.faults_enabled {
             return Ok(());
         }
@@ -175,7 +175,7 @@ impl World {
         self.rng = shared_rng;
         for ((lane, before), (_, until)) in frozen.into_iter().zip(self.freeze_deadlines()) {
             if until > before {
-                self.record(EntryKind::Frozen { lane, until }, format_args!(""));
+                self.record(EntryKind::Frozen { lane, until }, "");
             }
         }
         result
@@ -190,16 +190,13 @@ impl World {
             .collect()
     }
 
-    fn inject(&mut self, fault: Fault) -> Result<(), Violation> {
+    fn inject(&mut self, fault: Fault) -> Result<()> {
         if Fault::SILENT.contains(&fault) {
             match self.inject_silent_fault(fault) {
                 Some(end) => self.team.liveness.failure(end),
                 None => {
-                    let end = self
-                        .freeze_deadlines()
-                        .into_iter()
-                        .map(|(_, until)| until)
-                        .max();
+                    let deadlines = self.freeze_deadlines().into_iter();
+                    let end = deadlines.map(|(_, until)| until).max();
                     self.team.liveness.delay(self.now, end.unwrap_or_default());
                 }
             }
@@ -213,7 +210,7 @@ impl World {
                 self.server.kill_after(steps);
             }
             Fault::PowerCut => {
-                self.end_leader(server::ExitCause::PowerCut);
+                self.end_leader(server::ExitCause::PowerFailure);
                 // The heap state that the team's stations have observed may have been lost.
                 if !self.has_silent_faults() {
                     self.end_team();
@@ -237,7 +234,7 @@ impl World {
     pub(crate) fn heal(&mut self) {
         self.faults_enabled = false;
         self.begin_liveness_phase();
-        self.record(EntryKind::Healed, format_args!(""));
+        self.record(EntryKind::Healed, "");
         for connection in self.network.heal() {
             self.break_connection(connection);
         }

@@ -2,10 +2,11 @@
 //! and lost commit requests and replies.
 
 use plurix_protocol::{ConnectionId, Span};
-use plurix_wire::message::{Request, StreamItem, ToLeader, ToStation};
+use plurix_wire::message::{Request, ToLeader, ToStation};
 
 use super::Fault;
 use crate::event_queue::Event;
+use crate::message_summary::is_commit_reply;
 use crate::network::Side;
 use crate::world::World;
 
@@ -36,7 +37,11 @@ impl World {
                 let span = self.rng.around(Span::from_millis(50));
                 self.network.delay_spike(self.now + span);
             }
-            _ => self.cut_link(),
+            _ => {
+                if let Some(connection) = self.random_link() {
+                    self.break_connection(connection);
+                }
+            }
         }
     }
 
@@ -45,20 +50,13 @@ impl World {
         (!open.is_empty()).then(|| self.rng.pick(&open))
     }
 
-    fn cut_link(&mut self) {
-        if let Some(connection) = self.random_link() {
-            self.break_connection(connection);
-        }
-    }
-
     /// Breaks a connection and drops its frames in flight. Each end detects this after its own
     /// delay.
     pub(crate) fn break_connection(&mut self, connection: ConnectionId) {
-        if let Some([leader, station]) = self.network.cut(self.now, connection) {
-            self.queue
-                .push(leader, Event::Closed(connection, Side::Server));
-            self.queue
-                .push(station, Event::Closed(connection, Side::Client));
+        if let Some(times) = self.network.break_link(self.now, connection) {
+            for (time, side) in times.into_iter().zip([Side::Server, Side::Client]) {
+                self.queue.push(time, Event::Closed(connection, side));
+            }
         }
     }
 
@@ -75,9 +73,8 @@ impl World {
         let percent = self.rng.pick(&[20, 50, 100]);
         let members = self.random_members(percent);
         let timeout = self.plan.leader.failure_timeout;
-        let mean = self
-            .rng
-            .pick(&[Span(timeout.0 / 4), timeout, Span(timeout.0 * 2)]);
+        let means = [Span(timeout.0 / 4), timeout, Span(timeout.0 * 2)];
+        let mean = self.rng.pick(&means);
         let until = self.now + self.rng.around(mean);
         self.note(format_args!(
             "{members:?} partitioned, {sides:?} receives nothing"
@@ -89,7 +86,7 @@ impl World {
     /// Selects one random station, and each of the others with a probability of `percent` percent.
     pub(super) fn random_members(&mut self, percent: u64) -> Vec<usize> {
         let count = self.members.len();
-        let first = self.rng.below(count as u64) as usize;
+        let first = self.rng.index(count);
         let chosen = (0..count).filter(|index| *index == first || self.rng.chance(percent));
         chosen.collect()
     }
@@ -106,43 +103,28 @@ impl World {
 
     /// Breaks the connection if `message` contains a commit reply and such a fault is armed, which
     /// forces the station to resend the commit under the same ID. Returns whether it did.
-    pub(crate) fn drop_commit_reply(
-        &mut self,
-        connection: ConnectionId,
-        message: &ToStation,
-    ) -> bool {
-        let ToStation::Batch(batch) = message else {
-            return false;
-        };
-        let is_reply = |item: &StreamItem| {
-            matches!(
-                item,
-                StreamItem::Committed { .. } | StreamItem::Rejected { .. }
-            )
-        };
-        if self.armed_faults.replies == 0 || !batch.items.iter().any(is_reply) {
+    pub(crate) fn drop_commit_reply(&mut self, id: ConnectionId, message: &ToStation) -> bool {
+        let is_reply =
+            matches!(message, ToStation::Batch(it) if it.items.iter().any(is_commit_reply));
+        if self.armed_faults.replies == 0 || !is_reply {
             return false;
         }
         self.armed_faults.replies -= 1;
-        self.note(format_args!("the commit reply on {connection:?} is lost"));
-        self.break_connection(connection);
+        self.note(format_args!("the commit reply on {id:?} is lost"));
+        self.break_connection(id);
         true
     }
 
     /// Breaks the connection if `message` is a commit request and such a fault is armed. Returns
     /// whether it did.
-    pub(crate) fn drop_commit_request(
-        &mut self,
-        connection: ConnectionId,
-        message: &ToLeader,
-    ) -> bool {
+    pub(crate) fn drop_commit_request(&mut self, id: ConnectionId, message: &ToLeader) -> bool {
         let is_commit = matches!(message, ToLeader::Request(_, Request::Commit(_)));
         if self.armed_faults.commits == 0 || !is_commit {
             return false;
         }
         self.armed_faults.commits -= 1;
-        self.note(format_args!("the commit on {connection:?} is lost"));
-        self.break_connection(connection);
+        self.note(format_args!("the commit on {id:?} is lost"));
+        self.break_connection(id);
         true
     }
 }

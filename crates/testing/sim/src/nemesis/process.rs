@@ -16,16 +16,11 @@ const SKEWED_RATE_PERMILLE: std::ops::Range<u64> = 500..2001;
 pub(crate) struct Slowdown {
     per_event: Span,
     until: Time,
-    /// When the process finishes handling its current event.
-    busy_until: Time,
+    /// When the process finishes its current event and can handle the next one.
+    pub(crate) busy_until: Time,
 }
 
 impl Slowdown {
-    /// Returns the earliest time at which the process can handle its next event.
-    pub(crate) fn busy_until(&self) -> Time {
-        self.busy_until
-    }
-
     /// Accounts for the time that the process spends on an event that starts at `now`.
     pub(crate) fn on_event(&mut self, now: Time) {
         if now < self.until {
@@ -36,7 +31,7 @@ impl Slowdown {
 
 impl World {
     pub(super) fn inject_process_fault(&mut self, fault: Fault) {
-        let member = self.rng.below(self.members.len() as u64) as usize;
+        let member = self.rng.index(self.members.len());
         match fault {
             Fault::CrashOpening => self.armed_faults.openings = self.rng.within(1..4) as u32,
             Fault::CrashLoop => self.crash_loop(member),
@@ -90,7 +85,8 @@ impl World {
         }
     }
 
-    /// Called when a session is being opened. If a crash is armed for that, one side crashes soon.
+    /// Called when a station opens a session. If a `CrashOpening` fault is armed, makes the station
+    /// or the leader crash during the handshake.
     pub(crate) fn on_session_opening(&mut self, member: usize) {
         if self.armed_faults.openings == 0 {
             return;
@@ -108,10 +104,9 @@ impl World {
     fn skew_clock(&mut self, member: usize) {
         let now = self.now;
         let permille = self.clock_rng.within(SKEWED_RATE_PERMILLE);
+        let mean_jump = Span(self.plan.leader.failure_timeout.0 / 2);
         let jump = match self.clock_rng.chance(30) {
-            true => self
-                .clock_rng
-                .around(Span(self.plan.leader.failure_timeout.0 / 2)),
+            true => self.clock_rng.around(mean_jump),
             false => Span(0),
         };
         let count = self.members.len() as u64 + 1;

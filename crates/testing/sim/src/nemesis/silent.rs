@@ -24,7 +24,7 @@ impl World {
                 for connection in self.network.open_connections(Side::Server) {
                     self.network.black_hole(connection, Side::Client);
                 }
-                let end = self.rng.pick(&[ExitCause::Kill, ExitCause::PowerCut]);
+                let end = self.rng.pick(&[ExitCause::Kill, ExitCause::PowerFailure]);
                 self.end_leader(end);
             }
             Fault::HalfOpen => {
@@ -86,8 +86,8 @@ impl World {
         member.frozen_until = member.frozen_until.max(until);
     }
 
-    /// In half of the cases, a spare host takes over once the cluster has removed the station, and
-    /// the old host returns at `until` as a zombie.
+    /// With a probability of one half, schedules a spare host to take over after the cluster has
+    /// removed the station. The old host then returns at `until`, unaware of its removal.
     fn may_replace(&mut self, host: usize, until: Time) {
         let removed = self.now + Span(self.plan.leader.failure_timeout.0 / 2 * 3);
         if self.rng.chance(50) && removed < until {
@@ -95,7 +95,7 @@ impl World {
         }
     }
 
-    /// The station's host loses power. Its successor runs on another host.
+    /// Simulates a power failure of a station's host. The station restarts on another host.
     pub(crate) fn crash_host(&mut self, host: usize) {
         self.note(format_args!("the host of station {host} vanishes"));
         self.network.vanish(host);

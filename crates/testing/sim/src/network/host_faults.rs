@@ -36,10 +36,7 @@ impl Network {
             return None;
         };
         let from_to = [at.other(), at].map(|side| stations[side as usize]);
-        self.blocks
-            .get(&from_to)
-            .copied()
-            .filter(|until| *until > now)
+        self.blocks.get(&from_to).copied().filter(|end| *end > now)
     }
 
     /// The connections that a station has open.
@@ -62,7 +59,7 @@ impl Network {
         self.move_host(station);
     }
 
-    /// The station's successor runs on another host, which is not partitioned from its peers.
+    /// Moves a station to another host, which ends all partitions between it and its peers.
     pub(crate) fn move_host(&mut self, station: usize) {
         self.blocks.retain(|pair, _| !pair.contains(&station));
     }

@@ -6,7 +6,7 @@
 //!   station                                leader
 //!     | ---- frames, in order ------------> |     arrival = departure + delay, never reordered
 //!     | <--- frames, a bounded window ----- |     departure is limited by the bandwidth
-//!     X      cut: frames in flight are lost X     each end detects it after its own delay
+//!     X     break: frames in flight are lost X    each end detects it after its own delay
 //!     # ==== partition: frames are held ==== #     they arrive afterward, as TCP retransmits
 //!     ( )    black hole: nothing is delivered     only a timeout detects it
 //! ```
@@ -152,10 +152,11 @@ pub(crate) struct Network {
     random: Random,
     randoms: BTreeMap<usize, Random>,
     frames: u64,
-    /// Numbers of the frames that were in flight when their connection broke.
-    dropped: Vec<u64>,
-    /// Ends of shared-memory links that must be polled.
-    woken: Vec<(ConnectionId, Side)>,
+    /// Numbers of the frames that were in flight when their connection broke. The event loop takes
+    /// them for the trace.
+    pub(crate) dropped: Vec<u64>,
+    /// Ends of shared-memory links that the event loop must poll.
+    pub(crate) woken: Vec<(ConnectionId, Side)>,
 }
 
 impl Network {
@@ -184,10 +185,8 @@ impl Network {
         self.links.values_mut().for_each(|link| link.byte_ns = 0);
         self.partitions.clear();
         self.delay_spike_until = Time(0);
-        let holes = self
-            .links
-            .iter()
-            .filter(|(_, link)| link.black_holed != [false; 2]);
+        let links = self.links.iter();
+        let holes = links.filter(|(_, link)| link.black_holed != [false; 2]);
         holes.map(|(id, _)| *id).collect()
     }
 
@@ -218,14 +217,15 @@ impl Network {
         })
     }
 
+    /// Returns the current partitions between a station and the leader.
+    fn partitions_of(&self, now: Time, member: usize) -> impl Iterator<Item = &Partition> {
+        let partitions = self.partitions.iter();
+        partitions.filter(move |it| it.until > now && it.members.contains(&member))
+    }
+
     /// Returns the end of the partition between a station and the leader, if there is one.
     pub(crate) fn leader_unreachable_until(&self, now: Time, member: usize) -> Option<Time> {
-        let partitions = self
-            .partitions
-            .iter()
-            .filter(|partition| partition.until > now);
-        let own = partitions.filter(|partition| partition.members.contains(&member));
-        own.map(|partition| partition.until).max()
+        self.partitions_of(now, member).map(|it| it.until).max()
     }
 
     /// Returns the time until which a partition holds back frames for this end.
@@ -234,11 +234,8 @@ impl Network {
         let Some(member) = link.endpoints.member() else {
             return self.blocked_until(now, id, at);
         };
-        let partitions = self
-            .partitions
-            .iter()
-            .filter(|partition| partition.until > now);
-        let own = partitions.filter(|w| w.members.contains(&member) && w.sides.contains(&at));
+        let partitions = self.partitions_of(now, member);
+        let own = partitions.filter(|it| it.sides.contains(&at));
         own.map(|partition| partition.until).max()
     }
 
@@ -257,11 +254,7 @@ impl Network {
             open: [true; 2],
             severed: false,
             process_exited: false,
-            byte_ns: if slow {
-                self.conditions.slow_ns_per_byte
-            } else {
-                0
-            },
+            byte_ns: u64::from(slow) * self.conditions.slow_ns_per_byte,
             black_holed: [false; 2],
         };
         self.links.insert(id, link);
@@ -289,7 +282,8 @@ impl Network {
         self.frames += 1;
         let mut arrival = (!link.black_holed[to as usize]).then_some(pipe.arrived);
         if let (Some(shared), Some(_)) = (&mut link.shm, arrival) {
-            // A receiver that is awake finds the frame without a wake-up.
+            // Schedule a delivery only if the receiver sleeps. Otherwise its next poll finds the
+            // frame.
             arrival = arrival.filter(|_| shared.send(to, &bytes));
         }
         pipe.frames.push_back((self.frames, bytes));
@@ -319,16 +313,6 @@ impl Network {
             return None;
         }
         Some((frame, bytes))
-    }
-
-    /// Returns the numbers of the frames dropped since the last call.
-    pub(crate) fn take_dropped(&mut self) -> Vec<u64> {
-        std::mem::take(&mut self.dropped)
-    }
-
-    /// Returns the ends of shared-memory links that were woken since the last call.
-    pub(crate) fn take_woken(&mut self) -> Vec<(ConnectionId, Side)> {
-        std::mem::take(&mut self.woken)
     }
 
     /// Returns whether this end has unread input in its shared-memory ring.
@@ -380,7 +364,7 @@ impl Network {
     }
 
     /// Breaks a connection. Returns when the server and the client will detect it.
-    pub(crate) fn cut(&mut self, now: Time, id: ConnectionId) -> Option<[Time; 2]> {
+    pub(crate) fn break_link(&mut self, now: Time, id: ConnectionId) -> Option<[Time; 2]> {
         let detection = self.conditions.detection_us.clone();
         let endpoints = self.endpoints(id)?;
         let random = self.random(endpoints);
@@ -471,11 +455,7 @@ impl Network {
     }
 
     fn remove_if_closed(&mut self, id: ConnectionId) {
-        if self
-            .links
-            .get(&id)
-            .is_some_and(|link| link.open == [false; 2])
-        {
+        if self.links.get(&id).map(|link| link.open) == Some([false; 2]) {
             self.links.remove(&id);
         }
     }

@@ -87,7 +87,7 @@ impl ShmLink {
         let from = &mut self.0[to.other() as usize];
         from.output.extend_from_slice(frame);
         let must_wake = from.push();
-        // If input has arrived in the meantime, a wake-up for it is already scheduled.
+        // Ignore the result: if input has arrived for the sender, a wake-up is already scheduled.
         from.try_sleep();
         must_wake
     }
@@ -98,15 +98,11 @@ impl ShmLink {
         let end = &mut self.0[at as usize];
         end.rings.mark_awake();
         let wakes_other = end.pull() | end.push();
-        let frame = end
-            .frame_length()
-            .map(|length| end.input.drain(..length).collect());
+        let length = end.frame_length();
+        let frame = length.map(|length| end.input.drain(..length).collect());
         let polls_again = frame.is_some() || !end.try_sleep();
-        let woken = [(at, polls_again), (at.other(), wakes_other)].into_iter();
-        (
-            frame,
-            woken.filter_map(|(side, is)| is.then_some(side)).collect(),
-        )
+        let woken = [polls_again.then_some(at), wakes_other.then(|| at.other())];
+        (frame, woken.into_iter().flatten().collect())
     }
 
     /// Returns whether this end has input to consume, even if the other end has closed.

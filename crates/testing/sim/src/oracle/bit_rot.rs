@@ -6,7 +6,7 @@
 //! | log written since the last boot | an error that names the file, or all records |
 //! | log written before that | the same, or a prefix of the records and a report of the truncation |
 //! | checkpoint file or manifest | an error that names the file, or the same heap, possibly from an older checkpoint |
-//! | file that only the newest checkpoint needs | the same heap |
+//! | file that only the latest checkpoint needs | the same heap |
 //!
 //! Source: docs/file-format.md. The failure model is that of Bairavasundaram et al., "An analysis
 //! of data corruption in the storage stack", FAST 2008.
@@ -17,7 +17,7 @@ use plurix_store::{OpenError, Recovered, ReplayError, UnreadablePage};
 use plurix_wire::wal_record::Record;
 use plurix_wire::{CheckpointId, PageBytes, PageNumber};
 
-use super::{Violation, require};
+use super::{Result, Violation, require};
 
 const ORACLE: &str = "bit rot";
 
@@ -59,13 +59,13 @@ pub(crate) fn check(
     file: &str,
     before: Option<&str>,
     healthy: &StartResult,
-    damaged: &StartResult,
-) -> Result<bool, Violation> {
+    corrupt: &StartResult,
+) -> Result<bool> {
     let Ok(healthy) = healthy else {
         // The server already failed to start without this flip.
         return Ok(false);
     };
-    let damaged = match damaged {
+    let corrupt = match corrupt {
         Ok(loaded) => loaded,
         Err(StartError::Replay(ReplayError::Apply { .. })) => {
             let message = format!("a corrupt record of {file} was replayed");
@@ -85,38 +85,36 @@ pub(crate) fn check(
             return Ok(false);
         }
     };
-    if damaged.checkpoint != healthy.checkpoint {
+    if corrupt.checkpoint != healthy.checkpoint {
+        let reasons = &corrupt.skip_reasons;
         require!(
-            damaged
-                .skip_reasons
-                .iter()
-                .any(|reason| reason.contains(file)),
+            reasons.iter().any(|reason| reason.contains(file)),
             "a bit flipped in {file}, and a checkpoint was skipped silently"
         );
-        let last = damaged.recovered.last;
+        let last = corrupt.recovered.last;
         require!(
-            last == healthy.recovered.last && damaged.heap == healthy.heap,
+            last == healthy.recovered.last && corrupt.heap == healthy.heap,
             "a bit flipped in {file}, and recovery from an older checkpoint yields a different heap"
         );
         return Ok(true);
     }
     require!(
-        healthy.records.starts_with(&damaged.records),
+        healthy.records.starts_with(&corrupt.records),
         "a bit flipped in {file}, and the loaded records differ from those written"
     );
-    let is_complete = damaged.records.len() == healthy.records.len();
+    let is_complete = corrupt.records.len() == healthy.records.len();
     require!(
-        !is_complete || damaged.heap == healthy.heap,
+        !is_complete || corrupt.heap == healthy.heap,
         "a bit flipped in {file}, and a different heap was loaded"
     );
-    let is_reported = damaged.recovered.torn.is_some() && !damaged.recovered.same_boot;
+    let is_reported = corrupt.recovered.torn.is_some() && !corrupt.recovered.same_boot;
     require!(
         is_complete || is_reported,
         "a bit flipped in {file}, and {} of {} records were dropped silently",
-        healthy.records.len() - damaged.records.len(),
+        healthy.records.len() - corrupt.records.len(),
         healthy.records.len()
     );
-    Ok(is_complete && damaged.recovered.torn == healthy.recovered.torn)
+    Ok(is_complete && corrupt.recovered.torn == healthy.recovered.torn)
 }
 
 #[cfg(test)]
@@ -164,7 +162,7 @@ mod tests {
 
     #[test]
     fn missing_records_must_be_reported() {
-        let verdict = |damaged: &StartResult| check("log", None, &loaded(2, true, false), damaged);
+        let verdict = |corrupt: &StartResult| check("log", None, &loaded(2, true, false), corrupt);
         assert_eq!(verdict(&loaded(2, true, false)), Ok(true));
         assert_eq!(verdict(&loaded(1, false, true)), Ok(false));
         assert!(verdict(&loaded(1, true, true)).is_err());
@@ -175,7 +173,7 @@ mod tests {
     #[test]
     fn start_error_must_name_the_damaged_file() {
         let verdict =
-            |damaged: &StartResult| check("log/1", None, &loaded(2, true, false), damaged);
+            |corrupt: &StartResult| check("log/1", None, &loaded(2, true, false), corrupt);
         assert_eq!(verdict(&start_error("simulated:/log/1")), Ok(false));
         assert!(verdict(&start_error("simulated:/log/2")).is_err());
     }
@@ -198,16 +196,13 @@ mod tests {
         let from = |checkpoint, skip_reasons: &[&str], byte| {
             let mut loaded = loaded(2, true, false).unwrap();
             loaded.checkpoint = Some(CheckpointId(checkpoint));
-            loaded.skip_reasons = skip_reasons
-                .iter()
-                .map(|&reason| reason.to_owned())
-                .collect();
+            loaded.skip_reasons = skip_reasons.iter().map(ToString::to_string).collect();
             let mut page = Box::new([0; plurix_wire::PAGE_BYTES]);
             page[9] = byte;
             loaded.heap.insert(PageNumber(1), page);
             Ok(loaded)
         };
-        let verdict = |damaged: &StartResult| check("images/3", None, &from(3, &[], 7), damaged);
+        let verdict = |corrupt: &StartResult| check("images/3", None, &from(3, &[], 7), corrupt);
         assert_eq!(verdict(&from(2, &["images/3 is damaged"], 7)), Ok(true));
         assert!(verdict(&from(2, &[], 7)).is_err());
         assert!(verdict(&from(2, &["images/2 is damaged"], 7)).is_err());

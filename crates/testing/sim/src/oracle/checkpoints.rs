@@ -9,19 +9,16 @@ use plurix_store::{CheckpointError, RecoveryBase, StoredPages};
 use plurix_wire::wal_record::Stamp;
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
-use super::{CommitPoint, Model, Violation, require};
+use super::{CommitPoint, Model, Result, Violation, require};
 
 const ORACLE: &str = "checkpoints";
 
 /// Checks that recovery skipped no checkpoint, unless bits were flipped on the disk.
-pub(crate) fn check_none_skipped(base: &RecoveryBase, has_bit_rot: bool) -> Result<(), Violation> {
-    if let Some(skipped) = base.skipped.first() {
-        require!(
-            has_bit_rot,
-            "recovery skipped {:?} on a healthy disk: {}",
-            skipped.checkpoint,
-            skipped.reason
-        );
+pub(crate) fn check_none_skipped(base: &RecoveryBase, has_bit_rot: bool) -> Result<()> {
+    if !has_bit_rot && let Some(skipped) = base.skipped.first() {
+        let (id, reason) = (skipped.checkpoint, &skipped.reason);
+        let message = format!("recovery skipped {id:?} on a healthy disk: {reason}");
+        return Err(Violation::new(ORACLE, message));
     }
     Ok(())
 }
@@ -32,14 +29,13 @@ pub(crate) fn check_contents(
     position: Stamp,
     pages: u64,
     stored: &StoredPages,
-) -> Result<(), Violation> {
+) -> Result<()> {
     let at = CommitPoint::new(position.generation, position.number);
     for page in (0..pages as u32).map(PageNumber) {
         let expected = model.page(page, at);
-        let found = match stored.read(page) {
-            Ok(found) => found,
-            // A read error means that corruption was detected, so no wrong data is used.
-            Err(_) => continue,
+        // A read error means that corruption was detected, so no wrong data is used.
+        let Ok(found) = stored.read(page) else {
+            continue;
         };
         let found = found.unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
         let differs = expected.iter().zip(found.iter()).position(|(a, b)| a != b);
@@ -53,7 +49,7 @@ pub(crate) fn check_contents(
 
 /// Checks that a checkpoint failed only because the disk was full, or because a disk fault is
 /// active (`may_fail`).
-pub(crate) fn check_failure(error: &CheckpointError, may_fail: bool) -> Result<(), Violation> {
+pub(crate) fn check_failure(error: &CheckpointError, may_fail: bool) -> Result<()> {
     let is_full = matches!(error, CheckpointError::NoSpace { .. });
     require!(
         is_full || may_fail,

@@ -9,7 +9,7 @@ use plurix_memory::HeapMemory;
 use plurix_protocol::leader::Leader;
 use plurix_wire::{CommitNumber, PAGE_BYTES, PageBytes, PageNumber};
 
-use super::{Model, Violation, require};
+use super::{CommitPoint, Model, Result, require};
 
 const ORACLE: &str = "convergence";
 
@@ -22,15 +22,10 @@ pub(crate) fn check_leader(
     leader: &Leader,
     heap: Heap<'_>,
     pages: u64,
-) -> Result<(), Violation> {
-    require!(
-        leader.last_commit() == model.newest().number
-            && leader.generation() == model.newest().generation,
-        "the leader is at {}{}, the log at {}",
-        leader.generation(),
-        leader.last_commit(),
-        model.newest()
-    );
+) -> Result<()> {
+    let at = CommitPoint::new(leader.generation(), leader.last_commit());
+    let logged = model.newest();
+    require!(at == logged, "the leader is at {at}, the log at {logged}");
     let owned = leader.owned_pages().next();
     require!(
         owned.is_none(),
@@ -54,16 +49,15 @@ pub(crate) fn check_station(
     memory: &HeapMemory,
     held: usize,
     snapshot: CommitNumber,
-) -> Result<(), Violation> {
+) -> Result<()> {
+    let (latest, present) = (leader.last_commit(), memory.present_count());
     require!(
-        snapshot == leader.last_commit(),
-        "a station is at {snapshot} long after the leader's last commit {}",
-        leader.last_commit()
+        snapshot == latest,
+        "a station is at {snapshot} long after the leader's last commit {latest}"
     );
     require!(
-        memory.present_count() == held,
-        "a station has {} pages in memory and holds {held}",
-        memory.present_count()
+        present == held,
+        "a station has {present} pages in memory, but its protocol state holds {held}"
     );
     for page in memory.present_pages() {
         let expected = heap(page).unwrap_or_else(|| Arc::new([0; PAGE_BYTES]));
@@ -116,16 +110,9 @@ mod tests {
     #[test]
     fn detects_station_diverging_from_leader() {
         let leader = leader_with(&[(0, 1), (0, 2)]);
-        let check = |value, held, number| {
-            let memory = memory(value);
-            check_station(
-                &leader,
-                &|page| leader.page(page),
-                &memory,
-                held,
-                CommitNumber(number),
-            )
-        };
+        let heap = |page| leader.page(page);
+        let check =
+            |value, held, at| check_station(&leader, &heap, &memory(value), held, CommitNumber(at));
         assert_eq!(check(2, 1, 2), Ok(()));
         assert_violation(check(1, 1, 2), "differs from the leader's");
         assert_violation(check(2, 1, 1), "long after");

@@ -16,7 +16,7 @@ use plurix_wire::policy;
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{CheckpointId, CommitNumber, Generation};
 
-use super::{Model, Violation, require};
+use super::{Model, Result, require};
 
 const ORACLE: &str = "durability";
 
@@ -28,7 +28,7 @@ pub(crate) enum Termination {
     /// The process was killed. Only a record that was being written may be missing.
     Killed { writing: bool },
     /// A power failure. Unsynced records may be missing.
-    PowerCut,
+    PowerFailure,
 }
 
 /// Tracks which log records must survive a failure.
@@ -51,7 +51,7 @@ impl Durability {
     }
 
     /// Checks that commit `number`, which is being reported to a station as durable, is on disk.
-    pub(crate) fn check_reported_durable(&self, number: CommitNumber) -> Result<(), Violation> {
+    pub(crate) fn check_reported_durable(&self, number: CommitNumber) -> Result<()> {
         require!(
             number <= self.synced,
             "{number} was reported to be durable, but the log is only synced through {}",
@@ -76,15 +76,10 @@ impl Durability {
 
     /// Returns the records that checkpoint `id` covers.
     pub(crate) fn records_in_checkpoint(&self, id: CheckpointId) -> Vec<Record> {
-        let (timeline, end) = self
-            .checkpoint_positions
-            .get(&id)
-            .copied()
-            .unwrap_or_default();
-        let records = self
-            .abandoned_timelines
-            .get(timeline)
-            .unwrap_or(&self.appended);
+        let position = self.checkpoint_positions.get(&id);
+        let (timeline, end) = position.copied().unwrap_or_default();
+        let abandoned = self.abandoned_timelines.get(timeline);
+        let records = abandoned.unwrap_or(&self.appended);
         records[..end.min(records.len())].to_vec()
     }
 
@@ -110,7 +105,7 @@ impl Durability {
         model: &Model,
         mode: policy::Durability,
         through: CommitNumber,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         let logged = match mode {
             policy::Durability::Memory => model.newest().number,
             policy::Durability::Durable => self.synced,
@@ -130,28 +125,29 @@ impl Durability {
         termination: Termination,
         records: &[Record],
         generation: Option<Generation>,
-    ) -> Result<CommitNumber, Violation> {
-        let newest = model.newest();
+    ) -> Result<CommitNumber> {
+        let latest = model.newest();
         let number = records.last().map_or(CommitNumber(0), |r| r.stamp.number);
         let min_required = match termination {
-            Termination::Graceful | Termination::Killed { writing: false } => newest.number,
+            Termination::Graceful | Termination::Killed { writing: false } => latest.number,
             Termination::Killed { writing: true } => {
-                CommitNumber(newest.number.0.saturating_sub(1))
+                CommitNumber(latest.number.0.saturating_sub(1))
             }
-            Termination::PowerCut => self.synced,
+            Termination::PowerFailure => self.synced,
         };
         require!(
-            (min_required..=newest.number).contains(&number),
+            (min_required..=latest.number).contains(&number),
             "the log ends at {number} after {termination:?}; it must hold {min_required} \
-             and was written up to {newest}"
+             and was written up to {latest}"
         );
         // A clean-shutdown record at the end of the log proves that nothing is missing.
-        let complete = number == newest.number
-            && records
-                .last()
-                .is_some_and(|r| r.body == Body::CleanShutdown);
-        let needs_new_generation =
-            termination == Termination::PowerCut && mode == policy::Durability::Memory && !complete;
+        let is_clean = records
+            .last()
+            .is_some_and(|r| r.body == Body::CleanShutdown);
+        let complete = number == latest.number && is_clean;
+        let needs_new_generation = termination == Termination::PowerFailure
+            && mode == policy::Durability::Memory
+            && !complete;
         require!(
             generation.is_some() || !needs_new_generation,
             "no new generation after {termination:?} in memory mode"
@@ -162,11 +158,7 @@ impl Durability {
     }
 
     /// Checks that the recovered records are a long enough prefix of the appended records.
-    fn check_records(
-        &mut self,
-        termination: Termination,
-        records: &[Record],
-    ) -> Result<(), Violation> {
+    fn check_records(&mut self, termination: Termination, records: &[Record]) -> Result<()> {
         let mut found = 0;
         for record in records.iter().filter(|record| is_leader_record(record)) {
             let appended = self.appended.get(found);
@@ -179,7 +171,7 @@ impl Durability {
         let min_required = match termination {
             Termination::Graceful | Termination::Killed { writing: false } => self.appended.len(),
             Termination::Killed { writing: true } => self.appended.len().saturating_sub(1),
-            Termination::PowerCut => 0,
+            Termination::PowerFailure => 0,
         };
         require!(
             found >= min_required,
@@ -214,23 +206,15 @@ mod tests {
 
     fn recovered(
         mode: policy::Durability,
-        termination: Termination,
+        end: Termination,
         records: &[Record],
         generation: Option<u32>,
-    ) -> Result<CommitNumber, Violation> {
-        let mut durability = Durability::default();
-        durability.on_sync(CommitNumber(2));
-        log(3)
-            .iter()
-            .for_each(|record| durability.on_append(record));
+    ) -> Result<CommitNumber> {
+        let mut oracle = Durability::default();
+        oracle.on_sync(CommitNumber(2));
+        log(3).iter().for_each(|record| oracle.on_append(record));
         let model = model(&[(0, 1), (0, 2), (0, 3)]);
-        durability.check_recovery(
-            &model,
-            mode,
-            termination,
-            records,
-            generation.map(Generation),
-        )
+        oracle.check_recovery(&model, mode, end, records, generation.map(Generation))
     }
 
     #[test]
@@ -251,11 +235,9 @@ mod tests {
         durability.on_sync(CommitNumber(2));
         // An earlier sync that completes later does not lower the synced position.
         durability.on_sync(CommitNumber(1));
-        assert_eq!(durability.check_reported_durable(CommitNumber(2)), Ok(()));
-        assert_violation(
-            durability.check_reported_durable(CommitNumber(3)),
-            "to be durable",
-        );
+        let report = |number| durability.check_reported_durable(CommitNumber(number));
+        assert_eq!(report(2), Ok(()));
+        assert_violation(report(3), "to be durable");
     }
 
     #[test]
@@ -271,22 +253,22 @@ mod tests {
 
     #[test]
     fn detects_synced_commit_missing_after_power_failure() {
-        let power_cut = |last| recovered(Durable, Termination::PowerCut, &log(last), None);
-        assert_eq!(power_cut(2), Ok(CommitNumber(2)));
-        assert_violation(power_cut(1), "it must hold");
+        let power_failure = |last| recovered(Durable, Termination::PowerFailure, &log(last), None);
+        assert_eq!(power_failure(2), Ok(CommitNumber(2)));
+        assert_violation(power_failure(1), "it must hold");
     }
 
     #[test]
     fn detects_data_loss_without_new_generation() {
-        let power_cut = |records: &[Record], generation| {
-            recovered(Memory, Termination::PowerCut, records, generation)
+        let power_failure = |records: &[Record], generation| {
+            recovered(Memory, Termination::PowerFailure, records, generation)
         };
-        assert_eq!(power_cut(&log(2), Some(1)), Ok(CommitNumber(2)));
-        assert_violation(power_cut(&log(2), None), "no new generation");
+        assert_eq!(power_failure(&log(2), Some(1)), Ok(CommitNumber(2)));
+        assert_violation(power_failure(&log(2), None), "no new generation");
         // A clean-shutdown record proves that nothing is missing.
         let mut complete = log(3);
         complete.push(record(at(0, 3), Body::CleanShutdown));
-        assert_eq!(power_cut(&complete, None), Ok(CommitNumber(3)));
+        assert_eq!(power_failure(&complete, None), Ok(CommitNumber(3)));
     }
 
     #[test]
@@ -302,15 +284,12 @@ mod tests {
         let left = |name| record(at(0, 0), Body::Left(Incarnation(name)));
         let recovered = |termination, records: &[Record]| {
             let mut durability = Durability::default();
-            [left(1), left(2)]
-                .iter()
-                .for_each(|record| durability.on_append(record));
+            durability.on_append(&left(1));
+            durability.on_append(&left(2));
             durability.check_recovery(&model(&[]), Memory, termination, records, None)
         };
-        let (killed, killed_writing) = (
-            Termination::Killed { writing: false },
-            Termination::Killed { writing: true },
-        );
+        let killed = Termination::Killed { writing: false };
+        let killed_writing = Termination::Killed { writing: true };
         assert!(recovered(killed, &[left(1), left(2)]).is_ok());
         assert_violation(recovered(killed, &[left(1)]), "were appended");
         assert!(recovered(killed_writing, &[left(1)]).is_ok());

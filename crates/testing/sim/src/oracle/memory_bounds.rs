@@ -9,7 +9,7 @@ use plurix_protocol::station::{self, Station};
 use plurix_wire::PAGE_BYTES;
 use plurix_wire::message::Status;
 
-use super::{Violation, require};
+use super::{Result, require};
 use crate::plan::Plan;
 
 const ORACLE: &str = "bounded memory";
@@ -20,7 +20,7 @@ const SLACK_BYTES: u64 = 256;
 const MERGED_BYTES_MAX: u64 = 8 + PAGE_BYTES as u64 / 2 * (4 + 1);
 
 /// Checks the memory usage that the leader reports.
-pub(crate) fn check_leader(leader: &Leader, plan: &Plan) -> Result<(), Violation> {
+pub(crate) fn check_leader(leader: &Leader, plan: &Plan) -> Result<()> {
     let settings = &plan.leader;
     // The latest commit is always retained, even if it exceeds the limit: its new bytes, its old
     // bytes, and one version per page.
@@ -40,12 +40,13 @@ pub(crate) fn check_leader(leader: &Leader, plan: &Plan) -> Result<(), Violation
     check_backlogs(&leader.status(Time(0)), settings)
 }
 
-fn check_backlogs(status: &Status, settings: &leader::Settings) -> Result<(), Violation> {
+fn check_backlogs(status: &Status, settings: &leader::Settings) -> Result<()> {
     let pages = settings.heap_bytes / PAGE_BYTES as u64;
     // A single item may exceed a queue's limit: a commit, or a page with all of its versions.
     let largest_item =
         settings.version_store_bytes_max as u64 + (PAGE_BYTES as u64 + SLACK_BYTES) * 16;
-    // Pending deltas, or the cache lines that replaced them, which have a minimum allowance.
+    // A backlog holds pending deltas, or the cache lines that replaced them. The leader allows at
+    // least `FROZEN_BYTES_MIN` for those cache lines, even if the backlog limit is lower.
     let limit = settings.backlog_bytes_max.max(leader::FROZEN_BYTES_MIN) as u64
         + settings.reply_bytes_max as u64
         + pages * SLACK_BYTES
@@ -82,7 +83,7 @@ pub(crate) fn check_cache_at_begin(
     station: &Station,
     present: usize,
     settings: &station::Settings,
-) -> Result<CacheUsage, Violation> {
+) -> Result<CacheUsage> {
     let (held, limit) = (station.pages_held(), settings.cache_pages_max);
     require!(
         held <= limit,
@@ -99,7 +100,7 @@ pub(crate) fn check_cache(
     present: usize,
     at_begin: CacheUsage,
     settings: &station::Settings,
-) -> Result<(), Violation> {
+) -> Result<()> {
     let pages = station.pages_held() + station.pages_queued();
     let fetched = present.saturating_sub(at_begin.present);
     let limit = settings
@@ -124,7 +125,7 @@ pub(crate) fn check_station(
     pages: usize,
     settings: &station::Settings,
     leader: &leader::Settings,
-) -> Result<(), Violation> {
+) -> Result<()> {
     let heap = leader.heap_bytes / PAGE_BYTES as u64;
     let pages = pages as u64;
     require!(
@@ -171,11 +172,9 @@ mod tests {
     #[test]
     fn detects_exceeded_limits() {
         let settings = leader::Settings::new(4 * PAGE_BYTES as u64, Durability::Memory);
-        assert_eq!(check_backlogs(&status(4, 0), &settings), Ok(()));
-        assert_violation(check_backlogs(&status(5, 0), &settings), "holds 5 pages");
-        assert_violation(
-            check_backlogs(&status(4, u64::MAX), &settings),
-            "bytes are queued",
-        );
+        let check = |pages, backlog_bytes| check_backlogs(&status(pages, backlog_bytes), &settings);
+        assert_eq!(check(4, 0), Ok(()));
+        assert_violation(check(5, 0), "holds 5 pages");
+        assert_violation(check(4, u64::MAX), "bytes are queued");
     }
 }

@@ -62,6 +62,9 @@ use durability::Termination;
 
 pub use model::{CommitPoint, LoggedCommit, Model};
 
+/// The result of a check, which fails with a [`Violation`] by default.
+pub type Result<T, E = Violation> = std::result::Result<T, E>;
+
 /// A violation of a property that an oracle checks.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{oracle}: {what}")]
@@ -110,7 +113,7 @@ pub struct Attempt {
 }
 
 /// Builds the model of the heap from a complete log, and checks the order of its records.
-pub fn from_log<'a>(records: impl IntoIterator<Item = &'a Record>) -> Result<Model, Violation> {
+pub fn from_log<'a>(records: impl IntoIterator<Item = &'a Record>) -> Result<Model> {
     let mut model = Model::default();
     for record in records {
         numbering::check_order(&model, record)?;
@@ -137,8 +140,27 @@ pub(crate) struct Oracles {
 }
 
 impl Oracles {
+    /// Returns whether the last commits of `incarnation` were rolled back.
+    pub(crate) fn is_rolled_back(&self, incarnation: Incarnation) -> bool {
+        self.rolled_back_incarnations.contains(&incarnation)
+    }
+
+    /// Returns the record of an attempt that `incarnation` begins now, at snapshot `at`.
+    pub(crate) fn begin_attempt(
+        &self,
+        at: CommitPoint,
+        incarnation: Option<Incarnation>,
+    ) -> Attempt {
+        Attempt {
+            at,
+            acknowledged_before: self.last_acknowledged,
+            is_rolled_back: incarnation.is_some_and(|it| self.is_rolled_back(it)),
+            ..Attempt::default()
+        }
+    }
+
     /// Checks and applies a record that the leader appended.
-    pub(crate) fn on_append(&mut self, record: &Record) -> Result<(), Violation> {
+    pub(crate) fn on_append(&mut self, record: &Record) -> Result<()> {
         let record = &self.numbering.with_write_set(record);
         self.numbering.on_append(&self.model, record)?;
         self.durability.on_append(record);
@@ -154,10 +176,9 @@ impl Oracles {
         loss: Termination,
         records: &[Record],
         generation: Option<Generation>,
-    ) -> Result<(), Violation> {
-        let number =
-            self.durability
-                .check_recovery(&self.model, mode, loss, records, generation)?;
+    ) -> Result<()> {
+        let durability = &mut self.durability;
+        let number = durability.check_recovery(&self.model, mode, loss, records, generation)?;
         self.numbering.on_replay(records);
         // The generation takes effect here, even if the process crashes before logging it.
         match generation.filter(|generation| *generation > self.model.newest().generation) {
@@ -167,16 +188,16 @@ impl Oracles {
         Ok(())
     }
 
-    /// Records that the heap was rolled back to checkpoint `id` at `position`, and continues in
+    /// Records that the heap was rolled back to checkpoint `id` at commit `to`, and continues in
     /// `generation`.
     pub(crate) fn on_rollback(
         &mut self,
         id: CheckpointId,
-        position: CommitPoint,
+        to: CommitPoint,
         generation: Generation,
     ) {
-        self.durability.on_rollback(id, position.number);
-        self.model.roll_back(generation, position);
+        self.durability.on_rollback(id, to.number);
+        self.model.roll_back(generation, to);
     }
 
     /// Discards the commits of a failed incarnation from `first` on.
@@ -191,7 +212,7 @@ impl Oracles {
         &mut self,
         attempt: &Attempt,
         at: CommitPoint,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         if attempt.is_rolled_back {
             return Ok(());
         }
@@ -205,7 +226,7 @@ impl Oracles {
         &mut self,
         attempt: &Attempt,
         at: CommitPoint,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         if attempt.is_rolled_back {
             return Ok(());
         }
@@ -215,16 +236,13 @@ impl Oracles {
     }
 
     /// Checks that a rejected commit is not in the log.
-    pub(crate) fn on_commit_rejected(&mut self, attempt: &Attempt) -> Result<(), Violation> {
+    pub(crate) fn on_commit_rejected(&mut self, attempt: &Attempt) -> Result<()> {
         let verdict = self.numbering.on_commit_rejected(&self.model, attempt);
         self.unless_black_box_only(verdict)
     }
 
     /// Returns `verdict`, or `Ok` if only the black-box checker is enabled.
-    pub(crate) fn unless_black_box_only(
-        &self,
-        verdict: Result<(), Violation>,
-    ) -> Result<(), Violation> {
+    pub(crate) fn unless_black_box_only(&self, verdict: Result<()>) -> Result<()> {
         if self.black_box_only { Ok(()) } else { verdict }
     }
 }

@@ -17,7 +17,7 @@ use plurix_wire::{
 };
 
 /// A commit number on the timeline of a generation. Ordered by generation, then by number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct CommitPoint {
     /// The generation whose timeline the number refers to.
     pub generation: Generation,
@@ -56,8 +56,8 @@ pub struct LoggedCommit {
 /// A reference model of the heap that holds every version of every cache line.
 #[derive(Debug, Default)]
 pub struct Model {
-    /// All commits, keyed by number and then by the generation that wrote them.
-    commits: BTreeMap<(CommitNumber, Generation), LoggedCommit>,
+    /// All commits, including those that a rollback abandoned.
+    commits: BTreeMap<CommitPoint, LoggedCommit>,
     cache_lines: BTreeMap<CacheLineNumber, Vec<Version>>,
     /// The commit IDs on the current timeline.
     ids: BTreeMap<CommitId, CommitNumber>,
@@ -81,35 +81,28 @@ impl Model {
         self.ids.get(&id).copied()
     }
 
-    /// Returns the commits on the current timeline, in commit order.
-    pub(crate) fn ids(&self) -> Vec<(CommitNumber, CommitId)> {
-        let ids = self.ids.iter();
-        let mut ids: Vec<_> = ids.map(|(id, number)| (*number, *id)).collect();
-        ids.sort_unstable();
-        ids
-    }
-
-    /// Returns whether `at` is on the timeline of `generation`.
-    pub(crate) fn is_visible(&self, generation: Generation, at: CommitPoint) -> bool {
-        self.sees(generation, at)
+    /// Returns the IDs and numbers of the commits on the current timeline.
+    pub(crate) fn ids(&self) -> &BTreeMap<CommitId, CommitNumber> {
+        &self.ids
     }
 
     /// Returns the commit with the number `at.number` on the timeline of `at.generation`.
     #[must_use]
     pub fn commit(&self, at: CommitPoint) -> Option<&LoggedCommit> {
-        let written = self
-            .commits
-            .range((at.number, Generation(0))..=(at.number, at.generation));
-        let mut candidates = written.rev();
-        let seen = candidates.find(|((number, written), _)| {
-            let written = CommitPoint::new(*written, *number);
-            self.sees(at.generation, written)
-        });
-        seen.map(|(_, logged)| logged)
+        let ancestors = self
+            .ancestry
+            .get(&at.generation)
+            .into_iter()
+            .flat_map(BTreeMap::keys);
+        let generations = ancestors.chain([&at.generation]).rev();
+        generations
+            .map(|generation| CommitPoint::new(*generation, at.number))
+            .filter(|written| self.sees(at.generation, *written))
+            .find_map(|written| self.commits.get(&written))
     }
 
-    /// Returns whether the commit `written` is visible in `generation`.
-    fn sees(&self, generation: Generation, written: CommitPoint) -> bool {
+    /// Returns whether the commit `written` is on the timeline of `generation`.
+    pub(crate) fn sees(&self, generation: Generation, written: CommitPoint) -> bool {
         sees(&self.ancestry, generation, written)
     }
 
@@ -168,8 +161,7 @@ impl Model {
             }
         }
         self.ids.insert(id, at.number);
-        let logged = LoggedCommit { id, writes };
-        self.commits.insert((at.number, at.generation), logged);
+        self.commits.insert(at, LoggedCommit { id, writes });
         self.newest = at;
     }
 
@@ -178,12 +170,9 @@ impl Model {
     pub fn begin_generation(&mut self, generation: Generation, rollback_point: CommitNumber) {
         let previous = self.newest.generation;
         self.branch(generation, previous, rollback_point);
-        let later = self.commits.range((rollback_point.next(), Generation(0))..);
-        let later: Vec<_> = later.map(|(key, logged)| (*key, logged.id)).collect();
-        for ((number, written), id) in later {
-            let at = CommitPoint::new(written, number);
-            if self.sees(previous, at) {
-                self.ids.remove(&id);
+        for (at, logged) in &self.commits {
+            if at.number > rollback_point && self.sees(previous, *at) {
+                self.ids.remove(&logged.id);
             }
         }
     }
@@ -193,21 +182,16 @@ impl Model {
     pub fn roll_back(&mut self, generation: Generation, rollback_point: CommitPoint) {
         self.branch(generation, rollback_point.generation, rollback_point.number);
         let all = self.commits.iter();
-        let seen = all.filter(|((number, written), _)| {
-            let written = CommitPoint::new(*written, *number);
-            self.sees(generation, written)
-        });
-        self.ids = seen
-            .map(|((number, _), logged)| (logged.id, *number))
-            .collect();
+        let seen = all.filter(|(at, _)| self.sees(generation, **at));
+        self.ids = seen.map(|(at, logged)| (logged.id, at.number)).collect();
     }
 
     /// Makes `generation` inherit the timeline of `from` through `rollback_point`.
     fn branch(&mut self, generation: Generation, from: Generation, rollback_point: CommitNumber) {
         let mut ancestors = self.ancestry.get(&from).cloned().unwrap_or_default();
-        ancestors
-            .values_mut()
-            .for_each(|through| *through = rollback_point.min(*through));
+        for through in ancestors.values_mut() {
+            *through = rollback_point.min(*through);
+        }
         ancestors.insert(from, rollback_point);
         self.ancestry.insert(generation, ancestors);
         self.newest = CommitPoint::new(generation, rollback_point);
@@ -217,13 +201,12 @@ impl Model {
     /// them.
     pub(crate) fn undo(&mut self, incarnation: Incarnation, first: CommitNumber) {
         let (ancestry, current) = (&self.ancestry, self.newest.generation);
-        let later = self.commits.split_off(&(first, Generation(0)));
-        for (key, logged) in later {
-            let written = CommitPoint::new(key.1, key.0);
-            if logged.id.incarnation != incarnation || !sees(ancestry, current, written) {
-                self.commits.insert(key, logged);
-                continue;
-            }
+        let lost = self.commits.extract_if(.., |at, logged| {
+            at.number >= first
+                && logged.id.incarnation == incarnation
+                && sees(ancestry, current, *at)
+        });
+        for (written, logged) in lost {
             self.ids.remove(&logged.id);
             for section in logged.writes.sections() {
                 for line in section.cache_lines().indices() {
@@ -239,14 +222,9 @@ impl Model {
     /// them.
     pub(crate) fn truncate_after(&mut self, number: CommitNumber) {
         let (ancestry, current) = (&self.ancestry, self.newest.generation);
-        let later = self.commits.split_off(&(number.next(), Generation(0)));
-        for (key, logged) in later {
-            let written = CommitPoint::new(key.1, key.0);
-            if sees(ancestry, current, written) {
-                self.ids.remove(&logged.id);
-            } else {
-                self.commits.insert(key, logged);
-            }
+        let is_lost = |at: &CommitPoint| at.number > number && sees(ancestry, current, *at);
+        for (_, logged) in self.commits.extract_if(.., |at, _| is_lost(at)) {
+            self.ids.remove(&logged.id);
         }
         for versions in self.cache_lines.values_mut() {
             // The removed versions are the last ones of their generation, so searching from the end
@@ -340,14 +318,8 @@ mod tests {
             assert_eq!(model.byte(60, point), value, "{point}");
             assert_eq!(model.byte(67, point), value, "{point}");
         }
-        assert_eq!(
-            model.last_writer(CacheLineNumber(0), at(1, 4)),
-            CommitNumber(3)
-        );
-        assert_eq!(
-            model.last_writer(CacheLineNumber(0), at(1, 3)),
-            CommitNumber(2)
-        );
+        let last_writer = |number| model.last_writer(CacheLineNumber(0), at(1, number)).0;
+        assert_eq!([last_writer(4), last_writer(3)], [3, 2]);
     }
 
     #[test]
@@ -380,19 +352,13 @@ mod tests {
         let mut model = Model::default();
         let by = |incarnation, n| CommitId::new(Incarnation(incarnation), CommitSequence(n));
         model.append(at(0, 1), by(1, 1), write(1));
-        model.append(
-            at(0, 2),
-            by(2, 1),
-            WriteSet::single(PageNumber(1), 0, &[2; 8]),
-        );
+        let other_page = WriteSet::single(PageNumber(1), 0, &[2; 8]);
+        model.append(at(0, 2), by(2, 1), other_page);
         model.append(at(0, 3), by(1, 2), write(3));
         model.undo(Incarnation(1), CommitNumber(2));
         assert_eq!(model.byte(60, at(0, 3)), 1);
         assert_eq!(model.byte(4096, at(0, 3)), 2);
-        assert_eq!(
-            model.last_writer(CacheLineNumber(0), at(0, 9)),
-            CommitNumber(1)
-        );
+        assert_eq!(model.last_writer(CacheLineNumber(0), at(0, 9)).0, 1);
         assert_eq!(model.number_of(by(1, 2)), None);
     }
 

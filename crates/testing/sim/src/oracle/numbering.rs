@@ -12,44 +12,33 @@ use std::collections::{BTreeMap, BTreeSet};
 use plurix_wire::wal_record::{Body, Record};
 use plurix_wire::{CommitId, Incarnation, StationId, Term, WriteSet};
 
-use super::{Attempt, Model, Violation, require};
+use super::{Attempt, CommitPoint, Model, Result, require};
 
 const ORACLE: &str = "numbering";
 
 /// Checks that `record` may follow the records from which `model` was built.
-pub fn check_order(model: &Model, record: &Record) -> Result<(), Violation> {
-    let (stamp, newest) = (record.stamp, model.newest());
+pub fn check_order(model: &Model, record: &Record) -> Result<()> {
+    let at = CommitPoint::new(record.stamp.generation, record.stamp.number);
+    let latest = model.newest();
+    let is_next = at == CommitPoint::new(latest.generation, latest.number.next());
     match &record.body {
         Body::Commit { id, .. } => {
+            require!(is_next, "commit {at} follows {latest}");
+            let earlier = model.number_of(*id);
             require!(
-                stamp.generation == newest.generation && stamp.number == newest.number.next(),
-                "commit {}{} follows {newest}",
-                stamp.generation,
-                stamp.number
-            );
-            require!(
-                model.number_of(*id).is_none(),
-                "{id} commits twice, at {:?} and {}",
-                model.number_of(*id),
-                stamp.number
+                earlier.is_none(),
+                "{id} commits twice, at {earlier:?} and {}",
+                at.number
             );
         }
         Body::Generation => {
-            let is_current = stamp.generation == newest.generation && stamp.number == newest.number;
-            let raised = stamp.generation > newest.generation && stamp.number <= newest.number;
+            let is_raised = at.generation > latest.generation && at.number <= latest.number;
             require!(
-                is_current || raised,
-                "generation {} begins at {} after {newest}",
-                stamp.generation,
-                stamp.number
+                at == latest || is_raised,
+                "a generation begins at {at} after {latest}"
             );
         }
-        Body::TeamCheckpoint { .. } => require!(
-            stamp.generation == newest.generation && stamp.number == newest.number.next(),
-            "team checkpoint {}{} follows {newest}",
-            stamp.generation,
-            stamp.number
-        ),
+        Body::TeamCheckpoint { .. } => require!(is_next, "team checkpoint {at} follows {latest}"),
         // A retained commit is not checked here, because its write set is unknown.
         Body::RetainedCommit { .. }
         | Body::TeamCheckpointChunk { .. }
@@ -74,11 +63,7 @@ pub struct Numbering {
 
 impl Numbering {
     /// Records a commit request, and checks that a resent request has the same write set.
-    pub fn on_commit_requested(
-        &mut self,
-        id: CommitId,
-        writes: &WriteSet,
-    ) -> Result<(), Violation> {
+    pub fn on_commit_requested(&mut self, id: CommitId, writes: &WriteSet) -> Result<()> {
         let before = self.requested.insert(id, writes.clone());
         require!(
             before.is_none_or(|before| before == *writes),
@@ -102,7 +87,7 @@ impl Numbering {
     }
 
     /// Records the start of a term, and checks that terms increase.
-    pub fn on_term_begin(&mut self, term: Term) -> Result<(), Violation> {
+    pub fn on_term_begin(&mut self, term: Term) -> Result<()> {
         require!(term > self.term, "term {term} follows {}", self.term);
         self.term = term;
         Ok(())
@@ -125,53 +110,37 @@ impl Numbering {
     }
 
     /// Checks a record that the leader appends.
-    pub fn on_append(&mut self, model: &Model, record: &Record) -> Result<(), Violation> {
+    pub fn on_append(&mut self, model: &Model, record: &Record) -> Result<()> {
         check_order(model, record)?;
-        let stamp = record.stamp;
+        let (term, number, current) = (record.stamp.term, record.stamp.number, self.term);
         require!(
-            stamp.term == self.term,
-            "a record of {} was appended in {}",
-            stamp.term,
-            self.term
+            term == current,
+            "a record of {term} was appended in {current}"
         );
         match &record.body {
             Body::Commit { id, writes, .. } => {
-                require!(
-                    !self.rejected.contains(id),
-                    "{id} commits at {}, but was rejected",
-                    stamp.number
-                );
+                let is_rejected = self.rejected.contains(id);
+                require!(!is_rejected, "{id} commits at {number}, but was rejected");
                 require!(
                     self.requested.get(id) == Some(writes),
-                    "{id} commits at {} with writes that were not requested",
-                    stamp.number
+                    "{id} commits at {number} with writes that were not requested"
                 );
                 require!(
                     self.live_members.contains_key(&id.incarnation),
-                    "{id} commits at {} after its incarnation has ended",
-                    stamp.number
+                    "{id} commits at {number} after its incarnation has ended"
                 );
             }
             Body::Joined(member) => {
-                require!(
-                    self.incarnations.insert(member.incarnation),
-                    "incarnation {} joins twice",
-                    member.incarnation
-                );
-                require!(
-                    self.live_members
-                        .values()
-                        .all(|number| *number != member.station),
-                    "{} joins while its predecessor is alive",
-                    member.station
-                );
+                let (incarnation, station) = (member.incarnation, member.station);
+                let is_new = self.incarnations.insert(incarnation);
+                require!(is_new, "incarnation {incarnation} joins twice");
+                let is_free = self.live_members.values().all(|other| *other != station);
+                require!(is_free, "{station} joins while its predecessor is alive");
                 self.live_members.insert(member.incarnation, member.station);
             }
             Body::Left(incarnation) => {
-                require!(
-                    self.live_members.remove(incarnation).is_some(),
-                    "{incarnation} leaves but is not a member"
-                );
+                let was_member = self.live_members.remove(incarnation).is_some();
+                require!(was_member, "{incarnation} leaves but is not a member");
             }
             _ => {}
         }
@@ -179,16 +148,12 @@ impl Numbering {
     }
 
     /// Records that a commit was rejected, and checks that it is not in the log.
-    pub fn on_commit_rejected(
-        &mut self,
-        model: &Model,
-        attempt: &Attempt,
-    ) -> Result<(), Violation> {
+    pub fn on_commit_rejected(&mut self, model: &Model, attempt: &Attempt) -> Result<()> {
         if let Some(id) = attempt.id {
+            let logged = model.number_of(id);
             require!(
-                model.number_of(id).is_none(),
-                "{id} was rejected, but the log has it at {:?}",
-                model.number_of(id)
+                logged.is_none(),
+                "{id} was rejected, but the log has it at {logged:?}"
             );
             self.rejected.insert(id);
         }
@@ -208,6 +173,11 @@ mod tests {
             incarnation: Incarnation(incarnation),
             observer: false,
         })
+    }
+
+    /// Records the request for the commit that the tests append.
+    fn request(numbering: &mut Numbering) {
+        assert_eq!(numbering.on_commit_requested(id(1), &write(0, 1)), Ok(()));
     }
 
     #[test]
@@ -248,9 +218,7 @@ mod tests {
         let model = model(&[]);
         let first = commit(at(0, 1), 1, write(0, 1));
         assert_violation(numbering.on_append(&model, &first), "not requested");
-        numbering
-            .on_commit_requested(id(1), &write(0, 1))
-            .expect("first request");
+        request(&mut numbering);
         let joined = record(at(0, 0), member(1, 1));
         assert_eq!(numbering.on_append(&model, &joined), Ok(()));
         assert_eq!(numbering.on_append(&model, &first), Ok(()));
@@ -262,17 +230,13 @@ mod tests {
     #[test]
     fn detects_rejected_commit_in_log() {
         let mut numbering = Numbering::default();
-        numbering
-            .on_commit_requested(id(1), &write(0, 1))
-            .expect("first request");
+        request(&mut numbering);
         let attempt = Attempt {
             id: Some(id(1)),
             ..Attempt::default()
         };
-        assert_violation(
-            numbering.on_commit_rejected(&model(&[(0, 1)]), &attempt),
-            "the log has",
-        );
+        let verdict = numbering.on_commit_rejected(&model(&[(0, 1)]), &attempt);
+        assert_violation(verdict, "the log has");
         assert_eq!(numbering.on_commit_rejected(&model(&[]), &attempt), Ok(()));
         let late = commit(at(0, 1), 1, write(0, 1));
         assert_violation(numbering.on_append(&model(&[]), &late), "was rejected");
@@ -282,9 +246,7 @@ mod tests {
     fn detects_commit_of_ended_incarnation() {
         let mut numbering = Numbering::default();
         let model = model(&[]);
-        numbering
-            .on_commit_requested(id(1), &write(0, 1))
-            .expect("first request");
+        request(&mut numbering);
         let late = commit(at(0, 1), 1, write(0, 1));
         for body in [member(1, 1), Body::Left(Incarnation(1))] {
             let membership = record(at(0, 0), body);

@@ -8,18 +8,13 @@ use std::ops::Range;
 use plurix_memory::HeapMemory;
 use plurix_wire::{CACHE_LINE_BYTES, CacheLineNumber, PageNumber};
 
-use super::{Attempt, CommitPoint, Model, Violation, require};
+use super::{Attempt, CommitPoint, Model, Result, require};
 
 const ORACLE: &str = "opacity";
 const LINE: u64 = CACHE_LINE_BYTES as u64;
 
 /// Checks the bytes `seen` that an attempt has just read from `range`. Both have the same length.
-pub fn check_read(
-    model: &Model,
-    attempt: &Attempt,
-    range: Range<u64>,
-    seen: &[u8],
-) -> Result<(), Violation> {
+pub fn check_read(model: &Model, attempt: &Attempt, range: Range<u64>, seen: &[u8]) -> Result<()> {
     if attempt.is_rolled_back {
         return Ok(());
     }
@@ -44,11 +39,7 @@ pub fn check_read(
 }
 
 /// Checks all pages of a station's memory, which must not contain uncommitted writes.
-pub(crate) fn check_memory(
-    model: &Model,
-    memory: &HeapMemory,
-    at: CommitPoint,
-) -> Result<(), Violation> {
+pub(crate) fn check_memory(model: &Model, memory: &HeapMemory, at: CommitPoint) -> Result<()> {
     for page in memory.present_pages() {
         let expected = model.page(page, at);
         let found = memory.page_bytes(page).expect("present");

@@ -7,7 +7,7 @@
 //!
 //! Source: the guarantees in the documentation of `plurix::outbox`.
 
-use super::{Violation, require};
+use super::{Result, require};
 
 const ORACLE: &str = "outbox";
 
@@ -17,7 +17,7 @@ pub(crate) struct Outbox(Vec<u64>);
 
 impl Outbox {
     /// Checks the delivery of entry `number`, which `value` identifies uniquely.
-    pub(crate) fn on_delivery(&mut self, number: u64, value: u64) -> Result<(), Violation> {
+    pub(crate) fn on_delivery(&mut self, number: u64, value: u64) -> Result<()> {
         let delivered = self.0.len() as u64;
         require!(
             (1..=delivered + 1).contains(&number),
@@ -36,7 +36,7 @@ impl Outbox {
 
     /// Checks at the end of the run that exactly the entries that the heap records as `pushed` were
     /// delivered.
-    pub(crate) fn check_complete(&self, pushed: &[u64]) -> Result<(), Violation> {
+    pub(crate) fn check_complete(&self, pushed: &[u64]) -> Result<()> {
         let (delivered, count) = (self.0.len(), pushed.len());
         let differs = self.0.iter().zip(pushed).position(|(a, b)| a != b);
         require!(
@@ -57,7 +57,7 @@ mod tests {
     use super::super::testing::assert_violation;
     use super::*;
 
-    fn deliver_all(entries: &[(u64, u64)]) -> Result<Outbox, Violation> {
+    fn deliver_all(entries: &[(u64, u64)]) -> Result<Outbox> {
         let mut outbox = Outbox::default();
         let mut entries = entries.iter();
         entries.try_for_each(|(number, value)| outbox.on_delivery(*number, *value))?;

@@ -10,17 +10,14 @@ use std::fmt;
 use plurix_protocol::Span;
 use plurix_protocol::station::State;
 
-use super::{Violation, require};
+use super::{Result, Violation, require};
 
 const ORACLE: &str = "progress";
 /// Number of events at one virtual time that counts as a livelock.
 const EVENTS_PER_INSTANT_MAX: u32 = 100_000;
 
 /// Checks the number of events at the current virtual time. `event` is the latest one.
-pub(crate) fn check_time_advances(
-    events_at_instant: u32,
-    event: &impl fmt::Debug,
-) -> Result<(), Violation> {
+pub(crate) fn check_time_advances(events_at_instant: u32, event: &impl fmt::Debug) -> Result<()> {
     require!(
         events_at_instant < EVENTS_PER_INSTANT_MAX,
         "livelock at {event:?}: events keep being scheduled without time advancing"
@@ -34,7 +31,7 @@ pub(crate) fn deadlock() -> Violation {
 }
 
 /// Checks that every station has completed `required` commits within `span` after faults ended.
-pub(crate) fn check_commits(done: &[u32], required: u32, span: Span) -> Result<(), Violation> {
+pub(crate) fn check_commits(done: &[u32], required: u32, span: Span) -> Result<()> {
     require!(
         done.iter().all(|done| *done >= required),
         "{} ms after the faults, the stations have completed {done:?} of {required} commits",
@@ -49,11 +46,7 @@ pub(crate) fn no_leader() -> Violation {
 }
 
 /// Checks that a station is running, has a session and is idle after the cluster has quiesced.
-pub(crate) fn check_idle(
-    index: usize,
-    state: Option<State>,
-    is_idle: bool,
-) -> Result<(), Violation> {
+pub(crate) fn check_idle(index: usize, state: Option<State>, is_idle: bool) -> Result<()> {
     require!(
         state == Some(State::Active) && is_idle,
         "station {index} is {state:?} long after the faults"
@@ -62,7 +55,7 @@ pub(crate) fn check_idle(
 }
 
 /// Checks that a library program has completed its final read of the whole heap.
-pub(crate) fn check_final_read(index: usize, is_done: bool) -> Result<(), Violation> {
+pub(crate) fn check_final_read(index: usize, is_done: bool) -> Result<()> {
     require!(
         is_done,
         "station {index} has not completed its final read long after the faults"
@@ -82,23 +75,16 @@ mod tests {
         assert_violation(check_commits(&[3, 2], 3, span), "5 ms after the faults");
         assert_eq!(check_idle(1, Some(State::Active), true), Ok(()));
         assert_violation(check_idle(1, Some(State::Active), false), "station 1");
-        assert_violation(
-            check_idle(1, Some(State::Disconnected), true),
-            "Disconnected",
-        );
+        let disconnected = Some(State::Disconnected);
+        assert_violation(check_idle(1, disconnected, true), "Disconnected");
         assert_violation(check_idle(1, None, true), "None");
         assert_violation(check_final_read(2, false), "station 2");
     }
 
     #[test]
     fn detects_livelock_at_one_instant() {
-        assert_eq!(
-            check_time_advances(EVENTS_PER_INSTANT_MAX - 1, &"tick"),
-            Ok(())
-        );
-        assert_violation(
-            check_time_advances(EVENTS_PER_INSTANT_MAX, &"tick"),
-            "livelock",
-        );
+        let check = |events| check_time_advances(events, &"tick");
+        assert_eq!(check(EVENTS_PER_INSTANT_MAX - 1), Ok(()));
+        assert_violation(check(EVENTS_PER_INSTANT_MAX), "livelock");
     }
 }

@@ -11,7 +11,7 @@ use plurix_store::simulated::SimulatedDisk;
 use plurix_wire::wal_record::Record;
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 
-use super::{Violation, require};
+use super::{Result, Violation, require};
 
 const ORACLE: &str = "replica";
 
@@ -61,15 +61,15 @@ impl Replica {
         &self,
         primary: &Core<SimulatedDisk>,
         pages: impl IntoIterator<Item = PageNumber>,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         if let Some(error) = &self.replay_error {
             let message = format!("a replica cannot replay the log: {error}");
             return Err(Violation::new(ORACLE, message));
         }
-        let (number, newest) = (self.leader.last_commit(), primary.leader().last_commit());
+        let (number, latest) = (self.leader.last_commit(), primary.leader().last_commit());
         require!(
-            number == newest,
-            "replaying the log reaches commit {number}, but the leader is at {newest}"
+            number == latest,
+            "replaying the log reaches commit {number}, but the leader is at {latest}"
         );
         let read = |page| Arc::clone(&self.checkpoint_pages[&page]);
         let all = |bytes: Option<Arc<PageBytes>>| bytes.map_or([0; PAGE_BYTES], |it| *it);

@@ -6,7 +6,7 @@
 use plurix_wire::Incarnation;
 use plurix_wire::message::{Join, SessionRejection, Status, ToStation, Violation as Breach};
 
-use super::{Violation, require};
+use super::{Result, require};
 
 pub(crate) const ORACLE: &str = "rogue clients";
 
@@ -70,7 +70,7 @@ pub(crate) fn expected_join_reply(
 }
 
 /// Checks the leader's reply.
-pub(crate) fn check_reply(expected: Reply, actual: Reply) -> Result<(), Violation> {
+pub(crate) fn check_reply(expected: Reply, actual: Reply) -> Result<()> {
     require!(
         actual == expected,
         "a rogue client received {actual:?}, expected {expected:?}"
@@ -84,7 +84,7 @@ pub(crate) fn check_others_unaffected(
     before: &Status,
     after: &Status,
     own: [Option<Incarnation>; 2],
-) -> Result<(), Violation> {
+) -> Result<()> {
     require!(
         before.commit == after.commit && before.generation == after.generation,
         "a rogue client moved the heap from commit {} to {}",
@@ -93,10 +93,8 @@ pub(crate) fn check_others_unaffected(
     );
     for station in &before.stations {
         let is_own = own.contains(&Some(Incarnation(station.incarnation)));
-        let still = after
-            .stations
-            .iter()
-            .find(|now| now.incarnation == station.incarnation);
+        let mut remaining = after.stations.iter();
+        let still = remaining.find(|now| now.incarnation == station.incarnation);
         require!(
             is_own || still.is_some_and(|now| now.connected == station.connected),
             "a rogue client's message affected station {}",

@@ -8,23 +8,19 @@
 
 use plurix_wire::{CACHE_LINE_BYTES, CacheLineNumber, CommitNumber};
 
-use super::{Attempt, CommitPoint, Model, Violation, require};
+use super::{Attempt, CommitPoint, Model, Result, require};
 
 const ORACLE: &str = "strict serializability";
 
 /// Checks an attempt that was acknowledged as commit `at` in its station's generation.
-pub fn check_commit(model: &Model, attempt: &Attempt, at: CommitPoint) -> Result<(), Violation> {
+pub fn check_commit(model: &Model, attempt: &Attempt, at: CommitPoint) -> Result<()> {
     check_serial_position(model, attempt, at)?;
     check_no_extra_writes(model, attempt, at)
 }
 
 /// Like [`check_commit`], but allows the commit to contain writes that `attempt` does not list,
 /// such as the library's own data in the heap.
-pub fn check_serial_position(
-    model: &Model,
-    attempt: &Attempt,
-    at: CommitPoint,
-) -> Result<(), Violation> {
+pub fn check_serial_position(model: &Model, attempt: &Attempt, at: CommitPoint) -> Result<()> {
     require!(
         at > attempt.acknowledged_before,
         "commit {at} began after {} was acknowledged",
@@ -60,11 +56,7 @@ pub fn check_serial_position(
 }
 
 /// Checks that every logged byte that the program did not write has its previous value.
-fn check_no_extra_writes(
-    model: &Model,
-    attempt: &Attempt,
-    at: CommitPoint,
-) -> Result<(), Violation> {
+fn check_no_extra_writes(model: &Model, attempt: &Attempt, at: CommitPoint) -> Result<()> {
     let before = CommitPoint {
         number: CommitNumber(at.number.0 - 1),
         ..at
@@ -111,10 +103,8 @@ mod tests {
     #[test]
     fn detects_read_overwritten_before_commit() {
         let model = model(&[(0, 1), (56, 2), (128, 3)]);
-        assert_violation(
-            check_commit(&model, &attempt(), at(0, 3)),
-            "wrote it before",
-        );
+        let verdict = check_commit(&model, &attempt(), at(0, 3));
+        assert_violation(verdict, "wrote it before");
     }
 
     #[test]
@@ -130,11 +120,9 @@ mod tests {
     #[test]
     fn detects_acknowledgment_with_wrong_number() {
         let model = model(&[(0, 1), (64, 2), (128, 3)]);
-        assert_violation(check_commit(&model, &attempt(), at(0, 2)), "the log has");
-        assert_violation(
-            check_commit(&model, &attempt(), at(0, 4)),
-            "the log has None",
-        );
+        let check = |number| check_commit(&model, &attempt(), at(0, number));
+        assert_violation(check(2), "the log has");
+        assert_violation(check(4), "the log has None");
     }
 
     #[test]

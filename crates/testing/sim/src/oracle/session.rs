@@ -9,7 +9,7 @@
 
 use plurix_wire::{CommitNumber, Generation, Incarnation};
 
-use super::{CommitPoint, Violation, require};
+use super::{CommitPoint, Result, require};
 
 const ORACLE: &str = "session";
 
@@ -24,7 +24,7 @@ pub struct SessionTracker {
 
 impl SessionTracker {
     /// Checks the snapshot at which a transaction begins.
-    pub fn on_begin(&mut self, incarnation: Incarnation, at: CommitPoint) -> Result<(), Violation> {
+    pub fn on_begin(&mut self, incarnation: Incarnation, at: CommitPoint) -> Result<()> {
         require!(
             at.number >= self.own_commit,
             "{incarnation} begins at {at}, before its own commit {}",
@@ -47,7 +47,7 @@ impl SessionTracker {
     /// Checks that a transaction that requested the latest snapshot sees `required`, the last
     /// commit acknowledged to any station before that request. This is Herlihy and Wing's real-time
     /// order, applied to reads.
-    pub fn check_latest(&self, at: CommitPoint, required: CommitPoint) -> Result<(), Violation> {
+    pub fn check_latest(&self, at: CommitPoint, required: CommitPoint) -> Result<()> {
         require!(
             at >= required,
             "a transaction begins at {at} but requested the latest snapshot after {required}"
@@ -66,54 +66,43 @@ mod tests {
     use super::super::testing::{assert_violation, at};
     use super::*;
 
-    const INCARNATION: Incarnation = Incarnation(1);
+    /// Begins a transaction of incarnation 1.
+    fn begin(tracker: &mut SessionTracker, generation: u32, number: u64) -> Result<()> {
+        tracker.on_begin(Incarnation(1), at(generation, number))
+    }
 
     #[test]
     fn detects_non_monotonic_snapshot() {
-        let mut tracker = SessionTracker::default();
-        assert_eq!(tracker.on_begin(INCARNATION, at(0, 5)), Ok(()));
-        assert_eq!(tracker.on_begin(INCARNATION, at(0, 5)), Ok(()));
-        assert_violation(tracker.on_begin(INCARNATION, at(0, 4)), "after it has seen");
+        let tracker = &mut SessionTracker::default();
+        assert_eq!(begin(tracker, 0, 5), Ok(()));
+        assert_eq!(begin(tracker, 0, 5), Ok(()));
+        assert_violation(begin(tracker, 0, 4), "after it has seen");
         // A new incarnation does not reset the guarantee.
-        assert_violation(
-            tracker.on_begin(Incarnation(2), at(0, 4)),
-            "after it has seen",
-        );
+        let verdict = tracker.on_begin(Incarnation(2), at(0, 4));
+        assert_violation(verdict, "after it has seen");
     }
 
     #[test]
     fn detects_snapshot_before_own_commit() {
-        let mut tracker = SessionTracker::default();
-        tracker
-            .on_begin(INCARNATION, at(0, 1))
-            .expect("first transaction");
+        let tracker = &mut SessionTracker::default();
+        assert_eq!(begin(tracker, 0, 1), Ok(()));
         tracker.on_commit(at(0, 3));
-        assert_violation(
-            tracker.on_begin(INCARNATION, at(0, 2)),
-            "before its own commit",
-        );
-        assert_eq!(tracker.on_begin(INCARNATION, at(0, 3)), Ok(()));
+        assert_violation(begin(tracker, 0, 2), "before its own commit");
+        assert_eq!(begin(tracker, 0, 3), Ok(()));
     }
 
     #[test]
     fn detects_session_continuing_after_rollback() {
-        let mut tracker = SessionTracker::default();
-        assert_eq!(tracker.on_begin(INCARNATION, at(0, 0)), Ok(()));
-        assert_eq!(
-            tracker.on_begin(INCARNATION, at(1, 1)),
-            Ok(()),
-            "it had seen nothing"
-        );
-        assert_violation(tracker.on_begin(INCARNATION, at(2, 1)), "continues at");
+        let tracker = &mut SessionTracker::default();
+        assert_eq!(begin(tracker, 0, 0), Ok(()));
+        assert_eq!(begin(tracker, 1, 1), Ok(()), "no commit was observed yet");
+        assert_violation(begin(tracker, 2, 1), "continues at");
     }
 
     #[test]
     fn detects_stale_snapshot_after_latest_request() {
-        let tracker = SessionTracker::default();
-        assert_eq!(tracker.check_latest(at(0, 3), at(0, 3)), Ok(()));
-        assert_violation(
-            tracker.check_latest(at(0, 2), at(0, 3)),
-            "requested the latest",
-        );
+        let check = |number| SessionTracker::default().check_latest(at(0, number), at(0, 3));
+        assert_eq!(check(3), Ok(()));
+        assert_violation(check(2), "requested the latest");
     }
 }

@@ -6,7 +6,7 @@ use plurix_wire::{
     WriteSet,
 };
 
-use super::{CommitPoint, Model, Violation};
+use super::{CommitPoint, Model, Result};
 
 /// Returns the point of commit `number` in `generation`.
 pub(super) fn at(generation: u32, number: u64) -> CommitPoint {
@@ -51,7 +51,7 @@ pub(super) fn record(point: CommitPoint, body: Body) -> Record {
 
 /// Asserts that `verdict` is a violation whose message contains `expected`.
 #[track_caller]
-pub(super) fn assert_violation<T: std::fmt::Debug>(verdict: Result<T, Violation>, expected: &str) {
+pub(super) fn assert_violation<T: std::fmt::Debug>(verdict: Result<T>, expected: &str) {
     let violation = verdict.expect_err("the oracle reported no violation");
     assert!(violation.what.contains(expected), "{violation}");
 }

@@ -10,23 +10,16 @@ impl fmt::Display for Plan {
         if !team.worker_stations.is_empty() {
             let (stations, workers) = (team.stations, team.worker_stations.len());
             let (regions, intervals) = (team.regions.len(), team.intervals);
-            let race = if team.has_race { ", with a race" } else { "" };
-            let memory = if team.share_host_memory {
-                ", with host-shared memory"
-            } else {
-                ""
-            };
-            let logs = if team.message_logging {
-                ", with message logging"
-            } else {
-                ""
-            };
-            let silent = team.silent.as_ref().map_or("", |_| ", with silent faults");
-            return write!(
-                f,
-                "a team of {stations} stations and {workers} workers, {regions} regions, \
-                 {intervals} intervals{race}{logs}{memory}{silent}"
-            );
+            write!(f, "a team of {stations} stations and {workers} workers, ")?;
+            write!(f, "{regions} regions, {intervals} intervals")?;
+            let features = [
+                (team.has_race, "a race"),
+                (team.message_logging, "message logging"),
+                (team.share_host_memory, "host-shared memory"),
+                (team.silent.is_some(), "silent faults"),
+            ];
+            let mut enabled = features.iter().filter(|(is_enabled, _)| *is_enabled);
+            return enabled.try_for_each(|(_, feature)| write!(f, ", with {feature}"));
         }
         let (mix, stations, observers) = (self.mix, self.stations, self.observers);
         write!(f, "{mix:?}, {stations} stations ({observers} observers)")?;

@@ -176,10 +176,8 @@ impl Plan {
     /// Draws the plan of `seed`.
     pub(crate) fn from_seed(seed: u64, target: Target) -> Self {
         let mut scenario_rng = Random::new(seed, RandomStream::Scenario);
-        let mut plan = Self::draw(
-            &mut Random::new(seed, RandomStream::Plan),
-            &mut scenario_rng,
-        );
+        let random = &mut Random::new(seed, RandomStream::Plan);
+        let mut plan = Self::draw(random, &mut scenario_rng);
         if target == Target::Team {
             plan.form_team(seed);
             return plan;
@@ -200,10 +198,8 @@ impl Plan {
     /// Enables invalidate mode in some seeds. Committed data then stays at the stations, and a
     /// station failure can roll the heap back to a checkpoint.
     fn draw_coherence(&mut self, random: &mut Random) {
-        let strategy = random.pick(&[
-            CheckpointStrategy::Blocking,
-            CheckpointStrategy::NonBlocking,
-        ]);
+        use CheckpointStrategy::{Blocking, NonBlocking};
+        let strategy = random.pick(&[Blocking, NonBlocking]);
         let interval = Span::from_micros(random.log_uniform(1_000..200_000));
         // A station that keeps losing conflicts needs the priority token, which scripts do not
         // request.
@@ -337,12 +333,7 @@ fn draw_leader_settings(
         leader.failure_timeout = leader.failure_timeout.max(LIBRARY_FAILURE_TIMEOUT_MIN);
     }
     leader.resume_timeout = Span(heartbeat.0 * random.within(2..10));
-    leader.stream_delay = random.pick(&[
-        Span(0),
-        Span::from_micros(50),
-        Span::from_micros(300),
-        Span::from_millis(5),
-    ]);
+    leader.stream_delay = Span::from_micros(random.pick(&[0, 50, 300, 5_000]));
     leader
 }
 
@@ -399,9 +390,8 @@ impl Plan {
     pub(crate) fn collect_history(&mut self) {
         self.library = None;
         self.workload.aligned = true;
-        self.workload
-            .scripts
-            .retain(|(kind, _)| kind.writes_unique_values());
+        let scripts = &mut self.workload.scripts;
+        scripts.retain(|(kind, _)| kind.writes_unique_values());
     }
 
     /// Draws the checkpoint settings, from their own random stream.
@@ -483,10 +473,8 @@ mod tests {
 
     /// Returns the number of distinct values of `property` over all plans.
     fn distinct_values<T: Ord>(property: impl Fn(&Plan) -> T) -> usize {
-        plans()
-            .map(|plan| property(&plan))
-            .collect::<BTreeSet<_>>()
-            .len()
+        let values: BTreeSet<_> = plans().map(|plan| property(&plan)).collect();
+        values.len()
     }
 
     #[test]
@@ -497,10 +485,8 @@ mod tests {
         };
         assert_eq!(distinct_values(strategy), 4);
         assert_eq!(distinct_values(|plan| plan.leader.resident_pages_max), 4);
-        assert_eq!(
-            distinct_values(|plan| format!("{:?}", plan.disk.compression)),
-            3
-        );
+        let compression = |plan: &Plan| format!("{:?}", plan.disk.compression);
+        assert_eq!(distinct_values(compression), 3);
         assert_eq!(distinct_values(|plan| plan.sync_percent), 3);
         assert_eq!(distinct_values(|plan| plan.faults.is_empty()), 2);
         let mix = |plan: &Plan| match plan.mix {
@@ -520,10 +506,8 @@ mod tests {
         for kind in library::Kind::ALL {
             let count = drawn.iter().filter(|drawn| **drawn == kind).count();
             let mean = drawn.len() / library::Kind::ALL.len();
-            assert!(
-                (mean * 3 / 4..mean * 5 / 4).contains(&count),
-                "{kind:?}: {count}"
-            );
+            let expected = mean * 3 / 4..mean * 5 / 4;
+            assert!(expected.contains(&count), "{kind:?}: {count}");
         }
     }
 

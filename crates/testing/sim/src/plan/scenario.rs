@@ -24,7 +24,7 @@ pub(super) enum Scenario {
     ResentCommit,
     /// Power fails while checkpoints are being written.
     TornCheckpoint,
-    /// The newest checkpoint is corrupted, and the log after the previous one spans several
+    /// The latest checkpoint is corrupted, and the log after the previous one spans several
     /// segments.
     CheckpointFallback,
 }
@@ -79,8 +79,9 @@ fn thin_out_checkpoints(plan: &mut Plan, random: &mut Random) {
     plan.leader.resident_pages_max = usize::MAX;
 }
 
-/// Only a leader in memory mode exposes unsynced commits. A restart and a checkpoint both sync the
-/// log, so neither may occur between exposing the commits and losing them.
+/// Adjusts `plan` for [`Scenario::LostLogTail`]. Only a leader in memory mode exposes unsynced
+/// commits. A restart and a checkpoint both sync the log, so neither may occur between exposing the
+/// commits and losing them.
 fn lost_log_tail(plan: &mut Plan, random: &mut Random) {
     plan.leader.durability = Durability::Memory;
     plan.sync_percent = 0;
@@ -96,9 +97,10 @@ fn lost_log_tail(plan: &mut Plan, random: &mut Random) {
     }
 }
 
-/// Tasks run longer than the failure timeout, so a station that is declared failed may start a new
-/// incarnation before its task ends. A freeze lasts at most twice the failure timeout, so the
-/// resume timeout must be short. A second station is needed to take over the task.
+/// Adjusts `plan` for [`Scenario::FalseSuspicion`]. Tasks run longer than the failure timeout, so a
+/// station that is declared failed may start a new incarnation before its task ends. A freeze lasts
+/// at most twice the failure timeout, so the resume timeout must be short. A second station is
+/// needed to take over the task.
 fn false_suspicion(plan: &mut Plan, random: &mut Random) {
     let timeout = plan.leader.failure_timeout;
     plan.stations = plan.stations.clamp(2, 8);
@@ -117,8 +119,9 @@ fn false_suspicion(plan: &mut Plan, random: &mut Random) {
     }
 }
 
-/// Checkpoints are made rare, so that commit outcomes must be recovered from the log. Blind writes
-/// are added, because a resent commit that also reads would conflict with its own writes.
+/// Adjusts `plan` for [`Scenario::ResentCommit`]. Checkpoints are made rare, so that commit
+/// outcomes must be recovered from the log. Blind writes are added, because a resent commit that
+/// also reads would conflict with its own writes.
 fn resent_commit(plan: &mut Plan, random: &mut Random) {
     thin_out_checkpoints(plan, random);
     plan.network.delay_us = random.pick(&[20..500, 100..3_000]);
@@ -133,8 +136,8 @@ fn resent_commit(plan: &mut Plan, random: &mut Random) {
     plan.set_fault(Fault::KillLeader, Span::from_millis(random.within(50..200)));
 }
 
-/// The unsynced writes of a killed process survive, unless power fails before the next process
-/// starts. Both faults are frequent enough that some of those writes belong to a checkpoint.
+/// Makes process kills and power failures frequent enough to interrupt checkpoints. The unsynced
+/// writes of a killed process survive, unless power fails before the next process starts.
 fn torn_checkpoint(plan: &mut Plan, random: &mut Random) {
     let checkpoint = checkpoints(plan);
     checkpoint.interval = Span::from_micros(random.log_uniform(500..8_000));

@@ -23,14 +23,14 @@ pub(crate) struct SilentPlan {
     /// Mean time that workers compute after each barrier. If it is not zero, the job lasts several
     /// failure timeouts, so that it is still running while a fault is being detected.
     pub(crate) phase: Span,
-    /// The remaining faults, last one first. Each comes this long after the previous one, or after
-    /// the team has formed again.
+    /// The remaining faults, in reverse order. Each is injected after its delay, which counts from
+    /// the previous fault or from the start of the team's epoch.
     pub(crate) faults: Vec<(Span, Fault)>,
 }
 
 impl Plan {
-    /// Adds silent crashes to a cluster whose stations claim and run tasks. Such clusters meet
-    /// pauses, half-open connections and one-way partitions in their ordinary fault mix.
+    /// Adds silent crashes to a cluster whose stations claim and run tasks. The ordinary fault mix
+    /// already has the other silent faults: pauses, half-open connections and one-way partitions.
     pub(super) fn add_silent_crashes(&mut self, seed: u64) {
         let runs_tasks = self.library == Some(library::Kind::Tasks);
         if runs_tasks && seed.is_multiple_of(SILENT_EVERY) {
@@ -38,7 +38,7 @@ impl Plan {
         }
     }
 
-    /// Decides whether the team meets silent faults, and which.
+    /// Decides whether the team of this seed suffers silent faults, and draws those faults.
     pub(super) fn draw_silent_faults(&mut self, seed: u64) {
         if self.team.share_host_memory || !seed.is_multiple_of(SILENT_EVERY) {
             return;
@@ -47,25 +47,18 @@ impl Plan {
         let timeout = Span::from_millis(random.within(200..400));
         let heartbeat = Span(timeout.0 / 8);
         (self.leader.failure_timeout, self.leader.resume_timeout) = (timeout, timeout);
-        (
-            self.leader.heartbeat_interval,
-            self.station.heartbeat_interval,
-        ) = (heartbeat, heartbeat);
+        self.leader.heartbeat_interval = heartbeat;
+        self.station.heartbeat_interval = heartbeat;
         self.station.leader_timeout = timeout;
         self.network.slow_ns_per_byte = self.network.slow_ns_per_byte.min(SLOW_NS_MAX);
 
         // Swarm testing: some seeds have a single kind of fault.
-        let all = [
-            Fault::SILENT,
-            &[Fault::PartitionLeaderOneWay, Fault::PartitionLeader],
-        ]
-        .concat();
+        let mut kinds = Fault::SILENT.to_vec();
+        kinds.extend([Fault::PartitionLeaderOneWay, Fault::PartitionLeader]);
         let is_single = random.chance(40);
-        let kinds = if is_single {
-            vec![random.pick(&all)]
-        } else {
-            all
-        };
+        if is_single {
+            kinds = vec![random.pick(&kinds)];
+        }
         let phase = Span(timeout.0 / 4 * random.pick(&[0, 0, 1, 4]));
         let delay_us_max = 20_000 + 2 * phase.0 / 1_000;
         let count = random.pick(&[1, 2, 4, 8]);
@@ -76,19 +69,18 @@ impl Plan {
         };
         let faults = (0..count).map(fault).collect();
 
-        // The other faults end a team directly, or stall it for a time that the oracles do not
-        // know.
-        let is_compatible = |fault: Fault| {
-            use Fault::{CrashStation, CutCheckpointLink, CutTeamLink, KillLeader, PowerCut};
-            !is_single
-                && matches!(
-                    fault,
-                    CutCheckpointLink | CrashStation | KillLeader | CutTeamLink | PowerCut
-                )
-        };
-        self.team
-            .timed_faults
-            .retain(|(_, fault)| is_compatible(*fault));
+        // Exclude all other faults, because they end the team's epoch without a detection, or stall
+        // the team for a time that the liveness oracles cannot bound.
+        let compatible = [
+            Fault::CutCheckpointLink,
+            Fault::CutTeamLink,
+            Fault::CrashStation,
+            Fault::KillLeader,
+            Fault::PowerCut,
+        ];
+        let is_compatible = |fault: Fault| !is_single && compatible.contains(&fault);
+        let timed_faults = &mut self.team.timed_faults;
+        timed_faults.retain(|(_, fault)| is_compatible(*fault));
         for (_, fault) in &mut self.team.checkpoints.triggers {
             if !is_compatible(*fault) || random.chance(50) {
                 *fault = random.pick(&kinds);

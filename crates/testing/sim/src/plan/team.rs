@@ -103,16 +103,11 @@ impl Plan {
         let random = &mut Random::new(seed, RandomStream::Team(12));
         self.team.message_logging = can_log && random.chance(45);
         if self.team.message_logging {
-            // Several crashes catch the workers at different points.
-            let crash = |_| {
-                (
-                    Span::from_micros(random.log_uniform(100..100_000)),
-                    Fault::CrashStation,
-                )
-            };
-            self.team
-                .timed_faults
-                .extend((0..EXTRA_CRASHES_WITH_LOGGING).map(crash));
+            // Add several crashes, so that the workers are interrupted at different points.
+            for _ in 0..EXTRA_CRASHES_WITH_LOGGING {
+                let delay = Span::from_micros(random.log_uniform(100..100_000));
+                self.team.timed_faults.push((delay, Fault::CrashStation));
+            }
         }
         if self.team.share_host_memory {
             for region in &mut self.team.regions {
@@ -154,12 +149,8 @@ impl TeamPlan {
             reduction_percent: random.pick(&[0, 30, 100]),
             think_ns: random.pick(&[100..1_000, 1_000..20_000, 100..300_000]),
             timed_faults: draw_timed_faults(random),
-            message_logging: false,
             has_race: random.chance(15),
-            snoop: None,
-            share_host_memory: false,
-            silent: None,
-            checkpoints: TeamCheckpointPlan::default(),
+            ..Self::default()
         }
     }
 

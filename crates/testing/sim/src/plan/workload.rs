@@ -5,12 +5,9 @@ use crate::random::Random;
 use crate::workload::ScriptKind;
 
 pub(super) fn draw_workload(random: &mut Random) -> Workload {
-    let weight = |random: &mut Random, max: u64| {
-        if random.chance(30) {
-            0
-        } else {
-            random.within(1..max + 1)
-        }
+    let weight = |random: &mut Random, max: u64| match random.chance(30) {
+        true => 0,
+        false => random.within(1..max + 1),
     };
     // The accounts share one cache line, or span several cache lines or pages.
     let (account_stride, accounts_max) = random.pick(&[(8, 64), (64, 64), (512, 32), (4096, 8)]);

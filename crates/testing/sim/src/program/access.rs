@@ -4,7 +4,7 @@ use std::ops::Range;
 
 use plurix_memory::AccessError;
 
-use crate::oracle::{Attempt, Violation};
+use crate::oracle::{Attempt, Result};
 use crate::station_driver::Process;
 use crate::workload::{REGISTER_BYTES, Step, fill};
 
@@ -13,20 +13,19 @@ pub(super) fn perform(
     process: &mut Process,
     step: &Step,
     value: [u8; 8],
-    mut check: impl FnMut(&Attempt, Range<u64>, &[u8]) -> Result<(), Violation>,
-) -> Result<Result<(), Violation>, AccessError> {
+    mut check: impl FnMut(&Attempt, Range<u64>, &[u8]) -> Result<()>,
+) -> Result<Result<()>, AccessError> {
     let heap = &mut process.memory;
     let attempt = &mut process.program.attempt;
-    let register = |offset: u64| offset..offset + REGISTER_BYTES;
-    let (range, new, old) = match step {
-        Step::Read(range) => {
+    let (offset, old, new) = match *step {
+        Step::Read(ref range) => {
             let length = (range.end - range.start) as usize;
             let seen = heap.read_slice::<u8>(range.start, length)?;
             let checked = check(attempt, range.clone(), seen);
             attempt.reads.push(range.clone());
             return Ok(checked);
         }
-        Step::BlindWrite(range) => {
+        Step::BlindWrite(ref range) => {
             let bytes = fill(value, (range.end - range.start) as usize);
             heap.overwrite(range.start, &bytes)?;
             attempt.writes.extend(range.clone().zip(bytes));
@@ -34,40 +33,36 @@ pub(super) fn perform(
         }
         Step::Think(_) | Step::CheckTotal | Step::Prefetch(..) => return Ok(Ok(())),
         Step::AddToTotal(offset) => {
-            let slice = heap.read_slice::<u8>(*offset, REGISTER_BYTES as usize)?;
+            let slice = heap.read_slice::<u8>(offset, REGISTER_BYTES as usize)?;
             let seen: [u8; 8] = slice.try_into().expect("a register was read");
-            let checked = check(attempt, register(*offset), &seen);
-            attempt.reads.push(register(*offset));
-            let balance = i64::from_le_bytes(seen);
-            process.program.total = process.program.total.wrapping_add(balance);
-            return Ok(checked);
+            process.program.total = process.program.total.wrapping_add(i64::from_le_bytes(seen));
+            (offset, seen, None)
         }
         Step::Add(offset, amount) => {
-            let cell = heap.open::<[u8; 8]>(*offset)?;
-            let sum = i64::from_le_bytes(*cell).wrapping_add(*amount);
-            let new = sum.to_le_bytes();
-            (register(*offset), new, std::mem::replace(cell, new))
+            let cell = heap.open::<[u8; 8]>(offset)?;
+            let new = i64::from_le_bytes(*cell).wrapping_add(amount).to_le_bytes();
+            (offset, std::mem::replace(cell, new), Some(new))
         }
         Step::Modify(offset) => {
-            let register = register(*offset);
-            let cell = heap.open::<[u8; 8]>(*offset)?;
-            (register, value, std::mem::replace(cell, value))
+            let cell = heap.open::<[u8; 8]>(offset)?;
+            (offset, std::mem::replace(cell, value), Some(value))
         }
         Step::SilentStore(offset) => {
-            let cell = heap.open::<[u8; 8]>(*offset)?;
+            let cell = heap.open::<[u8; 8]>(offset)?;
             let old = *cell;
             cell.copy_from_slice(&old);
-            (register(*offset), old, old)
+            (offset, old, Some(old))
         }
         Step::WriteAndRestore(offset) => {
-            let cell = heap.open::<[u8; 8]>(*offset)?;
+            let cell = heap.open::<[u8; 8]>(offset)?;
             let old = std::mem::replace(cell, value);
             *cell = old;
-            (register(*offset), old, old)
+            (offset, old, Some(old))
         }
     };
+    let range = offset..offset + REGISTER_BYTES;
     let checked = check(attempt, range.clone(), &old);
     attempt.reads.push(range.clone());
-    attempt.writes.extend(range.zip(new));
+    attempt.writes.extend(range.zip(new.into_iter().flatten()));
     Ok(checked)
 }

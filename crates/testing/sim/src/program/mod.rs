@@ -23,8 +23,10 @@ use plurix_wire::{CommitId, PageNumber};
 
 use crate::event_queue::Timer;
 use crate::oracle::blackbox::Outcome as Seen;
-use crate::oracle::{Attempt, CommitPoint, Violation, bank, memory_bounds, opacity, require};
-use crate::station_driver::{Process, Role};
+use crate::oracle::{
+    Attempt, CommitPoint, Result, Violation, bank, memory_bounds, opacity, require,
+};
+use crate::station_driver::Role;
 use crate::stats::CoveragePoint;
 use crate::trace::{AttemptResult, EntryKind, Lane};
 use crate::workload::{Author, Script, Step, unique_value};
@@ -74,27 +76,19 @@ pub(crate) struct Program {
 
 impl Program {
     /// Starts the script from its first step, as attempt `number`.
-    fn begin(&mut self, number: u64, at: CommitPoint, answered_before: CommitPoint) {
+    fn begin(&mut self, number: u64, attempt: Attempt) {
         self.tries += 1;
         self.number = number;
         self.next = 0;
         self.resent_after_logging = false;
         self.run_state = ProgramState::Running;
-        self.attempt = Attempt {
-            at,
-            acknowledged_before: answered_before,
-            ..Attempt::default()
-        };
+        self.attempt = attempt;
         self.total = 0;
     }
 
     /// Records that the commit request was sent, and checks that a resend uses the same ID. Returns
     /// whether this is a resend.
-    pub(crate) fn on_commit_sent(
-        &mut self,
-        id: CommitId,
-        is_logged: bool,
-    ) -> Result<bool, Violation> {
+    pub(crate) fn on_commit_sent(&mut self, id: CommitId, is_logged: bool) -> Result<bool> {
         let before = self.attempt.id.replace(id);
         require!(
             before.is_none_or(|before| before == id),
@@ -115,7 +109,7 @@ impl World {
     }
 
     /// Handles the expiry of a program's wake-up timer.
-    pub(crate) fn wake(&mut self, index: usize, token: u64) -> Result<(), Violation> {
+    pub(crate) fn wake(&mut self, index: usize, token: u64) -> Result<()> {
         let Some(process) = &mut self.members[index].process else {
             return Ok(());
         };
@@ -129,30 +123,27 @@ impl World {
             ProgramState::Committing if !process.station.has_commit_result() => {
                 return self.abandon_commit(index);
             }
-            ProgramState::AwaitingLatest
-            | ProgramState::Running
-            | ProgramState::Missing(_)
-            | ProgramState::Committing => {}
+            _ => {}
         }
         self.drive_station(index)
     }
 
     /// Abandons a commit whose outcome is unknown. The station is unusable afterward and is
     /// restarted.
-    fn abandon_commit(&mut self, index: usize) -> Result<(), Violation> {
+    fn abandon_commit(&mut self, index: usize) -> Result<()> {
         self.abandon_transaction(index);
         if let Some(process) = &mut self.members[index].process {
             process.station.abandon_transaction(&mut process.memory);
             process.program.run_state = ProgramState::Idle;
             self.stats.abandoned += 1;
-            self.note_at(Lane::Station(index), format_args!("abandons its commit"));
+            self.note_at(Lane::Station(index), "abandons its commit");
         }
         self.stop_member(index)
     }
 
     /// Begins a transaction, or sometimes requests the latest snapshot first. A program may request
     /// it more than once.
-    fn request_latest_or_begin(&mut self, index: usize) -> Result<(), Violation> {
+    fn request_latest_or_begin(&mut self, index: usize) -> Result<()> {
         let member = &mut self.members[index];
         let leaves = self.plan.workload.leave_permille;
         if self.phase == Phase::Chaos && member.random.below(1000) < leaves {
@@ -180,7 +171,7 @@ impl World {
 
     /// Checks whether the latest snapshot has arrived, or the request was lost with the connection.
     /// Returns `true` if it has arrived.
-    fn poll_latest(&mut self, index: usize) -> Result<bool, Violation> {
+    fn poll_latest(&mut self, index: usize) -> Result<bool> {
         let member = &mut self.members[index];
         let Some(process) = &mut member.process else {
             return Ok(false);
@@ -204,13 +195,12 @@ impl World {
     }
 
     /// Begins the next transaction, or retries later if the station has no session.
-    fn begin(&mut self, index: usize) -> Result<(), Violation> {
+    fn begin(&mut self, index: usize) -> Result<()> {
         if self.phase == Phase::Quiesce {
             return Ok(());
         }
         self.evict_and_prefetch(index);
         let audit = self.audit_rng.chance(self.plan.audit_percent);
-        let answered_before = self.oracles.last_acknowledged;
         let member = &mut self.members[index];
         let Some(process) = &mut member.process else {
             return Ok(());
@@ -226,8 +216,7 @@ impl World {
         if process.cache_at_begin.pages < held_before {
             self.stats.cover(CoveragePoint::CacheFull);
         }
-        let generation = process.generation;
-        let at = CommitPoint::new(generation, number);
+        let at = CommitPoint::new(process.generation, number);
         let incarnation = process.station.incarnation();
         if let Some(incarnation) = incarnation {
             self.oracles
@@ -241,10 +230,8 @@ impl World {
             self.oracles
                 .unless_black_box_only(process.session_tracker.check_latest(at, required))?;
         }
-        let is_rolled_back = incarnation.is_some_and(|incarnation| {
-            self.oracles.rolled_back_incarnations.contains(&incarnation)
-        });
-        if audit && !is_rolled_back {
+        let attempt = self.oracles.begin_attempt(at, incarnation);
+        if audit && !attempt.is_rolled_back {
             let verdict = opacity::check_memory(&self.oracles.model, &process.memory, at);
             self.oracles.unless_black_box_only(verdict)?;
         }
@@ -266,17 +253,20 @@ impl World {
             };
         }
         let kind = program.script.kind.name();
-        program.begin(member.attempts, at, answered_before);
-        program.attempt.is_rolled_back = is_rolled_back;
-        self.stats.attempts += 1;
+        program.begin(member.attempts, attempt);
         *self.stats.scripts.entry(kind).or_default() += 1;
-        let begins = EntryKind::Began {
-            station: index,
-            generation,
-            snapshot: number,
-        };
-        self.record(begins, format_args!("{kind}"));
+        self.trace_began(index, at, kind);
         Ok(())
+    }
+
+    /// Counts and traces the start of a transaction attempt at snapshot `at`.
+    pub(crate) fn trace_began(&mut self, station: usize, at: CommitPoint, description: &str) {
+        self.stats.attempts += 1;
+        self.record(EntryKind::Began { station, at }, description);
+    }
+
+    pub(crate) fn trace_finished(&mut self, station: usize, result: AttemptResult) {
+        self.record(EntryKind::Finished { station, result }, "");
     }
 
     /// Randomly evicts and prefetches pages between transactions.
@@ -299,11 +289,8 @@ impl World {
     }
 
     /// Runs a station's program until it blocks.
-    pub(crate) fn advance_program(&mut self, index: usize) -> Result<(), Violation> {
-        loop {
-            let Some(process) = &mut self.members[index].process else {
-                return Ok(());
-            };
+    pub(crate) fn advance_program(&mut self, index: usize) -> Result<()> {
+        while let Some(process) = &mut self.members[index].process {
             match process.program.run_state {
                 ProgramState::Idle | ProgramState::Thinking => return Ok(()),
                 ProgramState::AwaitingLatest => {
@@ -331,9 +318,10 @@ impl World {
                 ProgramState::Committing => return Ok(()),
             }
         }
+        Ok(())
     }
 
-    fn run_step(&mut self, index: usize) -> Result<(), Violation> {
+    fn run_step(&mut self, index: usize) -> Result<()> {
         let oracles = &self.oracles;
         let Some(process) = &mut self.members[index].process else {
             return Ok(());
@@ -363,7 +351,7 @@ impl World {
         let history = &mut self.history;
         let done = perform(process, &step, value, |attempt, range, seen| {
             if let Some(history) = history {
-                history.on_read(index, attempt, range.clone(), seen);
+                history.on_read(index, attempt, range.start, seen);
             }
             oracles.unless_black_box_only(opacity::check_read(&oracles.model, attempt, range, seen))
         });
@@ -435,19 +423,13 @@ impl World {
             let idle = member.random.micros(self.plan.workload.idle_us.clone());
             let pause = member.random.micros(self.plan.workload.backoff_us.clone());
             let backoff = Span(pause.0 * u64::from(process.program.tries));
-            let station = index;
-            self.record(EntryKind::Finished { station, result }, format_args!(""));
+            self.trace_finished(index, result);
             self.wake_after(index, backoff.max(min_pause).max(idle));
         }
     }
 
     /// Handles the acknowledgment of a commit.
-    fn on_committed(
-        &mut self,
-        index: usize,
-        attempt: &Attempt,
-        at: CommitPoint,
-    ) -> Result<(), Violation> {
+    fn on_committed(&mut self, index: usize, attempt: &Attempt, at: CommitPoint) -> Result<()> {
         let member = &mut self.members[index];
         member.liveness_commits += u32::from(self.phase == Phase::Liveness);
         let Some(process) = &mut member.process else {
@@ -470,13 +452,18 @@ impl World {
         Ok(())
     }
 
-    fn handle_commit_result(&mut self, index: usize) -> Result<(), Violation> {
+    fn handle_commit_result(&mut self, index: usize) -> Result<()> {
         let audit = self.audit_rng.chance(self.plan.audit_percent);
         let Some(process) = &mut self.members[index].process else {
             return Ok(());
         };
         let outcome = process.station.finish_commit(&mut process.memory);
-        self.record_outcome(index, history_outcome(outcome));
+        let seen = match outcome {
+            Outcome::Committed(_) => Seen::Committed,
+            Outcome::Rejected(_) | Outcome::SessionLost => Seen::Aborted,
+            Outcome::Unknown => Seen::Unknown,
+        };
+        self.record_outcome(index, seen);
         let Some(process) = &mut self.members[index].process else {
             return Ok(());
         };
@@ -500,11 +487,8 @@ impl World {
                         AttemptResult::LogFull
                     }
                     CommitRejection::PredecessorRejected => {
-                        require!(
-                            false,
-                            "a commit without a predecessor got PredecessorRejected"
-                        );
-                        AttemptResult::LogFull
+                        let message = "a commit without a predecessor got PredecessorRejected";
+                        return Err(Violation::new(ORACLE, message));
                     }
                 }
             }
@@ -518,37 +502,18 @@ impl World {
                 AttemptResult::Unknown(number)
             }
         };
+        // After a commit reply, memory must match the new snapshot.
         if audit
             && !attempt.is_rolled_back
+            && matches!(outcome, Outcome::Committed(_) | Outcome::Rejected(_))
             && let Some(process) = &self.members[index].process
+            && process.station.incarnation().is_some()
         {
-            // After a commit reply, memory must match the new snapshot.
-            if matches!(outcome, Outcome::Committed(_) | Outcome::Rejected(_))
-                && process.has_incarnation()
-            {
-                let number = process.station.snapshot();
-                let at = CommitPoint::new(generation, number);
-                let verdict = opacity::check_memory(&self.oracles.model, &process.memory, at);
-                self.oracles.unless_black_box_only(verdict)?;
-            }
+            let at = CommitPoint::new(generation, process.station.snapshot());
+            let verdict = opacity::check_memory(&self.oracles.model, &process.memory, at);
+            self.oracles.unless_black_box_only(verdict)?;
         }
         self.end_attempt(index, result, Span(0));
         Ok(())
-    }
-}
-
-/// Converts a station's commit outcome into the outcome that the history records.
-fn history_outcome(outcome: Outcome) -> Seen {
-    match outcome {
-        Outcome::Committed(_) => Seen::Committed,
-        Outcome::Rejected(_) | Outcome::SessionLost => Seen::Aborted,
-        Outcome::Unknown => Seen::Unknown,
-    }
-}
-
-impl Process {
-    /// Returns whether the station believes that its incarnation is still valid.
-    fn has_incarnation(&self) -> bool {
-        self.station.incarnation().is_some()
     }
 }

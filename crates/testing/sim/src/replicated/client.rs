@@ -3,24 +3,24 @@
 
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::{
-    Batch, Commit, FetchedPage, FollowerPage, FollowerPages, IncarnationTag, Join, PageContent,
-    PageRange, Request, Resume, SessionRejection, StreamItem, ToLeader, ToStation,
+    Batch, Commit, FetchedPage, FollowerPages, IncarnationTag, Join, PageContent, PageRange,
+    Request, Resume, SessionRejection, StreamItem, ToLeader, ToStation,
 };
 use plurix_wire::{
     CACHE_LINE_BYTES, CommitNumber, CommitSequence, Generation, PageNumber, Term, WriteSet,
 };
 
-use super::{Event, ORACLE, PAGES, World};
-use crate::oracle::{Violation, require};
-use crate::random::{Random, RandomStream};
+use super::{Event, ORACLE, PAGES, ServerEvent, World};
+use crate::oracle::{Result, require};
 use crate::stats::CoveragePoint;
 
 /// Time after which a client stops waiting for a reply and reconnects to a random server.
 const REQUEST_TIMEOUT: Span = Span::from_millis(250);
 
 /// The reply that a client is waiting for.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 enum Pending {
+    #[default]
     Nothing,
     /// The acknowledgment of a write of this value.
     Write(u64),
@@ -32,12 +32,28 @@ enum Pending {
     FollowerRead(usize, u64),
 }
 
+/// A connection between a client and one process of a server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Connection {
+    pub(super) id: ConnectionId,
+    pub(super) client: usize,
+    pub(super) server: usize,
+    pub(super) process_id: u64,
+}
+
+/// An event on a client's connection.
+#[derive(Debug)]
+pub(super) enum ClientEvent {
+    Reply(Box<ToStation>),
+    /// A follower's reply, with the leader's redirect that made the client ask the follower.
+    FollowerReply(Box<FetchedPage>, Box<FollowerPages>),
+    Closed,
+}
+
 /// The state of one simulated client.
+#[derive(Default)]
 pub(super) struct Client {
-    index: usize,
-    random: Random,
-    /// The server's index, its process ID, and the connection.
-    pub(super) connection: Option<(usize, u64, ConnectionId)>,
+    pub(super) connection: Option<Connection>,
     /// A server that this client cannot reach, and the end of that partition.
     unreachable_server: Option<(usize, Time)>,
     /// The client's incarnation, once it has joined.
@@ -62,36 +78,10 @@ fn slot_of(client: usize) -> (PageNumber, usize) {
 }
 
 impl Client {
-    pub(super) fn new(seed: u64, index: usize) -> Self {
-        Self {
-            index,
-            random: Random::new(seed, RandomStream::Servers(16 + index as u64)),
-            connection: None,
-            unreachable_server: None,
-            incarnation: None,
-            has_session: false,
-            term: Term(0),
-            generation: Generation(0),
-            through: CommitNumber(0),
-            allow_follower_read: false,
-            sequence: 0,
-            value: 0,
-            pending: Pending::Nothing,
-            since: Default::default(),
-            completed_operations: 0,
-        }
-    }
-
     /// Partitions the client from `server` until `until`.
     pub(super) fn partition_from(&mut self, server: usize, until: Time) {
         self.unreachable_server = Some((server, until));
-        if self.connection.is_some_and(|(at, ..)| at == server) {
-            (self.connection, self.has_session) = (None, false);
-        }
-    }
-
-    pub(super) fn on_disconnected(&mut self, connection: ConnectionId) {
-        if self.connection.is_some_and(|(.., id)| id == connection) {
+        if self.connection.is_some_and(|it| it.server == server) {
             (self.connection, self.has_session) = (None, false);
         }
     }
@@ -133,12 +123,12 @@ impl Client {
         }
     }
 
-    /// Returns the request to send or resend for the pending operation.
-    fn request(&self) -> Option<ToLeader> {
+    /// Returns the request to send or resend for the pending operation of client `index`.
+    fn request(&self, index: usize) -> Option<ToLeader> {
         let request = match self.pending {
-            Pending::Nothing => return None,
+            Pending::Nothing | Pending::FollowerRead(..) => return None,
             Pending::Write(value) => {
-                let (page, offset) = slot_of(self.index);
+                let (page, offset) = slot_of(index);
                 Request::Commit(Commit {
                     sequence: CommitSequence(self.sequence),
                     acknowledged: CommitSequence(self.sequence - 1),
@@ -155,7 +145,6 @@ impl Client {
                 snapshot: self.through,
                 allow_follower_read: self.allow_follower_read,
             },
-            Pending::FollowerRead(..) => return None,
         };
         Some(ToLeader::Request(self.incarnation?, request))
     }
@@ -164,36 +153,31 @@ impl Client {
 impl World {
     /// Starts a client's next operation, or reconnects if its pending operation has timed out.
     pub(super) fn tick_client(&mut self, index: usize) {
-        let pause = Span::from_micros(self.clients[index].random.log_uniform(200..50_000));
+        let pause = Span::from_micros(self.client_rngs[index].log_uniform(200..50_000));
         self.schedule_after(pause, Event::ClientTick(index));
         if self.is_quiescing {
             return;
         }
         let timed_out = self.now.since(self.clients[index].since) > REQUEST_TIMEOUT;
         let client = &mut self.clients[index];
-        if client.connection.is_none() || (timed_out && client.pending != Pending::Nothing) {
+        let is_waiting = !client.has_session || client.pending != Pending::Nothing;
+        if client.connection.is_none() || timed_out && is_waiting {
             return self.connect(index);
         }
-        if !client.has_session {
-            if timed_out {
-                self.connect(index);
-            }
-            return;
-        }
-        if client.pending != Pending::Nothing {
+        if is_waiting {
             return;
         }
         client.since = self.now;
         // Some clients rarely write, so that they are slow to notice that their server was deposed.
         let writes_percent = if index.is_multiple_of(2) { 60 } else { 2 };
-        client.pending = match client.random.chance(writes_percent) {
+        client.pending = match self.client_rngs[index].chance(writes_percent) {
             true => {
                 client.value += 1;
                 client.sequence += 1;
                 Pending::Write(client.value)
             }
             false => {
-                let writer = client.random.below(self.acknowledged.len() as u64) as usize;
+                let writer = self.client_rngs[index].index(self.acknowledged.len());
                 Pending::Latest(writer, self.acknowledged[writer])
             }
         };
@@ -203,11 +187,14 @@ impl World {
     fn connect(&mut self, index: usize) {
         let client = &mut self.clients[index];
         // The chosen server may be partitioned from the others without the client knowing.
-        let server = client.random.below(self.hosts.len() as u64) as usize;
+        let server = self.client_rngs[index].index(self.hosts.len());
         self.connections += 1;
-        let connection = ConnectionId(self.connections);
-        let process_id = self.hosts[server].current_process;
-        client.connection = Some((server, process_id, connection));
+        client.connection = Some(Connection {
+            id: ConnectionId(self.connections),
+            client: index,
+            server,
+            process_id: self.hosts[server].current_process,
+        });
         (client.has_session, client.since) = (false, self.now);
         if let Pending::FollowerRead(writer, min_value) = client.pending {
             client.pending = Pending::Page(writer, min_value);
@@ -224,52 +211,51 @@ impl World {
     }
 
     fn send(&mut self, index: usize, message: ToLeader) {
-        if let Some((server, process_id, connection)) = self.clients[index].connection {
-            let span = self.clients[index].random.micros(100..130);
-            let message = Box::new(message);
-            let event = Event::ClientRequest {
-                server,
-                process_id,
-                connection,
-                message,
-            };
-            self.schedule_after(span, event);
+        if let Some(connection) = self.clients[index].connection {
+            let span = self.client_rngs[index].micros(100..130);
+            let request = ServerEvent::Request(connection, Box::new(message));
+            self.schedule_after(span, Event::Server(connection.server, request));
         }
     }
 
     fn send_request(&mut self, index: usize) {
-        if let Some(request) = self.clients[index].request() {
+        if let Some(request) = self.clients[index].request(index) {
             self.send(index, request);
         }
     }
 
-    pub(super) fn reply(&mut self, connection: ConnectionId, message: ToStation) {
-        let is_owner = |it: &Client| it.connection.is_some_and(|(.., id)| id == connection);
-        if let Some(client) = self.clients.iter().position(is_owner) {
-            let message = Box::new(message);
-            let event = Event::ClientReply {
-                client,
-                connection,
-                message,
-            };
-            self.schedule_after(Span::from_micros(100), event);
+    /// Returns the connection with this ID, unless its client has abandoned it.
+    pub(super) fn connection(&self, id: ConnectionId) -> Option<Connection> {
+        let mut open = self.clients.iter().filter_map(|client| client.connection);
+        open.find(|connection| connection.id == id)
+    }
+
+    pub(super) fn reply(&mut self, id: ConnectionId, message: ToStation) {
+        if let Some(connection) = self.connection(id) {
+            let reply = ClientEvent::Reply(Box::new(message));
+            self.schedule_after(Span::from_micros(100), Event::Client(connection, reply));
         }
     }
 
-    pub(super) fn on_client_reply(
-        &mut self,
-        index: usize,
-        connection: ConnectionId,
-        message: &ToStation,
-    ) -> Result<(), Violation> {
+    /// Handles an event on the current connection of a client.
+    pub(super) fn on_client_event(&mut self, index: usize, event: ClientEvent) -> Result<()> {
         let client = &mut self.clients[index];
-        if client.connection.is_none_or(|(.., id)| id != connection) {
-            return Ok(());
+        match event {
+            ClientEvent::Reply(message) => self.on_reply(index, &message),
+            ClientEvent::FollowerReply(page, reply) => self.on_follower_reply(index, *page, &reply),
+            ClientEvent::Closed => {
+                (client.connection, client.has_session) = (None, false);
+                Ok(())
+            }
         }
+    }
+
+    fn on_reply(&mut self, index: usize, message: &ToStation) -> Result<()> {
+        let client = &mut self.clients[index];
         match message {
             ToStation::Welcome(welcome) => {
-                client.incarnation =
-                    Some(IncarnationTag::new(welcome.incarnation, welcome.generation));
+                let tag = IncarnationTag::new(welcome.incarnation, welcome.generation);
+                client.incarnation = Some(tag);
                 (client.term, client.generation) = (welcome.term, welcome.generation);
                 (client.through, client.has_session) = (welcome.through, true);
                 self.send_request(index);
@@ -280,10 +266,9 @@ impl World {
                         self.data_loss_allowed,
                         "client {index} was notified of a rollback, but no majority has lost power"
                     );
-                    let client = &mut self.clients[index];
                     (client.generation, client.through) = (*generation, CommitNumber(0));
                 }
-                self.clients[index].reset_session();
+                client.reset_session();
             }
             ToStation::Batch(batch) => self.on_batch(index, batch)?,
             _ => {}
@@ -291,7 +276,7 @@ impl World {
         Ok(())
     }
 
-    fn on_batch(&mut self, index: usize, batch: &Batch) -> Result<(), Violation> {
+    fn on_batch(&mut self, index: usize, batch: &Batch) -> Result<()> {
         if batch.last {
             self.clients[index].through = batch.through;
         }
@@ -314,7 +299,7 @@ impl World {
                 }
                 (StreamItem::Latest, Pending::Latest(writer, min_value)) => {
                     client.pending = Pending::Page(writer, min_value);
-                    client.allow_follower_read = client.random.chance(50);
+                    client.allow_follower_read = self.client_rngs[index].chance(50);
                     self.send_request(index);
                 }
                 (StreamItem::Page(page), Pending::Page(writer, min_value))
@@ -326,7 +311,7 @@ impl World {
                 (StreamItem::Page(page), Pending::Page(writer, min_value))
                     if page.page == slot_of(writer).0 =>
                 {
-                    self.check_read(index, page, (writer, min_value))?;
+                    self.check_read(index, page, writer, min_value)?;
                 }
                 _ => {}
             }
@@ -339,8 +324,9 @@ impl World {
         &mut self,
         index: usize,
         page: &FetchedPage,
-        (writer, min_value): (usize, u64),
-    ) -> Result<(), Violation> {
+        writer: usize,
+        min: u64,
+    ) -> Result<()> {
         let client = &mut self.clients[index];
         client.pending = Pending::Nothing;
         client.completed_operations += 1;
@@ -351,8 +337,8 @@ impl World {
             "client {index} reads {found} from client {writer}"
         ));
         require!(
-            found >= min_value,
-            "stale read: client {index} reads {found} after client {writer} wrote {min_value}"
+            found >= min,
+            "stale read: client {index} reads {found} after client {writer} wrote {min}"
         );
         let pages = vec![page.page.into()];
         if let Some(tag) = tag {
@@ -363,56 +349,44 @@ impl World {
 
     /// Requests a page from a random server, after the leader redirected the fetch to a follower.
     fn request_follower_read(&mut self, index: usize, page: &FetchedPage) {
-        let Some((.., connection)) = self.clients[index].connection else {
-            return;
-        };
-        let client = &mut self.clients[index];
-        let server = client.random.below(self.hosts.len() as u64) as usize;
-        let span = client.random.micros(100..3_000);
-        let event = Event::FollowerReadRequest {
-            server,
-            client: index,
-            connection,
-            page: Box::new(page.clone()),
-        };
-        self.schedule_after(span, event);
+        if let Some(connection) = self.clients[index].connection {
+            let server = self.client_rngs[index].index(self.hosts.len());
+            let span = self.client_rngs[index].micros(100..3_000);
+            let request = ServerEvent::FollowerRead(connection, Box::new(page.clone()));
+            self.schedule_after(span, Event::Server(server, request));
+        }
     }
 
     /// Completes a read with a follower's page, or fetches from the leader again if that page is
     /// not valid.
-    pub(super) fn on_follower_read_reply(
+    fn on_follower_reply(
         &mut self,
         index: usize,
-        connection: ConnectionId,
         mut page: FetchedPage,
         reply: &FollowerPages,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         let client = &mut self.clients[index];
         let Pending::FollowerRead(writer, min_value) = client.pending else {
             return Ok(());
         };
-        if client.connection.is_none_or(|(.., id)| id != connection) {
-            return Ok(());
-        }
         let PageContent::OnFollower(since) = page.content else {
             return Ok(());
         };
-        let now = (client.term, client.generation);
-        let is_valid =
-            |candidate: &&FollowerPage| reply.is_valid(candidate, now, (since, page.base));
-        match reply.pages.first().filter(is_valid) {
-            Some(candidate) => {
-                page.content = candidate.content.clone();
-                self.stats.cover(CoveragePoint::FollowerRead);
-                self.check_read(index, &page, (writer, min_value))
-            }
-            None => {
-                (client.pending, client.allow_follower_read) =
-                    (Pending::Page(writer, min_value), false);
-                self.send_request(index);
-                Ok(())
-            }
+        if let Some(candidate) = reply.pages.first()
+            && reply.is_valid(
+                candidate,
+                (client.term, client.generation),
+                (since, page.base),
+            )
+        {
+            page.content = candidate.content.clone();
+            self.stats.cover(CoveragePoint::FollowerRead);
+            return self.check_read(index, &page, writer, min_value);
         }
+        client.pending = Pending::Page(writer, min_value);
+        client.allow_follower_read = false;
+        self.send_request(index);
+        Ok(())
     }
 }
 

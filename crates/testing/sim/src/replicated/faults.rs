@@ -4,42 +4,36 @@
 use plurix_protocol::Span;
 use plurix_wire::server_membership::Role;
 
-use super::{Event, World};
-use crate::oracle::Violation;
+use super::{Event, Host, World};
 use crate::random::{Random, RandomStream};
 
 impl World {
     /// Injects a fault unless it is masked, and schedules the next one. The random parameters of a
     /// fault do not depend on which other faults are masked.
-    pub(super) fn on_fault_due(&mut self) -> Result<(), Violation> {
+    pub(super) fn on_fault_due(&mut self) {
         if !self.faults_enabled {
-            return Ok(());
+            return;
         }
         let span = self.fault_schedule_rng.around(Span::from_millis(500));
         self.schedule_after(span, Event::Fault);
         let index = self.fault_count;
         self.fault_count += 1;
         if !self.mask.has_fault(index) {
-            return Ok(());
+            return;
         }
         self.stats.faults += 1;
         let fault_rng = Random::new(self.seed, RandomStream::Fault(index));
         let shared_rng = std::mem::replace(&mut self.rng, fault_rng);
         self.inject_random_fault();
         self.rng = shared_rng;
-        Ok(())
     }
 
     fn inject_random_fault(&mut self) {
         let count = self.hosts.len();
         let victim = match self.rng.chance(50) {
-            true => self.rng.below(count as u64) as usize,
+            true => self.rng.index(count),
             // Half of the faults target the leader.
-            false => {
-                let is_leader =
-                    |host: &super::Host| host.core.as_ref().is_some_and(|it| it.is_leader());
-                self.hosts.iter().position(is_leader).unwrap_or(0)
-            }
+            false => self.hosts.iter().position(Host::is_leader).unwrap_or(0),
         };
         let kind = match self.network_faults_only {
             true => 64 + self.rng.below(36),
@@ -83,7 +77,7 @@ impl World {
                 "partition"
             }
             _ => {
-                let other = self.rng.below(count as u64) as usize;
+                let other = self.rng.index(count);
                 if other != victim {
                     self.note(format_args!("{victim} and {other} lose their connection"));
                     self.disconnect_servers(victim, other, false);
@@ -97,17 +91,14 @@ impl World {
     /// Returns whether every server is a voter with an intact heap. Only then may a server be
     /// removed or corrupted, because a server without a heap needs the others to elect a leader.
     pub(super) fn is_fully_replicated(&self) -> bool {
-        let is_missing = |host: &super::Host| host.is_damaged || host.is_removed;
+        let is_missing = |host: &Host| host.is_corrupt || host.is_removed;
         let leader = self.hosts.iter().find(|host| host.is_open());
-        let replica = leader.and_then(|host| host.core.as_ref()?.replica());
+        let replica = leader.and_then(Host::replica);
         let all_are_voters = replica.is_some_and(|replica| {
             let servers = replica.committed_servers();
             let voters = servers.all.iter().filter(|it| it.role == Role::Voter);
             // No server's log may end with an uncommitted membership change.
-            let agrees = |host: &super::Host| {
-                let replica = host.core.as_ref().and_then(|core| core.replica());
-                replica.is_some_and(|replica| replica.servers() == servers)
-            };
+            let agrees = |host: &Host| host.replica().is_some_and(|it| it.servers() == servers);
             let is_settled = replica.is_membership_stable() && self.hosts.iter().all(agrees);
             is_settled && voters.count() == self.hosts.len()
         });
@@ -116,31 +107,26 @@ impl World {
 
     /// Kills a server and marks its heap as unreadable, if the cluster can tolerate that.
     fn corrupt_heap(&mut self, victim: usize) {
-        // With a witness, only one other heap would remain, and its machine may lose power next.
-        let has_witness = self.hosts.iter().any(super::Host::is_witness);
+        // Skip clusters with a witness, where the one remaining heap could be lost in the next
+        // power failure.
+        let has_witness = self.hosts.iter().any(Host::is_witness);
         if self.hosts.len() > 2 && !has_witness && self.is_fully_replicated() {
             self.note(format_args!("the heap of server {victim} is damaged"));
             self.stop_server(victim, false);
-            self.hosts[victim].is_damaged = true;
+            self.hosts[victim].is_corrupt = true;
         }
     }
 
     /// Asks the leader to add (`joins`) or remove a server.
     pub(super) fn change_membership(&mut self, server: usize, joins: bool) {
+        let retry = || Event::ChangeMembership(server, joins);
         if joins && !self.faults_enabled && !self.is_quiescing {
             // Repeat the request, because the leader may have been deposed and would then drop it.
-            self.schedule_after(
-                Span::from_millis(500),
-                Event::ChangeMembership(server, joins),
-            );
+            self.schedule_after(Span::from_millis(500), retry());
         }
-        let leader = self.hosts.iter().position(super::Host::is_open);
-        let Some(leader) = leader else {
+        let Some(leader) = self.hosts.iter().position(Host::is_open) else {
             if joins && self.faults_enabled {
-                self.schedule_after(
-                    Span::from_millis(100),
-                    Event::ChangeMembership(server, joins),
-                );
+                self.schedule_after(Span::from_millis(100), retry());
             }
             return;
         };
@@ -155,8 +141,8 @@ impl World {
 
     /// Partitions a server from some or all of the others, possibly in one direction only.
     fn partition(&mut self, victim: usize) {
-        // In some runs, long enough that some clients use a new leader while others still use the
-        // old one.
+        // In runs with only network faults, a partition lasts long enough that some clients use a
+        // new leader while others still use the old one.
         let mean_ms = if self.network_faults_only {
             3_000
         } else {
@@ -164,9 +150,8 @@ impl World {
         };
         let span = self.rng.around(Span::from_millis(mean_ms));
         let until = self.now + span;
-        let directions = self
-            .rng
-            .pick(&[[true, true], [true, true], [true, false], [false, true]]);
+        let choices = [[true, true], [true, true], [true, false], [false, true]];
+        let directions = self.rng.pick(&choices);
         let percent = self.rng.pick(&[100, 100, 60]);
         self.note(format_args!(
             "server {victim} is partitioned for {span:?}, {directions:?}"
@@ -181,10 +166,8 @@ impl World {
             if other == victim || !self.rng.chance(percent) {
                 continue;
             }
-            for (direction, is_blocked) in [(victim, other), (other, victim)]
-                .into_iter()
-                .zip(directions)
-            {
+            let links = [(victim, other), (other, victim)];
+            for (direction, is_blocked) in links.into_iter().zip(directions) {
                 if is_blocked {
                     for host in [victim, other] {
                         let host = &mut self.hosts[host];

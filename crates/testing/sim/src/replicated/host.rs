@@ -1,6 +1,6 @@
 //! The simulated machine of one replicated page server: its disk and its process.
 
-use std::hash::{Hash, Hasher};
+use std::hash::BuildHasher as _;
 
 use plurix_protocol::leader::{self, CheckpointSettings};
 use plurix_protocol::replication::{self, Settings as ReplicaSettings};
@@ -16,15 +16,16 @@ use plurix_wire::{
     CheckpointStrategy, CommitNumber, Durability, Generation, PAGE_BYTES, PageNumber, ServerId,
     Term,
 };
-use rustc_hash::FxHasher;
+use rustc_hash::FxBuildHasher;
 
-use super::{Event, ORACLE, PAGES, World, address, violation};
-use crate::oracle::{Violation, require};
+use super::{ClientEvent, Event, ORACLE, PAGES, ServerEvent, World, address, violation};
+use crate::oracle::{Result, require};
 use crate::random::Random;
 use crate::server::CLUSTER;
 use crate::stats::CoveragePoint;
 
-/// A server that was unavailable within this time may not have voted yet.
+/// Time after an outage during which a server still counts as unavailable, because it may not have
+/// taken part in an election yet.
 const REJOIN_GRACE: Span = Span::from_millis(2_000);
 
 /// The machine of one replicated page server.
@@ -38,7 +39,7 @@ pub(super) struct Host {
     pub(super) current_process: u64,
     pub(super) frozen_until: Time,
     /// Whether the heap is corrupted and must be replaced by a snapshot from another server.
-    pub(super) is_damaged: bool,
+    pub(super) is_corrupt: bool,
     /// Whether the server's removal from the cluster has been requested or completed.
     pub(super) is_removed: bool,
     /// End of the server's current or most recent outage, pause or partition.
@@ -63,20 +64,27 @@ impl Host {
     }
 
     /// Serves a follower read of `page`. The reply is empty if the server is down.
-    pub(super) fn follower_read(&mut self, page: PageNumber) -> Result<FollowerPages, Violation> {
-        let pages = self
-            .core
-            .as_mut()
-            .map(|core| core.serve_follower_read(&[page.into()]));
-        let pages = pages.transpose().map_err(violation)?;
-        Ok(pages.unwrap_or_else(|| FollowerPages {
-            term: Term(0),
-            generation: Generation(0),
-            through: CommitNumber(0),
-            pages: Vec::new(),
-        }))
+    pub(super) fn follower_read(&mut self, page: PageNumber) -> Result<FollowerPages> {
+        match &mut self.core {
+            Some(core) => core.serve_follower_read(&[page.into()]).map_err(violation),
+            None => Ok(FollowerPages {
+                term: Term(0),
+                generation: Generation(0),
+                through: CommitNumber(0),
+                pages: Vec::new(),
+            }),
+        }
     }
 
+    pub(super) fn replica(&self) -> Option<&replication::Replica> {
+        self.core.as_ref()?.replica()
+    }
+
+    pub(super) fn is_leader(&self) -> bool {
+        self.core.as_ref().is_some_and(Core::is_leader)
+    }
+
+    /// Returns whether the server is a leader that accepts clients.
     pub(super) fn is_open(&self) -> bool {
         self.core.as_ref().is_some_and(Core::is_ready)
     }
@@ -138,7 +146,7 @@ pub(super) fn draw(count: usize, random: &mut Random) -> Vec<Host> {
         core: None,
         current_process: 0,
         frozen_until: Time(0),
-        is_damaged: false,
+        is_corrupt: false,
         is_removed: false,
         unavailable_until: Time(0),
         tick_at: None,
@@ -150,28 +158,21 @@ pub(super) fn draw(count: usize, random: &mut Random) -> Vec<Host> {
     hosts.collect()
 }
 
-/// Returns a hash of `record`.
-fn digest(record: &Record) -> u64 {
-    let mut hasher = FxHasher::default();
-    record.hash(&mut hasher);
-    hasher.finish()
-}
-
 impl World {
-    pub(super) fn start_server(&mut self, index: usize) -> Result<(), Violation> {
+    pub(super) fn start_server(&mut self, index: usize) -> Result<()> {
         let host = &mut self.hosts[index];
         if host.core.is_some() {
             return Ok(());
         }
-        let was_damaged = host.is_damaged;
-        if was_damaged && !self.repair(index) {
+        let was_corrupt = host.is_corrupt;
+        if was_corrupt && !self.repair(index) {
             self.schedule_after(Span::from_millis(50), Event::Start(index));
             return Ok(());
         }
         let host = &mut self.hosts[index];
         let store = Store::create_or_open(host.machine.disk(), host.options.clone());
         let mut store = store.map_err(violation)?;
-        if was_damaged && let Some(hard_state) = store.hard_state().map_err(violation)? {
+        if was_corrupt && let Some(hard_state) = store.hard_state().map_err(violation)? {
             let hard_state = HardState {
                 is_founder: false,
                 is_recovering: true,
@@ -197,11 +198,9 @@ impl World {
         host.unavailable_until = self.now;
         host.core = Some(core);
         self.note(format_args!("server {index} starts with {records} records"));
-        for other in 0..self.hosts.len() {
-            if other != index {
-                let span = self.network_rng.micros(100..5_000);
-                self.schedule_after(span, Event::Connect(index, other));
-            }
+        for other in (0..self.hosts.len()).filter(|other| *other != index) {
+            let span = self.network_rng.micros(100..5_000);
+            self.schedule_after(span, Event::Connect(index, other));
         }
         self.run_iteration(index)
     }
@@ -231,10 +230,8 @@ impl World {
             return;
         }
         let process_exited = self.rng.chance(50);
-        for other in 0..self.hosts.len() {
-            if other != index {
-                self.disconnect_servers(index, other, process_exited);
-            }
+        for other in (0..self.hosts.len()).filter(|other| *other != index) {
+            self.disconnect_servers(index, other, process_exited);
         }
         self.disconnect_clients(index);
         let span = self.rng.around(Span::from_millis(300));
@@ -244,16 +241,16 @@ impl World {
     /// Disconnects all clients of a server.
     pub(super) fn disconnect_clients(&mut self, index: usize) {
         for client in 0..self.clients.len() {
-            if let Some((server, _, connection)) = self.clients[client].connection
-                && server == index
+            if let Some(connection) = self.clients[client].connection
+                && connection.server == index
             {
                 let span = self.network_rng.micros(20..2_000);
-                self.schedule_after(span, Event::ClientDisconnected { client, connection });
+                self.schedule_after(span, Event::Client(connection, ClientEvent::Closed));
             }
         }
     }
 
-    pub(super) fn tick_server(&mut self, index: usize) -> Result<(), Violation> {
+    pub(super) fn tick_server(&mut self, index: usize) -> Result<()> {
         let host = &mut self.hosts[index];
         host.tick_at = None;
         let now = host.local_time(self.now);
@@ -268,7 +265,7 @@ impl World {
         &mut self,
         index: usize,
         event: replication::Event,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         let host = &mut self.hosts[index];
         let now = host.local_time(self.now);
         if let Some(core) = &mut host.core {
@@ -279,37 +276,30 @@ impl World {
 
     /// Delivers a client's message to a server, which closes the connection unless it is the
     /// leader.
-    pub(super) fn on_client_request(
+    pub(super) fn on_request(
         &mut self,
         index: usize,
-        process_id: u64,
-        connection: ConnectionId,
+        id: ConnectionId,
         message: ToLeader,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         let host = &mut self.hosts[index];
-        if host.current_process != process_id {
-            return Ok(());
-        }
         let now = host.local_time(self.now);
         match &mut host.core {
-            Some(core) if core.is_ready() => {
-                core.handle(now, leader::Event::Message(connection, message));
-            }
-            _ => self.close(connection),
+            Some(core) if core.is_ready() => core.handle(now, leader::Event::Message(id, message)),
+            _ => self.close(id),
         }
         self.run_iteration(index)
     }
 
-    fn close(&mut self, connection: ConnectionId) {
-        let of = |it: &super::Client| it.connection.is_some_and(|(.., id)| id == connection);
-        if let Some(client) = self.clients.iter().position(of) {
+    fn close(&mut self, id: ConnectionId) {
+        if let Some(connection) = self.connection(id) {
             let span = self.network_rng.micros(20..300);
-            self.schedule_after(span, Event::ClientDisconnected { client, connection });
+            self.schedule_after(span, Event::Client(connection, ClientEvent::Closed));
         }
     }
 
     /// Runs one iteration of the server's event loop, as the real driver does.
-    fn run_iteration(&mut self, index: usize) -> Result<(), Violation> {
+    fn run_iteration(&mut self, index: usize) -> Result<()> {
         if !self.drain_server_outputs(index)? {
             return Ok(());
         }
@@ -368,14 +358,14 @@ impl World {
         };
         if host.tick_at.is_none_or(|at| at > due) {
             host.tick_at = Some(due);
-            let process_id = host.current_process;
-            self.schedule_at(due, Event::Tick(index, process_id));
+            let tick = ServerEvent::Tick(host.current_process);
+            self.queue.push(due, Event::Server(index, tick));
         }
     }
 
     /// Executes all pending outputs of a server's core. Returns `false` if the server is down or
     /// its core was replaced.
-    fn drain_server_outputs(&mut self, index: usize) -> Result<bool, Violation> {
+    fn drain_server_outputs(&mut self, index: usize) -> Result<bool> {
         let now = self.hosts[index].local_time(self.now);
         loop {
             let Some(core) = &mut self.hosts[index].core else {
@@ -390,11 +380,8 @@ impl World {
                     if let ToServer::Vote(vote) = &message
                         && vote.is_granted
                     {
-                        let hard_state = core
-                            .store()
-                            .hard_state()
-                            .map_err(violation)?
-                            .unwrap_or_default();
+                        let hard_state = core.store().hard_state().map_err(violation)?;
+                        let hard_state = hard_state.unwrap_or_default();
                         require!(
                             (hard_state.term, hard_state.voted_for) == (vote.term, Some(server)),
                             "server {index} votes for {server} in {}, but has {hard_state:?} \
@@ -417,13 +404,11 @@ impl World {
                     self.note(format_args!("server {index} restarts its core"));
                     let records = self.hosts[index].log.len();
                     self.restart(index)?;
-                    let is_truncated = self.hosts[index].log.len() < records;
-                    let point = if is_truncated {
-                        CoveragePoint::LogTruncated
-                    } else {
-                        CoveragePoint::Deposed
-                    };
-                    self.stats.cover(point);
+                    self.stats
+                        .cover(match self.hosts[index].log.len() < records {
+                            true => CoveragePoint::LogTruncated,
+                            false => CoveragePoint::Deposed,
+                        });
                     return Ok(false);
                 }
                 Output::FetchSnapshot(from) => {
@@ -443,7 +428,7 @@ impl World {
     }
 
     /// Replaces a server's core without closing its connections to the other servers.
-    fn restart(&mut self, index: usize) -> Result<(), Violation> {
+    fn restart(&mut self, index: usize) -> Result<()> {
         self.disconnect_clients(index);
         let host = &mut self.hosts[index];
         host.core = None;
@@ -452,8 +437,7 @@ impl World {
         host.tick_at = None;
         self.start_server(index)?;
         for other in 0..self.hosts.len() {
-            let link = self.links.get(&super::pair(index, other));
-            if other != index && link.is_some_and(|link| link.is_open) {
+            if other != index && self.open_link(index, other).is_some() {
                 let event = self.connected_event(other);
                 self.on_replication_event(index, event)?;
             }
@@ -467,13 +451,13 @@ impl World {
         let leader = self.hosts.iter().position(Host::is_open);
         if let Some(leader) = leader {
             self.copy_files(index, leader);
-            self.hosts[index].is_damaged = false;
+            self.hosts[index].is_corrupt = false;
         }
         leader.is_some()
     }
 
     /// Transfers a snapshot from the server `from` to a server that is too far behind.
-    fn install_snapshot(&mut self, index: usize, from: ServerId) -> Result<(), Violation> {
+    fn install_snapshot(&mut self, index: usize, from: ServerId) -> Result<()> {
         self.note(format_args!(
             "server {index} installs a snapshot from {from}"
         ));
@@ -493,19 +477,18 @@ impl World {
         let source = self.hosts[from].machine.clone();
         let log = self.hosts[from].log.clone();
         let host = &mut self.hosts[index];
-        let old = host.machine.names();
-        old.iter()
-            .filter(|name| !is_own(name))
-            .for_each(|name| host.machine.remove(name));
+        for name in host.machine.names().iter().filter(|name| !is_own(name)) {
+            host.machine.remove(name);
+        }
         for name in source.names().iter().filter(|name| !is_own(name)) {
-            host.machine
-                .put(name, source.bytes(name).unwrap_or_default());
+            let bytes = source.bytes(name).unwrap_or_default();
+            host.machine.put(name, bytes);
         }
         (host.log, host.checked_records) = (log, 0);
     }
 
-    fn on_append(&mut self, index: usize, record: &Record) -> Result<(), Violation> {
-        let is_leader = self.hosts[index].core.as_ref().is_some_and(Core::is_leader);
+    fn on_append(&mut self, index: usize, record: &Record) -> Result<()> {
+        let is_leader = self.hosts[index].is_leader();
         if is_leader {
             let writer = *self.term_writers.entry(record.stamp.term).or_insert(index);
             require!(
@@ -515,7 +498,7 @@ impl World {
             );
             self.stats.commits += u64::from(matches!(record.body, Body::Commit { .. }));
         }
-        self.hosts[index].log.push(digest(record));
+        self.hosts[index].log.push(FxBuildHasher.hash_one(record));
         if is_leader && record.body == Body::Generation {
             self.stats.cover(CoveragePoint::GenerationRaised);
             require!(
@@ -524,35 +507,29 @@ impl World {
                 record.stamp.generation
             );
             if record.stamp.term < self.generation_term {
-                return Ok(()); // A stale leader, paused since its election, has no followers.
+                // Ignore a leader that was deposed while paused, because no server follows it.
+                return Ok(());
             }
             // Acknowledged writes may be lost now, so stop expecting them.
-            let log = &self.hosts[index].log;
-            let common = self
-                .committed_log
-                .iter()
-                .zip(log)
-                .take_while(|(a, b)| a == b);
-            let common = common.count();
+            let records = self.committed_log.iter().zip(&self.hosts[index].log);
+            let common = records.take_while(|(a, b)| a == b).count();
             self.committed_log.truncate(common);
             self.generation_term = record.stamp.term;
-            self.hosts
-                .iter_mut()
-                .for_each(|host| host.checked_records = host.checked_records.min(common));
+            for host in &mut self.hosts {
+                host.checked_records = host.checked_records.min(common);
+            }
             self.acknowledged.fill(0);
-            self.clients
-                .iter_mut()
-                .for_each(super::Client::allow_data_loss);
+            for client in &mut self.clients {
+                client.allow_data_loss();
+            }
         }
         Ok(())
     }
 
     /// Checks that the committed prefix of a server's log matches that of all other servers.
-    fn check_committed_prefix(&mut self, index: usize) -> Result<(), Violation> {
-        let is_recovering = |host: &&Host| {
-            let replica = host.core.as_ref().and_then(Core::replica);
-            host.boots > 1 && replica.is_none_or(|replica| replica.is_recovering())
-        };
+    fn check_committed_prefix(&mut self, index: usize) -> Result<()> {
+        let is_recovering =
+            |host: &&Host| host.boots > 1 && host.replica().is_none_or(|it| it.is_recovering());
         let recovering = self.hosts.iter().filter(is_recovering).count();
         // Servers that were recently unavailable may have missed the election.
         let is_available =
@@ -565,11 +542,12 @@ impl World {
         self.data_loss_allowed |=
             recovering > 0 && (lacks_quorum(|_| true) || lacks_quorum(|host| !host.is_removed));
         let host = &mut self.hosts[index];
-        let Some(replica) = host.core.as_ref().and_then(Core::replica) else {
+        let Some(replica) = host.replica() else {
             return Ok(());
         };
         if replica.last_position().term < self.generation_term {
-            return Ok(()); // The server has not learned yet that its log tail was discarded.
+            // Skip the check until the server has learned that its log tail was discarded.
+            return Ok(());
         }
         let committed = replica.committed() as usize;
         while host.checked_records < committed {

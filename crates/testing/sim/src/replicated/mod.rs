@@ -22,17 +22,18 @@ mod host;
 use std::collections::BTreeMap;
 
 use plurix_protocol::replication;
-use plurix_protocol::{ConnectionId, Span, Time};
+use plurix_protocol::{Span, Time};
 use plurix_wire::message::replication::{LogId, ToServer};
-use plurix_wire::message::{FetchedPage, FollowerPages, ToLeader, ToStation};
+use plurix_wire::message::{FetchedPage, ToLeader};
 use plurix_wire::{PageNumber, ServerId, Term};
 
-use crate::oracle::{Violation, require};
+use crate::event_queue::EventQueue;
+use crate::oracle::{Result, Violation, require};
 use crate::random::{Random, RandomStream};
 use crate::stats::RunStats;
 use crate::trace::{Trace, TraceOptions};
-use crate::{Mask, Options, Report, end, panics};
-use client::Client;
+use crate::{Mask, Options, Report, panics};
+use client::{Client, ClientEvent, Connection};
 use host::Host;
 
 const ORACLE: &str = "page servers";
@@ -49,66 +50,41 @@ const REPLICATION_GRACE: Span = Span::from_millis(500);
 const PAGES: u32 = 3;
 
 /// A scheduled simulation event.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 enum Event {
     /// A server's process starts.
     Start(usize),
-    /// The timer of the server process with this ID expires.
-    Tick(usize, u64),
     /// Two servers connect, unless they are connected already.
     Connect(usize, usize),
-    /// A server detects that its connection to another server has closed.
-    Disconnected {
-        at: usize,
-        process_id: u64,
-        other: usize,
-        process_exited: bool,
-    },
-    /// A replication message arrives at a server.
-    ServerMessage {
-        from: usize,
-        to: usize,
-        link: u64,
-        message: Box<ToServer>,
-    },
-    /// A client's message arrives at a server.
-    ClientRequest {
-        server: usize,
-        process_id: u64,
-        connection: ConnectionId,
-        message: Box<ToLeader>,
-    },
-    /// A server's message arrives at a client.
-    ClientReply {
-        client: usize,
-        connection: ConnectionId,
-        message: Box<ToStation>,
-    },
-    /// A follower read request arrives at a server.
-    FollowerReadRequest {
-        server: usize,
-        client: usize,
-        connection: ConnectionId,
-        page: Box<FetchedPage>,
-    },
-    /// The reply to a follower read arrives at a client.
-    FollowerReadReply {
-        client: usize,
-        connection: ConnectionId,
-        page: Box<FetchedPage>,
-        follower_pages: Box<FollowerPages>,
-    },
-    /// A client detects that its connection has closed.
-    ClientDisconnected {
-        client: usize,
-        connection: ConnectionId,
-    },
+    /// An event for the server with this index. It is delayed while the server is frozen.
+    Server(usize, ServerEvent),
+    /// An event for a client. It is dropped if the client has abandoned this connection.
+    Client(Connection, ClientEvent),
     /// A client takes its next action.
     ClientTick(usize),
     /// An operator adds (`true`) or removes (`false`) a server.
     ChangeMembership(usize, bool),
     Fault,
     Heal,
+}
+
+/// An event that a server's process handles.
+#[derive(Debug)]
+enum ServerEvent {
+    /// The timer of the process with this ID expires.
+    Tick(u64),
+    /// The server detects that its connection to the server `other` has closed.
+    Disconnected {
+        process_id: u64,
+        other: usize,
+        process_exited: bool,
+    },
+    /// A replication message arrives: `(sender, link number, message)`.
+    Message(usize, u64, Box<ToServer>),
+    /// A client's message arrives.
+    Request(Connection, Box<ToLeader>),
+    /// A client requests a page whose fetch the leader has redirected to a follower.
+    FollowerRead(Connection, Box<FetchedPage>),
 }
 
 /// The connection between two servers.
@@ -124,10 +100,11 @@ pub(super) struct World {
     seed: u64,
     mask: Mask,
     now: Time,
-    queue: BTreeMap<(Time, u64), Event>,
-    sequence: u64,
+    queue: EventQueue<Event>,
     hosts: Vec<Host>,
     clients: Vec<Client>,
+    /// The random stream of each client.
+    client_rngs: Vec<Random>,
     links: BTreeMap<(usize, usize), Link>,
     /// Arrival time of the last message from one server to another, which keeps links FIFO.
     arrivals: BTreeMap<(usize, usize), Time>,
@@ -159,7 +136,7 @@ pub(super) struct World {
 /// Runs one seed.
 pub(super) fn run(seed: u64, options: &Options, recording: TraceOptions) -> (Report, Trace) {
     let mut world = World::new(seed, options, recording);
-    let failure = end(panics::catch(|| world.run()));
+    let failure = panics::catch(|| world.run());
     let report = Report {
         seed,
         mask: options.mask.clone(),
@@ -187,14 +164,15 @@ impl World {
         let count = plan.pick(&[1, 2, 3, 3, 3, 3, 5]);
         let hosts = host::draw(count, &mut plan);
         let clients = plan.within(1..5) as usize;
+        let client_rng = |index| Random::new(seed, RandomStream::Servers(16 + index));
         Self {
             seed,
             mask: options.mask.clone(),
             now: Time(0),
-            queue: BTreeMap::new(),
-            sequence: 0,
+            queue: EventQueue::new(),
             hosts,
-            clients: (0..clients).map(|index| Client::new(seed, index)).collect(),
+            clients: (0..clients).map(|_| Client::default()).collect(),
+            client_rngs: (0..clients as u64).map(client_rng).collect(),
             links: BTreeMap::new(),
             arrivals: BTreeMap::new(),
             partitions: BTreeMap::new(),
@@ -217,7 +195,7 @@ impl World {
         }
     }
 
-    fn run(&mut self) -> Result<(), Violation> {
+    fn run(&mut self) -> Result<()> {
         for host in 0..self.hosts.len() {
             self.schedule_after(Span::from_millis(host as u64), Event::Start(host));
         }
@@ -226,7 +204,7 @@ impl World {
         }
         self.schedule_after(Span::from_millis(1_000), Event::Fault);
         self.schedule_after(CHAOS_DURATION, Event::Heal);
-        while let Some(((time, _), event)) = self.queue.pop_first() {
+        while let Some((time, event)) = self.queue.pop() {
             self.now = time;
             self.stats.events += 1;
             self.handle_event(event)?;
@@ -241,149 +219,89 @@ impl World {
     }
 
     fn schedule_after(&mut self, span: Span, event: Event) {
-        self.schedule_at(self.now + span, event);
+        self.queue.push(self.now + span, event);
     }
 
-    fn schedule_at(&mut self, time: Time, event: Event) {
-        self.sequence += 1;
-        self.queue.insert((time, self.sequence), event);
-    }
-
-    fn note(&mut self, text: std::fmt::Arguments<'_>) {
+    fn note(&mut self, text: impl std::fmt::Display) {
         self.trace.note(self.now, text);
     }
 
-    fn handle_event(&mut self, event: Event) -> Result<(), Violation> {
-        if let Some(until) = self.frozen_until(&event) {
-            // A frozen process handles the event when it resumes.
-            self.schedule_at(until, event);
-            return Ok(());
-        }
+    fn handle_event(&mut self, event: Event) -> Result<()> {
         match event {
-            Event::Start(host) => self.start_server(host),
-            Event::Tick(host, process_id) if self.hosts[host].current_process == process_id => {
-                self.tick_server(host)
+            Event::Start(host) => self.start_server(host)?,
+            Event::Connect(one, other) => self.connect_servers(one, other)?,
+            Event::Server(host, event) => match self.deferred_until(host, &event) {
+                Some(until) => self.queue.push(until, Event::Server(host, event)),
+                None => self.on_server_event(host, event)?,
+            },
+            Event::Client(connection, event) => {
+                if self.clients[connection.client].connection == Some(connection) {
+                    self.on_client_event(connection.client, event)?;
+                }
             }
-            Event::Tick(..) => Ok(()),
-            Event::Connect(one, other) => self.connect_servers(one, other),
-            Event::Disconnected {
-                at,
+            Event::ClientTick(client) => self.tick_client(client),
+            Event::ChangeMembership(server, joins) => self.change_membership(server, joins),
+            Event::Fault => self.on_fault_due(),
+            Event::Heal => self.heal(),
+        }
+        Ok(())
+    }
+
+    /// Returns the time to which `event` must be postponed because of a freeze or a partition.
+    fn deferred_until(&self, host: usize, event: &ServerEvent) -> Option<Time> {
+        let partition = match event {
+            ServerEvent::Message(from, ..) => self.partitions.get(&(*from, host)).copied(),
+            _ => None,
+        };
+        let mut ends = [self.hosts[host].frozen_until].into_iter().chain(partition);
+        ends.find(|until| *until > self.now)
+    }
+
+    /// Handles an event at a server, unless it belongs to an earlier process or connection.
+    fn on_server_event(&mut self, host: usize, event: ServerEvent) -> Result<()> {
+        let current = self.hosts[host].current_process;
+        match event {
+            ServerEvent::Tick(process_id) if process_id == current => self.tick_server(host),
+            ServerEvent::Disconnected {
                 process_id,
                 other,
                 process_exited,
-            } => {
-                let link = self.links.entry(pair(at, other)).or_default();
-                if self.hosts[at].current_process != process_id || link.is_open {
-                    return Ok(());
-                }
+            } if process_id == current && self.open_link(host, other).is_none() => {
                 let server = self.hosts[other].id();
-                self.on_replication_event(
-                    at,
-                    replication::Event::Disconnected {
-                        server,
-                        process_exited,
-                    },
-                )
-            }
-            Event::ServerMessage {
-                from,
-                to,
-                link,
-                message,
-            } => {
-                let until = self
-                    .partitions
-                    .get(&(from, to))
-                    .copied()
-                    .unwrap_or_default();
-                if until > self.now {
-                    let event = Event::ServerMessage {
-                        from,
-                        to,
-                        link,
-                        message,
-                    };
-                    self.schedule_at(until, event);
-                    return Ok(());
-                }
-                let now = self.links.entry(pair(from, to)).or_default();
-                if now.number != link || !now.is_open {
-                    return Ok(());
-                }
-                self.note(format_args!("{from} -> {to}: {}", summarize(&message)));
-                let server = self.hosts[from].id();
-                self.on_replication_event(to, replication::Event::Message(server, *message))
-            }
-            Event::ClientRequest {
-                server,
-                process_id,
-                connection,
-                message,
-            } => self.on_client_request(server, process_id, connection, *message),
-            Event::ClientReply {
-                client,
-                connection,
-                message,
-            } => self.on_client_reply(client, connection, &message),
-            Event::FollowerReadRequest {
-                server,
-                client,
-                connection,
-                page,
-            } => {
-                let follower_pages = Box::new(self.hosts[server].follower_read(page.page)?);
-                let event = Event::FollowerReadReply {
-                    client,
-                    connection,
-                    page,
-                    follower_pages,
+                let event = replication::Event::Disconnected {
+                    server,
+                    process_exited,
                 };
-                self.schedule_after(Span::from_micros(100), event);
+                self.on_replication_event(host, event)
+            }
+            ServerEvent::Message(from, link, message)
+                if self.open_link(from, host) == Some(link) =>
+            {
+                self.note(format_args!("{from} -> {host}: {}", summarize(&message)));
+                let server = self.hosts[from].id();
+                self.on_replication_event(host, replication::Event::Message(server, *message))
+            }
+            ServerEvent::Request(connection, message) if connection.process_id == current => {
+                self.on_request(host, connection.id, *message)
+            }
+            ServerEvent::FollowerRead(connection, page) => {
+                let pages = Box::new(self.hosts[host].follower_read(page.page)?);
+                let reply = ClientEvent::FollowerReply(page, pages);
+                self.schedule_after(Span::from_micros(100), Event::Client(connection, reply));
                 Ok(())
             }
-            Event::FollowerReadReply {
-                client,
-                connection,
-                page,
-                follower_pages,
-            } => self.on_follower_read_reply(client, connection, *page, &follower_pages),
-            Event::ClientDisconnected { client, connection } => {
-                self.clients[client].on_disconnected(connection);
-                Ok(())
-            }
-            Event::ClientTick(client) => {
-                self.tick_client(client);
-                Ok(())
-            }
-            Event::ChangeMembership(server, joins) => {
-                self.change_membership(server, joins);
-                Ok(())
-            }
-            Event::Fault => self.on_fault_due(),
-            Event::Heal => {
-                self.heal();
-                Ok(())
-            }
+            _ => Ok(()),
         }
     }
 
-    /// Returns the end of the freeze, if the process that handles `event` is frozen.
-    fn frozen_until(&self, event: &Event) -> Option<Time> {
-        let host = match event {
-            Event::Tick(host, _) => *host,
-            Event::Disconnected { at, .. } => *at,
-            Event::ServerMessage { to, .. } => *to,
-            Event::ClientRequest { server, .. } | Event::FollowerReadRequest { server, .. } => {
-                *server
-            }
-            _ => return None,
-        };
-        let until = self.hosts[host].frozen_until;
-        (until > self.now).then_some(until)
+    /// Returns the number of the link between two servers, if the link is open.
+    fn open_link(&self, one: usize, other: usize) -> Option<u64> {
+        let link = self.links.get(&pair(one, other))?;
+        link.is_open.then_some(link.number)
     }
 
     /// Connects two servers if both are running. A partition postpones the attempt.
-    fn connect_servers(&mut self, one: usize, other: usize) -> Result<(), Violation> {
+    fn connect_servers(&mut self, one: usize, other: usize) -> Result<()> {
         let blocked =
             [(one, other), (other, one)].map(|direction| self.partitions.get(&direction).copied());
         let until = blocked.into_iter().flatten().max().unwrap_or_default();
@@ -393,7 +311,7 @@ impl World {
             return Ok(());
         }
         if until > self.now {
-            self.schedule_at(until, Event::Connect(one, other));
+            self.queue.push(until, Event::Connect(one, other));
             return Ok(());
         }
         link.number += 1;
@@ -422,40 +340,28 @@ impl World {
             return;
         }
         for (at, other) in [(one, other), (other, one)] {
-            let process_id = self.hosts[at].current_process;
             let span = self.network_rng.micros(10..3_000);
-            let event = Event::Disconnected {
-                at,
-                process_id,
+            let event = ServerEvent::Disconnected {
+                process_id: self.hosts[at].current_process,
                 other,
                 process_exited: process_exited && self.hosts[other].core.is_none(),
             };
-            self.schedule_after(span, event);
+            self.schedule_after(span, Event::Server(at, event));
         }
         let span = self.network_rng.micros(3_000..30_000);
         self.schedule_after(span, Event::Connect(one, other));
     }
 
     fn send_to_server(&mut self, from: usize, server: ServerId, message: ToServer) {
-        let Some(to) = self.hosts.iter().position(|host| host.id() == server) else {
-            return;
-        };
-        let link = self.links.entry(pair(from, to)).or_default();
-        if !link.is_open {
-            return;
+        if let Some(to) = self.hosts.iter().position(|host| host.id() == server)
+            && let Some(link) = self.open_link(from, to)
+        {
+            let span = self.network_rng.micros(20..300);
+            let arrival = self.arrivals.entry((from, to)).or_default();
+            *arrival = (*arrival).max(self.now + span);
+            let event = ServerEvent::Message(from, link, Box::new(message));
+            self.queue.push(*arrival, Event::Server(to, event));
         }
-        let number = link.number;
-        let span = self.network_rng.micros(20..300);
-        let arrival = self.arrivals.entry((from, to)).or_default();
-        *arrival = (*arrival).max(self.now + span);
-        let arrival = *arrival;
-        let event = Event::ServerMessage {
-            from,
-            to,
-            link: number,
-            message: Box::new(message),
-        };
-        self.schedule_at(arrival, event);
     }
 
     /// Ends fault injection and restores all servers and connections.
@@ -463,7 +369,7 @@ impl World {
         if !std::mem::take(&mut self.faults_enabled) {
             return;
         }
-        self.note(format_args!("fault injection ends"));
+        self.note("fault injection ends");
         self.partitions.clear();
         for host in 0..self.hosts.len() {
             self.schedule_after(Span::from_millis(100), Event::ChangeMembership(host, true));
@@ -475,13 +381,13 @@ impl World {
             }
         }
         self.arrivals.clear();
-        self.clients
-            .iter_mut()
-            .for_each(|client| client.completed_operations = 0);
+        for client in &mut self.clients {
+            client.completed_operations = 0;
+        }
         self.deadline = Some(self.now + LIVENESS_TIMEOUT);
     }
 
-    fn is_over(&mut self) -> Result<bool, Violation> {
+    fn is_over(&mut self) -> Result<bool> {
         let Some(deadline) = self.deadline else {
             return Ok(false);
         };
@@ -490,11 +396,8 @@ impl World {
                 self.now >= deadline && self.log_ends().windows(2).all(|ends| ends[0] == ends[1]);
             return Ok(is_settled || self.now >= deadline + REPLICATION_GRACE);
         }
-        let done: Vec<u32> = self
-            .clients
-            .iter()
-            .map(|client| client.completed_operations)
-            .collect();
+        let clients = self.clients.iter();
+        let done: Vec<u32> = clients.map(|it| it.completed_operations).collect();
         let is_fully_replicated = self.is_fully_replicated();
         if is_fully_replicated && done.iter().all(|done| *done >= LIVENESS_OPERATIONS) {
             (self.is_quiescing, self.deadline) = (true, Some(self.now + QUIESCE_TIME));
@@ -509,38 +412,26 @@ impl World {
     }
 
     /// Returns the last log position of each running server.
-    fn log_ends(&self) -> Vec<Option<LogId>> {
-        let cores = self.hosts.iter().filter_map(|it| it.core.as_ref());
-        cores
-            .map(|core| core.replica().map(|replica| replica.last_position()))
-            .collect()
+    fn log_ends(&self) -> Vec<LogId> {
+        let replicas = self.hosts.iter().filter_map(Host::replica);
+        replicas.map(|replica| replica.last_position()).collect()
     }
 
     /// Checks that there is one leader, and that all servers have the same log position and heap.
-    fn check_final_state(&mut self) -> Result<(), Violation> {
-        let cores: Vec<_> = self
-            .hosts
-            .iter()
-            .filter_map(|it| it.core.as_ref())
-            .collect();
-        require!(
-            cores.len() == self.hosts.len(),
-            "a server has not restarted"
-        );
+    fn check_final_state(&mut self) -> Result<()> {
+        let cores = self.hosts.iter().map(|host| host.core.as_ref());
+        let cores: Option<Vec<_>> = cores.collect();
+        let cores = cores.ok_or_else(|| violation("a server has not restarted"))?;
         let open = cores.iter().filter(|core| core.is_ready()).count();
         require!(open == 1, "{open} servers are leader at the end of the run");
         let ends = self.log_ends();
-        require!(
-            ends.windows(2).all(|ends| ends[0] == ends[1]),
-            "logs end at {ends:?}"
-        );
+        let are_equal = ends.windows(2).all(|ends| ends[0] == ends[1]);
+        require!(are_equal, "the servers' logs end at {ends:?}");
         let first = &cores[0];
         for core in &cores {
             for page in (0..PAGES).map(PageNumber) {
-                require!(
-                    first.page(page) == core.page(page),
-                    "two servers differ in {page}"
-                );
+                let is_same = first.page(page) == core.page(page);
+                require!(is_same, "two servers differ in {page}");
             }
         }
         Ok(())

@@ -16,6 +16,7 @@ use plurix_wire::frame;
 use plurix_wire::message::{ToLeader, ToStation};
 
 use super::Clock;
+use crate::world::encode;
 
 /// Free log space to report, large enough that the log never fills.
 const LOG_SPACE: u64 = 1 << 40;
@@ -68,13 +69,6 @@ fn feed(leader: &mut Leader, now: Time, event: leader::Event, outgoing: &mut Out
     }
 }
 
-/// Encodes a message as a frame.
-fn encode(message: &ToStation) -> Vec<u8> {
-    let mut bytes = Vec::new();
-    frame::encode(message, &mut bytes).expect("the protocol bounds its messages");
-    bytes
-}
-
 /// The measurements of a replay.
 #[derive(Debug, Default)]
 pub(super) struct Cost {
@@ -99,20 +93,15 @@ pub(super) fn replay(
     let mut cost = Cost::default();
     for chunk in measured.chunks(CHUNK_LEN) {
         let begun = clock();
-        let events: Vec<_> = chunk
-            .iter()
-            .map(|(now, input)| (*now, event(input)))
-            .collect();
+        let decode = |(now, input): &(Time, Input)| (*now, event(input));
+        let events: Vec<_> = chunk.iter().map(decode).collect();
         let decoded = clock();
         let mut outgoing = Vec::new();
         for (now, event) in events {
             feed(&mut leader, now, event, &mut outgoing);
         }
         let handled = clock();
-        let frames: Vec<Vec<u8>> = outgoing
-            .iter()
-            .map(|(_, message)| encode(message))
-            .collect();
+        let frames: Vec<_> = outgoing.iter().map(|(_, sent)| encode(sent)).collect();
         let encoded = clock();
         cost.leader += handled.saturating_sub(decoded);
         cost.codec += decoded.saturating_sub(begun) + encoded.saturating_sub(handled);

@@ -3,28 +3,17 @@
 use plurix_wire::message::{StreamItem, ToStation};
 
 use super::ORACLE;
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 use crate::stats::CoveragePoint;
 use crate::world::World;
 
 impl World {
     /// Checks that a batch only exposes commits that are logged as the durability mode requires.
-    pub(super) fn check_batch(&mut self, message: &ToStation) -> Result<(), Violation> {
+    pub(super) fn check_batch(&mut self, message: &ToStation) -> Result<()> {
         let ToStation::Batch(batch) = message else {
             return Ok(());
         };
-        if !batch.last {
-            self.stats.cover(CoveragePoint::BatchSplit);
-        }
-        for item in &batch.items {
-            match item {
-                StreamItem::CacheLines(_) => self.stats.cover(CoveragePoint::BacklogCollapsed),
-                StreamItem::Page(page) if !page.deltas.is_empty() => {
-                    self.stats.cover(CoveragePoint::OldPageServed);
-                }
-                _ => {}
-            }
-        }
+        self.stats.cover_if(!batch.last, CoveragePoint::BatchSplit);
         let mode = self.plan.leader.durability;
         let (durability, model) = (&self.oracles.durability, &self.oracles.model);
         durability.check_visible(model, mode, batch.through)?;
@@ -33,8 +22,15 @@ impl World {
             let commit = match item {
                 StreamItem::Committed { number, .. } => *number,
                 StreamItem::Delta(delta) => delta.number,
-                StreamItem::Page(page) => page.base.max(page.held_from),
-                StreamItem::CacheLines(lines) => lines.number,
+                StreamItem::Page(page) => {
+                    let is_old = !page.deltas.is_empty();
+                    self.stats.cover_if(is_old, CoveragePoint::OldPageServed);
+                    page.base.max(page.held_from)
+                }
+                StreamItem::CacheLines(lines) => {
+                    self.stats.cover(CoveragePoint::BacklogCollapsed);
+                    lines.number
+                }
                 StreamItem::Rejected { .. }
                 | StreamItem::Invalidated(_)
                 | StreamItem::Recall(_)

@@ -1,4 +1,4 @@
-//! Injects bit rot while the page server is down. A server is started on a damaged copy of the
+//! Injects bit rot while the page server is down. A server is started on a corrupt copy of the
 //! disk, and the oracle compares the result with a start on the healthy disk. Harmless flips may
 //! stay on the disk. Flips that prevent the start are reverted, as an operator would do by
 //! restoring the file.
@@ -11,7 +11,7 @@ use plurix_store::{Options, Origin, Store};
 use plurix_wire::PAGE_BYTES;
 use plurix_wire::wal_record::{Body, Record};
 
-use crate::oracle::Violation;
+use crate::oracle::Result;
 use crate::oracle::bit_rot::{self, Heap, Loaded, StartError, StartResult};
 use crate::world::World;
 
@@ -29,7 +29,7 @@ pub(crate) struct BitFlip {
 
 impl World {
     /// Tests random bit flips. Returns whether one of them prevents the page server from starting.
-    pub(super) fn inject_bit_rot(&mut self) -> Result<bool, Violation> {
+    pub(super) fn inject_bit_rot(&mut self) -> Result<bool> {
         let names = self.server.machine.names();
         if names.is_empty() {
             return Ok(false);
@@ -38,7 +38,7 @@ impl World {
         if let Ok(healthy) = &mut healthy
             && self.server.flipped.is_some()
         {
-            // The earlier flip has used up the redundancy.
+            // An earlier flip is still on the disk, so no file counts as redundant any more.
             healthy.redundant_files.clear();
         }
         let mut start_fails = false;
@@ -49,17 +49,15 @@ impl World {
             };
             let machine = clone_disk(&self.server.machine);
             machine.flip_bit(file, bit);
-            let damaged = start(&machine, &self.server.options);
+            let corrupt = start(&machine, &self.server.options);
             let before = self.server.flipped.as_ref();
             let before = before.map(|flipped| flipped.file.as_str());
-            let harmless = bit_rot::check(file, before, &healthy, &damaged)?;
-            self.note(format_args!(
-                "bit {bit} of {file} flips: {}",
-                match &damaged {
-                    Err(error) => error.to_string(),
-                    Ok(loaded) => format!("{} records", loaded.records.len()),
-                }
-            ));
+            let harmless = bit_rot::check(file, before, &healthy, &corrupt)?;
+            let result = match &corrupt {
+                Err(error) => error.to_string(),
+                Ok(loaded) => format!("{} records", loaded.records.len()),
+            };
+            self.note(format_args!("bit {bit} of {file} flips: {result}"));
             if harmless {
                 self.stats.bit_flips_harmless += 1;
                 if self.should_persist_flip(file, &healthy) {
@@ -73,7 +71,7 @@ impl World {
                     });
                     return Ok(start_fails);
                 }
-            } else if damaged.is_err() && healthy.is_ok() {
+            } else if corrupt.is_err() && healthy.is_ok() {
                 self.stats.bit_flips_detected += 1;
                 start_fails = true;
             }
@@ -86,14 +84,12 @@ impl World {
     /// checkpoint, because it is otherwise unknown which records a later recovery needs.
     fn should_persist_flip(&self, file: &str, healthy: &StartResult) -> bool {
         match file.starts_with("log/") {
-            true => healthy
-                .as_ref()
-                .is_ok_and(|loaded| loaded.checkpoint.is_none()),
+            true => healthy.as_ref().is_ok_and(|it| it.checkpoint.is_none()),
             false => self.server.flipped.is_none(),
         }
     }
 
-    /// Repairs the damaged checkpoint file, as an operator would. Returns whether a file was
+    /// Repairs the corrupt checkpoint file, as an operator would. Returns whether a file was
     /// repaired.
     pub(crate) fn restore_file(&mut self) -> bool {
         let is_checkpoint_file = |flipped: &&BitFlip| flipped.file.starts_with("images/");
@@ -104,21 +100,21 @@ impl World {
             // The file was garbage-collected, although a manifest may still refer to it.
             return false;
         };
-        let is_damaged = bytes == flipped.bytes;
-        if is_damaged {
+        let is_corrupt = bytes == flipped.bytes;
+        if is_corrupt {
             self.server.machine.flip_bit(&flipped.file, flipped.bit);
         }
         self.server.flipped = None;
-        is_damaged
+        is_corrupt
     }
 
-    /// Picks a random file, with a bias toward the newest checkpoint file, for which a fallback
+    /// Picks a random file, with a bias toward the latest checkpoint file, for which a fallback
     /// exists.
     fn random_file<'n>(&mut self, names: &'n [String]) -> &'n String {
-        let newest = names.iter().rfind(|name| name.starts_with("images/"));
-        match newest.filter(|_| self.bit_rot_rng.chance(40)) {
-            Some(newest) => newest,
-            None => &names[self.bit_rot_rng.below(names.len() as u64) as usize],
+        let latest = names.iter().rfind(|name| name.starts_with("images/"));
+        match latest.filter(|_| self.bit_rot_rng.chance(40)) {
+            Some(latest) => latest,
+            None => &names[self.bit_rot_rng.index(names.len())],
         }
     }
 
@@ -144,7 +140,7 @@ fn clone_disk(machine: &Machine) -> Machine {
 }
 
 /// Runs recovery on `machine` and reads the whole heap. If a page is unreadable, marks its
-/// checkpoint file as damaged and retries without that file.
+/// checkpoint file as corrupt and retries without that file.
 fn start(machine: &Machine, options: &Options) -> StartResult {
     let mut repaired = Vec::new();
     loop {
@@ -153,7 +149,7 @@ fn start(machine: &Machine, options: &Options) -> StartResult {
                 machine.kill();
                 let mut store = Store::create_or_open(machine.disk(), options.clone())?;
                 let skipped = &store.base().skipped;
-                // Marking a file as damaged writes a new manifest, which may overwrite a damaged
+                // Marking a file as corrupt writes a new manifest, which may overwrite a corrupt
                 // one.
                 repaired.extend(skipped.iter().map(|entry| entry.reason.clone()));
                 if store.mark_damaged(unreadable.file_id).is_err() {
@@ -161,11 +157,10 @@ fn start(machine: &Machine, options: &Options) -> StartResult {
                 }
                 machine.kill();
             }
-            started => {
-                return started.map(|mut loaded| {
-                    loaded.skip_reasons.extend(repaired);
-                    loaded
-                });
+            Err(error) => return Err(error),
+            Ok(mut loaded) => {
+                loaded.skip_reasons.extend(repaired);
+                return Ok(loaded);
             }
         }
     }
@@ -211,18 +206,15 @@ fn apply(heap: &mut Heap, record: &Record) {
     }
 }
 
-/// Returns the files that recovery can do without: those that only the newest checkpoint uses, and
+/// Returns the files that recovery can do without: those that only the latest checkpoint uses, and
 /// either of the two manifests.
 fn redundant_files(machine: &Machine, store: &Store<SimulatedDisk>) -> BTreeSet<String> {
     let mut users = BTreeMap::<u32, u32>::new();
-    for checkpoint in store.checkpoints() {
-        checkpoint
-            .files
-            .iter()
-            .for_each(|file| *users.entry(file.0).or_default() += 1);
+    for file in store.checkpoints().iter().flat_map(|it| &it.files) {
+        *users.entry(file.0).or_default() += 1;
     }
-    let newest = store.checkpoints().last();
-    let needed = newest.into_iter().flat_map(|newest| &newest.files);
+    let latest = store.checkpoints().last();
+    let needed = latest.into_iter().flat_map(|latest| &latest.files);
     let exclusive = needed.filter(|file| users.get(&file.0) == Some(&1));
     let mut redundant: BTreeSet<String> = exclusive
         .map(|file| format!("images/{:010}.image", file.0))
@@ -230,7 +222,7 @@ fn redundant_files(machine: &Machine, store: &Store<SimulatedDisk>) -> BTreeSet<
     let has_first_segment = machine.bytes("log/0000000000000001.log").is_some();
     let has_no_fallback = store.checkpoints().len() < 2 && !has_first_segment;
     // After a rollback, the older checkpoints are on a different timeline than the log.
-    let begins_log = newest.is_some_and(|newest| newest.origin == Origin::Restored);
+    let begins_log = latest.is_some_and(|latest| latest.origin == Origin::Restored);
     if has_no_fallback || begins_log {
         redundant.clear();
     }

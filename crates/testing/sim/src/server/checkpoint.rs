@@ -3,13 +3,13 @@
 
 use plurix_server::core::CheckpointProgress;
 use plurix_store::simulated::SimulatedDisk;
-use plurix_store::{CheckpointError, DiskPressure, RecoveryBase, Store};
+use plurix_store::{Checkpoint, CheckpointError, DiskPressure, RecoveryBase, Store};
 use plurix_wire::PAGE_BYTES;
 use plurix_wire::wal_record::Record;
 
 use super::{Process, violation};
 use crate::event_queue::Timer;
-use crate::oracle::{Violation, checkpoints};
+use crate::oracle::{Result, checkpoints};
 use crate::stats::CoveragePoint;
 use crate::trace::Lane;
 use crate::world::World;
@@ -23,7 +23,7 @@ impl World {
         &mut self,
         store: &Store<SimulatedDisk>,
         base: &RecoveryBase,
-    ) -> Result<Vec<Record>, Violation> {
+    ) -> Result<Vec<Record>> {
         self.record_restored_checkpoints(store);
         for skipped in &base.skipped {
             let (id, reason) = (skipped.checkpoint, &skipped.reason);
@@ -41,7 +41,7 @@ impl World {
     }
 
     /// Advances the running checkpoint. A blocking checkpoint runs to completion immediately.
-    pub(super) fn advance_checkpoint(&mut self) -> Result<(), Violation> {
+    pub(super) fn advance_checkpoint(&mut self) -> Result<()> {
         let is_critical = |it: &Process| it.core.store().pressure() == DiskPressure::Critical;
         if self.server.process.as_ref().is_some_and(is_critical) {
             self.stats.cover(CoveragePoint::LogYielded);
@@ -57,37 +57,27 @@ impl World {
                     return Ok(());
                 }
                 Some(CheckpointProgress::Blocking) => {}
-                Some(CheckpointProgress::Finished(outcome)) => {
-                    self.on_heap_checkpoint_ended(outcome)?
-                }
+                Some(CheckpointProgress::Finished(outcome)) => self.on_checkpoint_done(outcome)?,
             }
         }
         Err(violation("livelock: a checkpoint never completes"))
     }
 
-    fn on_heap_checkpoint_ended(
-        &mut self,
-        outcome: Result<plurix_store::Checkpoint, CheckpointError>,
-    ) -> Result<(), Violation> {
+    fn on_checkpoint_done(&mut self, outcome: Result<Checkpoint, CheckpointError>) -> Result<()> {
         match outcome {
             Ok(checkpoint) => {
-                let (id, changed, relocated) =
-                    (checkpoint.id, checkpoint.changed, checkpoint.compacted);
-                self.note_at(
-                    Lane::Leader,
-                    format_args!("has {id} on disk: {changed} pages, {relocated} relocated"),
-                );
+                let (id, changed) = (checkpoint.id, checkpoint.changed);
+                let relocated = checkpoint.compacted;
+                let text = format_args!("has {id} on disk: {changed} pages, {relocated} relocated");
+                self.note_at(Lane::Leader, text);
                 self.stats.cover(CoveragePoint::CheckpointTaken);
-                if relocated > 0 {
-                    self.stats.cover(CoveragePoint::PagesRelocated);
-                }
+                self.stats
+                    .cover_if(relocated > 0, CoveragePoint::PagesRelocated);
             }
             Err(error) => {
                 self.note_at(Lane::Leader, format_args!("fails to checkpoint: {error}"));
-                checkpoints::check_failure(
-                    &error,
-                    self.disk_fails || self.server.flipped.is_some(),
-                )?;
+                let may_fail = self.disk_fails || self.server.flipped.is_some();
+                checkpoints::check_failure(&error, may_fail)?;
                 self.stats.cover(CoveragePoint::CheckpointFailed);
             }
         }
@@ -108,7 +98,7 @@ impl World {
     }
 
     /// Handles the completion of a unit of background work.
-    pub(crate) fn on_background_job(&mut self) -> Result<(), Violation> {
+    pub(crate) fn on_background_job(&mut self) -> Result<()> {
         if let Some(process) = &mut self.server.process {
             process.job_scheduled = false;
         }

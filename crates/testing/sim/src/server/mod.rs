@@ -33,7 +33,7 @@ use crate::nemesis::Slowdown;
 use crate::network::Side;
 use crate::oracle::durability::Termination;
 use crate::oracle::replica::Replica;
-use crate::oracle::{Violation, memory_bounds, require};
+use crate::oracle::{Result, Violation, memory_bounds, require};
 use crate::plan::Plan;
 use crate::scale::Input;
 use crate::stats::CoveragePoint;
@@ -51,7 +51,7 @@ const FLUSHES_MAX: u32 = 50_000;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ExitCause {
     Kill,
-    PowerCut,
+    PowerFailure,
     /// The process exited on its own, gracefully or after a disk error.
     Exit,
 }
@@ -73,9 +73,9 @@ pub(crate) struct Server {
     /// selects.
     pub(crate) pending_rollback: Option<u64>,
     /// Set if the log contains commits whose data is lost. The next process then rolls the heap
-    /// back to the newest checkpoint.
+    /// back to the latest checkpoint.
     must_roll_back: bool,
-    /// The newest checkpoint created by a rollback that the oracles know about.
+    /// The checkpoint that was created by the latest rollback reported to the oracles.
     restored: CheckpointId,
     /// Set if bits are to be flipped on the disk before the next process starts.
     pub(crate) pending_bit_rot: bool,
@@ -113,10 +113,7 @@ impl Process {
     }
 
     /// Checks that replaying the log reproduces `pages` of the heap.
-    pub(crate) fn compare_replica(
-        &self,
-        pages: impl Iterator<Item = PageNumber>,
-    ) -> Result<(), Violation> {
+    pub(crate) fn compare_replica(&self, pages: impl Iterator<Item = PageNumber>) -> Result<()> {
         match &self.replica {
             Some(replica) => replica.check(&self.core, pages),
             None => Ok(()),
@@ -192,7 +189,7 @@ fn violation(message: impl std::fmt::Display) -> Violation {
 impl World {
     /// Starts a page server from the contents of the disk. Retries later if the disk is full or
     /// failing.
-    pub(crate) fn start_leader(&mut self) -> Result<(), Violation> {
+    pub(crate) fn start_leader(&mut self) -> Result<()> {
         if self.server.process.is_some() {
             return Ok(());
         }
@@ -230,8 +227,8 @@ impl World {
         self.pump_leader()
     }
 
-    fn start_leader_later(&mut self) -> Result<(), Violation> {
-        self.note_at(Lane::Leader, format_args!("cannot start"));
+    fn start_leader_later(&mut self) -> Result<()> {
+        self.note_at(Lane::Leader, "cannot start");
         self.stats.cover(CoveragePoint::LeaderCannotStart);
         self.restart_leader();
         Ok(())
@@ -245,25 +242,22 @@ impl World {
 
     /// Ends the leader's process and schedules a restart.
     pub(crate) fn end_leader(&mut self, cause: ExitCause) {
-        if self.server.process.is_none() && cause != ExitCause::PowerCut {
+        if self.server.process.is_none() && cause != ExitCause::PowerFailure {
             return;
         }
         self.record(EntryKind::Ended(Lane::Leader), format_args!(": {cause:?}"));
         self.stats.leader_exits += 1;
         let writing = self.server.kill_at_step.is_some();
-        if cause == ExitCause::PowerCut {
-            let granularity =
-                self.disk_rng
-                    .pick(&[Granularity::Block, Granularity::Word, Granularity::Word]);
-            let percent = self.disk_rng.pick(&[0, 50, 90, 97, 100]);
-            let disk = &mut self.disk_rng;
-            self.server
-                .machine
-                .power_cut(granularity, |_, _| disk.chance(percent));
+        if cause == ExitCause::PowerFailure {
+            use Granularity::{Block, Word};
+            let (disk, machine) = (&mut self.disk_rng, &self.server.machine);
+            let granularity = disk.pick(&[Block, Word, Word]);
+            let percent = disk.pick(&[0, 50, 90, 97, 100]);
+            machine.power_cut(granularity, |_, _| disk.chance(percent));
             if self.server.last_termination != Termination::Graceful
                 || self.server.process.is_some()
             {
-                self.server.last_termination = Termination::PowerCut;
+                self.server.last_termination = Termination::PowerFailure;
             }
             self.server.reboot();
         } else {
@@ -278,7 +272,7 @@ impl World {
             return;
         }
         let lossy =
-            cause == ExitCause::PowerCut || (cause == ExitCause::Kill && self.rng.chance(50));
+            cause == ExitCause::PowerFailure || (cause == ExitCause::Kill && self.rng.chance(50));
         for connection in self.network.open_connections(Side::Server) {
             self.close(connection, Side::Server, lossy);
         }
@@ -286,14 +280,14 @@ impl World {
     }
 
     /// Requests a graceful shutdown of the leader.
-    pub(crate) fn stop_leader(&mut self) -> Result<(), Violation> {
+    pub(crate) fn stop_leader(&mut self) -> Result<()> {
         let connection = ConnectionId(u64::MAX);
         let message = ToLeader::Shutdown;
         self.dispatch_to_leader(leader::Event::Message(connection, message))
     }
 
     /// Passes an event to the leader and executes the resulting commands.
-    pub(crate) fn dispatch_to_leader(&mut self, event: leader::Event) -> Result<(), Violation> {
+    pub(crate) fn dispatch_to_leader(&mut self, event: leader::Event) -> Result<()> {
         let now = self.server.clock.read(self.now);
         if let Some(process) = &mut self.server.process {
             process.core.handle(now, event);
@@ -303,11 +297,7 @@ impl World {
     }
 
     /// Handles a frame that arrived at the leader.
-    pub(crate) fn on_leader_frame(
-        &mut self,
-        connection: ConnectionId,
-        bytes: &[u8],
-    ) -> Result<(), Violation> {
+    pub(crate) fn on_leader_frame(&mut self, connection: ConnectionId, bytes: &[u8]) -> Result<()> {
         let message: ToLeader = frame::decode(bytes).map_err(violation)?;
         self.observe_requester(connection, &message);
         self.observe_shard_header(connection, &message);
@@ -320,7 +310,7 @@ impl World {
     }
 
     /// Unblocks a connection of the leader if its send window has space again.
-    pub(crate) fn leader_writable(&mut self, connection: ConnectionId) -> Result<(), Violation> {
+    pub(crate) fn leader_writable(&mut self, connection: ConnectionId) -> Result<()> {
         let has_capacity = self.network.has_capacity(connection);
         if let Some(process) = &mut self.server.process
             && has_capacity
@@ -332,7 +322,7 @@ impl World {
         Ok(())
     }
 
-    pub(crate) fn tick_leader(&mut self) -> Result<(), Violation> {
+    pub(crate) fn tick_leader(&mut self) -> Result<()> {
         let now = self.server.clock.read(self.now);
         let Some(process) = &mut self.server.process else {
             return Ok(());
@@ -350,7 +340,7 @@ impl World {
     }
 
     /// Ticks the page server immediately, even if its timer is not due.
-    pub(crate) fn tick_leader_now(&mut self) -> Result<(), Violation> {
+    pub(crate) fn tick_leader_now(&mut self) -> Result<()> {
         if let Some(process) = &mut self.server.process {
             process.tick_at = None;
         }
@@ -359,7 +349,7 @@ impl World {
 
     /// Runs one event-loop iteration of the page server: executes the leader's commands, sends
     /// batches, and then does background work.
-    pub(crate) fn pump_leader(&mut self) -> Result<(), Violation> {
+    pub(crate) fn pump_leader(&mut self) -> Result<()> {
         self.drain_outputs()?;
         self.flush_batches()?;
         self.with_core(|core, now| {
@@ -381,7 +371,7 @@ impl World {
     fn with_core<T>(
         &mut self,
         action: impl FnOnce(&mut Core<SimulatedDisk>, Time) -> Result<T, ServerError>,
-    ) -> Result<Option<T>, Violation> {
+    ) -> Result<Option<T>> {
         let now = self.server.clock.read(self.now);
         let Some(process) = &mut self.server.process else {
             return Ok(None);
@@ -410,11 +400,8 @@ impl World {
         let Some(process) = &mut self.server.process else {
             return;
         };
-        let next = self
-            .server
-            .clock
-            .virtual_time_of(process.core.leader().next_timeout());
-        let due = next.max(self.now);
+        let timeout = process.core.leader().next_timeout();
+        let due = self.server.clock.virtual_time_of(timeout).max(self.now);
         let syncs = process.core.store().is_syncing()
             && !std::mem::replace(&mut process.sync_scheduled, true);
         if process.tick_at.is_none_or(|tick| due < tick) {
@@ -436,7 +423,7 @@ impl World {
     }
 
     /// Executes all pending outputs of the core.
-    fn drain_outputs(&mut self) -> Result<(), Violation> {
+    fn drain_outputs(&mut self) -> Result<()> {
         while let Some(output) = self.with_core(Core::poll)?.flatten() {
             self.handle_output(output)?;
             if self.reap_leader() {
@@ -446,18 +433,13 @@ impl World {
         Ok(())
     }
 
-    fn handle_output(&mut self, output: Output) -> Result<(), Violation> {
+    fn handle_output(&mut self, output: Output) -> Result<()> {
         match output {
             Output::Appended(record) => return self.on_wal_append(&record),
-            Output::CheckpointStarted {
-                id,
-                stamp: position,
-            } => {
+            Output::CheckpointStarted { id, stamp } => {
                 self.oracles.durability.on_checkpoint_begin(id);
-                self.note_at(
-                    Lane::Leader,
-                    format_args!("begins {id} at {}", position.number),
-                );
+                let number = stamp.number;
+                self.note_at(Lane::Leader, format_args!("begins {id} at {number}"));
             }
             Output::Send {
                 connection,
@@ -487,11 +469,7 @@ impl World {
     }
 
     /// Checks and sends a message other than a batch.
-    fn send_reply(
-        &mut self,
-        connection: ConnectionId,
-        message: &ToStation,
-    ) -> Result<(), Violation> {
+    fn send_reply(&mut self, connection: ConnectionId, message: &ToStation) -> Result<()> {
         if let ToStation::TeamCheckpoint(response) = message {
             self.check_fencing(connection, response)?;
         }
@@ -500,12 +478,12 @@ impl World {
                 let (durability, model) = (&self.oracles.durability, &self.oracles.model);
                 durability.check_visible(model, self.plan.leader.durability, welcome.through)?;
             }
-            ToStation::Checkpointed(Ok(newest)) => {
+            ToStation::Checkpointed(Ok(latest)) => {
                 let requested_at = self.rogue_clients.checkpoint_requested_at(connection);
                 require!(
-                    requested_at.is_none_or(|number| number.0 <= newest.commit),
+                    requested_at.is_none_or(|number| number.0 <= latest.commit),
                     "a checkpoint requested at {requested_at:?} only covers commit {}",
-                    newest.commit
+                    latest.commit
                 );
             }
             ToStation::TeamCheckpoint(TeamCheckpointResponse::Committed(number)) => {
@@ -519,7 +497,7 @@ impl World {
     }
 
     /// Shuts the page server down gracefully, with a final checkpoint and a clean-shutdown record.
-    fn shut_down_leader(&mut self) -> Result<(), Violation> {
+    fn shut_down_leader(&mut self) -> Result<()> {
         let now = self.server.clock.read(self.now);
         while let Some(process) = &mut self.server.process
             && process.core.poll_final_checkpoint(now)
@@ -549,7 +527,7 @@ impl World {
     }
 
     /// Sends batches until none is pending or the send windows are full.
-    fn flush_batches(&mut self) -> Result<(), Violation> {
+    fn flush_batches(&mut self) -> Result<()> {
         let now = self.server.clock.read(self.now);
         for _ in 0..FLUSHES_MAX {
             let Some(process) = &mut self.server.process else {

@@ -9,7 +9,7 @@ use plurix_store::{ReplayError, Store};
 use plurix_wire::CommitNumber;
 
 use super::violation;
-use crate::oracle::Violation;
+use crate::oracle::Result;
 use crate::oracle::durability::Termination;
 use crate::oracle::replica::Replica;
 use crate::stats::CoveragePoint;
@@ -22,10 +22,7 @@ type Recovered = (Core<SimulatedDisk>, Option<Replica>);
 impl World {
     /// Recovers from the checkpoint and the log, checks the result, and starts a term. Returns
     /// `None` if an expected error prevents the start.
-    pub(super) fn recover(
-        &mut self,
-        mut store: Store<SimulatedDisk>,
-    ) -> Result<Option<Recovered>, Violation> {
+    pub(super) fn recover(&mut self, mut store: Store<SimulatedDisk>) -> Result<Option<Recovered>> {
         let base = store.base().clone();
         let mut records = self.check_recovery_base(&store, &base)?;
         let settings = self.plan.leader.clone();
@@ -59,8 +56,8 @@ impl World {
         self.record_rollback(base.checkpoint.as_ref(), generation)?;
         self.oracles
             .on_recovery(mode, self.server.last_termination, &records, generation)?;
-        // The recovered log is the new baseline. A clean shutdown stays valid until a new term
-        // starts.
+        // The next recovery must find all records that this one found. After a graceful shutdown,
+        // the log stays complete until a new term starts, even if power fails.
         if self.server.last_termination != Termination::Graceful {
             self.server.last_termination = Termination::Killed { writing: false };
         }
@@ -69,17 +66,15 @@ impl World {
         };
         self.server.last_termination = Termination::Killed { writing: false };
         self.oracles.numbering.on_term_begin(term)?;
-        self.oracles
-            .durability
-            .on_sync(last_durable_commit(&core, is_invalidate_mode));
+        let synced = last_durable_commit(&core, is_invalidate_mode);
+        self.oracles.durability.on_sync(synced);
         if self.plan.disk.preloads {
             core.start_preloading();
         }
         if let Some(replica) = &mut replica {
-            let after_checkpoint = &records[covered..];
-            after_checkpoint
-                .iter()
-                .for_each(|record| replica.on_append(record));
+            for record in &records[covered..] {
+                replica.on_append(record);
+            }
         }
         if recovered.torn.is_some() {
             self.stats.cover(CoveragePoint::TornLog);
@@ -87,16 +82,11 @@ impl World {
         if generation.is_some() {
             self.stats.cover(CoveragePoint::GenerationRaised);
         }
-        let (number, torn) = (
-            core.leader().last_commit(),
-            recovered.torn.map(|torn| torn.offset),
-        );
+        let (number, count) = (core.leader().last_commit(), recovered.records);
+        let torn = recovered.torn.map(|torn| torn.offset);
         self.record(
             EntryKind::Started(Lane::Leader),
-            format_args!(
-                ": {term} at {number} of {generation:?}, {} records, torn {torn:?}",
-                recovered.records
-            ),
+            format_args!(": {term} at {number} of {generation:?}, {count} records, torn {torn:?}"),
         );
         Ok(Some((core, replica)))
     }
@@ -108,9 +98,9 @@ pub(super) fn last_durable_commit(
     core: &Core<SimulatedDisk>,
     is_invalidate_mode: bool,
 ) -> CommitNumber {
-    let newest = core.store().checkpoints().last();
+    let latest = core.store().checkpoints().last();
     match is_invalidate_mode {
-        true => newest.map_or(CommitNumber(0), |newest| newest.stamp.number),
+        true => latest.map_or(CommitNumber(0), |latest| latest.stamp.number),
         false => core.store().synced(),
     }
 }

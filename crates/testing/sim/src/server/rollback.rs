@@ -9,21 +9,21 @@ use plurix_wire::{CommitNumber, Generation, Incarnation};
 
 use super::{ExitCause, violation};
 use crate::library;
-use crate::oracle::{CommitPoint, Violation};
+use crate::oracle::{CommitPoint, Result};
 use crate::stats::CoveragePoint;
 use crate::trace::Lane;
 use crate::world::World;
 
-/// Range of disk operations after which a rollback may be killed. A rollback takes no more than
-/// these.
+/// Range of the number of disk operations after which a rollback may be killed. It covers all
+/// operations of a rollback.
 const KILL_STEPS: std::ops::Range<u64> = 1..40;
 
 impl World {
     /// Stops or kills the page server, and makes the next process roll the heap back.
-    pub(crate) fn request_rollback(&mut self) -> Result<(), Violation> {
+    pub(crate) fn request_rollback(&mut self) -> Result<()> {
         if self.plan.library == Some(library::Kind::Outbox) {
-            // Outbox deliveries cannot be undone, so after a manual rollback the guarantee does not
-            // hold.
+            // Skip the rollback, because it cannot undo outbox deliveries, and the outbox oracle
+            // would report them as lost.
             return Ok(());
         }
         self.server.pending_rollback = Some(self.rng.below(1 << 32));
@@ -58,13 +58,13 @@ impl World {
         }
     }
 
-    /// Rolls the heap back to the checkpoint that `choice` selects, or to the newest usable one.
+    /// Rolls the heap back to the checkpoint that `choice` selects, or to the latest usable one.
     /// Returns `false` if the process was killed during the rollback.
     pub(super) fn roll_back_store(
         &mut self,
         store: &mut Store<SimulatedDisk>,
         choice: Option<u64>,
-    ) -> Result<bool, Violation> {
+    ) -> Result<bool> {
         self.record_restored_checkpoints(store);
         let count = store.checkpoints().len() as u64;
         let chosen = choice.and_then(|choice| choice.checked_rem(count));
@@ -118,7 +118,7 @@ impl World {
         &mut self,
         base: Option<&Checkpoint>,
         generation: Option<Generation>,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         let Some(base) = base else { return Ok(()) };
         if base.origin != Origin::Restored || base.id <= self.server.restored {
             return Ok(());

@@ -9,14 +9,14 @@ use plurix_wire::wal_record::{Body, Record};
 
 use super::{ExitCause, ORACLE, violation};
 use crate::event_queue::Timer;
-use crate::oracle::{Violation, require};
+use crate::oracle::{CommitPoint, Result, require};
 use crate::stats::CoveragePoint;
 use crate::trace::{EntryKind, Lane, ShortIncarnation};
 use crate::world::World;
 
 impl World {
     /// Passes an appended record to the oracles and the trace.
-    pub(super) fn on_wal_append(&mut self, record: &Record) -> Result<(), Violation> {
+    pub(super) fn on_wal_append(&mut self, record: &Record) -> Result<()> {
         let is_team_checkpoint = matches!(
             record.body,
             Body::TeamCheckpointChunk { .. } | Body::TeamCheckpoint { .. }
@@ -30,42 +30,33 @@ impl World {
         if let Some(replica) = process.and_then(|process| process.replica.as_mut()) {
             replica.on_append(record);
         }
-        let stamp = record.stamp;
-        let record = &self.oracles.numbering.with_write_set(record);
-        if let Body::Commit { id, writes, .. } = &record.body {
-            self.stats.commits += 1;
-            let (generation, number) = (stamp.generation, stamp.number);
-            let kind = EntryKind::Logged {
-                generation,
-                number,
-                id: *id,
-            };
-            self.record(kind, format_args!("{writes:?}"));
-        } else {
-            match &record.body {
-                Body::Joined(member) => {
-                    let (station, short) = (member.station, ShortIncarnation(member.incarnation));
-                    self.note_at(
-                        Lane::Leader,
-                        format_args!("logs {short} joined as {station}"),
-                    );
-                }
-                Body::Left(incarnation) => {
-                    let short = ShortIncarnation(*incarnation);
-                    self.note_at(Lane::Leader, format_args!("logs {short} left"));
-                }
-                other => self.note_at(Lane::Leader, format_args!("logs {other:?}")),
+        match &self.oracles.numbering.with_write_set(record).body {
+            Body::Commit { id, writes, .. } => {
+                self.stats.commits += 1;
+                let at = CommitPoint::new(record.stamp.generation, record.stamp.number);
+                let kind = EntryKind::Logged { at, id: *id };
+                self.record(kind, format_args!("{writes:?}"));
             }
+            Body::Joined(member) => {
+                let (station, short) = (member.station, ShortIncarnation(member.incarnation));
+                let text = format_args!("logs {short} joined as {station}");
+                self.note_at(Lane::Leader, text);
+            }
+            Body::Left(incarnation) => {
+                let short = ShortIncarnation(*incarnation);
+                self.note_at(Lane::Leader, format_args!("logs {short} left"));
+            }
+            other => self.note_at(Lane::Leader, format_args!("logs {other:?}")),
         }
         Ok(())
     }
 
     /// Starts a log sync if commits are waiting for one, or at random in memory mode.
-    pub(super) fn begin_sync(&mut self) -> Result<(), Violation> {
+    pub(super) fn begin_sync(&mut self) -> Result<()> {
         let Some(process) = &self.server.process else {
             return Ok(());
         };
-        // In memory mode, an occasional sync delays no commit and must not lose data.
+        // Memory mode needs no syncs. Sync at random anyway, to vary what a power failure loses.
         let wanted = match self.plan.leader.durability {
             Durability::Durable => process.core.awaits_log(),
             Durability::Memory => self.disk_rng.chance(self.plan.sync_percent),
@@ -97,7 +88,7 @@ impl World {
     }
 
     /// Handles the completion of a sync.
-    pub(crate) fn on_sync_complete(&mut self) -> Result<(), Violation> {
+    pub(crate) fn on_sync_complete(&mut self) -> Result<()> {
         let syncing = self.server.process.as_mut().map(|it| it.syncing.take());
         let synced: Option<leader::Event> = match syncing.flatten() {
             None => None,
@@ -111,7 +102,7 @@ impl World {
     }
 
     /// Handles the completion of a background sync.
-    pub(crate) fn on_background_sync_complete(&mut self) -> Result<(), Violation> {
+    pub(crate) fn on_background_sync_complete(&mut self) -> Result<()> {
         if let Some(process) = &mut self.server.process {
             process.sync_scheduled = false;
         }
@@ -122,7 +113,7 @@ impl World {
     }
 
     /// Ends the page server after a fatal error. Fails unless an injected fault explains the error.
-    pub(super) fn fail_leader(&mut self, error: ServerError) -> Result<(), Violation> {
+    pub(super) fn fail_leader(&mut self, error: ServerError) -> Result<()> {
         self.note_at(Lane::Leader, format_args!("fatal error: {error}"));
         let point = match error {
             ServerError::Append(AppendError::NoSpace { .. }) => CoveragePoint::NoSpaceForMembership,
@@ -131,7 +122,8 @@ impl World {
                 CoveragePoint::LogFailed
             }
             ServerError::Append(_) => CoveragePoint::LogFailed,
-            // If the file could not be marked as damaged, the next process will hit the same page.
+            // An injected bit flip explains both an unreadable page and a failure to mark its file
+            // as corrupt.
             ServerError::Unreadable(_) | ServerError::System { .. }
                 if self.server.flipped.is_some() =>
             {
@@ -146,7 +138,7 @@ impl World {
 
     /// Checks that the log stays failed after a failed sync. The state of the unsynced data is
     /// unknown, even if the next `fsync` succeeds, as it does on Linux.
-    fn check_sync_failure_is_permanent(&mut self) -> Result<(), Violation> {
+    fn check_sync_failure_is_permanent(&mut self) -> Result<()> {
         self.server.machine.fail_syncs(false);
         if let Some(process) = &mut self.server.process {
             require!(

@@ -1,7 +1,7 @@
 //! Messages that a faulty or incompatible station could send. The receiver must reject each of them
 //! in every state.
 
-use plurix_wire::diff::{Diffs, DiffsBuilder};
+use plurix_wire::diff::DiffsBuilder;
 use plurix_wire::message::PageRange;
 use plurix_wire::message::peer::{
     Arrive, DiffBatch, FromCoordinator, Home, Pages, Release, Subscription, ToCoordinator, ToPeer,
@@ -35,14 +35,8 @@ pub(super) fn generate(
             arrive(INVALID_INTERVAL, size),
             "an arrival for the wrong interval",
         ),
-        3 => (
-            fetch(INVALID_INTERVAL, INVALID_RANGE),
-            "a fetch for the wrong interval",
-        ),
-        4 => (
-            fetch(interval, INVALID_RANGE),
-            "a fetch outside all weak regions",
-        ),
+        3 => (fetch(INVALID_INTERVAL), "a fetch for the wrong interval"),
+        4 => (fetch(interval), "a fetch outside all weak regions"),
         5 => {
             let ack = WeakMessage::DiffAck(1 << 60);
             (ack.into(), "an acknowledgment of diffs that were not sent")
@@ -90,13 +84,12 @@ fn arrive(interval: Interval, size: u16) -> ToPeer {
     ToCoordinator::Arrive(arrive).into()
 }
 
-fn fetch(interval: Interval, range: PageRange) -> ToPeer {
-    WeakMessage::Fetch {
+fn fetch(interval: Interval) -> ToPeer {
+    ToPeer::Weak(WeakMessage::Fetch {
         interval,
-        range,
+        range: INVALID_RANGE,
         subscription: Subscription::default(),
-    }
-    .into()
+    })
 }
 
 fn claimed() -> ToPeer {
@@ -116,12 +109,8 @@ fn pages(interval: Interval) -> ToPeer {
 }
 
 fn diff_batch(interval: Interval) -> ToPeer {
-    let diffs = diffs();
-    WeakMessage::Diffs(DiffBatch { interval, diffs }).into()
-}
-
-fn diffs() -> Diffs {
     let mut builder = DiffsBuilder::new();
     builder.push_cache_line(INVALID_RANGE.first, 0, 1, &[7; CACHE_LINE_BYTES]);
-    builder.finish()
+    let diffs = builder.finish();
+    WeakMessage::Diffs(DiffBatch { interval, diffs }).into()
 }

@@ -23,7 +23,7 @@ use plurix_wire::{Generation, Rank};
 use super::checkpoints::TEAM;
 use crate::event_queue::{Event, Timer};
 use crate::network::{Endpoints, Side};
-use crate::oracle::Violation;
+use crate::oracle::Result;
 use crate::stats::CoveragePoint;
 use crate::trace::Lane;
 use crate::world::World;
@@ -37,7 +37,8 @@ pub(super) struct Detection {
     pub(super) tag: IncarnationTag,
     detector: FailureDetector,
     monitor: Option<ConnectionMonitor>,
-    /// When the first station of this team was found removed. Only the oracle uses this.
+    /// When this station's tick first found that the cluster had removed a member of the team. Only
+    /// the detection oracle uses this time.
     removal: Option<Time>,
 }
 
@@ -66,19 +67,13 @@ impl World {
         view.unwrap_or_default()
     }
 
-    /// Whether the session of every station knows all others, as after the transaction in which
-    /// the library reads the team's record.
+    /// Returns whether the session of every station lists all stations as members. The library
+    /// reaches this state in the transaction that reads the team's record.
     pub(super) fn sessions_know_each_other(&self) -> bool {
-        let views: Vec<_> = (0..self.members.len())
-            .map(|it| self.cluster_view(it))
-            .collect();
-        views.iter().all(|peer| {
-            let knows = |view: &ClusterView| {
-                peer.incarnation
-                    .is_some_and(|it| view.members.contains(&it))
-            };
-            views.iter().all(knows)
-        })
+        let stations = 0..self.members.len();
+        let views: Vec<_> = stations.map(|it| self.cluster_view(it)).collect();
+        let is_known = |incarnation| views.iter().all(|view| view.members.contains(&incarnation));
+        views.iter().all(|it| it.incarnation.is_some_and(is_known))
     }
 
     /// Starts the failure detectors of a new team, each station on a host of its own.
@@ -115,20 +110,16 @@ impl World {
     }
 
     fn schedule_silent_fault(&mut self) {
-        let next = self
-            .plan
-            .team
-            .silent
-            .as_ref()
-            .and_then(|it| it.faults.last());
-        if let Some((delay, _)) = next {
+        if let Some(plan) = &self.plan.team.silent
+            && let Some((delay, _)) = plan.faults.last()
+        {
             let event = Event::SilentFault(self.team.epoch.number);
             self.queue.push(self.now + *delay, event);
         }
     }
 
     /// Injects the next planned fault, unless the epoch that it was scheduled for has ended.
-    pub(crate) fn next_silent_fault(&mut self, epoch: u64) -> Result<(), Violation> {
+    pub(crate) fn next_silent_fault(&mut self, epoch: u64) -> Result<()> {
         let plan = self.plan.team.silent.as_mut();
         let plan = plan.filter(|_| epoch == self.team.epoch.number);
         let Some((_, fault)) = plan.and_then(|it| it.faults.pop()) else {
@@ -138,8 +129,8 @@ impl World {
         self.on_fault_due(fault)
     }
 
-    /// A station's periodic tick.
-    pub(crate) fn tick_detectors(&mut self, epoch: u64, station: usize) -> Result<(), Violation> {
+    /// Ticks a station's failure detector and connection monitor, and carries out their actions.
+    pub(crate) fn tick_detectors(&mut self, epoch: u64, station: usize) -> Result<()> {
         if epoch != self.team.epoch.number || self.has_left_team(station) {
             return Ok(());
         }
@@ -148,10 +139,8 @@ impl World {
         let Some(detection) = self.detection(station) else {
             return Ok(());
         };
-        let action = detection
-            .monitor
-            .as_mut()
-            .and_then(|it| it.tick(now, &view));
+        let monitor = detection.monitor.as_mut();
+        let action = monitor.and_then(|it| it.tick(now, &view));
         if let Some(verdict) = detection.detector.tick(now, &view) {
             return self.act_on_verdict(station, verdict);
         }
@@ -163,10 +152,8 @@ impl World {
                 PeerAction::Probe(to) => self.probe(station, to),
             }
         }
-        match (
-            action,
-            self.team.epoch.stations[station].checkpointing.connection,
-        ) {
+        let connection = self.team.epoch.stations[station].checkpointing.connection;
+        match (action, connection) {
             (Some(ConnectionAction::Ping), Some(connection)) => {
                 let ping = self.team_checkpoint_request(station, TeamCheckpointRequest::Ping);
                 self.send(connection, Side::Server, &ping);
@@ -183,7 +170,8 @@ impl World {
         Ok(())
     }
 
-    /// The peer's kernel answers a probe even if the process is paused.
+    /// Tells the failure detector of `station` whether the host of `rank` is reachable. A host's
+    /// kernel answers the probe even if its process is paused.
     fn probe(&mut self, station: usize, rank: Rank) {
         let peer = usize::from(rank.0);
         let is_partitioned = self.network.partitioned_until([station, peer]) > Some(self.now);
@@ -193,7 +181,7 @@ impl World {
         }
     }
 
-    fn act_on_verdict(&mut self, station: usize, verdict: Verdict) -> Result<(), Violation> {
+    fn act_on_verdict(&mut self, station: usize, verdict: Verdict) -> Result<()> {
         self.stats.cover(match verdict {
             Verdict::PeerFailed(_) => CoveragePoint::PeerDeclaredFailed,
             Verdict::Fenced => CoveragePoint::StationFenced,
@@ -204,10 +192,9 @@ impl World {
         if let Verdict::Excluded(rank) = verdict {
             let has_crashed = self.team.epoch.stations[usize::from(rank.0)].has_crashed;
             let was_partitioned = !has_crashed || self.team.epoch.was_partitioned;
-            self.team
-                .liveness
-                .station_is_excluded(station, was_partitioned)?;
-            self.team.liveness.failure(self.now);
+            let liveness = &mut self.team.liveness;
+            liveness.station_is_excluded(station, was_partitioned)?;
+            liveness.failure(self.now);
             self.network.move_host(station);
             self.stop_member(station)?;
         }
@@ -215,31 +202,29 @@ impl World {
     }
 
     /// Makes `station` leave the team because of a failure that it has observed.
-    pub(crate) fn leave_team(&mut self, station: usize, reason: &str) -> Result<(), Violation> {
+    pub(crate) fn leave_team(&mut self, station: usize, reason: &str) -> Result<()> {
         if self.team.epoch.has_ended || self.has_left_team(station) {
             return Ok(());
         }
         let lane = Lane::Station(station);
         self.note_at(lane, format_args!("leaves the team: {reason}"));
         // A session may outlive a power failure of the page server. Its team learns of the new
-        // generation only with its next checkpoint request, however late that is.
-        let generation = self
-            .detection(station)
-            .map(|detection| detection.tag.generation);
+        // generation only with its next checkpoint request, so a late departure is not an error.
+        let generation = self.detection(station).map(|it| it.tag.generation);
         let is_outdated = generation != self.status().map(|it| Generation(it.generation));
         if is_outdated || self.network.has_permanent_partition() {
             self.team.liveness.failure(self.now);
         }
         if self.faults_enabled {
-            self.team
-                .liveness
-                .station_leaves(self.now, station, reason)?;
+            let liveness = &self.team.liveness;
+            liveness.station_leaves(self.now, station, reason)?;
         }
         self.disconnect_from_team(station);
         Ok(())
     }
 
-    /// A station's process has ended. Without silent faults, the whole team knows immediately.
+    /// Handles the end of a station's process. In seeds without silent faults, all other stations
+    /// learn of the crash immediately, which ends the epoch.
     pub(crate) fn on_station_crashed(&mut self, station: usize) {
         if !self.has_silent_faults() {
             return self.end_team();
@@ -315,7 +300,7 @@ impl World {
     }
 
     /// If the cluster has removed a station that is paused or isolated, a spare host takes over.
-    /// The old host returns at `until` and, unaware of that, asks to form the team again.
+    /// The old host returns at `until`, unaware of its removal, and tries to form the team again.
     pub(crate) fn replace_station(&mut self, station: usize, until: Time) {
         let tag = self.session_tag(station);
         if self.faults_enabled && self.is_member(tag) == Some(false) {
@@ -325,8 +310,8 @@ impl World {
         }
     }
 
-    /// A removed station returns. If the page server obeyed it, it would refuse all further
-    /// checkpoints of the real team.
+    /// Makes a removed station request the latest checkpoint, as if it formed a new team. The page
+    /// server must refuse, or it would reject all further checkpoints of the real team.
     pub(crate) fn zombie_returns(&mut self, station: usize, tag: IncarnationTag) {
         if self.is_member(tag) == Some(false) {
             let connection = self.network.connect(Endpoints::TeamCheckpoint(station));
@@ -349,7 +334,7 @@ impl World {
         &mut self,
         connection: ConnectionId,
         response: &TeamCheckpointResponse,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         if self.team.liveness.check_response(connection, response)? {
             self.stats.cover(CoveragePoint::RemovedStationRefused);
         }
@@ -357,9 +342,9 @@ impl World {
     }
 
     /// Checks the time bounds for a station that is still in its team.
-    fn check_liveness(&mut self, station: usize) -> Result<(), Violation> {
+    fn check_liveness(&mut self, station: usize) -> Result<()> {
         if !self.faults_enabled {
-            // A mask has ended the faults early, and some events are still delayed.
+            // Skip the check: a mask has ended the faults early, but some events are still delayed.
             return Ok(());
         }
         let stations = &self.team.epoch.stations;

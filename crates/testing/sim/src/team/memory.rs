@@ -6,7 +6,7 @@
 use plurix_memory::{HostMemory, Mechanism, View, ViewHandle};
 
 use super::script::Address;
-use crate::oracle::Violation;
+use crate::oracle::{Result, Violation};
 
 /// The application's mapping of a station's view.
 pub(super) struct Memory(ViewHandle);
@@ -33,16 +33,16 @@ impl Memory {
     }
 
     /// Loads a byte from a page to which the protocol has granted read access.
-    pub(super) fn load(&self, address: Address) -> Result<u8, Violation> {
-        match self.0.slice::<u8>(offset(address), 1) {
+    pub(super) fn load(&self, address: Address) -> Result<u8> {
+        match self.0.slice::<u8>(address.heap_offset(), 1) {
             Ok(bytes) => Ok(bytes[0]),
             Err(error) => Err(access_violation(address, &error)),
         }
     }
 
     /// Stores a byte to a page to which the protocol has granted write access.
-    pub(super) fn store(&self, address: Address, value: u8) -> Result<(), Violation> {
-        match self.0.slice_mut::<u8>(offset(address), 1) {
+    pub(super) fn store(&self, address: Address, value: u8) -> Result<()> {
+        match self.0.slice_mut::<u8>(address.heap_offset(), 1) {
             Ok(mut bytes) => bytes[0] = value,
             Err(error) => return Err(access_violation(address, &error)),
         }
@@ -50,13 +50,8 @@ impl Memory {
     }
 }
 
-fn offset(address: Address) -> u64 {
-    address.page.offset() + u64::from(address.offset)
-}
-
 fn access_violation(address: Address, error: &dyn std::error::Error) -> Violation {
-    Violation::new(
-        "memory",
-        format!("the protocol granted access to {address}, but the access failed: {error}"),
-    )
+    let message =
+        format!("the protocol granted access to {address}, but the access failed: {error}");
+    Violation::new("memory", message)
 }

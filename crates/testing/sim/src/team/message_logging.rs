@@ -13,14 +13,14 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 
 use plurix_protocol::Span;
-use plurix_protocol::team::message_log::{self, Event, EventResult, MessageLog};
+use plurix_protocol::team::message_log::{Event, EventResult, MessageLog, ReplayAction};
 use plurix_wire::{PAGE_BYTES, PageNumber};
 
 use super::oracle::determinants::{Determinants, check_no_divergence};
 use super::oracle::replay::{self, Stores};
 use super::script::{Address, Step};
 use super::{Epoch, add_regions};
-use crate::oracle::Violation;
+use crate::oracle::Result;
 use crate::plan::TeamPlan;
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
@@ -89,10 +89,8 @@ fn event(step: Step) -> Option<Event> {
 }
 
 fn address_of(offset: u64) -> Address {
-    Address {
-        page: PageNumber((offset / PAGE_BYTES as u64) as u32),
-        offset: (offset % PAGE_BYTES as u64) as u16,
-    }
+    let page = PageNumber::containing(offset);
+    Address::new(page, (offset % PAGE_BYTES as u64) as u16)
 }
 
 impl World {
@@ -102,11 +100,8 @@ impl World {
         logs.suspended.clear();
         for (index, station) in epoch.stations.iter_mut().enumerate() {
             let may_suspend = epoch.is_logged && !logs.chance.chance(ROLLBACK_PERCENT);
-            if may_suspend
-                && station
-                    .peer
-                    .suspend(|it| epoch.workers[it].borrowed.clone())
-            {
+            let borrowed = |worker: usize| epoch.workers[worker].borrowed.clone();
+            if may_suspend && station.peer.suspend(borrowed) {
                 logs.suspended.insert(index);
             }
         }
@@ -115,11 +110,8 @@ impl World {
     /// Carries the message logs and suspended workers of the `previous` epoch over into the new
     /// one. Returns `false` if some suspended workers must roll back after all.
     pub(super) fn resume_logs(&mut self, mut previous: Epoch) -> bool {
-        let (plan, epoch, logs) = (
-            &self.plan.team,
-            &mut self.team.epoch,
-            &mut self.team.message_logs,
-        );
+        let plan = &self.plan.team;
+        let (epoch, logs) = (&mut self.team.epoch, &mut self.team.message_logs);
         let lost = std::mem::take(&mut logs.lost);
         logs.suspended.retain(|station| !lost.contains(station));
         for (index, station) in epoch.stations.iter_mut().enumerate() {
@@ -137,9 +129,8 @@ impl World {
                 }
                 old => {
                     let log = old.and_then(|old| old.peer.take_message_log());
-                    station
-                        .peer
-                        .enable_message_log(log.unwrap_or(MessageLog::new(logs.max_bytes)));
+                    let log = log.unwrap_or(MessageLog::new(logs.max_bytes));
+                    station.peer.enable_message_log(log);
                 }
             }
         }
@@ -153,18 +144,15 @@ impl World {
         let determinant_logs: Option<Vec<_>> = determinant_logs.into_iter().collect();
         let mut can_resume = true;
         for (index, station) in epoch.stations.iter_mut().enumerate() {
-            can_resume &= station.peer.resume(
-                checkpoint_phase,
-                local_workers(plan, index),
-                determinant_logs.clone(),
-            );
+            let (workers, determinants) = (local_workers(plan, index), determinant_logs.clone());
+            can_resume &= station.peer.resume(checkpoint_phase, workers, determinants);
         }
         can_resume
     }
 
     /// Executes the next replayed or pending event of a worker. Returns whether none is left, so
     /// that the worker can continue its script.
-    pub(super) fn advance_message_log(&mut self, index: usize) -> Result<bool, Violation> {
+    pub(super) fn advance_message_log(&mut self, index: usize) -> Result<bool> {
         let station = self.team.epoch.workers[index].station;
         let peer = self.peer(station);
         let (was_suspended, is_replay) = (peer.is_suspended(), peer.is_replaying(index));
@@ -181,16 +169,14 @@ impl World {
             self.wake_workers(station);
         }
         match action {
-            message_log::ReplayAction::Idle if !is_suspended => {
+            ReplayAction::Idle if !is_suspended => {
                 let result = self.peer(station).take_result(index);
                 self.team.epoch.workers[index].apply_event_result(result);
                 return Ok(true);
             }
-            message_log::ReplayAction::Idle | message_log::ReplayAction::Blocked => {
-                self.block_worker(index)?
-            }
-            message_log::ReplayAction::ArriveAtBarrier { .. } => self.arrive_at_barrier(index)?,
-            message_log::ReplayAction::Completed(event, result) => {
+            ReplayAction::Idle | ReplayAction::Blocked => self.block_worker(index)?,
+            ReplayAction::ArriveAtBarrier { .. } => self.arrive_at_barrier(index)?,
+            ReplayAction::Completed(event, result) => {
                 let how = if is_replay { "replayed" } else { "live" };
                 self.note(format_args!(
                     "station {station} worker {index}, {how}: {event:?}"
@@ -215,7 +201,7 @@ impl World {
                 ends_phase: ends_phase(&self.plan.team, worker.interval),
             },
             Some(Step::Store(address, _) | Step::Add(address, _) | Step::Borrow(address)) => {
-                let offset = address.page.offset() + u64::from(address.offset);
+                let offset = address.heap_offset();
                 worker.borrowed.add(offset..offset + 1);
                 return false;
             }
@@ -231,9 +217,8 @@ impl World {
                 None => return false,
             },
         };
-        epoch.stations[worker.station]
-            .peer
-            .submit(index, event, &mut worker.borrowed);
+        let peer = &mut epoch.stations[worker.station].peer;
+        peer.submit(index, event, &mut worker.borrowed);
         let span = Span(self.team.timing.within(self.plan.team.think_ns.clone()));
         self.schedule_step(index, span);
         true
@@ -245,45 +230,32 @@ impl World {
         index: usize,
         completed: (&Event, &EventResult),
         is_replay: bool,
-    ) -> Result<(), Violation> {
-        let worker_interval = (index, self.team.epoch.workers[index].interval);
+    ) -> Result<()> {
+        let worker = (index, self.team.epoch.workers[index].interval);
+        let (oracles, logs) = (&mut self.team.epoch.oracles, &mut self.team.message_logs);
         match completed {
             (Event::Store(offset, bytes), _) => {
                 for (at, byte) in (*offset..).zip(bytes) {
-                    let values = &mut self.team.epoch.oracles.values;
-                    self.team.message_logs.stores.check_replayed(
-                        worker_interval,
-                        (address_of(at), *byte),
-                        values,
-                    )?;
-                    values.stored(address_of(at), *byte);
+                    let (address, values) = (address_of(at), &mut oracles.values);
+                    logs.stores
+                        .check_replayed(worker, (address, *byte), values)?;
+                    values.stored(address, *byte);
                 }
                 self.stats.cover(CoveragePoint::WriteReplayed);
             }
             (&Event::Lock(lock), _) => {
                 self.record_acquire(index, lock)?;
-                self.team
-                    .message_logs
-                    .oracle
-                    .acquired(worker_interval, lock, is_replay)?;
-                if is_replay {
-                    self.stats.cover(CoveragePoint::LockOrderReplayed);
-                }
+                let oracle = &mut self.team.message_logs.oracle;
+                oracle.acquired(worker, lock, is_replay)?;
+                self.stats
+                    .cover_if(is_replay, CoveragePoint::LockOrderReplayed);
             }
             (&Event::Unlock(lock), _) => self.record_release(index, lock),
             (&Event::SetFlag(flag, _), _) => self.record_flag_set(index, flag),
             (&Event::WaitFlag(flag, _), _) => self.record_flag_seen(index, flag),
-            (&Event::Add(counter, value), &EventResult::PreviousValue(previous_value)) => {
-                self.team
-                    .epoch
-                    .oracles
-                    .counters
-                    .added(counter, previous_value, value);
-                self.team.message_logs.oracle.counted(
-                    worker_interval,
-                    previous_value,
-                    is_replay,
-                )?;
+            (&Event::Add(counter, value), &EventResult::PreviousValue(previous)) => {
+                oracles.counters.added(counter, previous, value);
+                logs.oracle.counted(worker, previous, is_replay)?;
             }
             _ => {}
         }

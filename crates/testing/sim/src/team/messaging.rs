@@ -12,13 +12,41 @@ use super::oracle::rejections::{ORACLE, expect_accepted};
 use super::worker::State;
 use crate::event_queue::Timer;
 use crate::network::Side;
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, Violation, require};
 use crate::stats::CoveragePoint;
 use crate::trace::Lane;
 use crate::world::World;
 
 /// Delay until a woken worker runs, in nanoseconds.
 const WAKE_NS: std::ops::Range<u64> = 100..3_000;
+
+/// Returns the coverage point that station `from` reaches by sending `message`, if any.
+fn coverage_of(from: usize, message: &ToPeer) -> Option<CoveragePoint> {
+    use FromCoordinator::{Grant, Release, Revoke};
+    Some(match message {
+        ToPeer::FromCoordinator(message) => match message {
+            Release(release) if !release.weak.migrations.is_empty() => CoveragePoint::HomeMigrated,
+            Revoke(_) => CoveragePoint::LockRevoked,
+            Grant { locks, .. } if locks.len() > 1 => CoveragePoint::HoldWindowEnded,
+            Grant { write_notices, .. } if !write_notices.is_empty() => {
+                CoveragePoint::GrantWithWriteNotices
+            }
+            _ => return None,
+        },
+        ToPeer::Weak(WeakMessage::Diffs(_)) => CoveragePoint::DiffsSent,
+        ToPeer::Weak(WeakMessage::Fetch { subscription, .. }) if subscription.pushes > 0 => {
+            CoveragePoint::PageSubscribed
+        }
+        ToPeer::Sequential(SequentialMessage::Request(it))
+            if usize::from(it.requester.0) != from =>
+        {
+            CoveragePoint::RequestForwarded
+        }
+        ToPeer::Sequential(SequentialMessage::Grant(_)) => CoveragePoint::OwnerChanged,
+        ToPeer::Sequential(SequentialMessage::Invalidate { .. }) => CoveragePoint::CopyInvalidated,
+        _ => return None,
+    })
+}
 
 impl World {
     pub(super) fn schedule_step(&mut self, worker: usize, span: Span) {
@@ -52,7 +80,7 @@ impl World {
     }
 
     /// Handles the expiry of a peer's timer, which serves the remote requests that it had deferred.
-    pub(crate) fn on_peer_timeout(&mut self, epoch: u64, station: usize) -> Result<(), Violation> {
+    pub(crate) fn on_peer_timeout(&mut self, epoch: u64, station: usize) -> Result<()> {
         if epoch != self.team.epoch.number
             || self.is_team_restarting()
             || self.has_left_team(station)
@@ -81,7 +109,7 @@ impl World {
 
     /// Executes the pending commands of a peer, and releases its workers if their barrier has
     /// opened.
-    pub(super) fn flush_peer(&mut self, station: usize) -> Result<(), Violation> {
+    pub(super) fn flush_peer(&mut self, station: usize) -> Result<()> {
         while let Some(command) = self.team.epoch.stations[station].peer.poll() {
             match command {
                 Command::Send(to, message) => {
@@ -89,10 +117,8 @@ impl World {
                 }
                 Command::OpenBarrier => {
                     let opened = self.team.epoch.stations[station].peer.open_barrier();
-                    expect_accepted(
-                        opened,
-                        format_args!("station {station} cannot open a barrier"),
-                    )?;
+                    let context = format_args!("station {station} cannot open a barrier");
+                    expect_accepted(opened, context)?;
                 }
                 Command::Load(range) => self.load_from_checkpoint(station, range),
                 Command::Checkpoint {
@@ -105,22 +131,15 @@ impl World {
         self.schedule_peer_timeout(station);
         let epoch = &mut self.team.epoch;
         let local = &mut epoch.stations[station];
-        let failure = local.peer.view_mut().take_failure();
-        if let Some(failure) = failure {
-            return Err(Violation::new(
-                "memory",
-                format_args!("the view failed: {failure:?}"),
-            ));
+        if let Some(failure) = local.peer.view_mut().take_failure() {
+            let message = format!("the view failed: {failure:?}");
+            return Err(Violation::new("memory", message));
         }
         if local.checkpointing.blocked_interval.is_some() {
             return Ok(());
         }
         let interval = epoch.start.phase + local.peer.interval().0 as usize;
-        let mut local = epoch
-            .workers
-            .iter()
-            .filter(|worker| worker.station == station);
-        match local.next() {
+        match epoch.workers.iter().find(|it| it.station == station) {
             Some(worker) if worker.interval < interval && worker.state != State::Done => {
                 self.open_barrier(station, interval - 1)
             }
@@ -129,61 +148,25 @@ impl World {
     }
 
     fn send_peer_message(&mut self, from: usize, to: usize, message: &ToPeer) {
-        match message {
-            ToPeer::FromCoordinator(message) => match message {
-                FromCoordinator::Release(release) if !release.weak.migrations.is_empty() => {
-                    self.stats.cover(CoveragePoint::HomeMigrated);
-                }
-                FromCoordinator::Revoke(_) => self.stats.cover(CoveragePoint::LockRevoked),
-                FromCoordinator::Grant { locks, .. } if locks.len() > 1 => {
-                    self.stats.cover(CoveragePoint::HoldWindowEnded);
-                }
-                FromCoordinator::Grant { write_notices, .. } if !write_notices.is_empty() => {
-                    self.stats.cover(CoveragePoint::GrantWithWriteNotices);
-                }
-                _ => {}
-            },
-            ToPeer::Weak(WeakMessage::Diffs(_)) => self.stats.cover(CoveragePoint::DiffsSent),
-            ToPeer::Weak(WeakMessage::Fetch { subscription, .. }) if subscription.pushes > 0 => {
-                self.stats.cover(CoveragePoint::PageSubscribed);
-            }
-            ToPeer::Sequential(message) => match message {
-                SequentialMessage::Request(request) if usize::from(request.requester.0) != from => {
-                    self.stats.cover(CoveragePoint::RequestForwarded);
-                }
-                SequentialMessage::Grant(_) => self.stats.cover(CoveragePoint::OwnerChanged),
-                SequentialMessage::Invalidate { .. } => {
-                    self.stats.cover(CoveragePoint::CopyInvalidated)
-                }
-                _ => {}
-            },
-            _ => {}
+        if let Some(point) = coverage_of(from, message) {
+            self.stats.cover(point);
         }
         self.send_with_datagrams([from, to], message);
     }
 
     pub(super) fn send_to_peer(&mut self, [from, to]: [usize; 2], message: &ToPeer) {
-        let pair = [from.min(to), from.max(to)];
-        let side = if to < from {
-            Side::Server
-        } else {
-            Side::Client
+        let (pair, side) = match to < from {
+            true => ([to, from], Side::Server),
+            false => ([from, to], Side::Client),
         };
         self.send(self.team.epoch.connections[&pair], side, message);
     }
 
     /// Handles a frame that station `to` receives from station `from`.
-    pub(crate) fn on_peer_frame(
-        &mut self,
-        from: usize,
-        to: usize,
-        bytes: &[u8],
-    ) -> Result<(), Violation> {
+    pub(crate) fn on_peer_frame(&mut self, from: usize, to: usize, bytes: &[u8]) -> Result<()> {
         self.team.last_active = self.now;
-        let message: ToPeer = expect_accepted(
-            frame::decode(bytes),
-            format_args!("station {to} cannot decode a frame from {from}"),
-        )?;
+        let context = format_args!("station {to} cannot decode a frame from {from}");
+        let message: ToPeer = expect_accepted(frame::decode(bytes), context)?;
         self.record_peer_traffic(from, to);
         if self.has_left_team(to) {
             return Ok(());
@@ -193,12 +176,7 @@ impl World {
         messages.try_for_each(|message| self.handle_peer_message(from, to, message))
     }
 
-    fn handle_peer_message(
-        &mut self,
-        from: usize,
-        to: usize,
-        message: ToPeer,
-    ) -> Result<(), Violation> {
+    fn handle_peer_message(&mut self, from: usize, to: usize, message: ToPeer) -> Result<()> {
         let station = &mut self.team.epoch.stations[to];
         match message {
             _ if message.interval() <= Some(station.peer.interval()) => {}
@@ -225,10 +203,8 @@ impl World {
             self.on_abort_received(to);
             return Ok(());
         }
-        expect_accepted(
-            result,
-            format_args!("station {to} rejected a message from {from}"),
-        )?;
+        let context = format_args!("station {to} rejected a message from {from}");
+        expect_accepted(result, context)?;
         self.flush_peer(to)?;
         self.wake_workers(to);
         self.check_coherence()
@@ -242,21 +218,18 @@ impl World {
         }
     }
 
-    fn open_barrier(&mut self, station: usize, interval: usize) -> Result<(), Violation> {
+    fn open_barrier(&mut self, station: usize, interval: usize) -> Result<()> {
         self.note(format_args!(
             "station {station} leaves the barrier of interval {interval}"
         ));
-        let gathered = self.team.epoch.stations[station]
-            .peer
-            .contributions()
-            .clone();
+        let epoch = &self.team.epoch;
+        let gathered = epoch.stations[station].peer.contributions();
         let contributions = &self.team.scripts.contributions[interval];
-        let barriers = &self.team.epoch.oracles.barriers;
-        barriers.left(station, interval, contributions, &gathered)?;
+        let barriers = &epoch.oracles.barriers;
+        barriers.left(station, interval, contributions, gathered)?;
         if self.blocks_on_checkpoint(station, self.is_last(interval)) {
-            self.team.epoch.stations[station]
-                .checkpointing
-                .blocked_interval = Some(interval);
+            let checkpointing = &mut self.team.epoch.stations[station].checkpointing;
+            checkpointing.blocked_interval = Some(interval);
             return Ok(());
         }
         self.leave_barrier(station, interval)
@@ -267,11 +240,7 @@ impl World {
     }
 
     /// Resumes the workers of `station` after the barrier that ends `interval`.
-    pub(super) fn leave_barrier(
-        &mut self,
-        station: usize,
-        interval: usize,
-    ) -> Result<(), Violation> {
+    pub(super) fn leave_barrier(&mut self, station: usize, interval: usize) -> Result<()> {
         let is_last = self.is_last(interval);
         for worker in 0..self.team.epoch.workers.len() {
             if self.team.epoch.workers[worker].station != station {
@@ -299,7 +268,7 @@ impl World {
         Ok(())
     }
 
-    pub(super) fn check_coherence(&self) -> Result<(), Violation> {
+    pub(super) fn check_coherence(&self) -> Result<()> {
         if self.plan.team.share_host_memory {
             // Host-shared memory has no cached copies.
             return Ok(());

@@ -43,7 +43,7 @@ use crate::event_queue::Event;
 use crate::mask::Mask;
 use crate::nemesis::Fault;
 use crate::network::Endpoints;
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 use crate::plan::{Plan, TeamPlan};
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
@@ -55,7 +55,6 @@ use liveness::Detection;
 use memory::Memory;
 use message_logging::MessageLogs;
 use oracle::checkpoints::RestorePoint;
-use oracle::injected_race::InjectedRaceOracle;
 use oracle::liveness::Liveness;
 use oracle::progress::{self, ORACLE};
 use oracle::{Oracles, rejections, results};
@@ -113,7 +112,7 @@ struct Station {
     knows_abort: bool,
     /// Failure detection, only in seeds with silent faults.
     detection: Option<Detection>,
-    /// Whether the station has left this epoch. The others may not know that yet.
+    /// Whether the station has left this epoch. The other stations may not know that yet.
     has_left: bool,
     has_crashed: bool,
 }
@@ -122,13 +121,8 @@ impl Team {
     pub(crate) fn new(seed: u64, plan: &Plan, mask: &Mask) -> Self {
         let scripts = Scripts::generate(seed, &plan.team);
         let takes_part = |worker: usize| mask.has_station(plan.team.worker_stations[worker]);
-        let mut epoch = Epoch::new(
-            0,
-            &TeamPlan::default(),
-            0,
-            &scripts,
-            RestorePoint::default(),
-        );
+        let start = RestorePoint::default();
+        let mut epoch = Epoch::new(0, &TeamPlan::default(), 0, &scripts, start);
         epoch.has_ended = true;
         Self {
             expected_memory: scripts.expected_memory(takes_part),
@@ -191,13 +185,12 @@ impl Epoch {
         };
         let workers = plan.worker_stations.iter();
         let workers = workers.map(|station| Worker::new(*station, start.phase));
-        let injected = InjectedRaceOracle::new(scripts.race);
         Self {
             number,
             stations: (0..plan.stations).map(station).collect(),
             connections: BTreeMap::new(),
             workers: workers.collect(),
-            oracles: Oracles::new(injected, plan.worker_stations.len(), &start),
+            oracles: Oracles::new(scripts.race, plan.worker_stations.len(), &start),
             race_detector: RaceDetector::new(plan.worker_stations.len()),
             aborted_by: None,
             has_ended: false,
@@ -205,6 +198,11 @@ impl Epoch {
             was_partitioned: false,
             start,
         }
+    }
+
+    /// Returns the memory of the station on which `worker` runs.
+    fn memory_of(&self, worker: usize) -> &Memory {
+        &self.stations[self.workers[worker].station].memory
     }
 
     fn describe_unfinished(&self) -> String {
@@ -237,19 +235,18 @@ impl World {
     }
 
     /// Returns whether the team has finished. Checks the result if it has, and liveness otherwise.
-    pub(crate) fn is_team_done(&mut self) -> Result<bool, Violation> {
+    pub(crate) fn is_team_done(&mut self) -> Result<bool> {
         let epoch = &self.team.epoch;
         let mut workers = epoch.workers.iter();
         let are_done = !epoch.has_ended && workers.all(|worker| worker.state == State::Done);
-        // Heartbeats never stop, and as in the library, a failure after the last barrier is
-        // harmless.
+        // With silent faults, do not wait for the links to drain, because heartbeats never stop. As
+        // in the library, a failure after the last barrier is harmless.
         if are_done && (self.has_silent_faults() || !self.network.has_team_traffic()) {
             return self.check_team_result().map(|()| true);
         }
         if self.has_silent_faults() {
-            self.team
-                .liveness
-                .job_runs(self.now, || epoch.describe_unfinished())?;
+            let unfinished = || epoch.describe_unfinished();
+            self.team.liveness.job_runs(self.now, unfinished)?;
             return Ok(false);
         }
         let idle = self.now.since(self.team.last_active);
@@ -258,7 +255,7 @@ impl World {
     }
 
     /// Runs the final checks after all workers have finished.
-    fn check_team_result(&mut self) -> Result<(), Violation> {
+    fn check_team_result(&mut self) -> Result<()> {
         let epoch = &mut self.team.epoch;
         for station in epoch.stations.iter().filter(|it| it.detection.is_none()) {
             let others = (0..epoch.stations.len() as u16).map(Rank);
@@ -304,7 +301,8 @@ impl World {
         }
         self.team.epoch.was_partitioned = self.network.has_partition(self.now);
         self.start_detectors();
-        // Message logs cannot be replayed once a mask skips the workers' steps.
+        // Resume the message logs only while faults are enabled. Afterward, the mask skips the
+        // workers' steps, so a replay would diverge.
         if self.plan.team.message_logging && self.faults_enabled && !self.resume_logs(previous) {
             return self.end_team();
         }
@@ -334,8 +332,8 @@ impl World {
     }
 
     /// Injects a team-specific fault.
-    pub(crate) fn inject_team_fault(&mut self, fault: Fault) -> Result<(), Violation> {
-        let station = self.rng.below(self.members.len() as u64) as usize;
+    pub(crate) fn inject_team_fault(&mut self, fault: Fault) -> Result<()> {
+        let station = self.rng.index(self.members.len());
         match fault {
             Fault::CutCheckpointLink => self.break_checkpoint_connection(),
             Fault::GiveUp => {
@@ -352,7 +350,7 @@ impl World {
     }
 
     /// Delivers an invalid message to `station`, checks that it is rejected, and fails the team.
-    fn inject_invalid_message(&mut self, station: usize) -> Result<(), Violation> {
+    fn inject_invalid_message(&mut self, station: usize) -> Result<()> {
         let size = self.plan.stations as u64;
         if size < 2 {
             return Ok(());

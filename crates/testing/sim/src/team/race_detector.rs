@@ -44,28 +44,17 @@ pub(super) struct Race {
 impl fmt::Display for Access {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let verb = if self.is_store { "stores" } else { "loads" };
-        write!(
-            f,
-            "worker {} {verb} in interval {}",
-            self.worker, self.interval
-        )
+        let (worker, interval) = (self.worker, self.interval);
+        write!(f, "worker {worker} {verb} in interval {interval}")
     }
 }
 
 impl fmt::Display for Race {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            address,
-            region,
-            offset,
-            one,
-            other,
-        } = self;
-        write!(
-            f,
-            "byte {offset} of region {region} ({address}): {one}, {other}, with no barrier or lock \
-             between them"
-        )
+        let (address, one, other) = (self.address, self.one, self.other);
+        write!(f, "byte {} of region {} ", self.offset, self.region)?;
+        write!(f, "({address}): {one}, {other}, ")?;
+        f.write_str("with no barrier or lock between them")
     }
 }
 
@@ -116,9 +105,9 @@ impl RaceDetector {
     /// Records that all workers have arrived at a barrier.
     pub(super) fn barrier(&mut self) {
         let mut all = vec![0; self.workers.len()];
-        self.workers
-            .iter()
-            .for_each(|clocks| join(&mut all, clocks));
+        for clocks in &self.workers {
+            join(&mut all, clocks);
+        }
         for (worker, clocks) in self.workers.iter_mut().enumerate() {
             clocks.clone_from(&all);
             clocks[worker] += 1;
@@ -178,10 +167,7 @@ mod tests {
     use super::*;
     use plurix_wire::PageNumber;
 
-    const ADDRESS: Address = Address {
-        page: PageNumber(1),
-        offset: 7,
-    };
+    const ADDRESS: Address = Address::new(PageNumber(1), 7);
     const LOCK: SyncId = SyncId(0);
 
     fn touch(detector: &mut RaceDetector, worker: usize, is_store: bool) -> Option<Race> {

@@ -7,7 +7,7 @@
 //! separate range of each page carries messages: a producer stores a byte outside any lock, and
 //! publishes it to consumers through a lock or a flag.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use plurix_protocol::Span;
 use plurix_protocol::team::Consistency;
@@ -22,6 +22,16 @@ use crate::random::{Random, RandomStream};
 pub(super) struct Address {
     pub(super) page: PageNumber,
     pub(super) offset: u16,
+}
+
+impl Address {
+    pub(super) const fn new(page: PageNumber, offset: u16) -> Self {
+        Self { page, offset }
+    }
+
+    pub(super) fn heap_offset(self) -> u64 {
+        self.page.offset() + u64::from(self.offset)
+    }
 }
 
 impl std::fmt::Display for Address {
@@ -270,10 +280,7 @@ impl<'a> Generator<'a> {
         let other = (one + self.random.within(1..workers)) % workers;
         self.scripts.race = Some(InjectedRace {
             interval: self.random.below(self.plan.intervals as u64) as usize,
-            address: Address {
-                page: self.random.pick(&self.pages),
-                offset: INJECTED_RACE_OFFSET,
-            },
+            address: Address::new(self.random.pick(&self.pages), INJECTED_RACE_OFFSET),
             one: one as usize,
             other: other as usize,
         });
@@ -320,14 +327,11 @@ impl<'a> Generator<'a> {
 
     /// Picks a byte of a random page whose role satisfies `accepts`, if that page has one.
     fn pick_address(&mut self, accepts: impl Fn(Role) -> bool) -> Option<Address> {
-        let page = self.random.below(self.pages.len() as u64) as usize;
+        let page = self.random.index(self.pages.len());
         let start = self.random.below(OFFSETS);
         let mut offsets = (0..OFFSETS).map(|index| nth_offset((start + index) % OFFSETS));
         let at = offsets.find(|at| accepts(self.role(page, *at)))?;
-        Some(Address {
-            page: self.pages[page],
-            offset: at,
-        })
+        Some(Address::new(self.pages[page], at))
     }
 
     fn value(&mut self) -> u8 {
@@ -351,10 +355,7 @@ impl<'a> Generator<'a> {
             let is_sole =
                 matches!(self.patterns[page], SharingPattern::SingleWriter(sole) if sole == worker);
             if is_sole && self.random.chance(80) {
-                let address = Address {
-                    page: self.pages[page],
-                    offset: 2 * self.random.below(12) as u16,
-                };
+                let address = Address::new(self.pages[page], 2 * self.random.below(12) as u16);
                 if self.role(page, address.offset) == Role::Owned(worker) {
                     let value = self.value();
                     steps.push(Step::Store(address, value));
@@ -400,7 +401,7 @@ impl<'a> Generator<'a> {
             }
             90..94 => {
                 let region = &self.plan.regions;
-                let range = region[self.random.below(region.len() as u64) as usize].range;
+                let range = region[self.random.index(region.len())].range;
                 let first = self.random.below(u64::from(range.count)) as u32;
                 let count = self.random.within(1..u64::from(range.count - first) + 1) as u32;
                 let first = PageNumber(range.first.0 + first);
@@ -458,11 +459,7 @@ impl<'a> Generator<'a> {
         let at = MESSAGES_OFFSET + 2 * self.message_count;
         self.message_count += 1;
         let [page, ready] = [(); 2].map(|()| self.random.pick(&pages));
-        let address = Address { page, offset: at };
-        let ready = Address {
-            page: ready,
-            offset: at + 1,
-        };
+        let (address, ready) = (Address::new(page, at), Address::new(ready, at + 1));
         let lock = SyncId(self.random.below(self.plan.locks) as u32);
         self.lock_messages.push((address, ready, lock));
         let value = self.value();
@@ -524,23 +521,15 @@ impl<'a> Generator<'a> {
             let mut offsets = (0..OFFSETS).map(nth_offset);
             let accepts = |role| role == Role::Owned(worker) || role == Role::Constant;
             let at = offsets.find(|at| accepts(self.role(page, *at)));
-            steps.extend(at.map(|at| {
-                Step::Load(Address {
-                    page: self.pages[page],
-                    offset: at,
-                })
-            }));
+            steps.extend(at.map(|at| Step::Load(Address::new(self.pages[page], at))));
         }
     }
 
     /// Appends a final interval in which the first worker of each station loads every written byte.
     fn read_all(&mut self) {
-        let addresses: BTreeSet<Address> =
-            self.scripts.expected_memory(|_| true).into_keys().collect();
+        let addresses = self.scripts.expected_memory(|_| true).into_keys();
         let raced = self.scripts.race.map(|race| race.address);
-        let addresses = addresses
-            .into_iter()
-            .filter(|address| Some(*address) != raced);
+        let addresses = addresses.filter(|address| Some(*address) != raced);
         let loads: Vec<Step> = addresses.map(Step::Load).collect();
         let mut last = None;
         for (worker, station) in self.plan.worker_stations.iter().enumerate() {
@@ -549,8 +538,7 @@ impl<'a> Generator<'a> {
             let steps = if is_first { loads.clone() } else { Vec::new() };
             self.scripts.steps[worker].push(steps);
         }
-        self.scripts
-            .contributions
-            .push(vec![None; self.plan.stations]);
+        let contributions = vec![None; self.plan.stations];
+        self.scripts.contributions.push(contributions);
     }
 }

@@ -15,7 +15,7 @@ use plurix_wire::message::peer::{Pages, SnoopMessage, ToPeer};
 use plurix_wire::{Digest, PageBytes, PageNumber, Rank};
 
 use super::oracle::rejections::expect_accepted;
-use crate::oracle::Violation;
+use crate::oracle::Result;
 use crate::plan::SnoopPlan;
 use crate::random::{Random, RandomStream};
 use crate::stats::CoveragePoint;
@@ -115,28 +115,21 @@ impl World {
         &mut self,
         [from, to]: [usize; 2],
         message: ToPeer,
-    ) -> Result<Vec<ToPeer>, Violation> {
+    ) -> Result<Vec<ToPeer>> {
         if self.plan.team.snoop.is_none() {
             return Ok(vec![message]);
         }
         let (now, epoch) = (self.now, self.team.epoch.number);
         let snoop = &mut self.team.snoop;
         snoop.framing(epoch, [to, from]);
-        let Snoop {
-            framings, received, ..
-        } = snoop;
-        let framing = framings.entry([to, from]).or_default();
-        let retransmits = framing.handle(Rank(from as u16), message);
-        let retransmits = expect_accepted(
-            retransmits,
-            format_args!("station {to} rejected a snoop message from {from}"),
-        )?;
+        let received = &snoop.received;
+        let framing = snoop.framings.entry([to, from]).or_default();
+        let context = format_args!("station {to} rejected a snoop message from {from}");
+        let retransmits = expect_accepted(framing.handle(Rank(from as u16), message), context)?;
         let complete = std::iter::from_fn(|| {
             framing.next_message(|page, digest| {
-                let datagram = received.get(&(to, page, *digest));
-                datagram
-                    .filter(|(time, _)| *time <= now)
-                    .map(|(_, bytes)| bytes.clone())
+                let (arrival, bytes) = received.get(&(to, page, *digest))?;
+                (*arrival <= now).then(|| bytes.clone())
             })
         });
         let complete = complete.collect();
@@ -156,7 +149,7 @@ impl World {
     }
 
     /// Passes all datagrams that have reached the page server by now to the leader.
-    pub(super) fn deliver_snooped_pages(&mut self) -> Result<(), Violation> {
+    pub(super) fn deliver_snooped_pages(&mut self) -> Result<()> {
         let now = self.now;
         let snooped = &mut self.team.snoop.snooped;
         let arrived: Vec<_> = snooped.extract_if(.., |(time, _)| *time <= now).collect();

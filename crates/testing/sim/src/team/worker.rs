@@ -20,14 +20,14 @@ use plurix_wire::SyncId;
 use super::oracle::rejections::expect_accepted;
 use super::race_detector;
 use super::script::{Address, Step};
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 use crate::stats::CoveragePoint;
 use crate::world::World;
 
 const ORACLE: &str = "script";
 
 /// The execution state of a worker.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Worker {
     pub(super) station: usize,
     pub(super) interval: usize,
@@ -45,8 +45,9 @@ pub(super) struct Worker {
     pub(super) is_racing: bool,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum State {
+    #[default]
     Runnable,
     Blocked,
     AtBarrier,
@@ -70,13 +71,7 @@ impl Worker {
         Self {
             station,
             interval,
-            pc: 0,
-            state: State::Runnable,
-            held: Vec::new(),
-            ticket: None,
-            saw_ready: false,
-            borrowed: BorrowedRanges::default(),
-            is_racing: false,
+            ..Self::default()
         }
     }
 
@@ -109,24 +104,15 @@ impl Worker {
 
 impl fmt::Display for Worker {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self {
-            station,
-            interval,
-            pc,
-            state,
-            held,
-            ..
-        } = self;
-        write!(
-            f,
-            "station {station} interval {interval} step {pc} {state:?} holding {held:?}"
-        )
+        let (station, interval, pc) = (self.station, self.interval, self.pc);
+        write!(f, "station {station} interval {interval} step {pc} ")?;
+        write!(f, "{:?} holding {:?}", self.state, self.held)
     }
 }
 
 impl World {
     /// Executes the next step of a worker if it is runnable.
-    pub(crate) fn run_worker(&mut self, epoch: u64, index: usize) -> Result<(), Violation> {
+    pub(crate) fn run_worker(&mut self, epoch: u64, index: usize) -> Result<()> {
         if epoch != self.team.epoch.number || self.is_team_restarting() {
             return Ok(());
         }
@@ -137,7 +123,8 @@ impl World {
         }
         let is_logged = self.team.epoch.is_logged;
         if is_logged && !self.faults_enabled {
-            // The mask skips all further steps, which a message log could not replay.
+            // Restart without message logging, because the mask skips all further steps, and a
+            // replay would diverge.
             self.end_team();
             return Ok(());
         }
@@ -154,25 +141,19 @@ impl World {
         let Some(step) = step else {
             return self.arrive_at_barrier(index);
         };
-        let result = if is_skipped {
-            StepResult::Done
-        } else {
-            self.execute_step(index, step)?
-        };
-        if matches!(result, StepResult::Blocked) {
-            return self.block_worker(index);
-        }
+        let station = self.team.epoch.workers[index].station;
+        let mut result = StepResult::Done;
         if !is_skipped {
-            let station_index = self.team.epoch.workers[index].station;
-            self.note(format_args!(
-                "station {station_index} worker {index}: {step:?}"
-            ));
+            result = self.execute_step(index, step)?;
+            if matches!(result, StepResult::Blocked) {
+                return self.block_worker(index);
+            }
+            self.note(format_args!("station {station} worker {index}: {step:?}"));
             *self.stats.scripts.entry(step.name()).or_default() += 1;
         }
         let worker = &mut self.team.epoch.workers[index];
         worker.pc += 1;
         worker.is_racing = false;
-        let station = worker.station;
         let span = match result {
             StepResult::DoneAfter(span) => span,
             _ => Span(self.team.timing.within(self.plan.team.think_ns.clone())),
@@ -184,7 +165,7 @@ impl World {
         self.flush_peer(station)
     }
 
-    pub(super) fn block_worker(&mut self, index: usize) -> Result<(), Violation> {
+    pub(super) fn block_worker(&mut self, index: usize) -> Result<()> {
         self.team.epoch.workers[index].state = State::Blocked;
         self.flush_peer(self.team.epoch.workers[index].station)
     }
@@ -206,59 +187,73 @@ impl World {
         }
     }
 
-    fn execute_step(&mut self, index: usize, step: Step) -> Result<StepResult, Violation> {
+    fn execute_step(&mut self, index: usize, step: Step) -> Result<StepResult> {
+        if !self.try_enable(index, step)? {
+            return Ok(StepResult::Blocked);
+        }
         match step {
-            Step::Store(address, value) => self.worker_store(index, step, address, |_| value),
+            Step::Store(address, value) => self.worker_store(index, address, |_| value)?,
             Step::Add(address, value) => {
-                self.worker_store(index, step, address, |found| found.wrapping_add(value))
+                self.worker_load(index, address)?;
+                self.worker_store(index, address, |found| found.wrapping_add(value))?;
             }
-            Step::Load(address) => Ok(match self.worker_load(index, step, address)? {
-                Some(_) => StepResult::Done,
-                None => StepResult::Blocked,
-            }),
-            Step::LoadReady(address) => Ok(match self.worker_load(index, step, address)? {
-                Some(found) => {
-                    self.team.epoch.workers[index].saw_ready = found != 0;
-                    StepResult::Done
-                }
-                None => StepResult::Blocked,
-            }),
+            Step::Load(address) => _ = self.worker_load(index, address)?,
+            Step::LoadReady(address) => {
+                self.team.epoch.workers[index].saw_ready = self.worker_load(index, address)? != 0;
+            }
             Step::LoadIfReady(address) => {
-                match std::mem::take(&mut self.team.epoch.workers[index].saw_ready) {
-                    false => Ok(StepResult::Done),
-                    true => match self.worker_load(index, step, address)? {
-                        Some(_) => {
-                            self.stats.cover(CoveragePoint::UnlockedWriteObserved);
-                            Ok(StepResult::Done)
-                        }
-                        None => {
-                            self.team.epoch.workers[index].saw_ready = true;
-                            Ok(StepResult::Blocked)
-                        }
-                    },
+                if std::mem::take(&mut self.team.epoch.workers[index].saw_ready) {
+                    self.worker_load(index, address)?;
+                    self.stats.cover(CoveragePoint::UnlockedWriteObserved);
                 }
             }
-            Step::RacyAdd(address, value) => self.racy_add(index, step, &[address], value),
-            Step::RacyAddPair(addresses, value) => self.racy_add(index, step, &addresses, value),
-            Step::RacyLoad(address) => {
-                if !self.ensure_access(index, step, address, Access::Read)? {
-                    return Ok(StepResult::Blocked);
-                }
-                self.load_and_check(index, address)?;
-                Ok(StepResult::Done)
+            Step::RacyAdd(address, value) => self.racy_add(index, address, value)?,
+            Step::RacyAddPair([one, other], value) => {
+                self.racy_add(index, one, value)?;
+                self.racy_add(index, other, value)?;
+                self.stats.cover(CoveragePoint::PairStored);
             }
-            Step::Acquire(lock) => self.acquire_lock(index, step, lock),
-            Step::Release(lock) => self.release_lock(index, step, lock),
-            Step::SetFlag(flag) => self.set_flag(index, step, flag),
-            Step::WaitFlag(flag, _) => self.wait_flag(index, step, flag),
-            Step::FetchAdd(counter, value) => self.fetch_add(index, step, counter, value),
+            Step::RacyLoad(address) => _ = self.load_and_check(index, address)?,
+            Step::Acquire(lock) => self.record_acquire(index, lock)?,
+            Step::Release(lock) => {
+                self.record_release(index, lock);
+                self.call_peer(index, step, |peer| peer.unlock(lock))?;
+                return Ok(StepResult::DoneAndWake);
+            }
+            Step::SetFlag(flag) => {
+                self.record_flag_set(index, flag);
+                self.call_peer(index, step, |peer| peer.set_flag(flag, 1))?;
+                return Ok(StepResult::DoneAndWake);
+            }
+            Step::WaitFlag(flag, _) => self.record_flag_seen(index, flag),
+            Step::FetchAdd(counter, value) => return self.fetch_add(index, step, counter, value),
             Step::Prefetch(range) => {
                 let station = self.team.epoch.workers[index].station;
                 self.team.epoch.stations[station].peer.prefetch(range);
-                Ok(StepResult::Done)
             }
-            Step::Borrow(_) => Ok(StepResult::Done),
-            Step::Compute(span) => Ok(StepResult::DoneAfter(span)),
+            Step::Borrow(_) => {}
+            Step::Compute(span) => return Ok(StepResult::DoneAfter(span)),
+        }
+        Ok(StepResult::Done)
+    }
+
+    /// Requests the pages, lock or flag that `step` needs. Returns whether the step can run now.
+    fn try_enable(&mut self, index: usize, step: Step) -> Result<bool> {
+        let saw_ready = self.team.epoch.workers[index].saw_ready;
+        let mut access = |at, required| self.ensure_access(index, step, at, required);
+        match step {
+            Step::Load(at) | Step::LoadReady(at) | Step::RacyLoad(at) => access(at, Access::Read),
+            Step::LoadIfReady(at) if saw_ready => access(at, Access::Read),
+            Step::Store(at, _) | Step::RacyAdd(at, _) => access(at, Access::Write),
+            Step::Add(at, _) => Ok(access(at, Access::Write)? && access(at, Access::Read)?),
+            // Both pages must be writable simultaneously, because a processor restarts the whole
+            // instruction after each page fault.
+            Step::RacyAddPair([one, other], _) => {
+                Ok(access(one, Access::Write)? && access(other, Access::Write)?)
+            }
+            Step::Acquire(lock) => self.call_peer(index, step, |peer| peer.acquire(lock)),
+            Step::WaitFlag(flag, _) => self.call_peer(index, step, |peer| peer.poll_flag(flag, 1)),
+            _ => Ok(true),
         }
     }
 
@@ -268,13 +263,10 @@ impl World {
         index: usize,
         step: Step,
         call: impl FnOnce(&mut Peer<View>) -> Result<R, Error>,
-    ) -> Result<R, Violation> {
-        let station = self.team.epoch.workers[index].station;
-        let result = call(self.peer(station));
-        expect_accepted(
-            result,
-            format_args!("worker {index}: {} failed", step.name()),
-        )
+    ) -> Result<R> {
+        let result = call(self.peer(self.team.epoch.workers[index].station));
+        let name = step.name();
+        expect_accepted(result, format_args!("worker {index}: {name} failed"))
     }
 
     /// Returns whether the page has the required access, and requests it from the protocol if not.
@@ -282,107 +274,56 @@ impl World {
         &mut self,
         index: usize,
         step: Step,
-        address: Address,
-        required: Access,
-    ) -> Result<bool, Violation> {
+        at: Address,
+        need: Access,
+    ) -> Result<bool> {
         let is_accessible = self.call_peer(index, step, |peer| {
-            Ok(peer.view().access(address.page) >= required
-                || peer.access(address.page, required)?)
+            Ok(peer.view().access(at.page) >= need || peer.access(at.page, need)?)
         })?;
         self.stats.misses += u64::from(!is_accessible);
         Ok(is_accessible)
     }
 
-    fn worker_load(
-        &mut self,
-        index: usize,
-        step: Step,
-        address: Address,
-    ) -> Result<Option<u8>, Violation> {
-        if !self.ensure_access(index, step, address, Access::Read)? {
-            return Ok(None);
-        }
+    fn worker_load(&mut self, index: usize, address: Address) -> Result<u8> {
         self.detect_race(index, address, false)?;
-        self.load_and_check(index, address).map(Some)
+        self.load_and_check(index, address)
     }
 
     /// Loads a byte from an accessible page, and checks it against the value oracle.
-    fn load_and_check(&self, index: usize, address: Address) -> Result<u8, Violation> {
-        let station = &self.team.epoch.stations[self.team.epoch.workers[index].station];
-        let found = station.memory.load(address)?;
-        if self.has_defined_value(address) {
-            let reader = format_args!("worker {index}");
-            self.team
-                .epoch
-                .oracles
-                .values
-                .loaded(address, found, &reader)?;
+    fn load_and_check(&self, index: usize, address: Address) -> Result<u8> {
+        let epoch = &self.team.epoch;
+        let found = epoch.memory_of(index).load(address)?;
+        // The byte of the injected race may hold any value.
+        if self.team.scripts.race.map(|race| race.address) != Some(address) {
+            epoch.oracles.values.loaded(address, found, index)?;
         }
         Ok(found)
     }
 
-    /// Adds to all `addresses` once their pages are writable simultaneously, as a processor
-    /// restarts an instruction after each page fault.
-    fn racy_add(
-        &mut self,
-        index: usize,
-        step: Step,
-        addresses: &[Address],
-        value: u8,
-    ) -> Result<StepResult, Violation> {
-        for address in addresses {
-            if !self.ensure_access(index, step, *address, Access::Write)? {
-                return Ok(StepResult::Blocked);
-            }
-        }
-        for address in addresses {
-            let sum = self.load_and_check(index, *address)?.wrapping_add(value);
-            let station = &self.team.epoch.stations[self.team.epoch.workers[index].station];
-            station.memory.store(*address, sum)?;
-            self.team.epoch.oracles.values.stored(*address, sum);
-        }
-        if addresses.len() > 1 {
-            self.stats.cover(CoveragePoint::PairStored);
-        }
-        Ok(StepResult::Done)
+    /// Adds to a byte of a writable page, bypassing the race detector.
+    fn racy_add(&mut self, index: usize, address: Address, value: u8) -> Result<()> {
+        let sum = self.load_and_check(index, address)?.wrapping_add(value);
+        self.team.epoch.memory_of(index).store(address, sum)?;
+        self.team.epoch.oracles.values.stored(address, sum);
+        Ok(())
     }
 
-    fn worker_store(
-        &mut self,
-        index: usize,
-        step: Step,
-        address: Address,
-        value: impl Fn(u8) -> u8,
-    ) -> Result<StepResult, Violation> {
-        if !self.ensure_access(index, step, address, Access::Write)? {
-            return Ok(StepResult::Blocked);
+    /// Replaces a byte of a writable page with the result of `update`.
+    fn worker_store(&mut self, index: usize, at: Address, update: impl Fn(u8) -> u8) -> Result<()> {
+        self.detect_race(index, at, true)?;
+        let epoch = &mut self.team.epoch;
+        let value = update(epoch.memory_of(index).load(at)?);
+        epoch.memory_of(index).store(at, value)?;
+        epoch.oracles.values.stored(at, value);
+        if epoch.is_logged {
+            let stores = &mut self.team.message_logs.stores;
+            stores.stored((index, epoch.workers[index].interval), (at, value));
         }
-        let is_add = matches!(step, Step::Add(..));
-        if is_add && self.worker_load(index, step, address)?.is_none() {
-            return Ok(StepResult::Blocked);
-        }
-        self.detect_race(index, address, true)?;
-        let station = &self.team.epoch.stations[self.team.epoch.workers[index].station];
-        let value = value(station.memory.load(address)?);
-        station.memory.store(address, value)?;
-        self.team.epoch.oracles.values.stored(address, value);
-        if self.team.epoch.is_logged {
-            let worker_interval = (index, self.team.epoch.workers[index].interval);
-            self.team
-                .message_logs
-                .stores
-                .stored(worker_interval, (address, value));
-        }
-        Ok(StepResult::Done)
+        Ok(())
     }
 
     /// Passes an access to the race detector, and checks any race that it reports.
-    fn detect_race(
-        &mut self,
-        index: usize,
-        address: Address,
-        is_store: bool,
-    ) -> Result<(), Violation> {
+    fn detect_race(&mut self, index: usize, address: Address, is_store: bool) -> Result<()> {
         let access = race_detector::Access {
             worker: index,
             interval: self.team.epoch.workers[index].interval,
@@ -390,17 +331,12 @@ impl World {
         };
         let (region, page) = self.plan.team.locate(address.page);
         let offset = u64::from(page) * plurix_wire::PAGE_BYTES as u64 + u64::from(address.offset);
-        self.team
-            .epoch
-            .oracles
-            .injected_race
-            .accessed(access, address);
-        let race = self
-            .team
-            .epoch
+        let epoch = &mut self.team.epoch;
+        epoch.oracles.injected_race.accessed(access, address);
+        if let Some(race) = epoch
             .race_detector
-            .access(access, address, (region, offset));
-        if let Some(race) = race {
+            .access(access, address, (region, offset))
+        {
             self.note(format_args!("RACE {race}"));
             self.team.epoch.oracles.injected_race.reported(&race)?;
             self.stats.cover(CoveragePoint::RaceDetected);
@@ -408,41 +344,10 @@ impl World {
         Ok(())
     }
 
-    /// Returns `false` for the byte of the injected race, which may hold any value.
-    fn has_defined_value(&self, address: Address) -> bool {
-        self.team
-            .scripts
-            .race
-            .is_none_or(|race| race.address != address)
-    }
-
-    fn acquire_lock(
-        &mut self,
-        index: usize,
-        step: Step,
-        lock: SyncId,
-    ) -> Result<StepResult, Violation> {
-        if !self.call_peer(index, step, |peer| peer.acquire(lock))? {
-            return Ok(StepResult::Blocked);
-        }
-        self.record_acquire(index, lock).map(|()| StepResult::Done)
-    }
-
-    pub(super) fn record_acquire(&mut self, index: usize, lock: SyncId) -> Result<(), Violation> {
+    pub(super) fn record_acquire(&mut self, index: usize, lock: SyncId) -> Result<()> {
         self.team.epoch.workers[index].held.push(lock);
         self.team.epoch.race_detector.acquire(index, lock);
         self.team.epoch.oracles.locks.acquired(index, lock)
-    }
-
-    fn release_lock(
-        &mut self,
-        index: usize,
-        step: Step,
-        lock: SyncId,
-    ) -> Result<StepResult, Violation> {
-        self.record_release(index, lock);
-        self.call_peer(index, step, |peer| peer.unlock(lock))?;
-        Ok(StepResult::DoneAndWake)
     }
 
     pub(super) fn record_release(&mut self, index: usize, lock: SyncId) {
@@ -452,33 +357,9 @@ impl World {
         self.team.epoch.race_detector.release(index, lock);
     }
 
-    fn set_flag(
-        &mut self,
-        index: usize,
-        step: Step,
-        flag: SyncId,
-    ) -> Result<StepResult, Violation> {
-        self.record_flag_set(index, flag);
-        self.call_peer(index, step, |peer| peer.set_flag(flag, 1))?;
-        Ok(StepResult::DoneAndWake)
-    }
-
     pub(super) fn record_flag_set(&mut self, index: usize, flag: SyncId) {
         self.team.epoch.race_detector.release(index, flag);
         self.team.epoch.oracles.flags.insert(flag, 1);
-    }
-
-    fn wait_flag(
-        &mut self,
-        index: usize,
-        step: Step,
-        flag: SyncId,
-    ) -> Result<StepResult, Violation> {
-        if !self.call_peer(index, step, |peer| peer.poll_flag(flag, 1))? {
-            return Ok(StepResult::Blocked);
-        }
-        self.record_flag_seen(index, flag);
-        Ok(StepResult::Done)
     }
 
     pub(super) fn record_flag_seen(&mut self, index: usize, flag: SyncId) {
@@ -490,28 +371,24 @@ impl World {
         &mut self,
         index: usize,
         step: Step,
-        counter: SyncId,
+        id: SyncId,
         value: u64,
-    ) -> Result<StepResult, Violation> {
+    ) -> Result<StepResult> {
         let ticket = match self.team.epoch.workers[index].ticket {
             Some(ticket) => ticket,
-            None => self.call_peer(index, step, |peer| peer.add(counter, value))?,
+            None => self.call_peer(index, step, |peer| peer.add(id, value))?,
         };
         let before = self.call_peer(index, step, |peer| Ok(peer.take_previous_value(ticket)))?;
         self.team.epoch.workers[index].ticket = before.is_none().then_some(ticket);
         let Some(before) = before else {
             return Ok(StepResult::Blocked);
         };
-        self.team
-            .epoch
-            .oracles
-            .counters
-            .added(counter, before, value);
+        self.team.epoch.oracles.counters.added(id, before, value);
         Ok(StepResult::Done)
     }
 
     /// Moves a worker to the barrier. A station arrives when the last of its workers has.
-    pub(super) fn arrive_at_barrier(&mut self, index: usize) -> Result<(), Violation> {
+    pub(super) fn arrive_at_barrier(&mut self, index: usize) -> Result<()> {
         let worker = &mut self.team.epoch.workers[index];
         require!(worker.held.is_empty(), "{worker} holds locks at a barrier");
         worker.state = State::AtBarrier;
@@ -523,13 +400,9 @@ impl World {
                 self.team.checkpoints.model.on_barrier(snapshot);
             }
         }
-        let mut others = self
-            .team
-            .epoch
-            .workers
-            .iter()
-            .filter(|w| w.station == station);
-        if !others.all(|worker| worker.state == State::AtBarrier) {
+        let workers = self.team.epoch.workers.iter();
+        let mut local = workers.filter(|worker| worker.station == station);
+        if !local.all(|worker| worker.state == State::AtBarrier) {
             return Ok(());
         }
         self.note(format_args!(
@@ -537,9 +410,8 @@ impl World {
         ));
         let contribution = self.team.scripts.contributions[interval][station].clone();
         let kind = self.barrier_kind(station, interval);
-        let arrived = self.team.epoch.stations[station]
-            .peer
-            .arrive(contribution, kind);
+        let peer = &mut self.team.epoch.stations[station].peer;
+        let arrived = peer.arrive(contribution, kind);
         expect_accepted(arrived, format_args!("station {station} cannot arrive"))?;
         self.flush_peer(station)
     }

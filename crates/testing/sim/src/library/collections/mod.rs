@@ -113,18 +113,18 @@ fn option(value: Option<u64>) -> OpResult {
     value.into_iter().collect()
 }
 
+/// Encodes an optional map value, whose words are all equal.
+fn first_word(value: Option<WideValue>) -> OpResult {
+    option(value.map(|words| words[0]))
+}
+
 fn entry(entry: Option<(u64, WideValue)>) -> OpResult {
     entry.map_or_else(Vec::new, |(key, value)| vec![key, value[0]])
 }
 
 impl CollectionSet {
     fn apply(self, tx: &mut Transaction<'_>, operation: Operation) -> Result<OpResult> {
-        let Self {
-            vec,
-            map,
-            queue,
-            cell,
-        } = self;
+        let (vec, map, queue, cell) = (self.vec, self.map, self.queue, self.cell);
         let nothing = |()| Vec::new();
         let wide = |value| [value; 8];
         Ok(match operation {
@@ -136,24 +136,21 @@ impl CollectionSet {
             Operation::Truncate(length) => vec.truncate(tx, length).map(nothing)?,
             Operation::Extend(from, count) => vec.extend(tx, from..from + count).map(nothing)?,
             Operation::ReadVec => vec.to_vec(tx)?,
-            Operation::Insert(key, value) => {
-                option(map.insert(tx, key, wide(value))?.map(|old| old[0]))
-            }
+            Operation::Insert(key, value) => first_word(map.insert(tx, key, wide(value))?),
             Operation::InsertBlindly(key, value) => vec![map.set(tx, key, wide(value))?.into()],
             Operation::InsertRange(from, count) => {
-                let keys = from..from + count;
-                map.extend(tx, keys.map(|key| (key, wide(key))))
-                    .map(nothing)?
+                let entries = (from..from + count).map(|key| (key, wide(key)));
+                map.extend(tx, entries).map(nothing)?
             }
-            Operation::Remove(key) => option(map.remove(tx, key)?.map(|old| old[0])),
+            Operation::Remove(key) => first_word(map.remove(tx, key)?),
             Operation::RemoveRange(from, count) => {
                 let mut removed = Vec::new();
                 for key in from..from + count {
-                    removed.extend(map.remove(tx, key)?.map(|old| old[0]));
+                    removed.extend(first_word(map.remove(tx, key)?));
                 }
                 removed
             }
-            Operation::Find(key) => option(map.get(tx, key)?.map(|value| value[0])),
+            Operation::Find(key) => first_word(map.get(tx, key)?.copied()),
             Operation::Range(from, to, false) => pairs(map.range(tx, from..to)?)?,
             Operation::Range(from, to, true) => pairs(map.range(tx, from..to)?.rev())?,
             Operation::PopFirst => entry(map.pop_first(tx)?),
@@ -174,7 +171,7 @@ impl CollectionSet {
             Operation::Store(value) => cell.set(tx, value).map(nothing)?,
             Operation::Load => vec![cell.get(tx)?],
             Operation::Lengths => vec![vec.len(tx)?, map.len(tx)?, queue.len(tx)?],
-            Operation::Move(from, to) => option(self.move_token(tx, from, to)?),
+            Operation::Move(from, to) => self.move_token(tx, from, to)?,
             Operation::Tokens => {
                 let mut all = self.all(tx)?;
                 all.sort_unstable();
@@ -190,21 +187,21 @@ impl CollectionSet {
         tx: &mut Transaction<'_>,
         from: Container,
         to: Container,
-    ) -> Result<Option<u64>> {
+    ) -> Result<OpResult> {
         let found = match from {
             Container::Vec => self.vec.pop(tx)?,
             Container::Map => self.map.pop_first(tx)?.map(|(_, value)| value[0]),
             Container::Queue => self.queue.pop(tx)?,
         };
         let Some(token) = found else {
-            return Ok(None);
+            return Ok(Vec::new());
         };
         match to {
             Container::Vec => drop(self.vec.push(tx, token)?),
             Container::Map => drop(self.map.insert(tx, token, [token; 8])?),
             Container::Queue => self.queue.push(tx, token)?,
         }
-        Ok(Some(token))
+        Ok(vec![token])
     }
 
     fn all(self, tx: &Transaction<'_>) -> Result<OpResult> {
@@ -239,39 +236,27 @@ struct TxOptions {
     checks_tokens: bool,
 }
 
-/// Runs `operations` in one transaction, and reports their results.
-fn run_operations(
-    station: &mut Station,
-    env: &Env,
-    operations: &[Operation],
-    options: &TxOptions,
-) -> Result<()> {
+/// Runs `ops` in one transaction, and reports their results.
+fn run(station: &mut Station, env: &Env, ops: &[Operation], options: &TxOptions) -> Result<()> {
     env.transaction(station, |recorded| {
         let sets = collection_sets(recorded.tx)?;
-        let mut answers = Vec::with_capacity(operations.len());
-        for operation in operations {
-            let set = match operation {
-                Operation::Move(..) | Operation::Tokens => sets[1],
-                _ => sets[0],
+        let mut answers = Vec::with_capacity(ops.len());
+        for &op in ops {
+            let answer = match op {
+                Operation::Unordered(op) => unordered::apply(recorded.tx, op)?,
+                Operation::Move(..) | Operation::Tokens => sets[1].apply(recorded.tx, op)?,
+                _ => sets[0].apply(recorded.tx, op)?,
             };
-            let answer = match operation {
-                Operation::Unordered(operation) => unordered::apply(recorded.tx, *operation),
-                _ => set.apply(recorded.tx, *operation),
-            };
-            answers.push((*operation, answer?));
-            if let Some(span) = options.think {
-                env.think(span);
-            }
+            answers.push((op, answer));
+            env.maybe_think(options.think);
         }
         // The snapshot must contain every token, even if the attempt later aborts.
         if options.checks_tokens {
             let tokens = sets[1].apply(recorded.tx, Operation::Tokens)?;
             if !tokens.iter().copied().eq(0..TOKENS) {
                 let at = recorded.tx.snapshot();
-                env.report_violation(
-                    ORACLE,
-                    format!("lost or duplicate tokens at {at}: {tokens:?}"),
-                );
+                let message = format!("lost or duplicate tokens at {at}: {tokens:?}");
+                env.report_violation(ORACLE, message);
             }
         }
         if options.aborts {
@@ -291,7 +276,7 @@ impl Program for Collections {
             think: random.chance(20).then(|| random.think()),
             checks_tokens: random.chance(10),
         };
-        run_operations(station, env, &operations, &options)
+        run(station, env, &operations, &options)
     }
 
     fn final_check(&mut self, station: &mut Station, env: &Env) -> Result<()> {
@@ -303,7 +288,7 @@ impl Program for Collections {
         ];
         let mut all = vec![Operation::ReadAll, Operation::Lengths, Operation::Tokens];
         all.extend(rest.map(Operation::Unordered));
-        run_operations(station, env, &all, &TxOptions::default())?;
+        run(station, env, &all, &TxOptions::default())?;
         env.report(Report::Replay);
         Ok(())
     }

@@ -3,7 +3,7 @@
 use plurix::collections::{Counter, HeapBytes, HeapMap, HeapString};
 use plurix::{Result, Transaction};
 
-use super::{KEYS, WideValue, option};
+use super::{KEYS, WideValue, first_word};
 use crate::oracle::collections::OpResult;
 use crate::oracle::collections::unordered::{LENGTH_MAX, Unordered, digest_of, text_of};
 use crate::random::Random;
@@ -79,9 +79,7 @@ fn apply_to_map(tx: &mut Transaction<'_>, operation: Unordered) -> Result<OpResu
     let (map, wide) = (map(tx)?, |value| [value; 8]);
     let nothing = |()| Vec::new();
     Ok(match operation {
-        Unordered::Insert(key, value) => {
-            option(map.insert(tx, key, wide(value))?.map(|old| old[0]))
-        }
+        Unordered::Insert(key, value) => first_word(map.insert(tx, key, wide(value))?),
         Unordered::InsertRange(from, count) => {
             let entries = (from..from + count).map(|key| (key, wide(key)));
             map.extend(tx, entries).map(nothing)?
@@ -93,18 +91,18 @@ fn apply_to_map(tx: &mut Transaction<'_>, operation: Unordered) -> Result<OpResu
             let updated = map.update(tx, key, |value| *value = [value[0].wrapping_add(by); 8])?;
             vec![updated.is_some().into()]
         }
-        Unordered::Remove(key) => option(map.remove(tx, key)?.map(|old| old[0])),
+        Unordered::Remove(key) => first_word(map.remove(tx, key)?),
         Unordered::RemoveRange(from, count) => {
             let mut removed = Vec::new();
             for key in from..from + count {
-                removed.extend(map.remove(tx, key)?.map(|old| old[0]));
+                removed.extend(first_word(map.remove(tx, key)?));
             }
             removed
         }
         Unordered::Retain(divisor) => map
             .retain(tx, |_, key, _| Ok(key % divisor != 0))
             .map(nothing)?,
-        Unordered::Find(key) => option(map.get(tx, key)?.map(|value| value[0])),
+        Unordered::Find(key) => first_word(map.get(tx, key)?.copied()),
         Unordered::ReadMap => {
             let entries = map
                 .iter(tx)?

@@ -37,7 +37,7 @@ mod tests;
 
 use std::fmt;
 
-use super::Violation;
+use super::{Result, Violation};
 use nodes::Nodes;
 use order::Order;
 use search::SearchResult;
@@ -105,7 +105,7 @@ pub enum Verdict {
 
 /// Checks a history, whose transactions may be listed in any order. The search takes at most
 /// `steps_max` steps, each quadratic in the length of the history.
-pub fn check(history: &[Transaction], steps_max: u64) -> Result<Verdict, Violation> {
+pub fn check(history: &[Transaction], steps_max: u64) -> Result<Verdict> {
     let nodes = Nodes::new(history)?;
     let order = Order::deduce(&nodes)?;
     match search::search(&nodes, &order, steps_max) {

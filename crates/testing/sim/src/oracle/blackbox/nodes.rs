@@ -4,13 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::{Instant, ORACLE, OrderEntry, Outcome, Register, Transaction, Value, violation};
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 
 /// Index of the node that represents the initial state.
 pub(super) const INITIAL_NODE: usize = 0;
 
 /// One element of the serial order.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Node {
     /// Index of the transaction in the history, or `None` for the initial node.
     pub(super) source: Option<usize>,
@@ -48,7 +48,7 @@ type Source = (usize, bool);
 type Writers = BTreeMap<(Register, Value), Writer>;
 
 impl Nodes {
-    pub(super) fn new(history: &[Transaction]) -> Result<Self, Violation> {
+    pub(super) fn new(history: &[Transaction]) -> Result<Self> {
         let writers = writers(history)?;
         let observed = observed_writers(history, &writers)?;
         let mut sources: Vec<Source> = Vec::new();
@@ -69,11 +69,8 @@ impl Nodes {
             .filter_map(|((index, is_update), node)| is_update.then_some((index, node)))
             .collect();
         let resolve_read = |read: &(Register, Value)| {
-            let writer = writers.get(read);
-            (
-                read.0,
-                writer.map_or(INITIAL_NODE, |w| updates[&w.transaction]),
-            )
+            let writer = writers.get(read).map(|it| updates[&it.transaction]);
+            (read.0, writer.unwrap_or(INITIAL_NODE))
         };
         let mut nodes = vec![initial_node(history)];
         nodes.extend(sources.into_iter().map(|(index, is_update)| {
@@ -122,17 +119,13 @@ fn initial_node(history: &[Transaction]) -> Node {
         .iter()
         .flat_map(|transaction| transaction.reads.iter().chain(&transaction.writes));
     Node {
-        source: None,
-        session: 0,
-        begin: 0,
         end: Some(0),
-        latest_requested_at: None,
-        reads: BTreeSet::new(),
         writes: touched.map(|(register, _)| *register).collect(),
+        ..Node::default()
     }
 }
 
-fn writers(history: &[Transaction]) -> Result<Writers, Violation> {
+fn writers(history: &[Transaction]) -> Result<Writers> {
     let mut writers = Writers::new();
     for (transaction, entry) in history.iter().enumerate() {
         for (at, &(register, value)) in entry.writes.iter().enumerate() {
@@ -145,11 +138,10 @@ fn writers(history: &[Transaction]) -> Result<Writers, Violation> {
                     before.transaction
                 )));
             }
-            if value == 0 {
-                return Err(violation(format_args!(
-                    "transaction {transaction} wrote zero, which is reserved for the initial value"
-                )));
-            }
+            require!(
+                value != 0,
+                "transaction {transaction} wrote zero, which is reserved for the initial value"
+            );
         }
     }
     Ok(writers)
@@ -157,10 +149,7 @@ fn writers(history: &[Transaction]) -> Result<Writers, Violation> {
 
 /// Returns the transactions whose writes were read. The reads of aborted transactions count too,
 /// because they must also see a consistent heap.
-fn observed_writers(
-    history: &[Transaction],
-    writers: &Writers,
-) -> Result<BTreeSet<usize>, Violation> {
+fn observed_writers(history: &[Transaction], writers: &Writers) -> Result<BTreeSet<usize>> {
     let mut observed = BTreeSet::new();
     for (reader, transaction) in history.iter().enumerate() {
         for &(register, value) in transaction.reads.iter().filter(|(_, value)| *value != 0) {

@@ -15,7 +15,7 @@ use std::fmt;
 
 use super::nodes::{INITIAL_NODE, Node, Nodes};
 use super::{Register, violation};
-use crate::oracle::Violation;
+use crate::oracle::{Result, Violation};
 
 /// A bit set of node indices.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,7 +98,7 @@ pub(super) struct Order {
 
 impl Order {
     /// Derives all known constraints on the order of `nodes`.
-    pub(super) fn deduce(nodes: &Nodes) -> Result<Self, Violation> {
+    pub(super) fn deduce(nodes: &Nodes) -> Result<Self> {
         let count = nodes.0.len();
         let mut order = Self {
             before: vec![NodeSet::empty(count); count],
@@ -121,7 +121,7 @@ impl Order {
 
     /// Adds the real-time and session edges. Nodes are sorted by begin time, so only lower indices
     /// can have ended. The latest ends are added first, because they often imply the earlier ones.
-    fn add_time_edges(&mut self, nodes: &Nodes) -> Result<(), Violation> {
+    fn add_time_edges(&mut self, nodes: &Nodes) -> Result<()> {
         let mut ended: Vec<usize> = (1..nodes.0.len()).collect();
         ended.retain(|&index| nodes.0[index].end.is_some());
         ended.sort_by_key(|&index| std::cmp::Reverse(nodes.0[index].end));
@@ -140,7 +140,7 @@ impl Order {
         &mut self,
         nodes: &Nodes,
         writers: &BTreeMap<Register, Vec<usize>>,
-    ) -> Result<bool, Violation> {
+    ) -> Result<bool> {
         let known = self.edges.len();
         for (reader, node) in nodes.0.iter().enumerate() {
             for &(register, writer) in &node.reads {
@@ -166,12 +166,12 @@ impl Order {
         nodes: &Nodes,
         first: usize,
         second: usize,
-        reason: EdgeReason,
-    ) -> Result<(), Violation> {
+        why: EdgeReason,
+    ) -> Result<()> {
         if self.after[first].contains(second) {
             return Ok(());
         }
-        self.edges.push((first, second, reason));
+        self.edges.push((first, second, why));
         if first == second || self.after[second].contains(first) {
             return Err(self.cycle(nodes, first, second));
         }

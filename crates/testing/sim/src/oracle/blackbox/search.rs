@@ -71,11 +71,11 @@ struct Prefix<'a> {
     nodes: &'a Nodes,
     order: &'a Order,
     /// Number of readers of each value, keyed by register and writing node.
-    readers: BTreeMap<(Register, usize), u32>,
+    readers: BTreeMap<(Register, usize), i32>,
     placed: Vec<usize>,
     set: NodeSet,
     /// Number of remaining nodes that read the current value of each register.
-    pending_readers: BTreeMap<Register, u32>,
+    pending_readers: BTreeMap<Register, i32>,
 }
 
 impl<'a> Prefix<'a> {
@@ -123,9 +123,7 @@ impl<'a> Prefix<'a> {
     }
 
     fn push(&mut self, index: usize) {
-        self.update_pending(index, |pending_readers, read, new_readers| {
-            *pending_readers = *pending_readers - read + new_readers
-        });
+        self.update_pending(index, 1);
         self.set.insert(index);
         self.placed.push(index);
     }
@@ -133,28 +131,21 @@ impl<'a> Prefix<'a> {
     /// Removes all but the first `length` nodes.
     fn truncate(&mut self, length: usize) {
         for index in self.placed.split_off(length).into_iter().rev() {
-            self.update_pending(index, |pending_readers, read, new_readers| {
-                *pending_readers = *pending_readers + read - new_readers
-            });
+            self.update_pending(index, -1);
             self.set.remove(index);
         }
     }
 
-    /// Updates `pending_readers` for each register that a node accesses. `change` receives the
-    /// counter, the number of reads by the node, and the number of readers of the value that the
-    /// node writes.
-    fn update_pending(&mut self, index: usize, change: impl Fn(&mut u32, u32, u32)) {
+    /// Updates `pending_readers` when a node is appended (`sign` is 1) or removed (`sign` is -1).
+    /// The node's reads stop being pending, and the reads of the values that it writes start to be.
+    fn update_pending(&mut self, index: usize, sign: i32) {
         let node = &self.nodes.0[index];
         for (register, _) in &node.reads {
-            change(self.pending_readers.entry(*register).or_default(), 1, 0);
+            *self.pending_readers.entry(*register).or_default() -= sign;
         }
         for &register in &node.writes {
-            let new_readers = self.readers.get(&(register, index)).copied().unwrap_or(0);
-            change(
-                self.pending_readers.entry(register).or_default(),
-                0,
-                new_readers,
-            );
+            let readers = self.readers.get(&(register, index)).copied().unwrap_or(0);
+            *self.pending_readers.entry(register).or_default() += sign * readers;
         }
     }
 }

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, VecDeque};
 use plurix_wire::{CommitId, CommitNumber, Incarnation};
 
 use self::unordered::Unordered;
-use super::{CommitPoint, Model, Violation, require};
+use super::{CommitPoint, Model, Result, require};
 
 const ORACLE: &str = "collections";
 /// Number of tokens. Each token is in exactly one collection of the second group.
@@ -126,119 +126,73 @@ impl Collections {
     /// Discards the reads that `incarnation` made from commit `first` on, because its commits were
     /// lost.
     pub(crate) fn on_commits_lost(&mut self, incarnation: Incarnation, first: CommitNumber) {
-        let later = self
+        for (_, seen) in self
             .read_only
             .iter_mut()
-            .filter(|(at, _)| at.number >= first);
-        later.for_each(|(_, seen)| seen.retain(|(reader, _)| *reader != incarnation));
+            .filter(|(at, _)| at.number >= first)
+        {
+            seen.retain(|(reader, _)| *reader != incarnation);
+        }
     }
 
     /// Replays all transactions that were not rolled back and checks their results. Returns the
     /// number of operations.
-    pub(crate) fn replay(&self, model: &Model) -> Result<usize, Violation> {
+    pub(crate) fn replay(&self, model: &Model) -> Result<usize> {
         let mut groups: [Group; GROUPS] = Default::default();
         groups[1].queue.extend(0..TOKENS);
-        let mut commits = model.ids();
-        commits.retain(|(_, id)| self.updates.contains_key(id));
-        let mut commits = commits.into_iter().peekable();
-        let current = model.newest().generation;
-        let seen = self.read_only.iter();
-        let mut seen: Vec<_> = seen
-            .filter(|(at, _)| model.is_visible(current, **at))
-            .collect();
-        seen.sort_by_key(|(at, _)| at.number);
-        let mut count = 0;
-        for (at, all) in seen {
-            while let Some((number, id)) = commits.next_if(|(number, _)| *number <= at.number) {
-                count += replay_operations(
-                    &mut groups,
-                    &self.updates[&id],
-                    &format!("commit {number}"),
-                )?;
-            }
-            for (_, operations) in all {
-                count += replay_operations(&mut groups, operations, &format!("a read at {at}"))?;
+        // Each entry has its commit number or snapshot, whether it is read-only, and its origin.
+        let mut transactions = Vec::new();
+        for (id, number) in model.ids() {
+            if let Some(operations) = self.updates.get(id) {
+                transactions.push((*number, false, format!("commit {number}"), operations));
             }
         }
-        for (number, id) in commits {
-            count +=
-                replay_operations(&mut groups, &self.updates[&id], &format!("commit {number}"))?;
+        for (at, all) in &self.read_only {
+            if model.sees(model.newest().generation, *at) {
+                let read = |operations| (at.number, true, format!("a read at {at}"), operations);
+                transactions.extend(all.iter().map(|(_, operations)| read(operations)));
+            }
+        }
+        // A read-only transaction runs after the commit that is its snapshot.
+        transactions.sort_by_key(|(number, is_read_only, ..)| (*number, *is_read_only));
+        let mut count = 0;
+        for (.., origin, operations) in transactions {
+            for (operation, actual) in operations {
+                let holds_tokens = matches!(operation, Operation::Move(..) | Operation::Tokens);
+                let expected = groups[usize::from(holds_tokens)].apply(*operation);
+                require!(
+                    expected == *actual,
+                    "{operation:?} of {origin} returned {actual:?}, expected {expected:?}"
+                );
+            }
+            count += operations.len();
         }
         Ok(count)
     }
 }
 
-fn replay_operations(
-    groups: &mut [Group; GROUPS],
-    operations: &OpLog,
-    origin: &str,
-) -> Result<usize, Violation> {
-    for (operation, actual) in operations {
-        let expected = groups.apply(*operation);
-        require!(
-            expected == *actual,
-            "{operation:?} of {origin} returned {actual:?}, expected {expected:?}"
-        );
-    }
-    Ok(operations.len())
-}
-
-trait ApplyOperation {
-    fn apply(&mut self, operation: Operation) -> OpResult;
-}
-
-impl ApplyOperation for [Group; GROUPS] {
-    fn apply(&mut self, operation: Operation) -> OpResult {
-        match operation {
-            Operation::Move(from, to) => self[1].move_token(from, to),
-            Operation::Tokens => {
-                let mut all = self[1].all();
-                all.sort_unstable();
-                all
-            }
-            other => self[0].apply(other),
-        }
-    }
-}
-
 impl Group {
     fn apply(&mut self, operation: Operation) -> OpResult {
+        let (vec, map, queue) = (&mut self.vec, &mut self.map, &mut self.queue);
         match operation {
-            Operation::Push(_)
-            | Operation::Pop
-            | Operation::Set(..)
-            | Operation::Get(_)
-            | Operation::SwapRemove(_)
-            | Operation::Truncate(_)
-            | Operation::Extend(..)
-            | Operation::ReadVec => self.apply_to_vec(operation),
-            Operation::Enqueue(_)
-            | Operation::EnqueueMany(..)
-            | Operation::Dequeue
-            | Operation::DequeueMany(_)
-            | Operation::Peek
-            | Operation::ReadQueue => self.apply_to_queue(operation),
-            Operation::Swap(value) => vec![std::mem::replace(&mut self.cell, value)],
-            Operation::Store(value) => {
-                self.cell = value;
-                Vec::new()
+            Operation::Truncate(length) => vec.truncate(length as usize),
+            Operation::Extend(from, count) => vec.extend(from..from + count),
+            Operation::InsertRange(from, count) => {
+                map.extend((from..from + count).map(|key| (key, key)));
             }
-            Operation::Load => vec![self.cell],
-            Operation::Lengths => {
-                let lengths = [self.vec.len(), self.map.len(), self.queue.len()];
-                lengths.map(|length| length as u64).to_vec()
-            }
-            Operation::ReadAll => self.all(),
-            Operation::Unordered(operation) => self.unordered.apply(operation),
-            Operation::Move(..) | Operation::Tokens => {
-                unreachable!("token operations apply to the second group")
-            }
-            other => self.apply_to_map(other),
+            Operation::ClearMap => map.clear(),
+            Operation::Enqueue(value) => queue.push_back(value),
+            Operation::EnqueueMany(from, count) => queue.extend(from..from + count),
+            Operation::Store(value) => self.cell = value,
+            other => return self.apply_with_result(other),
         }
+        Vec::new()
     }
 
-    fn apply_to_vec(&mut self, operation: Operation) -> OpResult {
-        let vec = &mut self.vec;
+    fn apply_with_result(&mut self, operation: Operation) -> OpResult {
+        let (vec, map, queue) = (&mut self.vec, &mut self.map, &mut self.queue);
+        let entry = |entry: Option<(u64, u64)>| entry.into_iter().flat_map(<[u64; 2]>::from);
+        let words = |(key, value): (&u64, &u64)| [*key, *value];
         match operation {
             Operation::Push(value) => {
                 vec.push(value);
@@ -250,79 +204,39 @@ impl Group {
                 vec![slot.map(|slot| *slot = value).is_some().into()]
             }
             Operation::Get(index) => vec.get(index as usize).copied().into_iter().collect(),
-            Operation::SwapRemove(index) => {
-                let exists = (index as usize) < vec.len();
-                let found = exists.then(|| vec.swap_remove(index as usize));
-                found.into_iter().collect()
-            }
-            Operation::Truncate(length) => {
-                vec.truncate(length as usize);
-                Vec::new()
-            }
-            Operation::Extend(from, count) => {
-                vec.extend(from..from + count);
-                Vec::new()
-            }
-            _ => vec.clone(),
-        }
-    }
-
-    fn apply_to_map(&mut self, operation: Operation) -> OpResult {
-        let map = &mut self.map;
-        let pair = |entry: Option<(u64, u64)>| {
-            let entry = entry.map(<[u64; 2]>::from);
-            entry.into_iter().flatten().collect()
-        };
-        match operation {
+            Operation::SwapRemove(index) if index as usize >= vec.len() => Vec::new(),
+            Operation::SwapRemove(index) => vec![vec.swap_remove(index as usize)],
+            Operation::ReadVec => vec.clone(),
             Operation::Insert(key, value) => map.insert(key, value).into_iter().collect(),
-            Operation::InsertBlindly(key, value) => {
-                vec![map.insert(key, value).is_some().into()]
-            }
-            Operation::InsertRange(from, count) => {
-                map.extend((from..from + count).map(|key| (key, key)));
-                Vec::new()
-            }
+            Operation::InsertBlindly(key, value) => vec![map.insert(key, value).is_some().into()],
             Operation::Remove(key) => map.remove(&key).into_iter().collect(),
             Operation::RemoveRange(from, count) => {
                 let keys = from..from + count;
                 keys.filter_map(|key| map.remove(&key)).collect()
             }
             Operation::Find(key) => map.get(&key).copied().into_iter().collect(),
-            Operation::Range(from, to, false) => {
-                let entries = map.range(from..to.max(from));
-                entries.flat_map(|(key, value)| [*key, *value]).collect()
-            }
-            Operation::Range(from, to, true) => {
-                let entries = map.range(from..to.max(from)).rev();
-                entries.flat_map(|(key, value)| [*key, *value]).collect()
-            }
-            Operation::PopFirst => pair(map.pop_first()),
-            Operation::PopLast => pair(map.pop_last()),
-            _ => {
-                map.clear();
-                Vec::new()
-            }
-        }
-    }
-
-    fn apply_to_queue(&mut self, operation: Operation) -> OpResult {
-        let queue = &mut self.queue;
-        match operation {
-            Operation::Enqueue(value) => {
-                queue.push_back(value);
-                Vec::new()
-            }
-            Operation::EnqueueMany(from, count) => {
-                queue.extend(from..from + count);
-                Vec::new()
-            }
+            Operation::Range(from, to, false) => map.range(from..to).flat_map(words).collect(),
+            Operation::Range(from, to, true) => map.range(from..to).rev().flat_map(words).collect(),
+            Operation::PopFirst => entry(map.pop_first()).collect(),
+            Operation::PopLast => entry(map.pop_last()).collect(),
             Operation::Dequeue => queue.pop_front().into_iter().collect(),
             Operation::DequeueMany(limit) => {
-                let count = queue.len().min(limit as usize);
-                queue.drain(..count).collect()
+                queue.drain(..queue.len().min(limit as usize)).collect()
             }
             Operation::Peek => queue.front().copied().into_iter().collect(),
-            _ => queue.iter().copied().collect(),
+            Operation::ReadQueue => queue.iter().copied().collect(),
+            Operation::Swap(value) => vec![std::mem::replace(&mut self.cell, value)],
+            Operation::Load => vec![self.cell],
+            Operation::Lengths => vec![vec.len() as u64, map.len() as u64, queue.len() as u64],
+            Operation::Move(from, to) => self.move_token(from, to),
+            Operation::Tokens => {
+                let mut all = self.all();
+                all.sort_unstable();
+                all
+            }
+            Operation::ReadAll => self.all(),
+            Operation::Unordered(operation) => self.unordered.apply(operation),
+            _ => unreachable!("{operation:?} has no result"),
         }
     }
 
@@ -356,7 +270,7 @@ mod tests {
 
     /// Replays two commits, of which the second pushes to the vector, and one read-only
     /// transaction.
-    fn replay_example(pushed_at: u64, seen: &[u64], seen_at: u64) -> Result<usize, Violation> {
+    fn replay_example(pushed_at: u64, seen: &[u64], seen_at: u64) -> Result<usize> {
         let mut oracle = Collections::default();
         oracle.on_attempt(id(1), vec![(Operation::Enqueue(3), Vec::new())]);
         oracle.on_attempt(id(2), vec![(Operation::Push(7), vec![pushed_at])]);

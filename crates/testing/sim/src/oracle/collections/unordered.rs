@@ -90,6 +90,11 @@ impl Model {
                 let lengths = [self.map.len(), self.text.len(), self.bytes.len()];
                 return lengths.map(|length| length as u64).to_vec();
             }
+            Unordered::InsertRange(from, count) => {
+                self.map.extend((from..from + count).map(|key| (key, key)));
+            }
+            Unordered::Retain(divisor) => self.map.retain(|key, _| key % divisor != 0),
+            Unordered::Clear => self.map.clear(),
             other => return self.apply_to_map(other),
         }
         Vec::new()
@@ -99,35 +104,19 @@ impl Model {
         let map = &mut self.map;
         match operation {
             Unordered::Insert(key, value) => map.insert(key, value).into_iter().collect(),
-            Unordered::InsertRange(from, count) => {
-                map.extend((from..from + count).map(|key| (key, key)));
-                Vec::new()
-            }
             Unordered::GetOrInsert(key, value) => vec![*map.entry(key).or_insert(value)],
             Unordered::Update(key, by) => {
-                let value = map.get_mut(&key);
-                vec![
-                    value
-                        .map(|value| *value = value.wrapping_add(by))
-                        .is_some()
-                        .into(),
-                ]
+                let updated = map.get_mut(&key).map(|it| *it = it.wrapping_add(by));
+                vec![updated.is_some().into()]
             }
             Unordered::Remove(key) => map.remove(&key).into_iter().collect(),
             Unordered::RemoveRange(from, count) => {
                 let keys = from..from + count;
                 keys.filter_map(|key| map.remove(&key)).collect()
             }
-            Unordered::Retain(divisor) => {
-                map.retain(|key, _| key % divisor != 0);
-                Vec::new()
-            }
             Unordered::Find(key) => map.get(&key).copied().into_iter().collect(),
             Unordered::ReadMap => map.iter().flat_map(|(key, value)| [*key, *value]).collect(),
-            _ => {
-                map.clear();
-                Vec::new()
-            }
+            _ => unreachable!("{operation:?} is not a map operation with a result"),
         }
     }
 }

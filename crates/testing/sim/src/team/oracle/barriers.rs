@@ -4,7 +4,7 @@
 //! Source: Jordan, "A special purpose architecture for finite element analysis", ICPP 1978, which
 //! introduced the term barrier.
 
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 
 const ORACLE: &str = "barriers";
 
@@ -31,7 +31,7 @@ impl Barriers {
         interval: usize,
         contributions: &[Option<Vec<u8>>],
         gathered: &[Option<Vec<u8>>],
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         let missing = self.0.iter().position(|count| *count <= interval);
         require!(
             missing.is_none(),

@@ -17,34 +17,33 @@
 //! IEEE Transactions on Computers C-27(12), 1978.
 
 use plurix_memory::View;
-use plurix_protocol::team::{Access, Consistency, Peer, Region, Sharing};
-use plurix_wire::{PageNumber, Rank};
+use plurix_protocol::team::{Access, Consistency, Peer, Region};
+use plurix_wire::PageNumber;
 
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, Violation, require};
 
 const ORACLE: &str = "coherence";
 
 /// Checks every page of `regions`. `peers` must contain all stations in rank order.
-pub(crate) fn check(regions: &[Region], peers: &[&Peer<View>]) -> Result<(), Violation> {
+pub(crate) fn check(regions: &[Region], peers: &[&Peer<View>]) -> Result<()> {
     let mut intervals = peers.windows(2);
     let same_interval = intervals.all(|pair| pair[0].interval() == pair[1].interval());
     for region in regions {
-        region
-            .range
-            .pages()
-            .try_for_each(|page| match region.consistency {
-                Consistency::Sequential => check_owned(page, peers, Access::Read),
-                Consistency::TotalStoreOrder => check_owned(page, peers, Access::Write),
-                _ if same_interval => check_weak(page, peers),
-                _ => Ok(()),
-            })?;
+        for page in region.range.pages() {
+            match region.consistency {
+                Consistency::Sequential => check_owned(page, peers, Access::Read)?,
+                Consistency::TotalStoreOrder => check_owned(page, peers, Access::Write)?,
+                _ if same_interval => check_weak(page, peers)?,
+                _ => {}
+            }
+        }
     }
     Ok(())
 }
 
 /// Checks that `page` has at most one owner, and that no other station has `excluded` access while
 /// one has write access.
-fn check_owned(page: PageNumber, peers: &[&Peer<View>], excluded: Access) -> Result<(), Violation> {
+fn check_owned(page: PageNumber, peers: &[&Peer<View>], excluded: Access) -> Result<()> {
     let ranks = |predicate: &dyn Fn(&Peer<View>, PageNumber) -> bool| {
         let peers = peers.iter().filter(|peer| predicate(peer, page));
         peers.map(|peer| peer.rank()).collect::<Vec<_>>()
@@ -63,19 +62,14 @@ fn check_owned(page: PageNumber, peers: &[&Peer<View>], excluded: Access) -> Res
     Ok(())
 }
 
-fn check_weak(page: PageNumber, peers: &[&Peer<View>]) -> Result<(), Violation> {
-    let mut home: Option<(Rank, Sharing)> = None;
-    for peer in peers {
-        let Some(sharing) = peer.sharing(page) else {
-            continue;
-        };
-        require!(
-            home.is_none(),
-            "page {page} has two homes, {} and {}",
-            home.as_ref().map_or(Rank(0), |(rank, _)| *rank),
-            peer.rank()
-        );
-        home = Some((peer.rank(), sharing));
+fn check_weak(page: PageNumber, peers: &[&Peer<View>]) -> Result<()> {
+    let mut homes = peers
+        .iter()
+        .filter_map(|it| Some((it.rank(), it.sharing(page)?)));
+    let home = homes.next();
+    if let (Some((first, _)), Some((second, _))) = (&home, homes.next()) {
+        let message = format!("page {page} has two homes, {first} and {second}");
+        return Err(Violation::new(ORACLE, message));
     }
     for peer in peers {
         let (rank, access) = (peer.rank(), peer.view().access(page));

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use plurix_wire::SyncId;
 
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 
 const ORACLE: &str = "counters";
 
@@ -31,7 +31,7 @@ impl Counters {
     }
 
     /// Checks all counters. No addition may be outstanding.
-    pub(crate) fn finish(&mut self) -> Result<(), Violation> {
+    pub(crate) fn finish(&mut self) -> Result<()> {
         for (counter, additions) in &mut self.0 {
             additions.sort_unstable();
             let mut sum = 0;

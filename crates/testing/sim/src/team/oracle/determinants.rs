@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use plurix_protocol::team::Error;
 use plurix_wire::SyncId;
 
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, Violation, require};
 
 const ORACLE: &str = "determinants";
 
@@ -46,39 +46,36 @@ impl Determinants {
         self.counts.clear();
     }
 
+    /// Records that a worker acquired `lock`. A replay must find the same previous holders.
     pub(crate) fn acquired(
         &mut self,
-        worker_interval: WorkerInterval,
+        at: WorkerInterval,
         lock: SyncId,
-        is_replay: bool,
-    ) -> Result<(), Violation> {
-        let holders = self.holders.entry((worker_interval.1, lock)).or_default();
+        replay: bool,
+    ) -> Result<()> {
+        let holders = self.holders.entry((at.1, lock)).or_default();
         let observation = Observation::Holders(holders.clone());
-        holders.push(worker_interval.0);
-        self.observe(worker_interval, observation, is_replay)
+        holders.push(at.0);
+        self.observe(at, observation, replay)
     }
 
-    pub(crate) fn counted(
-        &mut self,
-        worker_interval: WorkerInterval,
-        before: u64,
-        is_replay: bool,
-    ) -> Result<(), Violation> {
-        self.observe(worker_interval, Observation::Count(before), is_replay)
+    /// Records that a fetch-and-add returned `before`. A replay must return the same value.
+    pub(crate) fn counted(&mut self, at: WorkerInterval, before: u64, replay: bool) -> Result<()> {
+        self.observe(at, Observation::Count(before), replay)
     }
 
     fn observe(
         &mut self,
-        worker_interval: WorkerInterval,
+        at: WorkerInterval,
         observation: Observation,
-        is_replay: bool,
-    ) -> Result<(), Violation> {
-        let count = self.counts.entry(worker_interval).or_default();
+        replay: bool,
+    ) -> Result<()> {
+        let count = self.counts.entry(at).or_default();
         *count += 1;
-        let (key, (worker, interval)) = ((worker_interval, *count), worker_interval);
+        let (key, (worker, interval)) = ((at, *count), at);
         let first = self.observations.get(&key);
         require!(
-            !is_replay || first == Some(&observation),
+            !replay || first == Some(&observation),
             "replay of worker {worker} observed {observation:?} in interval {interval}, \
              but the original execution observed {first:?}"
         );
@@ -88,7 +85,7 @@ impl Determinants {
 }
 
 /// Converts an error of the message log, such as a divergence, into a violation.
-pub(crate) fn check_no_divergence<R>(result: Result<R, Error>) -> Result<R, Violation> {
+pub(crate) fn check_no_divergence<R>(result: Result<R, Error>) -> Result<R> {
     result.map_err(|error| Violation::new(ORACLE, error))
 }
 

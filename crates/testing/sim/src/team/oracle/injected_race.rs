@@ -6,7 +6,7 @@
 
 use super::super::race_detector::{Access, Race};
 use super::super::script::InjectedRace;
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 
 const ORACLE: &str = "races";
 
@@ -36,7 +36,7 @@ impl InjectedRaceOracle {
         self.seen[1] |= access.worker == injected.other;
     }
 
-    pub(crate) fn reported(&mut self, race: &Race) -> Result<(), Violation> {
+    pub(crate) fn reported(&mut self, race: &Race) -> Result<()> {
         let is_injected = self.injected.is_some_and(|injected| {
             let workers = [race.one.worker, race.other.worker];
             let intervals = [race.one.interval, race.other.interval];
@@ -51,7 +51,7 @@ impl InjectedRaceOracle {
     }
 
     /// Checks at the end of the run that the injected race was reported if it occurred.
-    pub(crate) fn finish(&self) -> Result<(), Violation> {
+    pub(crate) fn finish(&self) -> Result<()> {
         let is_found = self.is_reported || self.seen != [true; 2];
         require!(is_found, "the race detector missed {:?}", self.injected);
         Ok(())

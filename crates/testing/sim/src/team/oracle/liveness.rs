@@ -17,14 +17,16 @@ use std::collections::BTreeMap;
 use plurix_protocol::{ConnectionId, Span, Time};
 use plurix_wire::message::team_checkpoint::TeamCheckpointResponse;
 
-use crate::oracle::Violation;
+use crate::oracle::{Result, Violation};
 
-/// Failure timeouts until every fault has been detected: a stalled link takes the longest, 8 T.
+/// Number of failure timeouts within which every fault is detected. A stalled link takes the
+/// longest, eight timeouts.
 const SETTLE_TIMEOUTS: u64 = 12;
-/// Failure timeouts until every station knows of a removal. A station may first have to notice
-/// that its own session is half-open.
+/// Number of failure timeouts within which every station learns of a removal. A station may first
+/// have to notice that its own session is half-open.
 const DETECTION_TIMEOUTS: u64 = 3;
-/// Failure timeouts until the job has finished, including 18 phases of up to 2 T each.
+/// Number of failure timeouts within which the job finishes, including 18 phases of up to two
+/// timeouts each.
 const FINISH_TIMEOUTS: u64 = 200;
 
 /// Ground truth about the injected faults, which the stations do not have.
@@ -41,14 +43,12 @@ pub(crate) struct Liveness {
     is_fenced: BTreeMap<ConnectionId, bool>,
 }
 
-fn require(
-    holds: bool,
-    oracle: &'static str,
-    message: impl Fn() -> String,
-) -> Result<(), Violation> {
-    holds
-        .then_some(())
-        .ok_or_else(|| Violation::new(oracle, message()))
+/// Returns a violation of `oracle` unless the property `holds`.
+fn require(holds: bool, oracle: &'static str, message: impl Fn() -> String) -> Result<()> {
+    match holds {
+        true => Ok(()),
+        false => Err(Violation::new(oracle, message())),
+    }
 }
 
 impl Liveness {
@@ -79,24 +79,23 @@ impl Liveness {
         self.failures_end.is_none_or(|end| now > end + settle)
     }
 
-    /// Whether at most `timeouts` have passed since both `start` and the end of the faults.
+    /// Returns whether at most `timeouts` failure timeouts have passed since `start` or since the
+    /// end of the faults, whichever is later.
     fn is_within(&self, now: Time, start: Time, timeouts: u64) -> bool {
         now.since(start.max(self.faults_end)).0 <= self.timeout.0 * timeouts
     }
 
     /// Checks a job that has not finished yet.
-    pub(crate) fn job_runs(&self, now: Time, state: impl Fn() -> String) -> Result<(), Violation> {
+    pub(crate) fn job_runs(&self, now: Time, state: impl Fn() -> String) -> Result<()> {
         let is_in_time = self.is_within(now, Time(0), FINISH_TIMEOUTS);
         require(is_in_time, "job finishes", || {
-            format!(
-                "not finished {FINISH_TIMEOUTS} failure timeouts after the faults: {}",
-                state()
-            )
+            let state = state();
+            format!("not finished {FINISH_TIMEOUTS} failure timeouts after the faults: {state}")
         })
     }
 
     /// Checks a checkpoint that began at `start` and has not ended yet.
-    pub(crate) fn checkpoint_runs(&self, now: Time, start: Time) -> Result<(), Violation> {
+    pub(crate) fn checkpoint_runs(&self, now: Time, start: Time) -> Result<()> {
         let is_in_time = self.is_within(now, start, SETTLE_TIMEOUTS);
         require(is_in_time, "checkpoints resume", || {
             format!("a checkpoint still runs {SETTLE_TIMEOUTS} failure timeouts after the faults")
@@ -105,29 +104,19 @@ impl Liveness {
 
     /// Checks the outcome of a checkpoint that began at `start`. The first one after a fault may
     /// fail, because that is how a station learns that an acknowledgment was lost.
-    pub(crate) fn checkpoint_ended(
-        &mut self,
-        start: Time,
-        is_committed: bool,
-    ) -> Result<(), Violation> {
+    pub(crate) fn checkpoint_ended(&mut self, start: Time, is_committed: bool) -> Result<()> {
         let is_unexplained = !is_committed && start > self.faults_end && self.is_settled(start);
-        self.failed_checkpoints = if is_unexplained {
-            self.failed_checkpoints + 1
-        } else {
-            0
-        };
+        self.failed_checkpoints += 1;
+        if !is_unexplained {
+            self.failed_checkpoints = 0;
+        }
         require(self.failed_checkpoints < 2, "checkpoints resume", || {
             "two checkpoints in a row failed long after the faults".to_owned()
         })
     }
 
     /// Checks a station that still waits for its team, which lost a member at `removed`.
-    pub(crate) fn station_waits(
-        &self,
-        now: Time,
-        station: usize,
-        removed: Time,
-    ) -> Result<(), Violation> {
+    pub(crate) fn station_waits(&self, now: Time, station: usize, removed: Time) -> Result<()> {
         let is_in_time = self.is_within(now, removed, DETECTION_TIMEOUTS);
         require(is_in_time, "detection", || {
             let ms = now.since(removed).as_millis();
@@ -136,37 +125,23 @@ impl Liveness {
     }
 
     /// Checks a station that leaves its team.
-    pub(crate) fn station_leaves(
-        &self,
-        now: Time,
-        station: usize,
-        reason: &str,
-    ) -> Result<(), Violation> {
+    pub(crate) fn station_leaves(&self, now: Time, station: usize, reason: &str) -> Result<()> {
         require(!self.is_settled(now), "accuracy", || {
             format!("station {station} leaves its team although nothing has failed: {reason}")
         })
     }
 
-    /// Checks a station that excludes itself. A crash must not cost a second host.
-    pub(crate) fn station_is_excluded(
-        &self,
-        station: usize,
-        was_partitioned: bool,
-    ) -> Result<(), Violation> {
+    /// Checks a station that leaves the cluster because it cannot reach a peer. That is justified
+    /// only by a partition: the crash of one host must not remove a second, healthy host.
+    pub(crate) fn station_is_excluded(&self, station: usize, was_partitioned: bool) -> Result<()> {
         require(was_partitioned, "accuracy", || {
             format!("station {station} leaves the cluster because its peer has crashed")
         })
     }
 
     /// Records that a checkpoint request reaches the page server.
-    pub(crate) fn request_arrives(
-        &mut self,
-        connection: ConnectionId,
-        is_member: impl Fn() -> bool,
-    ) {
-        self.is_fenced
-            .entry(connection)
-            .or_insert_with(|| !is_member());
+    pub(crate) fn request_arrives(&mut self, id: ConnectionId, is_member: impl Fn() -> bool) {
+        self.is_fenced.entry(id).or_insert_with(|| !is_member());
     }
 
     /// Checks a response of the page server. Returns whether it fences a station.
@@ -174,7 +149,7 @@ impl Liveness {
         &self,
         connection: ConnectionId,
         response: &TeamCheckpointResponse,
-    ) -> Result<bool, Violation> {
+    ) -> Result<bool> {
         let is_fenced = self.is_fenced.get(&connection) == Some(&true);
         let is_rejection = matches!(response, TeamCheckpointResponse::Fatal(_));
         require(!is_fenced || is_rejection, "fencing", || {

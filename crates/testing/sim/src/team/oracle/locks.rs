@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use plurix_wire::SyncId;
 
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 
 const ORACLE: &str = "locks";
 
@@ -17,7 +17,7 @@ const ORACLE: &str = "locks";
 pub(crate) struct Locks(BTreeMap<SyncId, usize>);
 
 impl Locks {
-    pub(crate) fn acquired(&mut self, worker: usize, lock: SyncId) -> Result<(), Violation> {
+    pub(crate) fn acquired(&mut self, worker: usize, lock: SyncId) -> Result<()> {
         let holder = self.0.insert(lock, worker);
         require!(
             holder.is_none(),

@@ -19,6 +19,7 @@ use std::collections::BTreeMap;
 
 use plurix_wire::SyncId;
 
+use super::script::InjectedRace;
 use barriers::Barriers;
 use checkpoints::{RestorePoint, Snapshot};
 use counters::Counters;
@@ -40,18 +41,14 @@ pub(super) struct Oracles {
 
 impl Oracles {
     /// Creates the oracles for an epoch that starts from `start`.
-    pub(super) fn new(
-        injected_race: InjectedRaceOracle,
-        workers: usize,
-        start: &RestorePoint,
-    ) -> Self {
+    pub(super) fn new(race: Option<InjectedRace>, workers: usize, start: &RestorePoint) -> Self {
         Self {
             values: start.snapshot.values.clone(),
             locks: Locks::default(),
             barriers: Barriers::new(workers, start.phase),
             counters: start.snapshot.counters.clone(),
             flags: start.snapshot.flags.clone(),
-            injected_race,
+            injected_race: InjectedRaceOracle::new(race),
         }
     }
 

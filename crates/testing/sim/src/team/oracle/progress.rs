@@ -9,7 +9,7 @@
 
 use plurix_protocol::Span;
 
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 
 pub(crate) const ORACLE: &str = "progress";
 
@@ -19,11 +19,7 @@ const EVENTS_MAX: u64 = 2_000_000;
 const IDLE_MAX: Span = Span::from_millis(10_000);
 
 /// Checks a team that has not finished after `events` events and has been inactive for `idle`.
-pub(crate) fn check(
-    events: u64,
-    idle: Span,
-    waiting: impl Fn() -> String,
-) -> Result<(), Violation> {
+pub(crate) fn check(events: u64, idle: Span, waiting: impl Fn() -> String) -> Result<()> {
     require!(
         events <= EVENTS_MAX && idle <= IDLE_MAX,
         "workers are unfinished after {events} events, the last of them {} ms ago: {}",

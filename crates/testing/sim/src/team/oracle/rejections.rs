@@ -8,7 +8,7 @@ use std::fmt::{self, Display};
 use plurix_protocol::team::Error;
 use plurix_wire::Rank;
 
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, Violation, require};
 
 pub(crate) const ORACLE: &str = "rejections";
 
@@ -16,7 +16,7 @@ pub(crate) const ORACLE: &str = "rejections";
 pub(crate) fn expect_accepted<T, E: Display>(
     result: Result<T, E>,
     context: fmt::Arguments<'_>,
-) -> Result<T, Violation> {
+) -> Result<T> {
     result.map_err(|error| Violation::new(ORACLE, format_args!("{context}: {error}")))
 }
 
@@ -25,7 +25,7 @@ pub(crate) fn expect_rejected(
     from: Rank,
     description: &str,
     result: &Result<(), Error>,
-) -> Result<(), Violation> {
+) -> Result<()> {
     let is_rejected = matches!(result, Err(Error::Violation(sender, _)) if *sender == from);
     require!(
         is_rejected,

@@ -11,7 +11,7 @@ use plurix_wire::PageNumber;
 use super::super::script::Address;
 use super::determinants::WorkerInterval;
 use super::values::Values;
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 
 const ORACLE: &str = "replay";
 
@@ -30,7 +30,7 @@ impl Stores {
         worker_interval: WorkerInterval,
         store: (Address, u8),
         values: &Values,
-    ) -> Result<(), Violation> {
+    ) -> Result<()> {
         let ((worker, interval), (address, value)) = (worker_interval, store);
         require!(
             values.at(address) == value || self.0.contains(&(worker_interval, store)),
@@ -42,10 +42,7 @@ impl Stores {
 }
 
 /// Checks that no page is accessible on a station whose workers are suspended during replay.
-pub(crate) fn check_hidden(
-    view: &View,
-    mut pages: impl Iterator<Item = PageNumber>,
-) -> Result<(), Violation> {
+pub(crate) fn check_hidden(view: &View, mut pages: impl Iterator<Item = PageNumber>) -> Result<()> {
     let accessible = pages.find(|page| view.access(*page) != Access::None);
     require!(
         accessible.is_none(),

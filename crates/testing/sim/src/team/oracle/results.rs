@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 use super::super::script::Address;
 use super::values::Values;
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 
 const ORACLE: &str = "results";
 
@@ -20,14 +20,11 @@ pub(crate) fn check(
     values: &Values,
     expected_memory: &BTreeMap<Address, u8>,
     raced: Option<Address>,
-) -> Result<(), Violation> {
-    for (&address, &expected) in expected_memory
-        .iter()
-        .filter(|(address, _)| Some(**address) != raced)
-    {
+) -> Result<()> {
+    for (&address, &expected) in expected_memory {
         let found = values.at(address);
         require!(
-            found == expected,
+            found == expected || Some(address) == raced,
             "{address} ends as {found}, but a fault-free run produces {expected}"
         );
     }
@@ -41,10 +38,7 @@ mod tests {
 
     #[test]
     fn result_must_match_a_fault_free_run() {
-        let address = Address {
-            page: PageNumber(3),
-            offset: 7,
-        };
+        let address = Address::new(PageNumber(3), 7);
         let mut values = Values::default();
         let expected_memory = BTreeMap::from([(address, 4)]);
         assert!(check(&values, &expected_memory, None).is_err());

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use plurix_wire::{PAGE_BYTES, PageBytes, PageNumber};
 
 use super::super::script::Address;
-use crate::oracle::{Violation, require};
+use crate::oracle::{Result, require};
 
 const ORACLE: &str = "values";
 
@@ -26,16 +26,11 @@ impl Values {
         self.0.insert(address, value);
     }
 
-    pub(crate) fn loaded(
-        &self,
-        address: Address,
-        found: u8,
-        reader: &dyn std::fmt::Display,
-    ) -> Result<(), Violation> {
+    pub(crate) fn loaded(&self, address: Address, found: u8, worker: usize) -> Result<()> {
         let expected = self.at(address);
         require!(
             found == expected,
-            "{reader} loaded {found} from {address}, but the latest store was {expected}"
+            "worker {worker} loaded {found} from {address}, but the latest store was {expected}"
         );
         Ok(())
     }
@@ -66,9 +61,9 @@ mod tests {
         let mut values = Values::default();
         values.stored(one, 1);
         values.stored(one, 2);
-        assert_eq!(values.loaded(one, 2, &"w"), Ok(()));
-        assert!(values.loaded(one, 1, &"w").is_err());
-        assert_eq!(values.loaded(other, 0, &"w"), Ok(()));
-        assert!(values.loaded(other, 2, &"w").is_err());
+        assert_eq!(values.loaded(one, 2, 0), Ok(()));
+        assert!(values.loaded(one, 1, 0).is_err());
+        assert_eq!(values.loaded(other, 0, 0), Ok(()));
+        assert!(values.loaded(other, 2, 0).is_err());
     }
 }

@@ -9,6 +9,13 @@ use super::{committed, with_outcome};
 
 const X: u64 = 0x10;
 const Y: u64 = 0x20;
+/// Part of the violation for a history whose precedence constraints form a cycle.
+const CYCLE: &str = "no order is possible";
+
+/// Returns a committed transaction that overlaps all others built by this function.
+fn concurrent(session: u64, reads: &[(u64, u64)], writes: &[(u64, u64)]) -> Transaction {
+    committed(session, (1, 9), reads, writes)
+}
 
 fn assert_valid(history: &[Transaction]) {
     let verdict = check(history, 1000);
@@ -28,98 +35,65 @@ fn trivial_histories_are_valid() {
 
 #[test]
 fn lost_update() {
-    let first = committed(1, (1, 9), &[(X, 0)], &[(X, 1)]);
-    assert_invalid(
-        &[first.clone(), committed(2, (1, 9), &[(X, 0)], &[(X, 2)])],
-        "no order is possible",
-    );
-    assert_valid(&[first, committed(2, (1, 9), &[(X, 1)], &[(X, 2)])]);
+    let first = concurrent(1, &[(X, 0)], &[(X, 1)]);
+    let second = |seen| concurrent(2, &[(X, seen)], &[(X, 2)]);
+    assert_invalid(&[first.clone(), second(0)], CYCLE);
+    assert_valid(&[first, second(1)]);
 }
 
 #[test]
 fn write_skew() {
-    let both = [(X, 0), (Y, 0)];
-    assert_invalid(
-        &[
-            committed(1, (1, 9), &both, &[(X, 1)]),
-            committed(2, (1, 9), &both, &[(Y, 2)]),
-        ],
-        "no order is possible",
-    );
+    let update = |session, register| concurrent(session, &[(X, 0), (Y, 0)], &[(register, session)]);
+    assert_invalid(&[update(1, X), update(2, Y)], CYCLE);
 }
 
 #[test]
 fn dirty_read() {
-    let writer = committed(1, (1, 9), &[], &[(X, 1), (X, 2)]);
-    assert_invalid(
-        &[writer.clone(), committed(2, (1, 9), &[(X, 1)], &[])],
-        "overwrote before its end",
-    );
-    assert_valid(&[writer, committed(2, (1, 9), &[(X, 2)], &[])]);
+    let writer = concurrent(1, &[], &[(X, 1), (X, 2)]);
+    let reader = |seen| concurrent(2, &[(X, seen)], &[]);
+    assert_invalid(&[writer.clone(), reader(1)], "overwrote before its end");
+    assert_valid(&[writer, reader(2)]);
 }
 
 #[test]
 fn aborted_read() {
-    let aborted = with_outcome(
-        Outcome::Aborted,
-        committed(1, (1, 2), &[], &[(X, 1), (Y, 1)]),
-    );
-    assert_invalid(
-        &[aborted.clone(), committed(2, (3, 4), &[(X, 1)], &[])],
-        "which aborted",
-    );
-    assert_valid(&[aborted, committed(2, (3, 4), &[(X, 0)], &[])]);
+    let writer = committed(1, (1, 2), &[], &[(X, 1), (Y, 1)]);
+    let aborted = with_outcome(Outcome::Aborted, writer);
+    let reader = |seen| committed(2, (3, 4), &[(X, seen)], &[]);
+    assert_invalid(&[aborted.clone(), reader(1)], "which aborted");
+    assert_valid(&[aborted, reader(0)]);
 }
 
 #[test]
 fn read_of_unwritten_value() {
-    assert_invalid(
-        &[committed(1, (1, 2), &[(X, 7)], &[])],
-        "no transaction wrote",
-    );
+    assert_invalid(&[concurrent(1, &[(X, 7)], &[])], "no transaction wrote");
 }
 
 #[test]
 fn written_values_must_be_unique() {
-    assert_invalid(
-        &[
-            committed(1, (1, 2), &[], &[(X, 1)]),
-            committed(2, (3, 4), &[], &[(X, 1)]),
-        ],
-        "must be unique",
-    );
-    assert_invalid(&[committed(1, (1, 2), &[], &[(X, 0)])], "wrote zero");
+    let writer = |session, value| concurrent(session, &[], &[(X, value)]);
+    assert_invalid(&[writer(1, 1), writer(2, 1)], "must be unique");
+    assert_invalid(&[writer(1, 0)], "wrote zero");
 }
 
 #[test]
 fn fractured_read() {
-    let writer = committed(1, (1, 9), &[], &[(X, 1), (Y, 1)]);
-    assert_invalid(
-        &[writer, committed(2, (1, 9), &[(X, 1), (Y, 0)], &[])],
-        "no order is possible",
-    );
+    let writer = concurrent(1, &[], &[(X, 1), (Y, 1)]);
+    assert_invalid(&[writer, concurrent(2, &[(X, 1), (Y, 0)], &[])], CYCLE);
 }
 
 #[test]
 fn non_repeatable_read() {
-    let writer = committed(1, (1, 9), &[], &[(X, 1)]);
-    assert_invalid(
-        &[writer, committed(2, (1, 9), &[(X, 0), (X, 1)], &[])],
-        "no order is possible",
-    );
+    let writer = concurrent(1, &[], &[(X, 1)]);
+    assert_invalid(&[writer, concurrent(2, &[(X, 0), (X, 1)], &[])], CYCLE);
 }
 
 #[test]
 fn aborted_transaction_must_see_one_snapshot() {
-    let torn = committed(2, (1, 9), &[(X, 1), (Y, 0)], &[(X, 3)]);
     for outcome in [Outcome::Aborted, Outcome::Unknown] {
-        assert_invalid(
-            &[
-                committed(1, (1, 9), &[], &[(X, 1), (Y, 1)]),
-                with_outcome(outcome, torn.clone()),
-            ],
-            "no order is possible",
-        );
+        let writer = concurrent(1, &[], &[(X, 1), (Y, 1)]);
+        let torn = concurrent(2, &[(X, 1), (Y, 0)], &[(X, 3)]);
+        assert_invalid(&[writer, with_outcome(outcome, torn)], CYCLE);
     }
 }
 
@@ -139,61 +113,48 @@ fn stale_read_after_acknowledgment() {
         ..reader(2)
     };
     assert_valid(&[first.clone(), latest_reader(2)]);
-    assert_invalid(
-        &[first, latest_reader(3)],
-        "the latest snapshot was requested",
-    );
+    assert_invalid(&[first, latest_reader(3)], "latest snapshot was requested");
 }
 
 #[test]
 fn non_monotonic_reads_in_session() {
     let writer = committed(1, (1, 2), &[(X, 0)], &[(X, 1)]);
     let read = |session, begin, value| committed(session, (begin, begin), &[(X, value)], &[]);
-    assert_invalid(
-        &[writer.clone(), read(2, 3, 1), read(2, 4, 0)],
-        "no order is possible",
-    );
+    assert_invalid(&[writer.clone(), read(2, 3, 1), read(2, 4, 0)], CYCLE);
     assert_valid(&[writer, read(2, 3, 1), read(3, 4, 0)]);
 }
 
 #[test]
 fn read_from_the_future() {
-    assert_invalid(
-        &[
-            committed(1, (1, 2), &[(X, 1)], &[]),
-            committed(2, (3, 4), &[], &[(X, 1)]),
-        ],
-        "no order is possible",
-    );
+    let reader = committed(1, (1, 2), &[(X, 1)], &[]);
+    assert_invalid(&[reader, committed(2, (3, 4), &[], &[(X, 1)])], CYCLE);
 }
 
 #[test]
 fn long_fork() {
     let history = |second_sees_x| {
         [
-            committed(1, (1, 9), &[], &[(X, 1)]),
-            committed(2, (1, 9), &[], &[(Y, 1)]),
-            committed(3, (1, 9), &[(X, 1), (Y, 0)], &[]),
-            committed(4, (1, 9), &[(X, second_sees_x), (Y, 1)], &[]),
+            concurrent(1, &[], &[(X, 1)]),
+            concurrent(2, &[], &[(Y, 1)]),
+            concurrent(3, &[(X, 1), (Y, 0)], &[]),
+            concurrent(4, &[(X, second_sees_x), (Y, 1)], &[]),
         ]
     };
-    assert_invalid(&history(0), "no order is possible");
+    assert_invalid(&history(0), CYCLE);
     assert_valid(&history(1));
 }
 
 #[test]
 fn observed_unknown_transaction_counts_as_committed() {
-    let unknown = with_outcome(
-        Outcome::Unknown,
-        committed(1, (1, 2), &[(X, 0)], &[(X, 1), (Y, 1)]),
-    );
+    let writer = committed(1, (1, 2), &[(X, 0)], &[(X, 1), (Y, 1)]);
+    let unknown = with_outcome(Outcome::Unknown, writer);
     let read_x = committed(2, (9, 10), &[(X, 1)], &[]);
     assert_valid(&[unknown.clone(), read_x.clone()]);
     // Once observed, the transaction must be atomic and its reads must be valid.
     let fractured = committed(3, (11, 12), &[(X, 1), (Y, 0)], &[]);
-    assert_invalid(&[unknown.clone(), fractured], "no order is possible");
+    assert_invalid(&[unknown.clone(), fractured], CYCLE);
     let rival = committed(3, (3, 4), &[(X, 0)], &[(X, 3)]);
-    assert_invalid(&[unknown, read_x, rival], "no order is possible");
+    assert_invalid(&[unknown, read_x, rival], CYCLE);
 }
 
 #[test]
@@ -201,7 +162,7 @@ fn unknown_transaction_may_commit_after_its_end() {
     let unknown = with_outcome(Outcome::Unknown, committed(1, (1, 2), &[], &[(X, 1)]));
     let read = |begin, value| committed(2, (begin, begin + 1), &[(X, value)], &[(Y, begin)]);
     assert_valid(&[unknown.clone(), read(5, 0), read(7, 1)]);
-    assert_invalid(&[unknown, read(5, 1), read(7, 0)], "no order is possible");
+    assert_invalid(&[unknown, read(5, 1), read(7, 0)], CYCLE);
 }
 
 #[test]
@@ -212,14 +173,12 @@ fn unobserved_unknown_transaction_counts_as_aborted() {
 
 #[test]
 fn blind_writes() {
-    let (one, two) = (
-        committed(1, (1, 9), &[], &[(X, 1), (Y, 1)]),
-        committed(2, (1, 9), &[], &[(X, 2), (Y, 2)]),
-    );
+    let one = concurrent(1, &[], &[(X, 1), (Y, 1)]);
+    let two = concurrent(2, &[], &[(X, 2), (Y, 2)]);
     let read = |x, y| committed(3, (10, 11), &[(X, x), (Y, y)], &[(X, 9)]);
     assert_valid(&[one.clone(), two.clone(), read(1, 1)]);
     assert_valid(&[one.clone(), two.clone(), read(2, 2)]);
-    assert_invalid(&[one, two, read(1, 2)], "no order is possible");
+    assert_invalid(&[one, two, read(1, 2)], CYCLE);
 }
 
 /// Each reader must directly follow its writer, but the pairs can come in any order, so deduction
@@ -228,8 +187,8 @@ fn blind_writes() {
 fn search_finds_order_that_deduction_cannot() {
     let pairs = (1..=6).flat_map(|n| {
         [
-            committed(2 * n, (1, 9), &[], &[(X, n), (Y, n)]),
-            committed(2 * n + 1, (1, 9), &[(X, n), (Y, n)], &[]),
+            concurrent(2 * n, &[], &[(X, n), (Y, n)]),
+            concurrent(2 * n + 1, &[(X, n), (Y, n)], &[]),
         ]
     });
     assert_valid(&pairs.collect::<Vec<_>>());
@@ -247,8 +206,8 @@ fn search_refutes_history_that_deduction_cannot() {
         let writes = [(register, name), own(name)];
         let mut reads = vec![(register, name)];
         reads.extend(others.iter().map(|other| own(*other)));
-        history.push(committed(name, (1, 9), &[], &writes));
-        history.push(committed(50 + name, (1, 9), &reads, &[]));
+        history.push(concurrent(name, &[], &writes));
+        history.push(concurrent(50 + name, &reads, &[]));
     };
     let (a, b) = (1, 2);
     pair(X, a, &[11, 13]);
@@ -270,10 +229,7 @@ fn search_refutes_history_that_deduction_cannot() {
 
 #[test]
 fn step_limit_yields_undecided() {
-    let history = [
-        committed(1, (1, 9), &[], &[(X, 1)]),
-        committed(2, (1, 9), &[], &[(X, 2)]),
-    ];
+    let history = [concurrent(1, &[], &[(X, 1)]), concurrent(2, &[], &[(X, 2)])];
     assert_eq!(check(&history, 1), Ok(Verdict::Undecided));
     let entry = |transaction| OrderEntry {
         transaction,

@@ -2,7 +2,8 @@
 //! transactions with unknown outcomes and every order, and implements the table in the checker's
 //! documentation literally.
 
-use super::super::{Outcome, Transaction, Verdict, check};
+use super::super::Outcome::{Aborted, Committed, Unknown};
+use super::super::{Transaction, Verdict, check};
 use super::committed;
 use crate::random::{Random, RandomStream};
 
@@ -10,27 +11,18 @@ const HISTORIES: u64 = 4000;
 
 #[test]
 fn agrees_with_brute_force() {
-    let valid = compare_checkers(HISTORIES, short_history);
-    // Both verdicts must be common, or the agreement would prove little.
-    assert!(
-        (HISTORIES / 8..HISTORIES * 7 / 8).contains(&valid),
-        "{valid}"
-    );
+    compare_checkers(short_history);
 }
 
 #[test]
 fn agrees_with_brute_force_on_blind_writes() {
-    let valid = compare_checkers(HISTORIES, blind_write_history);
-    assert!(
-        (HISTORIES / 8..HISTORIES * 7 / 8).contains(&valid),
-        "{valid}"
-    );
+    compare_checkers(blind_write_history);
 }
 
-/// Compares both checkers on `count` random histories. Returns the number of valid histories.
-fn compare_checkers(count: u64, draw: impl Fn(&mut Random) -> Vec<Transaction>) -> u64 {
+/// Compares both checkers on random histories.
+fn compare_checkers(draw: impl Fn(&mut Random) -> Vec<Transaction>) {
     let mut valid = 0;
-    for seed in 0..count {
+    for seed in 0..HISTORIES {
         let history = draw(&mut Random::new(seed, RandomStream::Plan));
         let expected = some_order_explains(&history);
         match check(&history, 100_000) {
@@ -40,7 +32,9 @@ fn compare_checkers(count: u64, draw: impl Fn(&mut Random) -> Vec<Transaction>) 
         }
         valid += u64::from(expected);
     }
-    valid
+    // Both verdicts must be common, or the agreement would prove little.
+    let common = HISTORIES / 8..HISTORIES * 7 / 8;
+    assert!(common.contains(&valid), "{valid}");
 }
 
 /// Generates up to five transactions with any outcome, which read arbitrary values.
@@ -70,13 +64,7 @@ fn short_history(random: &mut Random) -> Vec<Transaction> {
             latest_requested_at: random.chance(20).then_some(begin),
             reads,
             writes,
-            outcome: random.pick(&[
-                Outcome::Committed,
-                Outcome::Committed,
-                Outcome::Committed,
-                Outcome::Aborted,
-                Outcome::Unknown,
-            ]),
+            outcome: random.pick(&[Committed, Committed, Committed, Aborted, Unknown]),
         });
     }
     history
@@ -117,16 +105,16 @@ fn some_order_explains(history: &[Transaction]) -> bool {
         for (index, transaction) in history.iter().enumerate() {
             let chosen = happened >> index & 1 == 1;
             let effect = match transaction.outcome {
-                Outcome::Committed => true,
-                Outcome::Aborted => false,
-                Outcome::Unknown => chosen,
+                Committed => true,
+                Aborted => false,
+                Unknown => chosen,
             };
-            if chosen && transaction.outcome != Outcome::Unknown {
-                // Only unknown outcomes offer a choice.
+            if chosen && transaction.outcome != Unknown {
+                // Skip this subset, because it may contain only transactions with unknown outcomes.
                 return false;
             }
             let update = effect && !transaction.writes.is_empty();
-            if transaction.outcome == Outcome::Unknown || !update {
+            if transaction.outcome == Unknown || !update {
                 slots.push((index, false));
             }
             if update {
@@ -172,12 +160,12 @@ fn respects_time(history: &[Transaction], slots: &[Slot]) -> bool {
         let mut rest = slots[at + 1..].iter();
         !rest.any(|&(first, first_wrote)| {
             let (a, b) = (&history[first], &history[later]);
-            let ended = !(first_wrote && a.outcome == Outcome::Unknown);
+            let ended = !(first_wrote && a.outcome == Unknown);
             let later_wrote = slots[at].1;
             let session = a.session == b.session && first < later && a.end <= b.begin;
             let strict = later_wrote && a.end < b.begin;
-            let newest = first_wrote && b.latest_requested_at.is_some_and(|time| a.end < time);
-            ended && (session || strict || newest)
+            let latest = first_wrote && b.latest_requested_at.is_some_and(|time| a.end < time);
+            ended && (session || strict || latest)
         })
     })
 }

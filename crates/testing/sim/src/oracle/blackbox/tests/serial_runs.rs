@@ -28,7 +28,7 @@ fn detects_lost_update() {
     assert_corruption_is_detected(|history, random| {
         // Of two updates of a register, make the second read the same value as the first.
         let pairs = pairs(history, |_, second, register| writes(second, register));
-        let &(first, second, register) = pairs.get(random.below(pairs.len() as u64) as usize)?;
+        let &(first, second, register) = pairs.get(random.index(pairs.len()))?;
         let value = read_of(&history[first], register)?;
         set_read(&mut history[second], register, value);
         Some(())
@@ -42,7 +42,7 @@ fn detects_stale_read() {
         let pairs = pairs(history, |first, second, register| {
             first.end < second.begin && !writes(second, register)
         });
-        let &(first, second, register) = pairs.get(random.below(pairs.len() as u64) as usize)?;
+        let &(first, second, register) = pairs.get(random.index(pairs.len()))?;
         let stale = read_of(&history[first], register)?;
         set_read(&mut history[second], register, stale);
         Some(())
@@ -53,7 +53,7 @@ fn detects_stale_read() {
 fn detects_aborted_read() {
     assert_corruption_is_detected(|history, random| {
         let pairs = pairs(history, |_, _, _| true);
-        let &(first, ..) = pairs.get(random.below(pairs.len() as u64) as usize)?;
+        let &(first, ..) = pairs.get(random.index(pairs.len()))?;
         history[first].outcome = Outcome::Aborted;
         Some(())
     });
@@ -159,7 +159,7 @@ impl Run {
 
     /// Executes one transaction at time `now`, if its randomly chosen session is idle.
     fn execute(&mut self, now: u64, random: &mut Random) {
-        let session = random.below(self.sessions.len() as u64) as usize;
+        let session = random.index(self.sessions.len());
         let (free, seen) = self.sessions[session];
         if free >= now {
             return;
@@ -171,13 +171,13 @@ impl Run {
             1 => Outcome::Unknown,
             _ => Outcome::Committed,
         };
-        let newest = self.states.len() - 1;
+        let latest = self.states.len() - 1;
         let update = random.chance(70) && outcome == Outcome::Committed;
         // A transaction with an unknown outcome may commit after its end, or never.
         let happens = update || outcome == Outcome::Unknown && random.chance(50);
         let at = match happens {
-            true => newest,
-            false => random.within(seen as u64..newest as u64 + 1) as usize,
+            true => latest,
+            false => random.within(seen as u64..latest as u64 + 1) as usize,
         };
         let mut state = self.states[at].clone();
         let (reads, writes) = self.random_accesses(&state, now, random);
@@ -189,29 +189,22 @@ impl Run {
             state.extend(writes.iter().copied());
             self.states.push(state);
         }
-        let at = if outcome == Outcome::Committed && update {
-            self.states.len() - 1
-        } else {
-            at
-        };
-        // After an unknown outcome, a station continues under a new session.
-        let unique = self.history.len() as u64;
-        let name = session as u64;
+        let at = if update { self.states.len() - 1 } else { at };
         self.sessions[session] = (end, at);
+        // After an unknown outcome, a station continues under a new session.
+        let mut session = session as u64;
+        if outcome == Outcome::Unknown {
+            session += (self.history.len() as u64) << 8;
+        }
         self.history.push(Transaction {
-            session: name
-                + if outcome == Outcome::Unknown {
-                    unique << 8
-                } else {
-                    0
-                },
+            session,
             begin,
             // A transaction without reads may have been abandoned long before it committed.
             end: match outcome {
                 Outcome::Unknown if reads.is_empty() => begin,
                 _ => end,
             },
-            latest_requested_at: (at == newest && !happens).then_some(begin),
+            latest_requested_at: (at == latest && !happens).then_some(begin),
             reads,
             writes,
             outcome,
